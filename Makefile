@@ -12,7 +12,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages lint doc install deb static sbom advisories auditable bench bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-sim mutants test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page lint doc install deb static sbom advisories auditable bench bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-page prove-groups prove-regions prove-sim mutants test-matrix soak micro micro-renew micro-bench clean
 
 help:
 	@echo "make run           start five Redis servers, a designated one, and a proxy (ARGS='--nodes 3' ..)"
@@ -23,6 +23,7 @@ help:
 	@echo "make test-compose  bring docker-compose.yml up and take a lock through it"
 	@echo "make test-unit     let a proxy work below the system call filter of its systemd unit"
 	@echo "make test-kubernetes  hold the manifest for Kubernetes against the program"
+	@echo "make test-page     use the page for operators with a real browser, and leave pictures of it in target/page"
 	@echo "make test-packages  install the package in a new Debian, and let two machines start a job of cron that runs once"
 	@echo "make proto         generate messages and stubs anew, after proto/ has changed"
 	@echo "make lint          rustfmt, clippy, rustdoc"
@@ -42,6 +43,9 @@ help:
 	@echo "make prove-upgrade  three proxies of an earlier version upgraded one after another under load: no lock is lost (FROM=362faa5)"
 	@echo "make prove-greed   what one greedy client costs the locks of another one: median and p99 beside each kind of greed"
 	@echo "make prove-access  what it costs a session that callers are asked who they are: pairs a second, and the proxy's CPU"
+	@echo "make prove-page    the page while a million locks are held and 10,000 callers wait: how soon it answers, and what it takes from the nodes"
+	@echo "make prove-groups  names move between groups while nodes are replaced and proxies restart, for DURATION=30m: no overlap, no token that falls"
+	@echo "make prove-regions  what a lock costs with nodes in one, two and three regions, and when one is cut off"
 	@echo "make prove-client  a program elsewhere depends on redlock-client, by a git URL and by a package, and takes a lock"
 	@echo "make prove-sim     simulated runs: no promise breaks (SIM_SEEDS=100000 for a night)"
 	@echo "make mutants       break the protocol on purpose, in every way we know: each is caught"
@@ -129,6 +133,11 @@ target/kustomize/ready:
 	  micromamba create --quiet --yes --prefix $(CURDIR)/$(@D) --channel conda-forge kustomize > /dev/null || \
 	  { echo "install kustomize or kubectl" >&2; exit 1; }
 	@touch $@
+
+test-page:
+	@tools/need chromium=chromium redis-server=redis-server
+	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(PYTHON) tests/page/run $(BUILT)/redlockd
 
 # As the package is made for others, with a program that is quicker to build.
 test-packages:
@@ -274,10 +283,25 @@ prove-access:
 	ACCESS_MS=$(or $(ACCESS_MS),3000) ACCESS_AT=$(abspath $(TARGET))/release/redlockd \
 	  $(CARGO) test --locked --workspace --test servers access::cost -- --nocapture
 
+# The program that people run. PROFILE=dist: the one that is shipped.
+prove-page:
+	@tools/need redis-server=redis-server
+	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd \
+	  $(CARGO) test --locked --workspace --test servers ops::crowd -- --nocapture
+
 # Of the last commit, and of the packages as they are.
 prove-client:
 	@tools/need redis-server=redis-server
 	$(CARGO) test --locked --workspace --test servers promise::dependent -- --ignored --nocapture
+
+prove-groups:
+	@tools/need redis-server=redis-server
+	DURATION=$(DURATION) $(CARGO) test --locked --workspace --test servers rolling::groups -- --nocapture
+
+prove-regions:
+	@tools/need redis-server=redis-server
+	$(CARGO) test --locked --workspace --test servers groups::regions -- --ignored --nocapture
 
 prove-counter:
 	@tools/need redis-server=redis-server

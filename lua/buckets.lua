@@ -3,7 +3,7 @@
 --
 -- KEYS   Q, B: the lock's key; G, V: the counters' key
 -- ARGV   Q: our value, the TTL in ms, the bucket; B: our value, the bucket, the token
---        G: where the last part ended (0 at first); V: the mark of the newcomer, the base, the numbers as G tells them
+--        G: where the last part ended (0 at first); V: the mark of the newcomer (nothing: of any node), the base, the numbers as G tells them
 -- Reply  Q: {number} set, and the bucket stands there now; else as acquire
 --        B: 1 the bucket stands at the token at least, 0 our value is gone
 --        G: {base, where this part ends (0: at the end), numbers} as `bucket=number` with commas; V: 1, 0 another mark is there
@@ -67,7 +67,7 @@ end
 
 arity.V = 3
 operations.V = function(_, mark, least, numbers)
-  if not is_joining(mark) then return 0 end
+  if mark ~= '' and not is_joining(mark) then return 0 end
   lift('base', least)
   for bucket, number in string.gmatch(numbers, '(%d+)=(%d+)') do lift(bucket, number) end
   return 1

@@ -52,13 +52,16 @@ operations.K = function(beginning, from, all)
   return {scanned[1], those(scanned[2], all == '1')}
 end
 
-arity.k = 1
-operations.k = function(_, packed)
+-- The keys in one argument.
+local function unpacked(packed)
   local keys, at = {}, 1
   while at <= #packed do
     local colon = string.find(packed, ':', at, true)
     at = colon + 1 + string.sub(packed, at, colon - 1)
     keys[#keys + 1] = string.sub(packed, colon + 1, at - 1)
   end
-  return {'0', those(keys, true)}
+  return keys
 end
+
+arity.k = 1
+operations.k = function(_, packed) return {'0', those(unpacked(packed), true)} end

@@ -1,10 +1,11 @@
 -- share: locks that several callers hold together, and no caller alone meanwhile (kinds.md, section 2).
--- join (J), leave (L), prolong (P), restore (O), swap (Z), go first (F), learn (u).
+-- join (J), leave (L), prolong (P), restore (O), swap (Z), half (q), go first (F), learn (u).
 --
 -- KEYS   the lock's key
 -- ARGV   J: our value, the TTL in ms, for how many ms we have waited, the bucket of the quorum counter (nothing: it does not count)
 --        L: our value, who we are (nothing: nobody is told) · P: our value, the TTL in ms (0: it only looks)
 --        O: our value, the instant of its end on this node's own clock, in ms since 1970 · Z: the new value, the TTL in ms, the old one
+--        q: the value, the TTL in ms, the bucket of the quorum counter (nothing: it does not count), the value that it had before
 --        F: who wants to go first, for how many ms it has waited, for how long others are told (0: not any more)
 --        u: the mark of the newcomer, a value, for how many ms the others hold it (0: they do not hold it any more)
 -- Reply  J: 1 joined, {number} the same, and the bucket stands there now, {'', ms} somebody who has waited for longer goes first
@@ -144,6 +145,20 @@ operations.Z = function(key, value, ttl, old)
   put(key, value, ttl, before)
   if old ~= value then tell('joined', key, value, math.max(tonumber(ttl), before)) end
   return {before}
+end
+
+-- The half of a share, as `half.lua` has it for a lock of one caller.
+arity.q = 4
+operations.q = function(key, value, ttl, bucket, old)
+  local least = bucket ~= '' and base()
+  local there = operations.Z(key, value, ttl, old)
+  if there == 0 then
+    put(key, value, ttl)
+    tell('joined', key, value, ttl)
+  elseif #there > 1 then
+    return there
+  end
+  return least and {count(bucket, least)} or 1
 end
 
 arity.F = 3

@@ -1,11 +1,11 @@
-//! The HTTP side for operators: `/metrics`, `/livez`, `/readyz`.
+//! The HTTP side for operators: `/metrics`, `/livez`, `/readyz`, and the page.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{RawQuery, State};
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use hyper::server::conn::http1;
@@ -16,11 +16,13 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tracing::debug;
 
-use crate::access::claim::{Claim, Credentials, Rules};
+use crate::access::claim::{Claim, Rules};
 use crate::access::{Denied, Shown};
-use crate::coordinator::{Condition, Coordinator, ServerView};
+use crate::coordinator::{Condition, ServerView};
 use crate::engine::access::Right;
+use crate::groups::Groups;
 use crate::metrics::Registry;
+use crate::page::{Pages, visit};
 use crate::transport::{Door, Stream};
 
 /// So many are served at a time, and a connection that is silent for so long is not: the port is for a few probes and scrapers, and must not take
@@ -59,35 +61,37 @@ pub async fn serve(listener: TcpListener, door: Arc<Door>, admin: Admin) {
 /// What operators are told.
 #[derive(Clone)]
 pub struct Admin {
-    coordinator: Arc<Coordinator>,
+    coordinator: Arc<Groups>,
     registry: Arc<Registry>,
     /// If not everybody may know all of it.
     rules: Option<Rules>,
     /// What the connection shows, where that matters.
     shown: Arc<Shown>,
+    /// If there are any.
+    pages: Option<Pages>,
 }
 
 impl Admin {
     /// With `rules`, what is more than a word is for those alone who may `operate`.
-    pub fn new(coordinator: Arc<Coordinator>, registry: Arc<Registry>, rules: Option<Rules>) -> Self {
-        Self { coordinator, registry, rules, shown: Arc::default() }
+    pub fn new(coordinator: Arc<Groups>, registry: Arc<Registry>, rules: Option<Rules>, pages: Option<Pages>) -> Self {
+        Self { coordinator, registry, rules, shown: Arc::default(), pages }
     }
 
     /// The routes, for a connection.
     fn router(self, stream: &Stream) -> Router {
         let shown = if self.rules.is_some() { Arc::new(stream.shown()) } else { self.shown };
+        let pages = self.pages.as_ref().map(|pages| pages.routes(stream)).unwrap_or_default();
         Router::new()
             .route("/metrics", get(metrics))
             .route("/livez", get(async || "ok\n"))
             .route("/readyz", get(ready))
             .with_state(Self { shown, ..self })
+            .merge(pages)
     }
 
     fn may_know(&self, headers: &HeaderMap) -> Result<(), Refusal> {
         let Some(rules) = &self.rules else { return Ok(()) };
-        let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-        let credentials = Credentials::new(self.shown.clone(), authorization);
-        Claim::new(rules, Some(credentials)).may(Right::Operate, "").map_err(Refusal)
+        Claim::new(rules, Some(visit::credentials(&self.shown, headers))).may(Right::Operate, "").map_err(Refusal)
     }
 }
 
@@ -115,9 +119,17 @@ async fn ready(State(admin): State<Admin>, headers: HeaderMap, RawQuery(query): 
     };
     if query.is_some_and(|query| query.split('&').any(|part| part.split('=').next() == Some("verbose"))) {
         admin.may_know(&headers)?;
-        let nodes = admin.coordinator.nodes().into_iter().map(|node| ("node", node));
-        for (role, server) in nodes.chain(admin.coordinator.fence().map(|fence| ("fence", fence))) {
-            text.push_str(&format!("{role} {}: {}\n", server.address, describe(&server)));
+        let is_one = admin.coordinator.iter().count() == 1;
+        for group in admin.coordinator.iter() {
+            if !is_one {
+                let reasons = admin.coordinator.troubles_of(group);
+                let state = if reasons.is_empty() { "ready".to_owned() } else { format!("not ready: {}", reasons.join("; ")) };
+                text.push_str(&format!("group {}: {state}\n", group.name));
+            }
+            let nodes = group.nodes().into_iter().map(|node| ("node", node));
+            for (role, server) in nodes.chain(group.fence().map(|fence| ("fence", fence))) {
+                text.push_str(&format!("{role} {}: {}\n", server.address, describe(&server)));
+            }
         }
     }
     Ok((status, text).into_response())

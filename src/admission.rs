@@ -15,9 +15,10 @@ use tokio::time::Instant;
 use crate::engine::rate;
 use crate::metrics::{Metrics, Outcome, Rpc};
 use crate::node::env::Env;
+use crate::trace::{Part, Trace};
 
 /// The most sessions at a proxy.
-pub const MAX_SESSIONS: usize = 10_000;
+pub const MAX_SESSIONS: usize = 100_000;
 
 /// The most that watch locks.
 pub const MAX_WATCHES: usize = 1_000;
@@ -206,6 +207,7 @@ pub struct Passage {
     outcome: Outcome,
     /// Once it was let in.
     place: Option<Place>,
+    trace: Trace,
 }
 
 impl Passage {
@@ -243,6 +245,12 @@ impl Passage {
         is_modest(own, all, callers)
     }
 
+    /// The same, of which is told who follows it.
+    pub fn followed_by(mut self, trace: &Trace) -> Self {
+        self.trace.clone_from(trace);
+        self
+    }
+
     /// How it ended. Dropped before that, it was cancelled.
     pub fn ends(&mut self, outcome: Outcome) {
         self.outcome = outcome;
@@ -251,8 +259,11 @@ impl Passage {
 
 impl Drop for Passage {
     fn drop(&mut self) {
-        let took = self.gate.env.now() - self.received;
-        self.gate.metrics.request(self.rpc, self.outcome, took);
+        let now = self.gate.env.now();
+        self.gate.metrics.request(self.rpc, self.outcome, now - self.received);
+        if let Some(recorder) = self.trace.recorder() {
+            recorder.ended(Part::Call { rpc: self.rpc, outcome: self.outcome }, self.received, now);
+        }
         if self.place.is_some() {
             self.gate.under_way.fetch_sub(1, Ordering::Relaxed);
             self.gate.metrics.request_ends();
@@ -298,7 +309,7 @@ impl Gate {
 
     /// Something is asked for that came at `received`.
     pub fn begin(self: &Arc<Self>, rpc: Rpc, received: Instant) -> Passage {
-        Passage { gate: self.clone(), rpc, received, outcome: Outcome::Cancelled, place: None }
+        Passage { gate: self.clone(), rpc, received, outcome: Outcome::Cancelled, place: None, trace: Trace::default() }
     }
 
     /// Whether nothing is being served.

@@ -32,6 +32,8 @@ pub enum Command {
     Dev(DevArgs),
     /// Look at the configured servers themselves, and say what is wrong with them
     Check(CheckArgs),
+    /// Say once that the configured servers are new, so that they vote at once
+    Bootstrap(BootstrapArgs),
     /// Run a command under a lock
     Run(cli::run::RunArgs),
     /// Take a lock and print its lock id
@@ -44,12 +46,20 @@ pub enum Command {
     Get(cli::get::GetArgs),
     /// Show which names are held
     List(cli::list::ListArgs),
+    /// Show who waits for which lock, and who waits for each other
+    Waits(cli::waits::WaitsArgs),
     /// Show what becomes of locks, as it happens
     Watch(cli::watch::WatchArgs),
+    /// Show what became of locks of late, by all proxies
+    History(cli::history::HistoryArgs),
     /// Take a lock away from its holder
     Revoke(cli::revoke::RevokeArgs),
+    /// Show whether locks are granted and who holds them, again and again
+    Top(cli::top::TopArgs),
     /// Show the proxy's view of its nodes
     Nodes(cli::nodes::NodesArgs),
+    /// Show the groups of nodes, and let names move from one to another
+    Groups(cli::groups::GroupsArgs),
     /// Show who we are to the proxy, and what we may do
     #[command(name = "whoami")]
     WhoAmI(cli::whoami::WhoAmIArgs),
@@ -100,6 +110,24 @@ pub struct CheckArgs {
     /// How to print the findings; json is one object a line
     #[arg(short, long, value_enum, default_value = "text", value_name = "FORMAT")]
     pub output: Format,
+    #[command(flatten)]
+    keys: KeyFlags<true>,
+}
+
+/// `redlockd bootstrap`.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "New servers look like servers that have lost everything, and vote only after limits.max_ttl. Run this by hand, never from a \
+                  manifest, and never after a loss: holders from before may still work. It opens no port, and proxies may run meanwhile.\n\n\
+                  Exit codes: 0 every node votes, 64 the configuration is wrong, 69 some do not."
+)]
+pub struct BootstrapArgs {
+    /// TOML file with the configuration of the proxies
+    #[arg(long, env = "REDLOCKD_CONFIG", value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// How long to wait for the servers
+    #[arg(long, value_parser = humantime::parse_duration, default_value = "30s", value_name = "DURATION")]
+    pub wait: std::time::Duration,
     #[command(flatten)]
     keys: KeyFlags<true>,
 }
@@ -172,6 +200,13 @@ impl CheckArgs {
     }
 }
 
+impl BootstrapArgs {
+    /// What was configured, for a cluster that is new.
+    pub fn layers(&self) -> Layers {
+        layers(self.config.as_ref(), &[&self.keys.0[..], &[("nodes.bootstrap", "now".to_owned())]].concat())
+    }
+}
+
 impl DevArgs {
     /// What was configured; the servers come later.
     pub fn layers(&self) -> Layers {
@@ -189,6 +224,7 @@ fn layers(file: Option<&PathBuf>, flags: &[(&'static str, String)]) -> Layers {
     for (path, value) in flags {
         layers.set(path, value.clone(), Origin::Flag(path.replace(['.', '_'], "-")));
     }
+    layers.add_opentelemetry(|name| std::env::var(name).ok());
     layers
 }
 

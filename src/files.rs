@@ -11,8 +11,8 @@ use crate::access::claim::Rules;
 use crate::access::file::AccessFile;
 use crate::audit::{Audit, Facts};
 use crate::config::Config;
-use crate::coordinator::Coordinator;
 use crate::engine::preflight::PLAINTEXT_TOKENS;
+use crate::groups::Groups;
 use crate::node::env::{Env, SystemEnv};
 use crate::tls::server::ServerTls;
 
@@ -20,12 +20,10 @@ use crate::tls::server::ServerTls;
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
 /// Opens what the configuration names.
-pub fn rules(config: &Config, coordinator: &Coordinator, port: u16) -> Result<Rules, String> {
+pub fn rules(config: &Config, coordinator: &Groups) -> Result<Rules, String> {
     let audit = config.audit.file.as_deref().map(|path| {
-        let host = nix::unistd::gethostname().unwrap_or_default();
-        let proxy = format!("{}:{port}", host.to_string_lossy());
         let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
-        let opened = Audit::open(path, config.audit.leases, &proxy, env, metrics);
+        let opened = Audit::open(path, config.audit.leases, coordinator.name(), env, metrics);
         opened.map(Arc::new).map_err(|error| format!("audit.file {}: {error}", path.display()))
     });
     Ok(Rules { file: access(config, coordinator)?, audit: audit.transpose()? })
@@ -45,7 +43,7 @@ pub fn may_take_tokens(config: &Config, access: &Access) -> Result<(), String> {
     ))
 }
 
-fn access(config: &Config, coordinator: &Coordinator) -> Result<Option<Arc<AccessFile>>, String> {
+fn access(config: &Config, coordinator: &Groups) -> Result<Option<Arc<AccessFile>>, String> {
     let Some(path) = &config.access.file else { return Ok(None) };
     let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
     let suits = {
@@ -83,7 +81,7 @@ pub async fn tell_of_the_end(rules: &Rules) {
 }
 
 /// Looks for changed files now and then, and when it is asked to.
-pub async fn read_again(tls: [Option<Arc<ServerTls>>; 2], rules: Rules, reload: Arc<Notify>, coordinator: Arc<Coordinator>) {
+pub async fn read_again(tls: [Option<Arc<ServerTls>>; 2], rules: Rules, reload: Arc<Notify>, coordinator: Arc<Groups>) {
     while tls[0].is_some() || rules.ask_who_calls() {
         let ends = tls.iter().flatten().find_map(|tls| tls.ends());
         ends.iter().for_each(|at| coordinator.metrics().certificate_ends(*at));

@@ -5,8 +5,8 @@
 //! 1. [`engine`]: the decisions, pure. Its page lists the laws.
 //! 2. [`node`]: one server: the wire, its mailbox, and the link that keeps a connection.
 //! 3. [`coordinator`]: carries the protocol out over all nodes.
-//! 4. [`session`]: leases that are kept for a client. [`api`]: what every face does, once; [`admission`]: who gets in.
-//!    [`grpc`] and [`admin`]: the faces. [`proxy`]: wires all of it up.
+//! 4. [`session`]: leases that are kept for a client. [`api`]: what every face does, once; [`admission`]: who gets in; [`trace`]: who follows a call.
+//!    [`grpc`], [`admin`] and [`page`]: the faces. [`proxy`]: wires all of it up.
 //! 5. [`config`], [`args`], [`cli`], [`preflight`], [`dev`]: what people type.
 //! 6. [`client`], a crate of its own for programs that take locks: leases, a resource that checks tokens ([`fenced`]), and the
 //!    [`clock`] by which all count leases. The command line uses it too. [`proto`]: the contract, also a crate.
@@ -43,6 +43,8 @@ pub mod commands;
 #[cfg(feature = "server")]
 pub mod config;
 #[cfg(feature = "server")]
+pub mod contract;
+#[cfg(feature = "server")]
 pub mod coordinator;
 #[cfg(feature = "server")]
 pub mod dev;
@@ -50,13 +52,23 @@ pub mod engine;
 #[cfg(feature = "server")]
 pub mod files;
 #[cfg(feature = "server")]
+pub mod groups;
+#[cfg(feature = "server")]
 pub mod grpc;
+#[cfg(feature = "server")]
+pub mod markup;
 #[cfg(feature = "server")]
 pub mod metrics;
 #[cfg(feature = "server")]
 pub mod node;
 #[cfg(feature = "server")]
+pub mod otlp;
+#[cfg(feature = "server")]
 pub mod out;
+#[cfg(feature = "server")]
+pub mod page;
+#[cfg(feature = "server")]
+pub mod people;
 #[cfg(feature = "server")]
 pub mod preflight;
 #[cfg(feature = "server")]
@@ -66,7 +78,11 @@ pub mod seldom;
 #[cfg(feature = "server")]
 pub mod session;
 #[cfg(feature = "server")]
+mod threads;
+#[cfg(feature = "server")]
 pub mod tls;
+#[cfg(feature = "server")]
+pub mod trace;
 #[cfg(feature = "server")]
 pub mod transport;
 

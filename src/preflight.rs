@@ -46,6 +46,21 @@ pub enum Format {
 impl Report {
     /// Asks all configured servers.
     pub async fn of(config: &Config) -> Result<Self, crate::tls::TlsError> {
+        let mut all = Self { servers: Vec::new(), findings: Vec::new() };
+        for group in config.each_group() {
+            let Self { servers, findings } = Self::of_group(&group).await?;
+            all.servers.extend(servers);
+            all.findings.extend(findings);
+        }
+        // A server can be in one group only.
+        let twins =
+            preflight::findings(&all.servers, config.nodes.timeout).into_iter().filter(|finding| finding.name == "same-server");
+        let new: Vec<Finding> = twins.filter(|twin| !all.findings.contains(twin)).collect();
+        all.findings.extend(new);
+        Ok(all)
+    }
+
+    async fn of_group(config: &Config) -> Result<Self, crate::tls::TlsError> {
         let tls = config.tls()?;
         let nodes = config.nodes.addresses.iter().map(|address| (address, true));
         let look = |(address, votes): (&Address, bool)| {
@@ -302,7 +317,9 @@ fn marker_states<'a>(
     let state = |(node, told): (usize, &Option<&(Probe, Replies)>)| match members.vote_status(node, now) {
         _ if told.is_none_or(|(_, replies)| replies.record.is_empty()) => MarkerState::None,
         VoteStatus::Foreign(why) => MarkerState::Foreign(why.to_string()),
-        VoteStatus::Votes | VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing => MarkerState::Member,
+        VoteStatus::Votes | VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing | VoteStatus::Elsewhere => {
+            MarkerState::Member
+        }
         status => MarkerState::Joining(status.to_string()),
     };
     told.iter().enumerate().map(state).collect()

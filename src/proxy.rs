@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -16,25 +17,32 @@ use tracing::{info, warn};
 use crate::admin::{self, Admin};
 use crate::admission::Gate;
 use crate::api::Api;
-use crate::config::{Config, ServerFiles};
-use crate::coordinator::observer::NodeObserver;
+use crate::config::{Config, ServerFiles, Tracing};
+use crate::coordinator::company::Company;
+use crate::coordinator::observer::{CallObserver, NodeObserver};
 use crate::coordinator::seating::Seating;
 use crate::coordinator::token::blocks::Blocks;
 use crate::coordinator::token::designated::DesignatedCounter;
 use crate::coordinator::{Coordinator, Counter, Settings};
+use crate::engine::preflight::PLAINTEXT_TOKENS;
+use crate::engine::routes::DEFAULT;
 use crate::files;
+use crate::groups::{Group, Groups, Shard};
 use crate::grpc::routes::Services;
 use crate::grpc::server::{self, Ports};
 use crate::grpc::service::Service;
 use crate::metrics::{Metrics, NodeMetrics, Registry};
 use crate::node::address::Address;
 use crate::node::env::{Env, SystemEnv};
-use crate::node::link::{Link, Timing};
+use crate::node::link::{Link, Observer, Timing};
 use crate::node::membership::{Membership, Seat};
 use crate::node::redis::RedisNode;
+use crate::otlp::Traces;
+use crate::page::Pages;
 use crate::proto;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
+use crate::threads::Threads;
 use crate::tls::server::{ServerTls, Speaks};
 use crate::transport::{Door, Socket};
 
@@ -63,13 +71,23 @@ pub async fn serve(
 ) -> Result<(), StartError> {
     let registry = Arc::new(Registry::new()?);
     let mut background = JoinSet::new();
-    let coordinator = start(&config, &registry, &mut background)?;
+    let threads = Threads::start(config.threads)?;
+    let coordinator = start_on(threads.all(), &config, &registry, &mut background)?;
     let limits = &config.limits;
     let gate = Gate::new(limits.max_inflight, limits.waiters.in_all, coordinator.env().clone(), coordinator.metrics().clone());
-    let rules = files::rules(&config, &coordinator, grpc.local_addr()?.port())?;
-    let api = Api::new(coordinator.clone(), gate, limits.ttl, rules.clone());
+    let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
+    coordinator.call_it(&format!("{host}:{}", grpc.local_addr()?.port()));
+    let rules = files::rules(&config, &coordinator)?;
+    let traces = traces(&config.tracing, &coordinator)?;
+    let api = Api::new(coordinator.clone(), gate, limits.ttl, rules.clone()).followed_by(traces.clone());
 
-    let admin = Admin::new(coordinator.clone(), registry.clone(), config.access.protect_metrics.then(|| rules.clone()));
+    let pages = config.faces.page.then(|| {
+        let is_encrypted = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);
+        let names = config.faces.page_hosts.iter().cloned().chain([host]);
+        Pages::new(api.clone(), coordinator.env().clone(), names, is_encrypted)
+    });
+    let protected = config.access.protect_metrics.then(|| rules.clone());
+    let admin = Admin::new(coordinator.clone(), registry.clone(), protected, pages);
     let faces = &config.faces;
     let tls = |files: Option<&ServerFiles>, speaks| files.map(|files| ServerTls::open(files.clone(), speaks)).transpose();
     let for_calls = tls(faces.tls.as_ref(), Speaks::Both)?.map(Arc::new);
@@ -97,7 +115,7 @@ pub async fn serve(
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?);
     let ended = CancellationToken::new();
-    let mut server = tokio::spawn(server::serve(ports, Services::new(service, others), ended.clone()));
+    let mut server = tokio::spawn(server::serve(ports, Services::new(service, others), threads.all().to_vec(), ended.clone()));
     tokio::select! {
         result = &mut server => return Ok(result?),
         () = shutdown.cancelled() => {}
@@ -109,26 +127,60 @@ pub async fn serve(
     tokio::time::sleep(config.drain_delay).await;
     drain(&coordinator, &api, &ended, server, config.drain_timeout).await;
     files::tell_of_the_end(&rules).await;
+    if let Some(traces) = traces {
+        traces.end().await;
+    }
     Ok(())
 }
 
-/// Links to all servers, and the coordinator over them: a proxy without its listeners, to measure what these cost.
-pub fn start(config: &Config, registry: &Registry, background: &mut JoinSet<()>) -> Result<Arc<Coordinator>, StartError> {
+/// Links to all servers, and what coordinates them: a proxy without its listeners, to measure what these cost.
+pub fn start(config: &Config, registry: &Registry, background: &mut JoinSet<()>) -> Result<Arc<Groups>, StartError> {
+    start_on(&[Handle::current()], config, registry, background)
+}
+
+/// The same with a shard of each group on each of these threads.
+fn start_on(
+    threads: &[Handle],
+    config: &Config,
+    registry: &Registry,
+    background: &mut JoinSet<()>,
+) -> Result<Arc<Groups>, StartError> {
+    let (company, mut all) = (Arc::new(Company::new(Arc::new(SystemEnv))), Vec::new());
+    for config in config.each_group() {
+        config.nodes.stale_bootstrap.iter().for_each(|why| warn!("{why}"));
+        let mut shards = Vec::new();
+        for thread in threads {
+            let _tasks_start_there = thread.enter();
+            shards.push(start_shard(&config, registry, background, &company, shards.is_empty())?);
+        }
+        all.push(Group { name: if config.group.is_empty() { DEFAULT.into() } else { config.group }, shards });
+    }
+    let groups = Groups::new(all, config.first_routes());
+    background.spawn(groups.clone().keep_moving());
+    Ok(groups)
+}
+
+fn start_shard(
+    config: &Config,
+    registry: &Registry,
+    background: &mut JoinSet<()>,
+    company: &Arc<Company>,
+    is_first: bool,
+) -> Result<Shard, StartError> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let tls = config.tls()?;
-    if let Some(why) = &config.nodes.stale_bootstrap {
-        warn!("{why}");
-    }
-
     let labels: Vec<Arc<str>> = config.nodes.addresses.iter().map(|address| address.label().into()).collect();
     let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
-    let metrics: Arc<Metrics> = Arc::new(registry.metrics(&labels, fence_label.as_ref()));
+    let groups: Vec<Arc<str>> =
+        std::iter::once(DEFAULT.into()).chain(config.groups.iter().map(|group| group.name.clone())).collect();
+    let metrics: Arc<Metrics> = Arc::new(registry.metrics_of(&labels, fence_label.as_ref(), &groups));
 
     let link = |index, address: &Address, timeout, events: NodeMetrics, seat: Option<Seat>| {
         let timing =
             Timing { look: config.nodes.probe_interval, ..Timing::new(timeout, config.limits.ttl.longest.as_duration()) };
         let node = Box::new(RedisNode::new(address, tls.clone(), timing.connect, seat.is_some()));
-        let observer = Box::new(NodeObserver::new(events));
+        let observer: Box<dyn Observer> =
+            if is_first { Box::new(NodeObserver::new(events)) } else { Box::new(CallObserver(events)) };
         Arc::new(Link::new(index, address.label().into(), node, timing, env.clone(), observer, seat))
     };
     let addresses = config.nodes.addresses.iter().enumerate();
@@ -163,16 +215,24 @@ pub fn start(config: &Config, registry: &Registry, background: &mut JoinSet<()>)
     let seating = Seating::new(
         links.clone(),
         config.nodes.quorum,
-        membership,
+        membership.clone(),
         env.clone(),
         config.cluster().counter,
         &config.nodes.key_prefix,
     );
     background.spawn(seating.keep());
     links.iter().for_each(|link| spawn_link(background, link));
-    let coordinator = Coordinator::new(settings, links, counter, env, metrics);
+    let coordinator = Coordinator::new(settings, links, counter, env, metrics).beside(company);
     (0..coordinator.quorum().nodes()).for_each(|node| drop(background.spawn(coordinator.clone().hear(node))));
-    Ok(coordinator)
+    Ok(Shard { coordinator, membership: Some(membership) })
+}
+
+/// Who follows calls, if there is a collector to tell.
+fn traces(config: &Tracing, coordinator: &Groups) -> Result<Option<Arc<Traces>>, StartError> {
+    config.ignored.iter().for_each(|ignored| warn!("{ignored}"));
+    let Some(endpoint) = config.endpoint.clone() else { return Ok(None) };
+    let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
+    Ok(Some(Traces::start(endpoint, config.sample_ratio, coordinator.name().to_owned(), env, metrics)?))
 }
 
 fn spawn_link(background: &mut JoinSet<()>, link: &Arc<Link>) {
@@ -180,7 +240,7 @@ fn spawn_link(background: &mut JoinSet<()>, link: &Arc<Link>) {
     background.spawn(async move { link.run().await });
 }
 
-async fn tell_when_ready(coordinator: Arc<Coordinator>, ready: oneshot::Sender<()>) {
+async fn tell_when_ready(coordinator: Arc<Groups>, ready: oneshot::Sender<()>) {
     while coordinator.ready().is_err() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -189,7 +249,7 @@ async fn tell_when_ready(coordinator: Arc<Coordinator>, ready: oneshot::Sender<(
 }
 
 /// Keeps the health service true and the histograms small.
-async fn keep_house(coordinator: Arc<Coordinator>, registry: Arc<Registry>, health: HealthReporter) {
+async fn keep_house(coordinator: Arc<Groups>, registry: Arc<Registry>, health: HealthReporter) {
     let (mut ticks, mut told) = (tokio::time::interval(HOUSEKEEPING), None);
     loop {
         ticks.tick().await;
@@ -208,7 +268,7 @@ async fn keep_house(coordinator: Arc<Coordinator>, registry: Arc<Registry>, heal
 
 /// From now on nothing is granted any more; what is under way ends, within the bound.
 async fn drain(
-    coordinator: &Coordinator,
+    coordinator: &Groups,
     api: &Api,
     ended: &CancellationToken,
     server: tokio::task::JoinHandle<()>,

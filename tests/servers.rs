@@ -16,6 +16,7 @@ mod contract;
 mod examples;
 mod faults;
 mod fencing;
+mod groups;
 mod grpc;
 mod interop;
 mod json;

@@ -17,6 +17,8 @@ mod answers;
 mod counters;
 #[path = "sim/faults.rs"]
 mod faults;
+#[path = "sim/moves.rs"]
+mod moves;
 #[path = "sim/run.rs"]
 mod run;
 #[path = "sim/scenarios.rs"]

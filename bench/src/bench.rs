@@ -20,7 +20,7 @@ use crate::servers::link::without_password;
 use crate::servers::proxy::version;
 use crate::servers::{Servers, ServersArgs};
 use crate::tables::setup;
-use crate::targets::{Target, direct, rslock, stream, unary};
+use crate::targets::{Target, bare, direct, rslock, stream, unary};
 use crate::window::{Order, Stage, Window};
 use crate::{machine, targets};
 
@@ -167,6 +167,7 @@ impl Bench {
             Target::Tonic => Box::new(Crew::new(unary::clients::<Tonic>(proxies, clients, terms).await?, &habit)),
             Target::Stream => Box::new(Crew::new(stream::clients(proxies, clients, terms).await?, &habit)),
             Target::Direct => Box::new(Crew::new(direct::clients(&servers.serve_arguments(), clients, terms).await?, &habit)),
+            Target::Bare => Box::new(Crew::new(bare::clients(servers, clients, terms).await?, &habit)),
             Target::Rslock => Box::new(Crew::new(rslock::clients(&servers.urls(), clients, terms)?, &habit)),
             Target::Etcd => {
                 let etcd = self.etcd.as_ref().ok_or("there is no etcd")?;

@@ -171,6 +171,9 @@ pub struct Setup {
     /// Callers that wait for another lock meanwhile, at each of the other proxies.
     #[serde(default)]
     pub waiters: u32,
+    /// Of a proxy, where they are compared; else 0.
+    #[serde(default)]
+    pub threads: u32,
 }
 
 /// One target with one number of clients; every client takes and releases a lock, again and again.

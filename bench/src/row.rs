@@ -14,7 +14,7 @@ impl Target {
     pub fn kinds(self) -> &'static [Kind] {
         match self {
             Self::Unary | Self::Json | Self::Tonic | Self::Stream => &[Kind::Proxy, Kind::Redis],
-            Self::Direct | Self::Rslock => &[Kind::Redis],
+            Self::Direct | Self::Bare | Self::Rslock => &[Kind::Redis],
             Self::Etcd => &[Kind::Etcd],
         }
     }

@@ -144,6 +144,9 @@ pub fn setup(setup: &Setup) -> String {
     if setup.proxies > 1 {
         words.push(format!("{} proxies", setup.proxies));
     }
+    if setup.threads > 0 {
+        words.push(format!("threads = {}", setup.threads));
+    }
     if setup.held > 0 {
         words.push(format!("{} held", setup.held));
     }

@@ -32,6 +32,9 @@ fn redlockd() -> PathBuf {
     program
 }
 
+/// A machine that pauses everything for a moment makes no node unanswered, and no run a failed one.
+const PATIENT: [&str; 5] = ["--", "--nodes-timeout", "20s", "--fencing-timeout", "20s"];
+
 /// What a run of `load` has come to, with its results if it wrote any.
 struct Run {
     output: Output,
@@ -52,6 +55,7 @@ fn run_until(command: &str, args: &[&str], interrupt_at: Option<&str>) -> Run {
     let file = folder.path().join("new").join("results.json");
     let mut command_line = Command::new(bench());
     command_line.arg(command).args(args).arg("--json").arg(&file).arg("--redlockd").arg(redlockd());
+    command_line.args(PATIENT);
     // For the commands of clients: here it means nothing.
     command_line.env("REDLOCKD_SERVER", "http://127.0.0.1:1").stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut process = command_line.spawn().unwrap();

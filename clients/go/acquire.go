@@ -25,11 +25,9 @@ type grant struct {
 // acquire takes a lock at whichever proxy, and repeats the request for as long as that may help.
 func (c *Client) acquire(ctx context.Context, name string, options Options) (*grant, error) {
 	request := acquireRequest{
-		Name: name, TTL: span(options.firstTTL()), Owner: options.Owner, Slots: options.Slots, RequestID: make([]byte, 16),
-	}
-	if options.AtMostEvery > 0 {
-		// Proxies that would not keep the lock refuse this mode.
-		request.Mode = "LOCK_MODE_ALL"
+		// A copy: a request that was given up may be on its way still when its caller changes the names.
+		Name: name, MoreNames: append([]string(nil), options.And...), Subtree: options.Subtree, Mode: options.mode(), Slots: options.Slots,
+		TTL: span(options.firstTTL()), Owner: options.Owner, Reason: options.Reason, RequestID: make([]byte, 16),
 	}
 	if _, err := rand.Read(request.RequestID); err != nil {
 		return nil, fmt.Errorf("redlockd: no random number can be had: %w", err)
@@ -51,7 +49,10 @@ func (c *Client) acquire(ctx context.Context, name string, options Options) (*gr
 		var rest time.Duration
 		switch failed := err.(type) {
 		case *Contended:
-			if failed.Name = name; now() >= waitEnds {
+			if failed.Name == "" {
+				failed.Name = name
+			}
+			if now() >= waitEnds {
 				return nil, failed
 			}
 			rest = atMost(waitEnds-now(), restFor(failed.RetryAfter))
@@ -157,7 +158,7 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 	case granted != nil && granted.LockID != "" && granted.Token > 0:
 		return &grant{granted: granted, from: p, sent: sent, end: granted.end(sent)}, nil
 	case contended != nil:
-		return nil, &Contended{Owner: contended.Owner, RetryAfter: time.Duration(contended.RetryAfter)}
+		return nil, &Contended{Name: contended.Name, Owner: contended.Owner, RetryAfter: time.Duration(contended.RetryAfter)}
 	}
 	return nil, p.unavailable("its answer says neither who has the lock nor that we have it")
 }

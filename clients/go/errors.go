@@ -7,7 +7,7 @@ import (
 
 // Contended says that another caller holds the lock, and the wait is over.
 type Contended struct {
-	// Name is what was asked for.
+	// Name is what the other caller has: of several names, the one that is in the way.
 	Name string
 	// Owner is the label of the caller that holds it; empty if none is known.
 	Owner string

@@ -51,11 +51,11 @@ func (c *Client) hold(ctx context.Context, grant *grant, name string, options Op
 	return ctx, lease
 }
 
-// Name is what is locked.
+// Name is what is locked: the first name, if there are several.
 func (l *Lease) Name() string { return l.name }
 
-// Token is the fencing token, above that of every earlier lease of this name and slot. Give it to what is protected with every write, and
-// have lower ones refused there.
+// Token is the fencing token, above that of every earlier lease, except for those that share the lock or have another slot. Give it to what
+// is protected with every write, and have lower ones refused there.
 func (l *Lease) Token() uint64 { return l.token }
 
 // Slot is which of the [Options.Slots] it is, from 0.

@@ -22,12 +22,15 @@ func (s *span) UnmarshalText(text []byte) error {
 }
 
 type acquireRequest struct {
-	Name  string `json:"name"`
-	TTL   span   `json:"ttl"`
-	Wait  span   `json:"wait"`
-	Owner string `json:"owner"`
-	Mode  string `json:"mode,omitempty"`
-	Slots int    `json:"slots,omitempty"`
+	Name      string   `json:"name"`
+	MoreNames []string `json:"moreNames,omitempty"`
+	Subtree   bool     `json:"subtree,omitempty"`
+	Mode      string   `json:"mode,omitempty"`
+	Slots     int      `json:"slots,omitempty"`
+	TTL       span     `json:"ttl"`
+	Wait      span     `json:"wait"`
+	Owner     string   `json:"owner"`
+	Reason    string   `json:"reason,omitempty"`
 	// RequestID and LockID, below, are secrets.
 	RequestID []byte `json:"requestId"`
 	Attempt   int    `json:"attempt"`
@@ -46,6 +49,8 @@ type granted struct {
 }
 
 type contended struct {
+	// Name is which one is in the way, where several could be.
+	Name       string `json:"name"`
 	Owner      string `json:"owner"`
 	RetryAfter span   `json:"retryAfter"`
 }

@@ -18,6 +18,12 @@ type Options struct {
 	Wait time.Duration
 	// Owner is shown to others who find the lock taken: 128 bytes at most. Default: that of the client.
 	Owner string
+	// Shared has the lock beside others who ask for the same; nobody has it alone meanwhile.
+	Shared bool
+	// And is what is locked, too: all names or none, as one lease with one token.
+	And []string
+	// Subtree takes everything below, too, for names that begin with //.
+	Subtree bool
 	// Slots is how many callers hold the name at a time; [Lease.Slot] says which one this is. Default: 1, a plain lock.
 	Slots int
 	// AtMostEvery is for work that is to be done once in a while, on machines whose clocks differ: nobody else gets the lock for so long
@@ -27,6 +33,8 @@ type Options struct {
 	// Notice is how long before its end a lease that could not be renewed is given up: the time that its holder has to stop. At most half
 	// of the TTL counts. Default: a twentieth of the TTL, 500 ms at most.
 	Notice time.Duration
+	// Reason is why the lock is wanted, for everyone who asks who has it.
+	Reason string
 }
 
 const (
@@ -38,13 +46,31 @@ const (
 
 // check finds what must not be sent, as it would mean something else then. All other bounds are those of the proxy.
 func (o Options) check(name string) error {
-	if !utf8.ValidString(name) || !utf8.ValidString(o.Owner) {
-		return &Invalid{"names and owners are UTF-8"}
+	for _, text := range append([]string{name, o.Owner, o.Reason}, o.And...) {
+		if !utf8.ValidString(text) {
+			return &Invalid{"names, owners and reasons are UTF-8"}
+		}
 	}
 	if o.TTL < 0 || o.Wait < 0 || o.AtMostEvery < 0 || o.Notice < 0 || o.Slots < 0 {
 		return &Invalid{"no duration and no number of slots is below 0"}
 	}
+	if o.AtMostEvery > 0 && (o.Shared || len(o.And) > 0 || o.Subtree) {
+		// Proxies would refuse only the release, and the lock would stay taken.
+		return &Invalid{"AtMostEvery is for one name that one caller has alone: not with Shared, And or Subtree"}
+	}
 	return nil
+}
+
+// mode is how others are excluded.
+func (o Options) mode() string {
+	if o.Shared {
+		return "LOCK_MODE_SHARED"
+	}
+	if len(o.And) > 0 || o.Subtree || o.AtMostEvery > 0 {
+		// Proxies that would ignore what else is asked for refuse this mode.
+		return "LOCK_MODE_ALL"
+	}
+	return ""
 }
 
 // settled gives the options that are meant, where some were left out.

@@ -2,6 +2,7 @@ package redlockd
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -166,6 +167,32 @@ func Test4ARequestIsRepeatedUnderItsID(t *testing.T) {
 	}
 	if all := second.asked("Acquire"); all[len(all)-1].text("requestId") == asked[0].text("requestId") {
 		t.Error("another lock has the same id")
+	}
+}
+
+func Test4ARequestSaysWhatKindOfLockItIsFor(t *testing.T) {
+	t.Parallel()
+	proxy := newMock(t)
+	client := connect(t, proxy.URL)
+	for kind, options := range map[string]Options{
+		`[null,null,null,null]`:                {},
+		`["LOCK_MODE_SHARED",["b"],null,null]`: {Shared: true, And: []string{"b"}},
+		`["LOCK_MODE_ALL",["b","c"],null,"x"]`: {And: []string{"b", "c"}, Reason: "x"},
+		`["LOCK_MODE_ALL",null,true,null]`:     {Subtree: true},
+	} {
+		take(t, client, options)
+		all := proxy.asked("Acquire")
+		said := all[len(all)-1].fields
+		fields := []interface{}{said["mode"], said["moreNames"], said["subtree"], said["reason"]}
+		if text, _ := json.Marshal(fields); string(text) != kind {
+			t.Errorf("%+v: %s", options, text)
+		}
+	}
+	proxy.on("Acquire", says(`{"contended": {"owner": "somebody", "name": "b"}}`))
+	_, _, err := client.Lock(context.Background(), "a", Options{And: []string{"b"}})
+	var contended *Contended
+	if !errors.As(err, &contended) || contended.Name != "b" {
+		t.Errorf("b is taken: %v", err)
 	}
 }
 

@@ -75,6 +75,7 @@ func TestTheProxyNamesWhatIsInvalid(t *testing.T) {
 	client := connect(t, lab.Start(t).URL)
 	for _, options := range []Options{
 		{TTL: time.Millisecond}, {TTL: time.Hour}, {Slots: 1001}, {Owner: "a;b"}, {TTL: -1}, {Owner: "\xff"},
+		{And: []string{"\xff"}}, {Reason: "\xff"},
 	} {
 		var invalid *Invalid
 		if _, _, err := client.Lock(context.Background(), "a", options); !errors.As(err, &invalid) || invalid.Detail == "" {

@@ -22,9 +22,9 @@ function fail(id, error) {
   say(id, WORDS[error.name], { detail: error.message, ...(error.name === "Contended" && { owner: error.owner }) });
 }
 
-function options({ id, ttl, wait, slots, at_most_every: atMostEvery, notice, owner }) {
+function options({ do: _, id, name, at_most_every: atMostEvery, ...others }) {
   cancels.set(id, new AbortController());
-  return { ttl, wait, slots, atMostEvery, notice, owner, signal: cancels.get(id).signal };
+  return { ...others, atMostEvery, signal: cancels.get(id).signal };
 }
 
 const commands = {

@@ -21,6 +21,12 @@ export interface LockOptions {
   wait?: number;
   /** Shown to others who find the lock taken. Default: that of the client. */
   owner?: string;
+  /** Beside others who ask for the same; nobody has the lock alone meanwhile. */
+  shared?: boolean;
+  /** These names, too: all or none, as one lease with one token. */
+  and?: string[];
+  /** With everything below, for names that begin with `//`. */
+  subtree?: boolean;
   /** So many callers hold the name at a time, each of them another `slot`. Default: 1. */
   slots?: number;
   /**
@@ -31,14 +37,20 @@ export interface LockOptions {
   atMostEvery?: number;
   /** So long before its end a lease that could not be renewed is given up. Default: a twentieth of the TTL, 500 at most. */
   notice?: number;
+  /** Why the lock is wanted, for everyone who asks who has it. */
+  reason?: string;
   /** Gives the wait up: the promise is rejected with its reason, and no lock is left behind. */
   signal?: AbortSignal;
 }
 
 /** A lock that this program holds. It is renewed until it is released, or the program ends. */
 export interface Lease extends AsyncDisposable {
+  /** What is locked: the first name, if there are several. */
   readonly name: string;
-  /** Above that of every earlier holder of this name and slot. Give it to the protected resource with every write. */
+  /**
+   * Above that of every earlier holder, except for those who share the lock or have another slot. Give it to the
+   * protected resource with every write.
+   */
   readonly token: number;
   /** Which of the `slots` it is, from 0. */
   readonly slot: number;

@@ -5,8 +5,7 @@
 #
 # and once, when all pods run, by hand, that the cluster is new:
 #
-#   kubectl exec -n locks deployment/redlockd -- timeout 20 redlockd serve --config /etc/redlockd/redlockd.toml \
-#     --listen 127.0.0.1:0 --metrics-listen 127.0.0.1:0 --nodes-bootstrap now
+#   kubectl exec -n locks deployment/redlockd -- redlockd bootstrap --config /etc/redlockd/redlockd.toml
 #
 # There are no certificates, passwords or access file: every pod of the namespace can take every lock, and no other pod can.
 apiVersion: kustomize.config.k8s.io/v1beta1

@@ -339,6 +339,18 @@ groups:
             whether holders renew after the TTL, and whether nodes restarted or keys were deleted; no_quorum: see the nodes;
             too_late: see RedlockNodeSlow, or raise the TTL.
 
+      - alert: RedlockDeadlock
+        expr: redlock_deadlocks > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: Callers wait for each other at {{ $labels.instance }}
+          description: >-
+            {{ $value | printf "%.0f" }} circles of callers wait for each other, and none of them can go on. First step:
+            `redlockd waits` says who they are; `redlockd revoke` one of the locks, and let callers ask for several locks at
+            once, or always in the same order.
+
       - alert: RedlockReleasedTooLate
         expr: >-
           sum without (outcome) (rate(redlock_requests_total{rpc="Release",outcome="not_held"}[5m]))

@@ -954,6 +954,30 @@ tests:
       - { eval_time: 6m, alertname: RedlockRenewalsFailing, exp_alerts: [] }
       - { eval_time: 10m, alertname: RedlockRenewalsFailing, exp_alerts: [] }
 
+  - name: "RedlockDeadlock: a circle that stays, and one that is broken"
+    interval: 15s
+    input_series:
+      - series: 'redlock_deadlocks{job="redlockd",instance="p1:9464"}'
+        values: '0x3 1x8 0x20'
+      - series: 'redlock_deadlocks{job="redlockd",instance="p2:9464"}'
+        values: '0x3 1x2 0x20'
+    alert_rule_test:
+      - { eval_time: 90s, alertname: RedlockDeadlock, exp_alerts: [] }
+      - eval_time: 2m
+        alertname: RedlockDeadlock
+        exp_alerts:
+          - exp_labels:
+              job: redlockd
+              instance: p1:9464
+              severity: warning
+            exp_annotations:
+              summary: Callers wait for each other at p1:9464
+              description: >-
+                1 circles of callers wait for each other, and none of them can go on. First step: `redlockd waits` says who they
+                are; `redlockd revoke` one of the locks, and let callers ask for several locks at once, or always in the same
+                order.
+      - { eval_time: 4m, alertname: RedlockDeadlock, exp_alerts: [] }
+
   - name: "RedlockLeasesLost: one, for 10 minutes"
     interval: 1m
     input_series:

@@ -2,16 +2,16 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::admission::Caller;
 use crate::audit::{Audit, Facts};
-use crate::coordinator::acquire::attempt::Witness;
+use crate::coordinator::history::{Fate, Witness};
 use crate::coordinator::lease_id::lease_id;
 use crate::coordinator::lock_id::LockId;
 use crate::engine::access::{Right, Rights};
 use crate::engine::fencing::Token;
-use crate::engine::lease::{LockName, LockValue, Owner, Ttl, TtlBounds};
+use crate::engine::lease::{LockName, Owner, Scope, Ttl, TtlBounds};
 
 use super::file::AccessFile;
 use super::{Access, Denied, Identity, Shown, Stranger};
@@ -110,6 +110,14 @@ impl Claim {
         self.judge(Some((Right::See, prefix)), |rights| rights.see_below(prefix))
     }
 
+    /// Whether it may know of what is in a scope, or of a part of it.
+    pub fn may_see(&self, scope: &Scope) -> Result<(), Denied> {
+        match scope {
+            Scope::Name(name) => self.may(Right::See, name.as_str()),
+            Scope::Prefix(prefix) => self.may_see_below(prefix.as_str()),
+        }
+    }
+
     fn judge(&self, asked: Option<Asked<'_>>, allows: impl FnOnce(&Rights) -> bool) -> Result<(), Denied> {
         let Some((made, file)) = self.file() else { return Ok(()) };
         let denied = match (made.identity(file), asked) {
@@ -171,36 +179,29 @@ impl Claim {
         let made = self.0.as_deref()?;
         Some((made.rules.audit.as_deref()?, made.who()))
     }
-
-    /// The same caller, if what becomes of its leases is written down.
-    pub fn witness(&self) -> Option<Self> {
-        let audit = self.0.as_ref()?.rules.audit.as_ref()?;
-        audit.tells_of_leases().then(|| self.clone())
-    }
-
-    /// Writes down what became of a lease, for each of its names.
-    pub fn tell_of_leases(&self, event: &'static str, id: &LockId, more: &[(&'static str, Value)]) {
-        if self.witness().is_some() {
-            id.asked_for().for_each(|(name, value)| self.tell_of_lease(event, name, value, more.to_vec()));
-        }
-    }
-
-    /// Writes down what became of a lease.
-    fn tell_of_lease(&self, event: &'static str, name: &LockName, value: &LockValue, more: Facts) {
-        if let Some(witness) = self.witness() {
-            let lease = lease_id(value.as_str().as_bytes()).to_string();
-            let which = vec![("name", json!(name.as_str())), ("lease", json!(lease))];
-            witness.tell(event, [which, more].concat());
-        }
-    }
 }
 
+/// Writes down what becomes of its leases, if that is wanted: a line for each name.
 impl Witness for Claim {
-    fn sees(&self, id: &LockId, ttl: Ttl, owner: Option<&Owner>) {
-        let token = id.token.map(Token::get);
-        let owner = owner.map_or("", Owner::as_str);
-        let more = [("token", json!(token)), ("ttl_ms", json!(ttl.as_millis())), ("owner", json!(owner))];
-        self.tell_of_leases("granted", id, &more);
+    fn sees(&self, id: &LockId, fate: Fate<'_>) {
+        let Some(made) = self.0.as_deref() else { return };
+        let Some(audit) = made.rules.audit.as_deref().filter(|audit| audit.tells_of_leases()) else { return };
+        let (event, more) = match fate {
+            Fate::Granted { ttl, owner, .. } => {
+                let (token, owner) = (id.token.map(Token::get), owner.map_or("", Owner::as_str));
+                let ttl_ms = ttl.as_millis();
+                ("granted", vec![("token", json!(token)), ("ttl_ms", json!(ttl_ms)), ("owner", json!(owner))])
+            }
+            Fate::Adopted(_) => ("adopted", Vec::new()),
+            Fate::Released => ("released", Vec::new()),
+            Fate::Lost(why) => ("lost", vec![("why", json!(why))]),
+            Fate::Renewed | Fate::ReleasedTooLate => return,
+        };
+        for (name, value) in id.asked_for() {
+            let lease = lease_id(value.as_str().as_bytes()).to_string();
+            let which = [("name", name.as_str().into()), ("lease", lease.into())];
+            audit.tell(event, made.who().into_iter().chain(which).chain(more.iter().cloned()).collect());
+        }
     }
 }
 
@@ -230,9 +231,9 @@ impl Made {
         };
         let peer = self.credentials.as_ref().map(|credentials| credentials.shown.peer()).unwrap_or_default();
         vec![
-            ("identity", json!(identity.map(|known| known.name.clone()).unwrap_or_default())),
+            ("identity", identity.map(|known| known.name.clone()).unwrap_or_default().into()),
             ("by", json!(by)),
-            ("peer", json!(peer)),
+            ("peer", peer.into()),
         ]
     }
 

@@ -19,7 +19,7 @@ pub mod claim;
 pub mod file;
 
 /// Who is let in without showing anything that is known.
-const ANYBODY: &str = "anybody";
+pub const ANYBODY: &str = "anybody";
 
 /// A caller whom the file names.
 #[derive(Clone, Debug, Default)]

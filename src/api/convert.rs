@@ -1,25 +1,29 @@
 //! Messages to domain and back. Past this point no value is bad.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Duration as ProtoDuration;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::attempt::{AcquireSpec, Grant};
-use crate::coordinator::acquire::spec::LineView;
+use crate::coordinator::acquire::spec::{About, LineView};
 use crate::coordinator::holder::{Held, Holding, Vote};
 use crate::coordinator::lease::{Lease, Released};
 use crate::coordinator::listing::{HeldName, Listing};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::watch::{Event, Scope};
+use crate::coordinator::trees::Around;
+use crate::coordinator::watch::Event;
+use crate::engine::digest::share_of;
 use crate::engine::fencing::Token;
-use crate::engine::lease::{LockName, Mode, NamePrefix, Owner, Ttl, TtlBounds};
+use crate::engine::lease::{LockName, Mode, NamePrefix, Owner, Scope, Ttl, TtlBounds};
 use crate::engine::listing::PageSpec;
 use crate::engine::reply::Stored;
 use crate::engine::slots::{MAX_NAME_BYTES, MAX_SLOTS, slot_of};
 use crate::engine::validity::Validity;
 use crate::proto::{self, proto_duration};
-use crate::session::BadField;
+use crate::session::{AtRisk, BadField};
+use crate::trace::Trace;
 
 use super::page_token;
 use super::problem::{bad, shown};
@@ -34,6 +38,7 @@ const MAX_PAGE_SIZE: usize = 1_000;
 /// An Acquire.
 pub fn acquire(
     message: proto::AcquireRequest,
+    about: Arc<About>,
     bounds: &TtlBounds,
     received: Instant,
     deadline: Option<Instant>,
@@ -55,13 +60,20 @@ pub fn acquire(
         name,
         ttl,
         wait: wait(message.wait)?,
-        owner: Owner::new(&message.owner).map_err(|error| bad("owner", format!("{:?} {error}", shown(&message.owner))))?,
+        owner: owner(&message.owner)?,
         token_required: token_required(message.token)?,
         request,
         min_validity_ms: min_validity(message.min_validity, ttl)?,
+        about,
         received,
         deadline,
+        trace: Trace::default(),
+        half: Default::default(),
     })
+}
+
+fn owner(text: &str) -> Result<Option<Owner>, BadField> {
+    Owner::new(text).map_err(|error| bad("owner", format!("{:?} {error}", shown(text))))
 }
 
 /// A lock's name.
@@ -92,7 +104,7 @@ pub fn page(message: &proto::ListRequest) -> Result<PageSpec, BadField> {
         0 => PAGE_SIZE,
         size => MAX_PAGE_SIZE.min(size as usize),
     };
-    Ok(PageSpec { after: after(&message.page_token, &prefix)?, prefix, size, seen_by: None })
+    Ok(PageSpec { after: after(&message.page_token, &prefix)?, prefix, size, seen_by: None, owner: owner(&message.owner)? })
 }
 
 fn after(token: &str, prefix: &NamePrefix) -> Result<Option<LockName>, BadField> {
@@ -117,8 +129,14 @@ pub fn scope(message: proto::WatchRequest) -> Result<Scope, BadField> {
 }
 
 /// How names begin.
-fn prefix(text: &str) -> Result<NamePrefix, BadField> {
+pub fn prefix(text: &str) -> Result<NamePrefix, BadField> {
     NamePrefix::new(text).map_err(|error| bad("prefix", format!("{:?} {error}", shown(text))))
+}
+
+/// Whose locks, as an overview tells it; `None`: anybody's.
+pub fn share(text: &str) -> Result<Option<String>, BadField> {
+    let owner = Owner::new(text).map_err(|error| bad("owner", format!("{:?} {error}", shown(text))))?;
+    Ok(owner.map(|owner| share_of(owner.as_str()).to_owned()))
 }
 
 /// An event for those who watch.
@@ -209,7 +227,7 @@ fn mode(field: i32) -> Result<Mode, BadField> {
 }
 
 /// As messages have it.
-fn mode_name(mode: Mode) -> i32 {
+pub fn mode_name(mode: Mode) -> i32 {
     match mode {
         Mode::Alone => proto::LockMode::Exclusive.into(),
         Mode::Shared => proto::LockMode::Shared.into(),
@@ -344,21 +362,23 @@ pub fn granted_without_token() -> proto::NoToken {
 }
 
 /// The answer to who holds a name.
-pub fn holding(holding: Holding, waiters: usize) -> proto::GetResponse {
+pub fn holding(holding: Holding, around: &Around, waiters: usize, line: Vec<proto::Waiter>) -> proto::GetResponse {
     use proto::get_response::State;
     let state = holding.held.as_ref().map_or(State::Free(proto::Free {}), |held| State::Held(holder(0, held)));
     let votes = holding.votes.into_iter().map(|(node, vote)| node_vote(&node, vote)).collect();
     let holders = holding.sharers.iter().map(|held| holder(0, held)).collect();
-    proto::GetResponse { state: Some(state), votes, waiters: count(waiters), holders }
+    let tree = around.above.as_ref();
+    let tree = tree.map(|(name, held)| proto::TreeHolder { name: name.as_str().to_owned(), holder: Some(holder(0, held)) });
+    proto::GetResponse { state: Some(state), votes, waiters: count(waiters), line, holders, leases_below: around.below, tree }
 }
 
 /// The answer to who holds the slots of a semaphore. It is held if all are; then the one that ends first stands for it.
-pub fn holders(holders: &[(u32, Held)], slots: u32, waiters: usize) -> proto::GetResponse {
+pub fn holders(holders: &[(u32, Held)], slots: u32, waiters: usize, line: Vec<proto::Waiter>) -> proto::GetResponse {
     use proto::get_response::State;
     let first = holders.iter().min_by_key(|(_, held)| held.left).filter(|_| holders.len() == slots as usize);
     let state = first.map_or(State::Free(proto::Free {}), |(slot, held)| State::Held(holder(*slot, held)));
     let holders = holders.iter().map(|(slot, held)| holder(*slot, held)).collect();
-    proto::GetResponse { state: Some(state), votes: Vec::new(), waiters: count(waiters), holders }
+    proto::GetResponse { state: Some(state), waiters: count(waiters), line, holders, ..proto::GetResponse::default() }
 }
 
 fn holder(slot: u32, held: &Held) -> proto::Holder {
@@ -371,6 +391,7 @@ fn holder(slot: u32, held: &Held) -> proto::Holder {
         revoked: held.revoked,
         holders: held.sharers,
         mode: mode_name(held.mode),
+        ..proto::Holder::default()
     }
 }
 
@@ -403,7 +424,18 @@ pub fn listing(listing: Listing, restricted: bool) -> proto::ListResponse {
     }
 }
 
-fn held_lock(held: HeldName) -> proto::HeldLock {
+/// A lease that may be lost soon.
+pub fn at_risk(lease: AtRisk) -> proto::LeaseAtRisk {
+    proto::LeaseAtRisk {
+        name: lease.name.as_str().to_owned(),
+        owner: label(lease.owner.as_ref()),
+        validity: Some(proto_duration(lease.left)),
+        detail: lease.why,
+    }
+}
+
+/// A name of it.
+pub fn held_lock(held: HeldName) -> proto::HeldLock {
     proto::HeldLock {
         name: held.name.as_str().to_owned(),
         owner: label(held.owner.as_ref()),
@@ -415,5 +447,6 @@ fn held_lock(held: HeldName) -> proto::HeldLock {
         mode: mode_name(if held.sharers > 0 { Mode::Shared } else { Mode::Alone }),
         lease: held.lease.to_string(),
         revoked: held.revoked,
+        ..proto::HeldLock::default()
     }
 }

@@ -7,6 +7,8 @@ use crate::access::{Denied, Stranger};
 use crate::admission::{Pool, TooMany};
 use crate::coordinator::acquire::attempt::AcquireFailure;
 use crate::coordinator::{NoQuorum, NodeWord};
+use crate::engine::circles::{Circle, Member};
+use crate::engine::lease::LockName;
 use crate::engine::line::Full;
 use crate::metrics::Outcome;
 use crate::session::BadField;
@@ -62,6 +64,12 @@ pub enum Detail {
     Nodes(&'static str, Vec<NodeWord>),
 }
 
+/// Callers wait for each other.
+const DEADLOCK: &str = "DEADLOCK";
+
+/// So many of them are told of: an answer is a header, of which clients take 8 KB.
+const TOLD_OF: usize = 5;
+
 /// When a failed request may be sent again.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
@@ -104,7 +112,7 @@ impl Failure {
         Self { retry_after: Some(RETRY_AFTER), ..Self::new(Code::ResourceExhausted, message) }
     }
 
-    fn unavailable(reason: &'static str, message: impl Into<String>, words: Vec<NodeWord>) -> Self {
+    pub(super) fn unavailable(reason: &'static str, message: impl Into<String>, words: Vec<NodeWord>) -> Self {
         Self { retry_after: Some(RETRY_AFTER), detail: Detail::Nodes(reason, words), ..Self::new(Code::Unavailable, message) }
     }
 
@@ -122,6 +130,26 @@ impl Failure {
         )
     }
 
+    /// Callers wait for each other, and this one goes.
+    fn deadlock(Circle(members): &Circle) -> Self {
+        let said = |member: &Member| {
+            let Member { waiter, wants, holds, proxy } = member;
+            let who = if waiter.owner.is_empty() { "a caller without a label" } else { &waiter.owner };
+            // Who wants all that is below a name waits for that name.
+            let called = |name: &LockName| name.top().unwrap_or(name.as_str()).to_owned();
+            format!("{who} at {proxy} holds {} and waits for {}", called(&holds.name), called(wants))
+        };
+        let lines: Vec<String> = members.iter().take(TOLD_OF).map(said).collect();
+        let more = members.len().saturating_sub(TOLD_OF);
+        let more = if more > 0 { format!("\n  and {more} more") } else { String::new() };
+        let message = format!(
+            "callers wait for each other, and this one came last: give back what you hold, and begin anew\n  {}{more}",
+            lines.join("\n  ")
+        );
+        const KEYS: [&str; TOLD_OF] = ["1", "2", "3", "4", "5"];
+        Self { detail: Detail::Facts(DEADLOCK, KEYS.into_iter().zip(lines).collect()), ..Self::new(Code::Aborted, message) }
+    }
+
     /// This proxy is shutting down.
     pub fn draining() -> Self {
         Self::unavailable("SHUTTING_DOWN", "this proxy is shutting down; ask another one", Vec::new())
@@ -137,6 +165,7 @@ impl Failure {
     /// What is counted for it.
     pub fn outcome(&self) -> Outcome {
         match self.code {
+            Code::Aborted if matches!(self.detail, Detail::Facts(DEADLOCK, _)) => Outcome::Deadlock,
             Code::Cancelled | Code::Aborted => Outcome::Cancelled,
             Code::InvalidArgument | Code::NotFound | Code::FailedPrecondition => Outcome::InvalidArgument,
             Code::DeadlineExceeded => Outcome::DeadlineExceeded,
@@ -157,7 +186,10 @@ impl From<BadField> for Failure {
 
 impl From<NoQuorum> for Failure {
     fn from(NoQuorum { needed, nodes }: NoQuorum) -> Self {
-        let message = format!("no quorum: {needed} of {} nodes have to answer", nodes.len());
+        let message = match needed {
+            0 => "no group of nodes can be asked for this now".to_owned(),
+            _ => format!("no quorum: {needed} of {} nodes have to answer", nodes.len()),
+        };
         Self::unavailable("NO_QUORUM", message, nodes)
     }
 }
@@ -215,6 +247,7 @@ impl From<AcquireFailure> for Failure {
                 ),
                 Vec::new(),
             ),
+            AcquireFailure::Circle(circle) => Self::deadlock(&circle),
             AcquireFailure::Draining => Self::draining(),
             AcquireFailure::Deadline => Self::deadline_exceeded(),
             AcquireFailure::LineFull(Full { waiters, expected }) => {

@@ -1,46 +1,61 @@
 //! What every face of a proxy does, once: who calls, whether there is room, until when it is awaited, and what is counted. Messages come in and
 //! messages go out; how they travel is up to the face.
 //!
-//! [`operators`] is what they ask besides. [`convert`] is all between messages and domain, [`failure`] all between failures and what clients are told; [`session`] is both for
+//! [`operators`] is what they ask besides, and `overview` what people look at. [`convert`] is all between messages and domain, [`failure`] all between failures and what clients are told; [`session`] is both for
 //! sessions, [`watch`] for those who watch, and [`page_token`] says where a list goes on.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::HeaderMap;
 use tokio::time::Instant;
 
 use crate::access::claim::{Claim, Credentials, Rules};
 use crate::admission::{Caller, Gate, Peer, Place, Pool, TooMany};
-use crate::coordinator::Coordinator;
 use crate::coordinator::acquire::attempt::{AcquireFailure, Grant};
+use crate::coordinator::acquire::spec::About;
 use crate::coordinator::company::Company;
 use crate::coordinator::lease::Released;
 use crate::engine::access::Right;
 use crate::engine::lease::TtlBounds;
+use crate::groups::Groups;
 use crate::metrics::{Outcome, Rpc};
+use crate::otlp::Traces;
 use crate::proto;
 use crate::session::Sessions;
+use crate::trace::Trace;
 
 mod bundle;
 pub mod convert;
+mod described;
 pub mod failure;
+mod groups;
+mod history;
 pub mod operators;
+mod overview;
 pub mod page_token;
 pub mod problem;
 pub mod session;
+mod waits;
 pub mod watch;
 
 use failure::Failure;
+use overview::Overviews;
 
 /// All that can be asked of a proxy, by one caller.
 #[derive(Clone)]
 pub struct Api {
-    coordinator: Arc<Coordinator>,
+    coordinator: Arc<Groups>,
     sessions: Arc<Sessions>,
     gate: Arc<Gate>,
     ttls: TtlBounds,
     rules: Rules,
     caller: Caller,
+    /// What is known of its caller, whatever it asks.
+    about: Arc<About>,
+    traces: Option<Arc<Traces>>,
+    overviews: Arc<Overviews>,
 }
 
 /// When a request came, when its client stops listening, and who that is.
@@ -48,6 +63,7 @@ pub struct Arrival {
     received: Instant,
     deadline: Option<Instant>,
     claim: Claim,
+    trace: Trace,
 }
 
 /// An answer with what is counted for it.
@@ -55,14 +71,21 @@ type Answer<T> = Result<(T, Outcome), Failure>;
 
 impl Api {
     /// Over a cluster, by these rules.
-    pub fn new(coordinator: Arc<Coordinator>, gate: Arc<Gate>, ttls: TtlBounds, rules: Rules) -> Self {
+    pub fn new(coordinator: Arc<Groups>, gate: Arc<Gate>, ttls: TtlBounds, rules: Rules) -> Self {
         let sessions = Sessions::new(coordinator.clone(), gate.clone());
-        Self { coordinator, sessions, gate, ttls, rules, caller: Caller::default() }
+        let (caller, about, overviews) = (Caller::default(), Arc::default(), Arc::default());
+        Self { coordinator, sessions, gate, ttls, rules, caller, about, traces: None, overviews }
+    }
+
+    /// The same, of whose calls some are followed.
+    pub fn followed_by(self, traces: Option<Arc<Traces>>) -> Self {
+        Self { traces, ..self }
     }
 
     /// The same for callers from there.
     pub fn to(&self, peer: Peer) -> Self {
-        Self { caller: self.gate.caller(peer), ..self.clone() }
+        let about = Arc::new(About { peer: peer.to_string(), ..About::default() });
+        Self { caller: self.gate.caller(peer), about, ..self.clone() }
     }
 
     /// Its caller's number, and who else is here.
@@ -80,14 +103,15 @@ impl Api {
         self.rules.ask_who_calls()
     }
 
-    /// A request has come, for which its client waits so long.
-    pub fn arrival(&self, timeout: Option<Duration>, credentials: Option<Credentials>) -> Arrival {
+    /// A request has come, for which its client waits so long. `headers` may say that somebody follows it.
+    pub fn arrival(&self, headers: &HeaderMap, timeout: Option<Duration>, credentials: Option<Credentials>) -> Arrival {
         let received = self.coordinator.now();
         // Less a margin that lets our own answer arrive before the transport's.
         let margin = |timeout: Duration| (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(10));
         // A timeout of centuries is none.
         let deadline = timeout.and_then(|timeout| received.checked_add(timeout.saturating_sub(margin(timeout))));
-        Arrival { received, deadline, claim: Claim::new(&self.rules, credentials) }
+        let trace = self.traces.as_ref().map(|traces| traces.call(headers, received)).unwrap_or_default();
+        Arrival { received, deadline, claim: Claim::new(&self.rules, credentials), trace }
     }
 
     /// Ends when nothing is being served, the last attempt has ended, and every node that can be reached has done what it was told. To be called
@@ -101,25 +125,37 @@ impl Api {
         }
     }
 
-    /// Counts a request, bounds how many there are, and holds the client's deadline.
+    /// Counts a request, bounds how many there are, and holds the client's deadline. `work` stays where it is: it is large, and would be copied.
     async fn serve<T>(
         &self,
         rpc: Rpc,
         pool: Pool,
         arrival: &Arrival,
-        work: impl Future<Output = Answer<T>>,
+        work: Pin<&mut impl Future<Output = Answer<T>>>,
     ) -> Result<T, Failure> {
         // Counted as cancelled if this future is dropped.
-        let mut passage = self.gate.begin(rpc, arrival.received);
+        let mut passage = self.gate.begin(rpc, arrival.received).followed_by(&arrival.trace);
         let answer = match passage.admit(pool, &arrival.claim.caller(&self.caller)) {
             Err(full) => Err(full.into()),
             Ok(()) => {
                 let is_modest = passage.is_modest();
-                let work = async { if is_modest { self.coordinator.at_once(work).await } else { work.await } };
+                let meanwhile = async {
+                    if is_modest {
+                        self.coordinator.hurry().await;
+                    }
+                    self.coordinator.deadline(arrival.deadline).await;
+                };
+                let work = async {
+                    match arrival.trace.is_followed() {
+                        // Kept apart: nearly no call needs room for it.
+                        true => Box::pin(arrival.trace.over(work)).await,
+                        false => work.await,
+                    }
+                };
                 tokio::select! {
                     biased;
                     answer = work => answer,
-                    () = self.coordinator.deadline(arrival.deadline) => Err(Failure::deadline_exceeded()),
+                    () = meanwhile => Err(Failure::deadline_exceeded()),
                 }
             }
         };
@@ -135,20 +171,31 @@ impl Api {
     ) -> Result<(proto::AcquireResponse, Option<Grant>), Failure> {
         let waits = message.wait.is_some_and(|wait| wait.seconds > 0 || wait.nanos > 0);
         let pool = if waits { Pool::Waiters } else { Pool::Requests };
-        self.serve(Rpc::Acquire, pool, &arrival, self.try_acquire(message, &arrival)).await
+        self.serve(Rpc::Acquire, pool, &arrival, pin!(self.try_acquire(message, &arrival))).await
     }
 
     async fn try_acquire(
         &self,
         message: proto::AcquireRequest,
-        &Arrival { received, deadline, ref claim }: &Arrival,
+        &Arrival { received, deadline, ref claim, ref trace }: &Arrival,
     ) -> Answer<(proto::AcquireResponse, Option<Grant>)> {
-        let mut spec = convert::acquire(message, &claim.ttls(&self.ttls), received, deadline)?;
+        let about = waits::about(&message, &self.about, claim)?;
+        let mut spec = convert::acquire(message, about, &claim.ttls(&self.ttls), received, deadline)?;
         claim.may_all(Right::Lock, spec.names())?;
+        if spec.bundle.is_some() {
+            groups::together(&self.coordinator, spec.names())?;
+        }
+        spec.trace.clone_from(trace);
         spec.request.iter_mut().for_each(|(number, _)| claim.mark(number));
         let ttl = spec.ttl;
-        let grant = match self.coordinator.acquire(spec).await {
-            Ok(grant) => grant.witnessed_by(claim.witness()),
+        let outcome = if spec.about.takes_over {
+            claim.may(Right::Force, spec.name.as_str())?;
+            Box::pin(self.sessions.take_over(spec, claim)).await?
+        } else {
+            self.coordinator.acquire(spec).await
+        };
+        let grant = match outcome {
+            Ok(grant) => grant.witnessed_by(claim.clone()),
             Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
                 let contended = convert::contended(owner, retry_after, sharers, line, name.as_ref());
                 let outcome = Some(proto::acquire_response::Outcome::Contended(contended));
@@ -175,13 +222,11 @@ impl Api {
             }
             arrival.claim.is_known()?;
             let released = self.coordinator.release_and_keep(&id, keep_for).await?;
-            if released == Released::Released {
-                arrival.claim.tell_of_leases("released", &id, &[]);
-            }
+            self.coordinator.tell(&id, released.fate(), arrival.received, &arrival.claim);
             let outcome = if released == Released::Released { Outcome::Released } else { Outcome::NotHeld };
             Ok((proto::ReleaseResponse { outcome: convert::release_outcome(released).into() }, outcome))
         };
-        self.serve(Rpc::Release, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::Release, Pool::Requests, &arrival, pin!(work)).await
     }
 
     /// Lets a lease last from now.
@@ -197,12 +242,10 @@ impl Api {
                 true => self.coordinator.let_others_in(&id, ttl, arrival.received).await?,
                 false => self.coordinator.renew(&id, ttl, arrival.received).await?,
             };
-            if !lease.held {
-                arrival.claim.tell_of_leases("lost", &id, &[]);
-            }
+            self.coordinator.tell(&id, lease.fate(), self.coordinator.now(), &arrival.claim);
             Ok((convert::renewed(lease), if lease.held { Outcome::Renewed } else { Outcome::Lost }))
         };
-        self.serve(Rpc::Renew, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::Renew, Pool::Requests, &arrival, pin!(work)).await
     }
 
     /// Whether a lease still holds.
@@ -213,7 +256,7 @@ impl Api {
             let lease = self.coordinator.check(&id, arrival.received).await?;
             Ok((convert::checked(lease, &id), if lease.held { Outcome::Held } else { Outcome::NotHeld }))
         };
-        self.serve(Rpc::Check, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::Check, Pool::Requests, &arrival, pin!(work)).await
     }
 
     /// Who holds a name.
@@ -222,16 +265,21 @@ impl Api {
             let name = convert::name(&message.name)?;
             arrival.claim.may(Right::See, name.as_str())?;
             let slots = convert::slots(message.slots, &name)?;
+            let (line, waiters) = (self.line(&name), self.coordinator.waiters(&name));
             if slots > 1 {
-                let holders = self.coordinator.holders(&name, slots).await?;
+                let (holders, line) = futures::join!(self.coordinator.holders(&name, slots), line);
+                let holders = holders?;
                 let outcome = if holders.len() == slots as usize { Outcome::Held } else { Outcome::Free };
-                return Ok((convert::holders(&holders, slots, self.coordinator.waiters(&name)), outcome));
+                let answer = convert::holders(&holders, slots, waiters, line);
+                return Ok((self.describe(&name, answer).await, outcome));
             }
-            let holding = self.coordinator.get(&name).await?;
+            let (holding, around, line) = futures::join!(self.coordinator.get(&name), self.coordinator.around(&name), line);
+            let (holding, mut around) = (holding?, around?);
+            around.above.take_if(|(above, _)| arrival.claim.may(Right::See, above.as_str()).is_err());
             let outcome = if holding.held.is_some() { Outcome::Held } else { Outcome::Free };
-            Ok((convert::holding(holding, self.coordinator.waiters(&name)), outcome))
+            Ok((self.describe(&name, convert::holding(holding, &around, waiters, line)).await, outcome))
         };
-        self.serve(Rpc::Get, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::Get, Pool::Requests, &arrival, pin!(work)).await
     }
 
     /// Which names are held.
@@ -242,9 +290,11 @@ impl Api {
             page.seen_by = arrival.claim.sight();
             let _place = self.gate.enter(Pool::Lists, &arrival.claim.caller(&self.caller))?;
             let listing = self.coordinator.list(&page).await?;
-            Ok((convert::listing(listing, page.seen_by.is_some()), Outcome::Ok))
+            let mut answer = convert::listing(listing, page.seen_by.is_some());
+            self.describe_all(&mut answer.locks).await;
+            Ok((answer, Outcome::Ok))
         };
-        self.serve(Rpc::List, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::List, Pool::Requests, &arrival, pin!(work)).await
     }
 
     /// Whether a caller is known. For what is not for locks.

@@ -1,110 +1,57 @@
 //! What operators ask: how the servers are, who a caller is, and to take a lock away.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost_types::Duration as ProtoDuration;
-use serde_json::{Value, json};
-use tracing::warn;
 
-use crate::access::{Denied, Identity, Stranger};
+use crate::access::claim::{Claim, Credentials};
+use crate::access::{ANYBODY, Denied, Identity, Stranger};
 use crate::admission::Pool;
 use crate::coordinator::revoke::{Manner, Revoked, Taken};
 use crate::coordinator::{Condition, ServerView};
 use crate::engine::access::Right;
-use crate::engine::lease::{LeaseId, LockName, Owner};
+use crate::engine::lease::{LeaseId, Owner};
 use crate::engine::membership::VoteStatus;
 use crate::metrics::{Outcome, Rpc};
 use crate::proto::{self, proto_duration};
-use crate::session::BadField;
+use crate::session::{BadField, Revocation};
 
 use super::convert::{label, name};
 use super::failure::{Code, Failure};
 use super::problem::{bad, shown};
+use super::waits::MAX_REASON;
 use super::{Api, Arrival};
 
 impl Api {
-    /// The servers, as this proxy sees them.
-    pub async fn list_nodes(&self, arrival: Arrival) -> Result<proto::ListNodesResponse, Failure> {
-        let work = async {
-            arrival.claim.may(Right::Operate, "")?;
-            let nodes = self.coordinator.nodes().into_iter();
-            let lock = nodes.map(|node| node_status(node, proto::NodeRole::Lock));
-            let fence = self.coordinator.fence().map(|fence| node_status(fence, proto::NodeRole::Fence));
-            // Both numbers are at most MAX_NODES.
-            let response = proto::ListNodesResponse {
-                nodes: lock.chain(fence).collect(),
-                quorum: self.coordinator.quorum().size() as u32,
-                voting: self.coordinator.voting() as u32,
-            };
-            Ok((response, Outcome::Ok))
-        };
-        self.serve(Rpc::ListNodes, Pool::Requests, &arrival, work).await
-    }
-
     /// Who calls, as far as that is known, and what it may do.
     pub async fn who_am_i(&self, arrival: Arrival) -> Result<proto::WhoAmIResponse, Failure> {
         let work = async { Ok((identity(arrival.claim.known()), Outcome::Ok)) };
-        self.serve(Rpc::WhoAmI, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::WhoAmI, Pool::Requests, &arrival, pin!(work)).await
     }
 
     /// Takes a lock away from its holder.
     pub async fn revoke(&self, message: proto::RevokeRequest, arrival: Arrival) -> Result<proto::RevokeResponse, Failure> {
         let work = async {
-            let Revocation { name, reason, lease, manner } = revocation(message)?;
-            arrival.claim.may(Right::Force, name.as_str())?;
-            let now = manner == Manner::Now;
-            let facts = || vec![("name", json!(name.as_str())), ("reason", json!(reason)), ("now", json!(now))];
-            arrival.claim.ensure("revoke", facts()).await?;
-            let mut all = if lease.is_some() { Vec::new() } else { self.coordinator.leases(&name).await? };
-            // The one who has it longest comes last: when that lease has ended, the lock is free.
-            let last = if all.len() > 1 { Some(all.remove(0)) } else { lease };
-            for lease in all.into_iter().filter(|_| last != lease) {
-                let revoked = self.coordinator.revoke(&name, Some(lease), manner).await?;
-                self.tell_revoked(&revoked, &arrival, &reason, facts());
-            }
-            let revoked = match self.coordinator.revoke(&name, last, manner).await? {
-                // It has ended meanwhile.
-                Revoked::Other(_) if last != lease => Revoked::Free,
-                revoked => revoked,
-            };
-            self.tell_revoked(&revoked, &arrival, &reason, facts());
+            let revocation = revocation(message)?;
+            arrival.claim.may(Right::Force, revocation.name.as_str())?;
+            let revoked = self.sessions.revoke(&revocation, &arrival.claim).await??;
             let outcome = if matches!(revoked, Revoked::Free) { Outcome::Free } else { Outcome::Ok };
             Ok((answer(revoked)?, outcome))
         };
-        self.serve(Rpc::Revoke, Pool::Requests, &arrival, work).await
+        self.serve(Rpc::Revoke, Pool::Requests, &arrival, pin!(work)).await
     }
 }
 
 impl Api {
-    /// The log, the audit file, and the session of the holder, if it is here.
-    fn tell_revoked(&self, revoked: &Revoked, arrival: &Arrival, reason: &str, facts: Vec<(&'static str, Value)>) {
-        let (Revoked::Ending(taken) | Revoked::Deleted(taken)) = revoked else { return };
-        let by = arrival.claim.known().ok().flatten().map_or("an operator".to_owned(), |identity| identity.name.clone());
-        let (lease, owner) = (taken.lease.to_string(), taken.owner.as_ref().map_or("", Owner::as_str));
-        let name = facts.iter().find(|(fact, _)| *fact == "name").map(|(_, name)| name.clone()).unwrap_or_default();
-        let now = matches!(revoked, Revoked::Deleted(_));
-        warn!(name = name.as_str(), lease, owner, %by, reason, now, "a lock was revoked");
-        let of_whom = vec![("lease", json!(lease)), ("owner", json!(owner))];
-        arrival.claim.tell("revoked", [facts, of_whom].concat());
-        self.sessions.revoked(&taken.value, &format!("revoked by {by}: {reason}"));
+    /// Who shows this, if an access file knows it and lets it take this lock away. What anybody may do, nobody in particular does.
+    pub fn forcer(&self, name: &str, credentials: Option<Credentials>) -> Option<String> {
+        let identity = Claim::new(&self.rules, credentials).known().ok().flatten()?;
+        let is_somebody = identity.name != ANYBODY;
+        (is_somebody && identity.rights.allow(Right::Force, name)).then(|| identity.name.clone())
     }
 }
-
-/// What is to be revoked, and why.
-struct Revocation {
-    /// Of which lock.
-    name: LockName,
-    /// One line.
-    reason: String,
-    /// Only this lease.
-    lease: Option<LeaseId>,
-    /// How.
-    manner: Manner,
-}
-
-/// The longest reason, in bytes.
-const MAX_REASON: usize = 256;
 
 /// A Revoke.
 fn revocation(message: proto::RevokeRequest) -> Result<Revocation, BadField> {
@@ -172,7 +119,7 @@ fn identity(known: Result<Option<Arc<Identity>>, Stranger>) -> proto::WhoAmIResp
 }
 
 /// A server's state.
-fn node_status(server: ServerView, role: proto::NodeRole) -> proto::NodeStatus {
+pub(super) fn node_status(server: ServerView, role: proto::NodeRole) -> proto::NodeStatus {
     let (condition, detail) = server.condition();
     let ServerView { address, status } = server;
     let state = match condition {
@@ -201,6 +148,7 @@ fn node_status(server: ServerView, role: proto::NodeRole) -> proto::NodeStatus {
         clock_offset: status.clock.offset.map(signed_duration),
         clock_drift_ratio: status.clock.rate,
         votes_lost: status.votes_lost,
+        group: String::new(),
     }
 }
 

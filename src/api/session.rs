@@ -9,7 +9,9 @@ use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _};
 use tokio::time::Instant;
 
+use crate::access::claim::Claim;
 use crate::admission::Passage;
+use crate::coordinator::acquire::spec::About;
 use crate::engine::fencing::Token;
 use crate::engine::lease::{Ttl, TtlBounds};
 use crate::engine::schedule::Hindrance;
@@ -26,7 +28,7 @@ use crate::session::{
 use super::convert;
 use super::failure::{Code, Failure};
 use super::problem::bad;
-use super::{Api, Arrival};
+use super::{Api, Arrival, waits};
 
 /// What comes from a client.
 pub enum Said {
@@ -46,12 +48,18 @@ impl Api {
     pub fn session(
         &self,
         said: impl Stream<Item = Said> + Send + 'static,
-        Arrival { received, deadline, claim }: Arrival,
+        Arrival { received, deadline, claim, .. }: Arrival,
     ) -> Result<Responses, Failure> {
         let (coordinator, ttls, refusal) = (self.coordinator.clone(), self.ttls, Refusal::default());
-        let (refused, by) = (refusal.clone(), claim.clone());
+        let (refused, by, about, traces) = (refusal.clone(), claim.clone(), self.about.clone(), self.traces.clone());
         let inbound = move |said| match said {
-            Said::Message(message) => Inbound::Message(read(message, &by.ttls(&ttls), coordinator.now())),
+            Said::Message(message) => {
+                let mut message = read(message, (&by, &about), &by.ttls(&ttls), coordinator.now());
+                if let (Some(traces), Request::Acquire(spec, _)) = (&traces, &mut message.request) {
+                    spec.trace = traces.message(message.received);
+                }
+                Inbound::Message(message)
+            }
             Said::Ended => Inbound::Ended,
             Said::Broken(why) => {
                 why.into_iter().for_each(|why| drop(refused.set(why)));
@@ -75,18 +83,27 @@ impl Api {
     }
 }
 
-fn read(message: proto::SessionRequest, ttls: &TtlBounds, received: Instant) -> Message {
-    let request = request(message.message, ttls, received).unwrap_or_else(Request::Invalid);
+/// Who sends a message, and what is known of it.
+type Sender<'a> = (&'a Claim, &'a Arc<About>);
+
+fn read(message: proto::SessionRequest, sender: Sender<'_>, ttls: &TtlBounds, received: Instant) -> Message {
+    let request = request(message.message, sender, ttls, received).unwrap_or_else(Request::Invalid);
     Message { seq: message.seq, received, request }
 }
 
-fn request(message: Option<Asked>, ttls: &TtlBounds, received: Instant) -> Result<Request, BadField> {
+fn request(
+    message: Option<Asked>,
+    (claim, about): Sender<'_>,
+    ttls: &TtlBounds,
+    received: Instant,
+) -> Result<Request, BadField> {
     Ok(match message {
         None => return Err(bad("message", "is not set, or is of a kind that this proxy does not know")),
         Some(Asked::Open(open)) => Request::Open(options(open)?),
         Some(Asked::Acquire(acquire)) => {
             let asked = acquire.request.ok_or_else(|| bad("request", "is not set"))?;
-            let (spec, max_hold) = (convert::acquire(asked, ttls, received, None)?, max_hold(acquire.max_hold)?);
+            let about = waits::about(&asked, about, claim)?;
+            let (spec, max_hold) = (convert::acquire(asked, about, ttls, received, None)?, max_hold(acquire.max_hold)?);
             if let Some(hold) = max_hold.filter(|hold| hold.as_millis() < spec.min_validity_ms.into()) {
                 let problem = format!(
                     "is {hold:?}, which is less than the min_validity of {} ms that is asked for",
@@ -251,6 +268,7 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
             Failure::exhausted(format!("{UNANSWERED} messages of this session are being carried out; nothing was done"))
         }
         SessionFailure::TooMany(full) => full.into(),
+        SessionFailure::Unwritten(why) => why.into(),
         SessionFailure::Denied(denied) => denied.into(),
     };
     let retry_after = failure.retry_after.map(proto_duration);

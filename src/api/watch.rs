@@ -7,9 +7,8 @@ use tokio::time::Instant;
 
 use crate::access::claim::Claim;
 use crate::admission::{Passage, Place, Pool};
-use crate::coordinator::Coordinator;
-use crate::coordinator::watch::{Scope, Watch};
 use crate::engine::access::Right;
+use crate::groups::{self, Groups};
 use crate::metrics::Rpc;
 use crate::proto;
 
@@ -20,8 +19,8 @@ use super::{Api, Arrival, convert};
 pub type Events = BoxStream<'static, Result<proto::WatchResponse, Failure>>;
 
 struct Watching {
-    coordinator: Arc<Coordinator>,
-    watch: Watch,
+    coordinator: Arc<Groups>,
+    watch: groups::Watching,
     claim: Claim,
     deadline: Option<Instant>,
     _place: Place,
@@ -37,8 +36,10 @@ impl Watching {
                 biased;
                 () = self.coordinator.draining() => break Failure::draining(),
                 () = self.coordinator.deadline(self.deadline) => break Failure::deadline_exceeded(),
-                // Its other end is dropped with this one.
-                event = self.watch.next() => convert::event(event?),
+                event = self.watch.next() => match event {
+                    Ok(event) => convert::event(event),
+                    Err(unknown) => break unknown.into(),
+                },
             };
             match self.seen(event) {
                 Ok(None) => {}
@@ -70,24 +71,22 @@ impl Api {
     pub fn watch(
         &self,
         message: proto::WatchRequest,
-        Arrival { received, deadline, claim }: Arrival,
+        Arrival { received, deadline, claim, .. }: Arrival,
     ) -> Result<Events, Failure> {
         let mut passage = self.gate.begin(Rpc::Watch, received);
         let scope = convert::scope(message).map_err(Failure::from).and_then(|scope| {
-            match &scope {
-                Scope::Name(name) => claim.may(Right::See, name.as_str())?,
-                Scope::Prefix(prefix) => claim.may_see_below(prefix.as_str())?,
-            }
+            claim.may_see(&scope)?;
             Ok(scope)
         });
         let caller = claim.caller(&self.caller);
         let place = |scope| {
             passage.is_in_time(&caller)?;
-            Ok((scope, self.gate.enter(Pool::Watches, &caller)?))
+            let place = self.gate.enter(Pool::Watches, &caller)?;
+            Ok((self.coordinator.watch(scope)?, place))
         };
         match scope.and_then(place) {
-            Ok((scope, place)) => {
-                let (coordinator, watch) = (self.coordinator.clone(), self.coordinator.watch(scope));
+            Ok((watch, place)) => {
+                let coordinator = self.coordinator.clone();
                 let watching = Watching { coordinator, watch, claim, deadline, _place: place, passage: Some(passage) };
                 let next = async |mut watching: Watching| Some((watching.next().await?, watching));
                 Ok(Box::pin(stream::unfold(watching, next)))

@@ -1,13 +1,13 @@
 //! The thread that writes: many lines at a time, equal ones counted, and a word for those that are missing.
 
 use std::collections::HashMap;
-use std::io;
+use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, SystemTime};
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tracing::{info, warn};
 
 use crate::metrics::Metrics;
@@ -24,6 +24,9 @@ const KINDS: usize = 1_024;
 
 /// Between looks whether something is to be told that nothing new leads to.
 const TICK: Duration = Duration::from_secs(1);
+
+/// After it has written all that there was: to be woken for each line would cost the thread that serves a system call each.
+const GATHER: Duration = Duration::from_millis(5);
 
 /// Written at a time.
 const PIECE: usize = 64 * 1024;
@@ -67,6 +70,7 @@ impl Writer {
                 self.obey(order);
                 next = if self.buffer.len() < PIECE { orders.try_recv().ok() } else { None };
             }
+            let has_all = self.buffer.len() < PIECE;
             self.tell_of_more(is_last);
             // It has said so, and counted what is missing.
             if self.flush().is_ok() {
@@ -74,6 +78,9 @@ impl Writer {
             }
             if is_last {
                 return;
+            }
+            if has_all {
+                std::thread::sleep(GATHER);
             }
         }
     }
@@ -134,16 +141,15 @@ impl Writer {
     }
 
     fn put(&mut self, line: &Line, count: u64) {
-        let mut object = Map::new();
-        object.insert("time".to_owned(), json!(humantime::format_rfc3339_millis(line.at).to_string()));
-        object.insert("proxy".to_owned(), self.proxy.clone());
-        object.insert("event".to_owned(), json!(line.event));
-        object.extend(line.facts.iter().map(|(name, fact)| ((*name).to_owned(), fact.clone())));
-        if line.like.is_some() || line.event == "gap" {
-            object.insert("count".to_owned(), json!(count));
+        let count = (line.like.is_some() || line.event == "gap").then(|| ("count", json!(count)));
+        let (time, out) = (humantime::format_rfc3339_millis(line.at), &mut self.buffer);
+        // Memory takes everything. Events and the names of facts are words of ours, with nothing to escape.
+        let _ = write!(out, r#"{{"time":"{time}","proxy":{},"event":"{}""#, self.proxy, line.event);
+        for (name, fact) in line.facts.iter().chain(&count) {
+            [",\"", name, "\":"].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+            let _ = serde_json::to_writer(&mut *out, fact);
         }
-        self.buffer.extend_from_slice(Value::Object(object).to_string().as_bytes());
-        self.buffer.push(b'\n');
+        out.extend_from_slice(b"}\n");
     }
 
     fn flush(&mut self) -> Result<(), String> {

@@ -38,6 +38,12 @@ pub struct AcquireArgs {
     /// Public label of the holder [default: user@host:pid]
     #[arg(long)]
     owner: Option<String>,
+    /// Why, for everyone who asks who has the lock: at most 256 bytes
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+    reason: String,
+    /// The newest wins: revoke the lease of whoever has the lock, then wait for it. Needs the right `force`
+    #[arg(long)]
+    take_over: bool,
     /// Take the lock even if the fencing counter can not be reached
     #[arg(long)]
     best_effort_token: bool,
@@ -65,6 +71,8 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
         owner: args.owner.unwrap_or_else(default_owner),
         token: token.into(),
         slots: args.slots.unwrap_or_default(),
+        reason: args.reason,
+        take_over: args.take_over,
         mode: match (args.shared, args.subtree || args.names.len() > 1) {
             (true, _) => proto::LockMode::Shared,
             (false, true) => proto::LockMode::All,

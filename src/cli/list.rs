@@ -10,6 +10,7 @@ use crate::proto::lock_service_client::LockServiceClient;
 use crate::proto::{HeldLock, ListRequest};
 use crate::text;
 
+use super::table::{Side, Table};
 use super::{CliError, ClientArgs, ExitCode, Output, millis, object, people};
 
 /// A page takes as long as the nodes take to look at all their keys.
@@ -25,6 +26,9 @@ pub struct ListArgs {
     /// How the names begin [default: all names]
     #[arg(default_value = "", hide_default_value = true)]
     prefix: String,
+    /// Only those of the holder with this label
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "LABEL")]
+    owner: String,
     /// Locks to ask for at a time, 1 to 1000: the nodes look at all their keys each time
     #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = value_parser!(u32).range(1..=1_000))]
     page_size: u32,
@@ -39,12 +43,14 @@ pub struct ListArgs {
 pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
     let mut client = LockServiceClient::new(args.client.connect(Duration::ZERO, PATIENCE).await?);
     let page_size = args.page_size.min(args.limit.unwrap_or(u32::MAX));
-    let mut request = ListRequest { prefix: args.prefix, page_size, page_token: String::new() };
+    let mut request = ListRequest { prefix: args.prefix, page_size, page_token: String::new(), owner: args.owner };
     let (mut listed, limit) = (0, args.limit.map_or(usize::MAX, |limit| limit as usize));
     let is_table = args.client.output == Output::Text;
     let mut lines = if is_table { vec![head()] } else { Vec::new() };
     loop {
-        let page = client.list(request.clone()).await?.into_inner();
+        let mut page = client.list(request.clone()).await?.into_inner();
+        // Earlier proxies list all.
+        page.locks.retain(|lock| request.owner.is_empty() || lock.owner == request.owner);
         let locks = page.locks.iter().take(limit - listed);
         listed = limit.min(listed + page.locks.len());
         let is_last = page.next_page_token.is_empty() || listed == limit;
@@ -88,18 +94,15 @@ fn fields(lock: &HeldLock) -> Map<String, Value> {
     fields
 }
 
+const TABLE: Table = Table(&[(32, Side::Left), (25, Side::Left), (7, Side::Right), (5, Side::Right), (7, Side::Right)]);
+
 fn head() -> String {
-    table_line("NAME", "OWNER", "TIME LEFT", "TOKEN", "NODES", "WAITERS")
+    TABLE.row(&["NAME", "OWNER", "LEFT", "NODES", "IN LINE"])
 }
 
 fn row(lock: &HeldLock) -> String {
-    let (left, token) = (people(millis(lock.time_left)), lock.fencing_token.map(|token| token.to_string()));
-    let (nodes, waiters) = (lock.nodes.to_string(), lock.waiters.to_string());
+    let (left, nodes, waiters) = (people(millis(lock.time_left)), lock.nodes.to_string(), lock.waiters.to_string());
     // The one who has it longest, and how many share it besides.
     let owner = if lock.holders > 1 { format!("{} +{}", lock.owner, lock.holders - 1) } else { lock.owner.clone() };
-    table_line(&text::name(&lock.name), &owner, &left, token.as_deref().unwrap_or("-"), &nodes, &waiters)
-}
-
-fn table_line(name: &str, owner: &str, left: &str, token: &str, nodes: &str, waiters: &str) -> String {
-    format!("{name:<32} {owner:<24} {left:>14} {token:>17} {nodes:>5} {waiters:>7}")
+    TABLE.row(&[&text::name(&lock.name), &owner, &left, &nodes, &waiters])
 }

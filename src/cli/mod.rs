@@ -4,9 +4,10 @@ use std::fmt;
 use std::io::{IsTerminal, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, ValueEnum};
+use futures::future::join_all;
 use serde_json::{Map, Value};
 use tonic::{Code, Status};
 
@@ -16,12 +17,17 @@ use crate::{clock, text};
 
 pub mod acquire;
 pub mod get;
+pub mod groups;
+pub mod history;
 pub mod list;
 pub mod nodes;
 pub mod release;
 pub mod renew;
 pub mod revoke;
 pub mod run;
+mod table;
+pub mod top;
+pub mod waits;
 pub mod watch;
 pub mod whoami;
 
@@ -89,7 +95,7 @@ impl From<Status> for CliError {
         let code = match status.code() {
             Code::InvalidArgument => ExitCode::USAGE,
             Code::Unavailable => ExitCode::UNAVAILABLE,
-            Code::ResourceExhausted | Code::DeadlineExceeded | Code::Cancelled => ExitCode::TEMPORARY,
+            Code::ResourceExhausted | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => ExitCode::TEMPORARY,
             Code::Unauthenticated | Code::PermissionDenied => ExitCode::NOT_ALLOWED,
             Code::FailedPrecondition => ExitCode::CONFLICT,
             _ => ExitCode::SOFTWARE,
@@ -175,11 +181,21 @@ enum Output {
 const AGAIN: Duration = Duration::from_millis(200);
 
 impl ClientArgs {
-    /// A connection to the first proxy that answers, within `wait`; `patience` bounds every call on it.
-    async fn connect(&self, wait: Duration, patience: Duration) -> Result<Calls, CliError> {
+    fn proxies(&self) -> Result<Vec<Proxy>, CliError> {
         let (servers, credentials) = (self.servers.list(), Arc::new(self.servers.credentials()));
         let proxies = servers.iter().map(|url| Proxy::parse(url, &credentials));
-        let proxies = proxies.collect::<Result<Vec<_>, _>>().map_err(unreachable)?;
+        proxies.collect::<Result<Vec<_>, _>>().map_err(unreachable)
+    }
+
+    /// A connection to each of the proxies, or why there is none.
+    async fn each(&self, patience: Duration) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
+        let proxies = self.proxies()?;
+        Ok(join_all(proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, patience).await))).await)
+    }
+
+    /// A connection to the first proxy that answers, within `wait`; `patience` bounds every call on it.
+    async fn connect(&self, wait: Duration, patience: Duration) -> Result<Calls, CliError> {
+        let proxies = self.proxies()?;
         let ends = clock::now().checked_add(wait);
         loop {
             let mut failures = Vec::new();
@@ -261,15 +277,66 @@ fn object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn millis(duration: Option<prost_types::Duration>) -> u64 {
-    let duration = duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default();
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+fn duration(duration: Option<prost_types::Duration>) -> Duration {
+    duration.and_then(|duration| Duration::try_from(duration).ok()).unwrap_or_default()
 }
 
+fn millis(of: Option<prost_types::Duration>) -> u64 {
+    u64::try_from(duration(of).as_millis()).unwrap_or(u64::MAX)
+}
+
+#[expect(clippy::disallowed_methods, reason = "people are told a time of day")]
+fn wall_clock() -> SystemTime {
+    SystemTime::now()
+}
+
+/// Of a time in UTC, such as `2026-12-22`.
+fn day(at: SystemTime) -> String {
+    humantime::format_rfc3339_millis(at).to_string().split('T').next().unwrap_or_default().to_owned()
+}
+
+/// The same, such as `02:14:07.512`.
+fn time_of_day(at: SystemTime) -> String {
+    humantime::format_rfc3339_millis(at).to_string().split(['T', 'Z']).nth(1).unwrap_or_default().to_owned()
+}
+
+/// In two units at most, and rounded down: no lease lasts longer than it seems to.
 fn people(ms: u64) -> String {
-    humantime::format_duration(Duration::from_millis(ms)).to_string()
+    const UNITS: [(u64, &str); 4] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let parts = |from: usize| {
+        let (size, unit) = UNITS[from];
+        let rest = UNITS.get(from + 1).map(|(next, unit)| (ms % size / next, unit)).filter(|(count, _)| *count > 0);
+        rest.into_iter().fold(format!("{}{unit}", ms / size), |told, (count, unit)| format!("{told} {count}{unit}"))
+    };
+    match UNITS.iter().position(|(size, _)| ms >= *size) {
+        None => format!("{ms}ms"),
+        Some(3) if ms < 10_000 && ms % 1_000 >= 100 => format!("{}.{}s", ms / 1_000, ms % 1_000 / 100),
+        Some(from) => parts(from),
+    }
 }
 
 fn unexpected() -> CliError {
     CliError { text: "the proxy's answer has no outcome; is it of another version?".to_owned(), code: ExitCode::SOFTWARE }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::people;
+
+    #[test]
+    fn times_are_short_and_never_longer_than_they_are() {
+        for (ms, told) in [
+            (0, "0ms"),
+            (999, "999ms"),
+            (1_000, "1s"),
+            (9_999, "9.9s"),
+            (59_999, "59s"),
+            (60_000, "1m"),
+            (3_599_999, "59m 59s"),
+            (3_600_000 * 4 + 59_999, "4h"),
+            (86_400_000 * 400 + 3_600_000, "400d 1h"),
+        ] {
+            assert_eq!(people(ms), told, "{ms}");
+        }
+    }
 }

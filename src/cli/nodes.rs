@@ -6,10 +6,12 @@ use clap::Args;
 use serde_json::{Map, Value, json};
 
 use crate::out;
+use crate::people::verdict::word;
 use crate::proto::operator_service_client::OperatorServiceClient;
-use crate::proto::{ListNodesRequest, NodeRole, NodeState, NodeStatus};
+use crate::proto::{ListNodesRequest, ListNodesResponse, NodeRole, NodeStatus};
 
-use super::{CliError, ClientArgs, ExitCode, Output, PATIENCE, millis, object, people};
+use super::table::{Side, Table, wrapped};
+use super::{CliError, ClientArgs, ExitCode, Output, PATIENCE, millis, object, people, wall_clock};
 
 /// Arguments.
 #[derive(Args, Debug)]
@@ -26,13 +28,34 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
         let told = out::objects(response.nodes.iter().map(|node| Value::Object(fields(node))));
         return told.map(|_| ExitCode::DONE).map_err(CliError::untold);
     }
-    let head = format!(
-        "{:<6} {:<24} {:<11} {:>10} {:>10} {:>12} {:>8} {:>6}  {:<14} DETAIL",
-        "ROLE", "NODE", "STATE", "ROUND TRIP", "CLOCK", "UPTIME", "RESTARTS", "LOST", "VERSION"
-    );
-    let summary = format!("{} nodes can vote, {} are a quorum", response.voting, response.quorum);
-    let lines: Vec<String> = std::iter::once(head).chain(response.nodes.iter().map(line)).chain([summary]).collect();
-    out::lines(&lines.join("\n")).map(|_| ExitCode::DONE).map_err(CliError::untold)
+    out::lines(&page(&response)).map(|_| ExitCode::DONE).map_err(CliError::untold)
+}
+
+const TABLE: Table = Table(&[(24, Side::Left), (11, Side::Left), (10, Side::Right), (9, Side::Right), (7, Side::Right)]);
+
+/// A table for each group.
+fn page(response: &ListNodesResponse) -> String {
+    if response.groups.len() < 2 {
+        return table(response.nodes.iter(), response.voting, response.quorum);
+    }
+    let tables = response.groups.iter().map(|group| {
+        let servers = response.nodes.iter().filter(|node| node.group == group.name);
+        format!("GROUP {}\n{}", group.name, table(servers, group.voting, group.quorum))
+    });
+    tables.collect::<Vec<_>>().join("\n\n")
+}
+
+/// A line for each server, and below it what is wrong.
+fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, voting: u32, quorum: u32) -> String {
+    let (counter, nodes): (Vec<_>, Vec<_>) = servers.partition(|node| node.role() == NodeRole::Fence);
+    let mut lines = vec![TABLE.row(&["NODE", "STATE", "ROUND TRIP", "CLOCK", "UPTIME", "VERSION"])];
+    lines.extend(nodes.iter().map(|node| rows(node)));
+    if !counter.is_empty() {
+        lines.push("FENCING COUNTER".to_owned());
+        lines.extend(counter.iter().map(|node| rows(node)));
+    }
+    lines.push(format!("{voting} of {} nodes can vote, {quorum} are a quorum", nodes.len()));
+    lines.join("\n")
 }
 
 fn role(node: &NodeStatus) -> &'static str {
@@ -43,29 +66,16 @@ fn role(node: &NodeStatus) -> &'static str {
     }
 }
 
-fn state(node: &NodeStatus) -> &'static str {
-    match node.state() {
-        NodeState::Up => "up",
-        NodeState::Silent => "silent",
-        NodeState::Down => "down",
-        NodeState::Unfit => "unfit",
-        NodeState::Suspended => "suspended",
-        NodeState::Quarantined => "quarantined",
-        NodeState::Unspecified => "unknown",
-    }
-}
-
 fn micros(duration: Option<prost_types::Duration>) -> Option<u128> {
     std::time::Duration::try_from(duration?).ok().map(|duration| duration.as_micros())
 }
 
 /// With the time of day at which a quarantine ends.
-#[expect(clippy::disallowed_methods, reason = "people are told a time of day")]
 fn detail(node: &NodeStatus) -> String {
     let Some(left) = node.quarantine_left.and_then(|left| std::time::Duration::try_from(left).ok()) else {
         return node.detail.clone();
     };
-    let until = humantime::format_rfc3339_seconds(std::time::SystemTime::now() + left);
+    let until = humantime::format_rfc3339_seconds(wall_clock() + left);
     format!("until {until}: {}", node.detail)
 }
 
@@ -73,7 +83,7 @@ fn fields(node: &NodeStatus) -> Map<String, Value> {
     object([
         ("node", json!(node.node)),
         ("role", json!(role(node))),
-        ("state", json!(state(node))),
+        ("state", json!(word(node.state()))),
         ("detail", json!(node.detail)),
         ("version", json!(node.version)),
         ("run_id", json!(node.run_id)),
@@ -86,6 +96,7 @@ fn fields(node: &NodeStatus) -> Map<String, Value> {
         ("clock_offset_ms", json!(clock_ms(node))),
         ("clock_drift_ratio", json!(node.clock_drift_ratio)),
         ("votes_lost", json!(node.votes_lost)),
+        ("group", json!(node.group)),
     ])
 }
 
@@ -95,19 +106,13 @@ fn clock_ms(node: &NodeStatus) -> Option<f64> {
     Some(offset.seconds as f64 * 1e3 + f64::from(offset.nanos) / 1e6)
 }
 
-fn line(node: &NodeStatus) -> String {
+fn rows(node: &NodeStatus) -> String {
     let clock = clock_ms(node).map(|ms| format!("{ms:+.1} ms")).unwrap_or_default();
     let round_trip = micros(node.round_trip).map(|us| format!("{us} us")).unwrap_or_default();
     let uptime = node.uptime.map(|_| people(millis(node.uptime))).unwrap_or_default();
-    let line = format!(
-        "{:<6} {:<24} {:<11} {round_trip:>10} {clock:>10} {uptime:>12} {:>8} {:>6}  {:<14} {}",
-        role(node),
-        node.node,
-        state(node),
-        node.restarts,
-        node.votes_lost,
-        node.version,
-        detail(node)
-    );
-    line.trim_end().to_owned()
+    let row = TABLE.row(&[&node.node, word(node.state()), &round_trip, &clock, &uptime, &node.version]);
+    let seen = [(node.restarts, "restarted", "times"), (node.votes_lost, "lost", "votes")];
+    let seen = seen.into_iter().filter(|(count, ..)| *count > 0).map(|(count, did, what)| format!("{did} {count} {what}"));
+    let more = Some(detail(node)).filter(|detail| !detail.is_empty()).into_iter().chain(seen);
+    more.fold(row, |row, more| row + "\n  " + &wrapped(&more, 2))
 }

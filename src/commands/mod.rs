@@ -1,4 +1,4 @@
-//! What runs beside or in front of the nodes: `serve`, `dev`, `check`. The commands that ask a proxy are in `cli`.
+//! What runs beside or in front of the nodes: `serve`, `dev`, `check`, `bootstrap`. The commands that ask a proxy are in `cli`.
 
 use std::process::ExitCode;
 
@@ -11,6 +11,7 @@ use crate::out::{self, Told};
 use crate::tls::server::{ServerTls, Speaks};
 
 pub mod access;
+pub mod bootstrap;
 pub mod check;
 pub mod dev;
 pub mod manual;
@@ -24,7 +25,7 @@ const UNAVAILABLE: u8 = 69;
 /// A failure of this program, or of what it writes to.
 const SOFTWARE: u8 = 70;
 
-/// A runtime with so many threads that serve.
+/// A runtime with so many threads. A proxy needs one, and starts those of its other shards by itself.
 pub fn runtime(threads: usize) -> Runtime {
     let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     // Fails only where a process can not have another file descriptor.

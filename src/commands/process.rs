@@ -54,7 +54,7 @@ impl Process {
     /// Serves until SIGTERM or SIGINT; a second one ends it at once.
     pub fn serve(self, cluster: Option<Cluster>) -> ExitCode {
         raise_file_limit();
-        let runtime = runtime(self.config.threads);
+        let runtime = runtime(1);
         let result = runtime.block_on(self.run(cluster));
         // The servers of `dev` live in a task, and end with it.
         drop(runtime);

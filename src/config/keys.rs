@@ -26,6 +26,8 @@ pub(super) enum Shape {
     Url,
     /// Each may.
     Urls,
+    /// Of a collector of traces. It may not, but somebody may try.
+    Collector,
     /// Never on the command line, never shown.
     Secret,
 }
@@ -41,7 +43,7 @@ impl Shape {
 
     /// Whether what was written may not be shown.
     pub(super) fn is_secret(self) -> bool {
-        matches!(self, Self::Url | Self::Urls | Self::Secret)
+        matches!(self, Self::Url | Self::Urls | Self::Collector | Self::Secret)
     }
 }
 
@@ -56,10 +58,22 @@ pub const KEYS: &[Key] = &[
         "metrics_listen",
         "127.0.0.1:9464",
         Shape::Text,
-        "Address and port of /metrics, /livez and /readyz; port 0 picks a free one",
+        "Address and port of the page for operators, /metrics, /livez and /readyz; port 0 picks a free one",
+    ),
+    key("page", "true", Shape::Number, "false: no page there. It shows the names of locks, and who holds them"),
+    key(
+        "page_hosts",
+        "",
+        Shape::List,
+        "Names by which browsers reach the page, such as that of a reverse proxy. IP addresses, local names and the machine's own need not be listed",
     ),
     key("socket", "", Shape::Text, "Unix socket on which the same is served, for callers of this machine: mode 0660"),
-    key("threads", "1", Shape::Number, "Threads that serve, 1 to 64. More proxies scale better than more threads"),
+    key(
+        "threads",
+        "1",
+        Shape::Number,
+        "Threads that serve, 1 to 64, each with connections of its own to the nodes. More proxies scale better than more threads",
+    ),
     key(
         "drain_delay",
         "500ms",
@@ -180,6 +194,18 @@ pub const KEYS: &[Key] = &[
         "16",
         Shape::Number,
         "So often in a row a lock goes from hand to hand within a line, 0 to 10000, before waiters at other proxies get their turn",
+    ),
+    key(
+        "tracing.otlp_endpoint",
+        "",
+        Shape::Collector,
+        "Where traces of calls go, by OTLP over gRPC: http://collector:4317. Without it, and without OTEL_EXPORTER_OTLP_ENDPOINT, there are none",
+    ),
+    key(
+        "tracing.sample_ratio",
+        "0.01",
+        Shape::Number,
+        "How many of the calls are traced whose callers do not say whether they are, 0 to 1",
     ),
     key("log.level", "info", Shape::Text, "error, warn, info, debug or trace; or filters as in RUST_LOG"),
     key("log.format", "text", Shape::Text, "text or json"),

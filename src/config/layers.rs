@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use super::collector::check_endpoint;
 use super::keys::{KEYS, Key, Shape};
 use crate::node::address::Address;
 use crate::text;
@@ -98,10 +100,21 @@ const OTHERS: [&str; 7] = [
 /// What people wrote.
 #[derive(Clone, Debug, Default)]
 pub struct Layers {
-    values: BTreeMap<&'static str, (Written, Origin)>,
+    pub(super) values: BTreeMap<&'static str, (Written, Origin)>,
+    /// `[groups.NAME]`.
+    pub(super) groups: BTreeMap<Arc<str>, GroupLayers>,
     pub(super) errors: Vec<ConfigError>,
     /// What a file holds that does not parse is unknown: nothing can be said to be missing.
     pub(super) is_unread: bool,
+    /// What does not count although it was set, and is no fault of who starts us.
+    pub(super) ignored: Vec<String>,
+}
+
+/// What is written about a group.
+#[derive(Clone, Debug, Default)]
+pub(super) struct GroupLayers {
+    pub prefixes: Vec<String>,
+    pub layers: Layers,
 }
 
 impl Layers {
@@ -121,6 +134,7 @@ impl Layers {
         for (name, value) in table {
             let path = format!("{prefix}{name}");
             match value {
+                toml::Value::Table(groups) if path == "groups" => self.add_groups(groups, file),
                 toml::Value::Table(inner) if KEYS.iter().any(|key| key.path.starts_with(&format!("{path}."))) => {
                     self.add_table(&format!("{path}."), inner, file);
                 }
@@ -129,7 +143,7 @@ impl Layers {
         }
     }
 
-    fn add_toml(&mut self, path: &str, value: &toml::Value, file: &Path) {
+    pub(super) fn add_toml(&mut self, path: &str, value: &toml::Value, file: &Path) {
         let Some(key) = KEYS.iter().find(|key| key.path == path) else {
             let shown = text::without_credentials(path);
             return self.error(format!("{shown} (file {}) is no known key; {}", file.display(), nearest(path)));
@@ -196,10 +210,14 @@ impl Layers {
         let is_other = |path: &&str| {
             self.values.get(path).map(|(written, _)| written) != others.values.get(path).map(|(written, _)| written)
         };
-        KEYS.iter().map(|key| key.path).filter(is_other)
+        KEYS.iter().map(|key| key.path).filter(is_other).chain(self.has_other_groups(others).then_some("groups"))
     }
 
-    fn error(&mut self, text: String) {
+    pub(super) fn ignore(&mut self, text: String) {
+        self.ignored.push(text);
+    }
+
+    pub(super) fn error(&mut self, text: String) {
         self.errors.push(ConfigError(text));
     }
 
@@ -227,7 +245,7 @@ impl Layers {
             let unset = if written.text().is_empty() { "# " } else { "" };
             out.push_str(&format!("# {}\n{unset}{name} = {}  # {origin}\n", key.help, as_toml(key.shape, &written)));
         }
-        out
+        out + &self.print_groups()
     }
 }
 
@@ -255,7 +273,7 @@ fn is_of_a_platform(name: &str) -> bool {
         || name.contains("_ENV_")
 }
 
-fn plain(value: &toml::Value) -> Option<Written> {
+pub(super) fn plain(value: &toml::Value) -> Option<Written> {
     match value {
         toml::Value::String(text) => Some(Written::Text(text.clone())),
         toml::Value::Integer(number) => Some(Written::Text(number.to_string())),
@@ -278,17 +296,26 @@ fn nearest(path: &str) -> String {
     }
 }
 
+/// What a key is set to in these layers, as in a file.
+pub(super) fn shown(key: &Key, layers: &Layers) -> String {
+    as_toml(key.shape, &layers.written(key).0)
+}
+
+/// Entries as in a file. `are_urls`: without passwords.
+pub(super) fn listed(written: &Written, are_urls: bool) -> String {
+    let entries = written.entries().into_iter();
+    let shown = entries.map(|entry| if are_urls { without_password(entry) } else { entry.to_owned() });
+    format!("[{}]", shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", "))
+}
+
 fn as_toml(shape: Shape, written: &Written) -> String {
     let text = written.text();
     match shape {
         Shape::Number if !text.is_empty() => text.into_owned(),
-        Shape::List | Shape::Urls => {
-            let entries = written.entries().into_iter();
-            let shown = entries.map(|entry| if shape == Shape::Urls { without_password(entry) } else { entry.to_owned() });
-            format!("[{}]", shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", "))
-        }
+        Shape::List | Shape::Urls => listed(written, shape == Shape::Urls),
         Shape::Url if !text.is_empty() => toml::Value::from(without_password(&text)).to_string(),
         Shape::Secret if !text.is_empty() => "\"***\"".to_owned(),
+        Shape::Collector if !text.is_empty() && check_endpoint(&text).is_err() => "\"***\"".to_owned(),
         _ => toml::Value::from(&*text).to_string(),
     }
 }

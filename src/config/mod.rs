@@ -11,17 +11,21 @@ use std::time::Duration;
 use tracing_subscriber::filter::Targets;
 
 use crate::engine::lease::TtlBounds;
-use crate::engine::membership::{ClusterConfig, CounterKind};
+use crate::engine::membership::{ClusterConfig, CounterKind, GroupConfig};
 use crate::engine::quorum::Quorum;
 use crate::engine::validity::DriftFactor;
 use crate::node::address::Address;
 use crate::tls::TlsError;
 use crate::tls::nodes::Tls;
 
+mod collector;
+mod groups;
 mod keys;
 mod layers;
+mod opentelemetry;
 mod read;
 
+pub use groups::Group;
 pub use keys::{KEYS, Key};
 pub use layers::{ConfigError, Layers, Origin};
 
@@ -49,12 +53,18 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// Findings of the preflight with which it starts all the same.
     pub allow_unsafe: Vec<String>,
+    /// Which group of nodes this is about; empty: the default one.
+    pub group: Arc<str>,
     /// The lock nodes.
     pub nodes: Nodes,
     /// The designated counter.
     pub fencing: Fencing,
+    /// Other groups of nodes.
+    pub groups: Vec<Group>,
     /// Bounds.
     pub limits: Limits,
+    /// Which calls are traced.
+    pub tracing: Tracing,
     /// What is logged.
     pub log: Log,
 }
@@ -70,6 +80,10 @@ pub struct Faces {
     pub plaintext: bool,
     /// `metrics_listen` takes TLS, too.
     pub metrics_tls: bool,
+    /// There is a page for operators.
+    pub page: bool,
+    /// Names by which browsers reach it.
+    pub page_hosts: Vec<String>,
 }
 
 /// Who may do what.
@@ -157,6 +171,17 @@ pub struct Limits {
     pub handover_limit: u32,
 }
 
+/// Which calls are traced.
+#[derive(Clone, Debug)]
+pub struct Tracing {
+    /// The collector; `None`: no call is.
+    pub endpoint: Option<String>,
+    /// Of those whose callers do not say.
+    pub sample_ratio: f64,
+    /// What others have set for all programs, and does not count here.
+    pub ignored: Vec<String>,
+}
+
 /// What is logged.
 #[derive(Clone, Debug)]
 pub struct Log {
@@ -193,6 +218,11 @@ impl Config {
             drift: self.nodes.drift,
             bootstrap: self.nodes.bootstrap,
             teaches: !self.nodes.key_prefix.is_empty(),
+            group: GroupConfig {
+                name: self.group.clone(),
+                first: self.first_routes().into(),
+                key_prefix: self.nodes.key_prefix.as_str().into(),
+            },
         }
     }
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
+use super::collector::{ENDPOINT, RATIO, check_endpoint, ratio};
 use super::keys::KEYS;
 use super::layers::{ConfigError, Layers, Origin, Written};
 use super::{
-    AccessRules, AuditRules, Config, Faces, Fencing, Limits, LineBounds, Log, LogFormat, Nodes, ServerFiles, TlsFiles,
+    AccessRules, AuditRules, Config, Faces, Fencing, Limits, LineBounds, Log, LogFormat, Nodes, ServerFiles, TlsFiles, Tracing,
 };
 use crate::engine::lease::{Ttl, TtlBounds};
 use crate::engine::membership::CounterKind;
@@ -40,9 +41,9 @@ fn config(layers: &Layers, errors: Vec<ConfigError>) -> Result<Config, Vec<Confi
 }
 
 /// Reads typed values, and goes on after an error.
-struct Reader<'a> {
-    layers: &'a Layers,
-    errors: Vec<ConfigError>,
+pub(super) struct Reader<'a> {
+    pub(super) layers: &'a Layers,
+    pub(super) errors: Vec<ConfigError>,
 }
 
 impl Reader<'_> {
@@ -59,8 +60,12 @@ impl Reader<'_> {
         let nodes = self.nodes();
         let fencing = self.fencing();
         let limits = self.limits();
+        let tracing = self.tracing();
         let log = self.log();
+        let groups = self.groups(nodes.as_ref());
         Some(Config {
+            group: Arc::default(),
+            groups: groups?,
             listen: listen?,
             metrics_listen: metrics_listen?,
             faces: faces?,
@@ -73,6 +78,7 @@ impl Reader<'_> {
             nodes: nodes?,
             fencing: fencing?,
             limits: limits?,
+            tracing: tracing?,
             log: log?,
         })
     }
@@ -80,7 +86,7 @@ impl Reader<'_> {
     fn faces(&mut self) -> Option<Faces> {
         let socket = self.text("socket");
         let [cert, key, client_ca] = ["cert", "key", "client_ca"].map(|file| self.path(&format!("tls.{file}_file")));
-        let (plaintext, metrics_tls) = (self.switch("tls.plaintext"), self.switch("tls.metrics"));
+        let [plaintext, metrics_tls, page] = ["tls.plaintext", "tls.metrics", "page"].map(|path| self.switch(path));
         let is_set = |path: &str| self.layers.value(path).is_some_and(|text| !text.is_empty());
         let tls = match (cert, key) {
             (Some(cert), Some(key)) => Some(ServerFiles { cert, key, client_ca }),
@@ -91,7 +97,19 @@ impl Reader<'_> {
             }
         };
         let socket = (!socket.is_empty()).then(|| PathBuf::from(socket));
-        Some(Faces { socket, tls, plaintext: plaintext?, metrics_tls: metrics_tls? })
+        let page_hosts = self.page_hosts()?;
+        Some(Faces { socket, tls, plaintext: plaintext?, metrics_tls: metrics_tls?, page: page?, page_hosts })
+    }
+
+    fn page_hosts(&mut self) -> Option<Vec<String>> {
+        let names = self.list("page_hosts");
+        let is_name = |name: &String| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
+        match names.iter().find(|name| !is_name(name)) {
+            Some(name) => {
+                self.wrong("page_hosts", &format!("{name:?} is no name such as locks.example.com, without `https://` and port"))
+            }
+            None => Some(names),
+        }
     }
 
     fn access(&mut self) -> Option<AccessRules> {
@@ -117,7 +135,7 @@ impl Reader<'_> {
         self.choice(path, &[("true", true), ("false", false)])
     }
 
-    fn nodes(&mut self) -> Option<Nodes> {
+    pub(super) fn nodes(&mut self) -> Option<Nodes> {
         let addresses = self.addresses();
         let timeout = self.timeout("nodes.timeout");
         let key_prefix = self.key_prefix();
@@ -232,7 +250,7 @@ impl Reader<'_> {
         Some(names)
     }
 
-    fn fencing(&mut self) -> Option<Fencing> {
+    pub(super) fn fencing(&mut self) -> Option<Fencing> {
         let timeout = self.timeout("fencing.timeout");
         let credentials = self.credentials("fencing");
         let kinds = [CounterKind::Designated, CounterKind::Quorum].map(|kind| (kind.as_str(), kind));
@@ -277,6 +295,16 @@ impl Reader<'_> {
         let waiters = LineBounds { per_name: per_name?, in_all: in_all? };
         // At most 10,000.
         Some(Limits { ttl, max_inflight: max_inflight?, waiters, handover_limit: handover_limit? as u32 })
+    }
+
+    fn tracing(&mut self) -> Option<Tracing> {
+        let sample_ratio =
+            ratio(&self.text(RATIO)).or_else(|| self.wrong(RATIO, "expected a number from 0 to 1, such as 0.01"));
+        let endpoint = Some(self.text(ENDPOINT)).filter(|endpoint| !endpoint.is_empty());
+        if let Some(Err(why)) = endpoint.as_deref().map(check_endpoint) {
+            return self.wrong(ENDPOINT, why);
+        }
+        Some(Tracing { endpoint, sample_ratio: sample_ratio?, ignored: self.layers.ignored.clone() })
     }
 
     fn log(&mut self) -> Option<Log> {

@@ -101,6 +101,18 @@ fn a_certificate_and_its_key_go_together() {
 }
 
 #[test]
+fn a_name_for_browsers_is_no_url() {
+    assert_eq!(errors(&[("page_hosts", "locks.example.com, lock-1")]), Vec::<String>::new());
+    for name in ["https://locks.example.com", "locks.example.com:9464", "*.example.com", "größe.example"] {
+        let found = errors(&[("page_hosts", name)]);
+        assert!(
+            found.len() == 1 && found[0].contains("--page-hosts") && found[0].contains("such as locks.example.com"),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
 fn an_unknown_key_is_answered_with_the_nearest_known_one() {
     let file = file("lsten = \"x\"\n[nodes]\ntimeuot = \"1s\"\n[quux]\nzzzzzz = 1");
     let mut layers = layers(&MINIMAL);
@@ -296,4 +308,100 @@ fn bounds_are_checked() {
         assert_eq!(errors(&[("nodes.key_prefix", free)]), Vec::<String>::new(), "{free}");
     }
     assert_eq!(errors(&[]), Vec::<String>::new());
+}
+
+#[test]
+fn a_collector_is_an_address_and_no_secret_beside_it_is_shown() {
+    let config = layers(&[&MINIMAL[..], &[("tracing.otlp_endpoint", "https://collector:4317")]].concat()).resolve().unwrap();
+    assert_eq!((config.tracing.endpoint.as_deref(), config.tracing.sample_ratio), (Some("https://collector:4317"), 0.01));
+    for wrong in ["collector:4317", "redis://r1", "http://", "http://me:planted@c:4317", "http://c:4317/?key=planted"] {
+        let settings = [("tracing.otlp_endpoint", wrong), ("tracing.sample_ratio", "2")];
+        let (found, printed) = (errors(&settings), layers(&settings).print());
+        assert_eq!(found.len(), 2, "{found:?}");
+        assert!(
+            found.iter().any(|error| error.starts_with("tracing.otlp_endpoint (flag --tracing-otlp-endpoint)")),
+            "{found:?}"
+        );
+        assert!(found.iter().any(|error| error.starts_with("tracing.sample_ratio = \"2\"")), "{found:?}");
+        assert!(!format!("{found:?}{printed}").contains("planted"), "{found:?}{printed}");
+    }
+}
+
+#[test]
+fn the_variables_of_opentelemetry_count_below_our_keys_and_keep_no_proxy_from_starting() {
+    let tracing = |settings: &[(&'static str, &str)], variables: &[(&str, &str)]| {
+        let mut layers = layers(&[&MINIMAL[..], settings].concat());
+        layers.add_opentelemetry(|name| Some(variables.iter().find(|(known, _)| *known == name)?.1.to_owned()));
+        let Tracing { endpoint, sample_ratio, ignored } = layers.resolve().unwrap().tracing;
+        (endpoint.unwrap_or_default(), sample_ratio, ignored.len())
+    };
+    let (all, own) =
+        (("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4317"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://own:4317"));
+    let sampler = [("OTEL_TRACES_SAMPLER", "parentbased_traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "0.5")];
+    assert_eq!(tracing(&[], &[]), (String::new(), 0.01, 0));
+    assert_eq!(tracing(&[], &[all]), ("http://all:4317".to_owned(), 0.01, 0));
+    assert_eq!(tracing(&[], &[all, own, sampler[0], sampler[1]]), ("http://own:4317".to_owned(), 0.5, 0));
+    assert_eq!(tracing(&[], &[all, ("OTEL_TRACES_SAMPLER", "always_on")]).1, 1.0);
+    let ours = [("tracing.otlp_endpoint", "http://ours:4317"), ("tracing.sample_ratio", "0.2")];
+    assert_eq!(tracing(&ours, &[all, own, sampler[0], sampler[1]]), ("http://ours:4317".to_owned(), 0.2, 0));
+    assert_eq!(tracing(&[("tracing.otlp_endpoint", "")], &[all]).0, "", "it says that there shall be none");
+    for off in [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")] {
+        assert_eq!(tracing(&[], &[all, off]), (String::new(), 0.01, 0));
+    }
+    for odd in [("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "collector:4317")] {
+        assert_eq!(tracing(&[], &[all, odd]), (String::new(), 0.01, 1), "{odd:?}");
+    }
+    assert_eq!(tracing(&[], &[all, ("OTEL_TRACES_SAMPLER", "jaeger_remote")]), ("http://all:4317".to_owned(), 0.01, 1));
+}
+
+/// The configuration of a file with this text beside two servers.
+fn of_file(text: &str) -> Result<Config, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let servers = "nodes.urls = [\"redis://a:1\"]\nfencing.url = \"redis://f:1\"\nfencing.timeout = \"70ms\"\n";
+    std::fs::write(file.path(), format!("{servers}{text}")).unwrap();
+    let mut layers = Layers::default();
+    layers.add_file(file.path());
+    layers.resolve().map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+}
+
+#[test]
+fn a_group_has_servers_of_its_own_and_all_else_as_the_others() {
+    let eu =
+        "[groups.eu]\nprefixes = [\"eu/\", \"e u\"]\nnodes.urls = [\"redis://:secret@b:1\"]\nfencing.url = \"redis://g:1\"\n";
+    let config = of_file(eu).unwrap();
+    let groups = config.each_group();
+    assert_eq!(groups.iter().map(|group| &*group.group).collect::<Vec<_>>(), ["", "eu"]);
+    assert_eq!((&*groups[1].nodes.names[0], groups[1].fencing.timeout.as_millis()), ("b:1", 70));
+    assert_eq!(config.first_routes().to_string(), "1;e%20u>eu;eu/>eu");
+
+    let mut layers = Layers::default();
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), eu).unwrap();
+    layers.add_file(file.path());
+    let printed = layers.print();
+    assert!(printed.contains("[groups.eu]\nprefixes = [\"eu/\", \"e u\"]") && !printed.contains("secret"), "{printed}");
+    assert_eq!(layers.changed(&Layers::default()).collect::<Vec<_>>(), ["groups"]);
+}
+
+#[test]
+fn what_is_wrong_with_groups_is_named() {
+    let own = "nodes.urls = [\"redis://b:1\"]\nfencing.url = \"redis://g:1\"\n";
+    for (text, wrong) in [
+        ("groups = 3".to_owned(), "groups"),
+        ("[groups]\neu = 3".to_owned(), "expected a table"),
+        (format!("[groups.EU]\n{own}"), "small letters"),
+        (format!("[groups.default]\n{own}"), "small letters"),
+        (format!("[groups.eu]\nprefix = [\"eu/\"]\n{own}"), "prefix is no known key"),
+        (format!("[groups.eu]\nprefixes = \"eu/\"\n{own}"), "list of texts"),
+        (format!("[groups.eu]\nprefixes = [\"\"]\n{own}"), "is empty"),
+        (format!("[groups.eu]\nprefixes = [\"//a/b\"]\n{own}"), "cuts a path"),
+        (format!("[groups.eu]\nprefixes = [\"a\", \"a\"]\n{own}"), "is that of the group eu, too"),
+        (format!("[groups.eu]\nnodes.key_prefix = \"x\"\n{own}"), "the same for all groups"),
+        (format!("[groups.eu]\nnodes.url = \"x\"\n{own}"), "did you mean nodes.urls"),
+        ("[groups.eu]\nprefixes = [\"a\"]".to_owned(), "groups.eu: nodes.urls is not set"),
+        (own.replace("b:1", "a:1").replacen("nodes", "[groups.eu]\nnodes", 1), "is a node of the group default, too"),
+    ] {
+        let errors = of_file(&text).unwrap_err();
+        assert!(errors.contains(wrong), "{text}\n{errors}");
+    }
 }

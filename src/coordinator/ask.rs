@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::engine::quorum::NodeIndex;
 use crate::engine::reply::{Reply, Why, WhyKind};
-use crate::engine::round::{LeaseRound, Occupancy, Sharer, SharerSurvey, Survey, Verdict};
+use crate::engine::round::{LeaseRound, Note, NotesSurvey, Occupancy, Sharer, SharerSurvey, Survey, Verdict};
 use crate::engine::slots::{Room, SlotSurvey};
 use crate::node::env::Env;
 use crate::node::link::Link;
@@ -74,6 +74,13 @@ impl Round for SharerSurvey {
     }
 }
 
+impl Round for NotesSurvey {
+    type Answer = Vec<Option<Note>>;
+    fn on_reply(&mut self, node: NodeIndex, reply: Reply, _: Option<Heard>) -> Option<Self::Answer> {
+        Self::on_reply(self, node, reply)
+    }
+}
+
 impl Round for SlotSurvey {
     type Answer = Room;
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, _: Option<Heard>) -> Option<Room> {
@@ -135,23 +142,15 @@ impl<R: Round> ReplyTo for Question<R> {
 }
 
 impl Coordinator {
-    /// Does something for a caller who wants little beside others who want much: nodes are asked at once, and not with what the others ask next.
-    pub async fn at_once<T>(&self, work: impl Future<Output = T>) -> T {
-        let hurry = async {
-            // What it begins posts its operations meanwhile.
-            tokio::task::yield_now().await;
-            tokio::task::yield_now().await;
-            self.links.iter().for_each(|link| link.hurry());
-            std::future::pending().await
-        };
-        tokio::select! {
-            biased;
-            done = work => done,
-            never = hurry => never,
-        }
+    /// Sends the nodes what waits for them, without waiting for more.
+    pub fn hurry(&self) {
+        self.links.iter().for_each(|link| link.hurry());
     }
 
     pub(super) fn ask(&self, reply_to: &Arc<impl ReplyTo + 'static>, now: Instant, op: Op) {
-        ask_all(&self.links, reply_to, now, op);
+        match self.present_listener(reply_to, now) {
+            None => ask_all(&self.links, reply_to, now, op),
+            Some(listener) => ask_all(&self.links, &listener, now, op),
+        }
     }
 }

@@ -140,10 +140,17 @@ impl Coordinator {
     }
 
     /// Whether this value is one of those that share the lock on a quorum.
-    pub(super) async fn shares(&self, name: &LockName, value: LockValue) -> bool {
+    pub(super) async fn shares(&self, name: &LockName, value: LockValue) -> Result<bool, NoQuorum> {
+        Ok(self.shared_for(name, value).await?.is_some())
+    }
+
+    /// The same, and for how many milliseconds a quorum keeps it.
+    pub(super) async fn shared_for(&self, name: &LockName, value: LockValue) -> Result<Option<u64>, NoQuorum> {
         let question = Arc::new(Question::new(LeaseRound::new(self.settings.quorum)));
         self.ask(&question, self.env.now(), Op::check(Mode::Shared, self.key(name), value));
-        question.answer().await == Verdict::Held
+        let verdict = question.answer().await;
+        let is_held = self.is_held(verdict, &question)?;
+        Ok(question.with(|asked| asked.round.left_ms(0)).filter(|_| is_held))
     }
 
     /// Who holds the slots of a semaphore that are taken, in their order.

@@ -31,7 +31,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const FOR_OTHERS: u32 = 3;
 
 /// A step keeps a node busy for no longer: the rest of the time that it takes is the way, and waiting.
-const BUSY: Duration = Duration::from_millis(1);
+pub(super) const BUSY: Duration = Duration::from_millis(1);
 
 /// Between these questions.
 const ASK_AGAIN: Duration = Duration::from_millis(10);
@@ -69,21 +69,60 @@ pub struct Listing {
 }
 
 /// A part of what a node holds.
-struct Step {
+pub(super) struct Step {
     /// Where it ends.
     next: Arc<str>,
-    locks: Vec<(Arc<str>, Stored)>,
+    /// By their keys.
+    pub locks: Vec<(Arc<str>, Stored)>,
     heard: Heard,
+}
+
+impl Step {
+    /// When it was asked for, in milliseconds after the first question. Rounded down, as the time that a node tells.
+    pub fn asked_ms(&self, started: Instant) -> u64 {
+        u64::try_from((self.heard.sent - started).as_millis()).unwrap_or(u64::MAX)
+    }
+}
+
+/// A way through all that a node holds.
+pub(super) struct Walk<'a> {
+    of: &'a Coordinator,
+    node: NodeIndex,
+    key: Key,
+    process: Option<Arc<str>>,
+    /// Where the next step begins; `None`: the last one has been made.
+    from: Option<Arc<str>>,
+    patience: Duration,
+}
+
+impl Walk<'_> {
+    /// The next part; `None`: that was all.
+    pub async fn next(&mut self) -> Result<Option<Step>, WhyKind> {
+        let Some(from) = self.from.take() else { return Ok(None) };
+        let step = self.of.step(self.node, Op::Scan { key: self.key.clone(), from, all: false }, self.patience).await?;
+        // Where a step ended says nothing to another process.
+        if self.of.process(self.node) != self.process {
+            return Err(WhyKind::ConnectionLost("it restarted while it was asked what it holds".into()));
+        }
+        self.from = Some(step.next.clone()).filter(|next| **next != *"0");
+        self.patience = PATIENCE;
+        Ok(Some(step))
+    }
 }
 
 impl Coordinator {
     /// A page of the names that are held.
     pub async fn list(&self, spec: &PageSpec) -> Result<Listing, NoQuorum> {
+        self.list_for(spec, |_| self).await
+    }
+
+    /// The same, where `keeper` knows the token and the line of each name.
+    pub async fn list_for<'a>(&self, spec: &PageSpec, keeper: impl Fn(&LockName) -> &'a Self) -> Result<Listing, NoQuorum> {
         let started = self.env.now();
         let pages = self.told_by_all(spec, started).await?;
         let page = Page::of(&pages, spec.size, self.settings.quorum);
         let spent = Spent { elapsed: self.env.now() - started, ..Spent::default() };
-        let held = page.listed.into_iter().map(|listed| self.held_name(listed, spent)).collect();
+        let held = page.listed.into_iter().map(|listed| keeper(&listed.name).held_name(listed, spent)).collect();
         Ok(Listing { held, next_after: page.next_after })
     }
 
@@ -113,30 +152,29 @@ impl Coordinator {
     }
 
     async fn told_by(&self, node: NodeIndex, spec: &PageSpec, started: Instant) -> Result<NodePage, WhyKind> {
-        let (link, key) = (&self.links[node], self.beginning(spec));
-        let process = || link.status().probe.map(|probe| probe.run_id);
-        let (scanned, mut page, mut from, mut patience) = (process(), NodePage::new(spec), Arc::from("0"), Duration::ZERO);
-        loop {
-            let step = self.step(node, Op::Scan { key: key.clone(), from, all: false }, patience).await?;
-            // Where a step ended says nothing to another process.
-            if process() != scanned {
-                return Err(WhyKind::ConnectionLost("it restarted while it was asked what it holds".into()));
-            }
+        let (mut page, mut walk) = (NodePage::new(spec), self.walk(node, spec.prefix.as_str()));
+        while let Some(step) = walk.next().await? {
             if step.heard.vote.is_none() {
                 page.may_have_forgotten();
             }
-            // Rounded down, as the time that a node tells.
-            let asked_ms = u64::try_from((step.heard.sent - started).as_millis()).unwrap_or(u64::MAX);
+            let asked_ms = step.asked_ms(started);
             for (key, stored) in step.locks {
                 if let Some(name) = key.strip_prefix(&*self.settings.key_prefix) {
                     page.put(name, stored, asked_ms);
                 }
             }
-            if &*step.next == "0" {
-                return Ok(page);
-            }
-            (from, patience) = (step.next, PATIENCE);
         }
+        Ok(page)
+    }
+
+    /// All that a node holds under names that begin so, in any order.
+    pub(super) fn walk(&self, node: NodeIndex, prefix: &str) -> Walk<'_> {
+        let key = format!("{}{prefix}", self.settings.key_prefix).into();
+        Walk { of: self, node, key, process: self.process(node), from: Some("0".into()), patience: Duration::ZERO }
+    }
+
+    fn process(&self, node: NodeIndex) -> Option<Arc<str>> {
+        self.links[node].status().probe.map(|probe| probe.run_id)
     }
 
     /// Asks until there is an answer, or for as long as there is patience.
@@ -163,16 +201,12 @@ impl Coordinator {
         let asked = self.env.now();
         let answer = ask(&self.links[node], op, &*self.env).await;
         let now = self.env.now();
+        self.tell_of_reply(node, &answer, asked, now);
         *free_from = Some(now + FOR_OTHERS * (now - asked).min(BUSY));
         answer
     }
 
-    /// Of the keys.
-    fn beginning(&self, spec: &PageSpec) -> Key {
-        format!("{}{}", self.settings.key_prefix, spec.prefix.as_str()).into()
-    }
-
-    fn held_name(&self, listed: Listed, spent: Spent) -> HeldName {
+    pub(super) fn held_name(&self, listed: Listed, spent: Spent) -> HeldName {
         let Listed { name, value, ends_ms, nodes, sharers } = listed;
         let left = validity::remaining(ends_ms.unwrap_or(Ttl::LONGEST.as_millis()), spent, self.settings.drift);
         HeldName {

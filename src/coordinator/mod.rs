@@ -2,8 +2,8 @@
 //! reader of the clock.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::sync::oneshot;
@@ -15,16 +15,22 @@ use crate::engine::lease::LockName;
 use crate::engine::membership::VoteStatus;
 use crate::engine::quorum::Quorum;
 use crate::engine::reply::WhyKind;
+use crate::engine::routes::{DEFAULT, Place};
 use crate::engine::validity::DriftFactor;
 use crate::metrics::Metrics;
 use crate::node::Key;
 use crate::node::env::Env;
 use crate::node::link::{Link, Status};
 use crate::node::mailbox::Reach;
+use crate::node::routing::Routing;
 
+pub mod about;
 pub mod acquire;
 mod ask;
 pub mod company;
+mod described;
+mod followed;
+pub mod history;
 pub mod holder;
 pub mod lease;
 pub mod lease_id;
@@ -32,9 +38,12 @@ mod ledger;
 pub mod listing;
 pub mod lock_id;
 pub mod observer;
+pub mod overview;
 pub mod revoke;
 pub mod seating;
 pub mod token;
+pub mod trees;
+mod waits;
 mod wake;
 pub mod watch;
 
@@ -42,7 +51,9 @@ use acquire::grant::Grant;
 use acquire::line::WaitingRoom;
 use acquire::spec::{AcquireFailure, AcquireSpec};
 use company::Company;
+use history::History;
 use ledger::Ledger;
+use waits::Waits;
 use wake::Channels;
 use watch::Watches;
 
@@ -80,8 +91,18 @@ pub struct Coordinator {
     waiting: WaitingRoom,
     channels: Channels,
     watches: Watches,
+    waits: Waits,
     company: Arc<Company>,
+    history: History,
     tries: AtomicU64,
+    /// Which names it has, if it is not the only one.
+    share: OnceLock<Share>,
+}
+
+/// What one of several groups of nodes has.
+struct Share {
+    group: Arc<str>,
+    routing: Arc<Routing>,
 }
 
 /// What a node said, for people: its address and its words.
@@ -96,7 +117,7 @@ pub struct NodeWord {
 /// A quorum of the nodes did not answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NoQuorum {
-    /// How many had to.
+    /// How many had to; 0: it is not up to the nodes, but to which group has the name.
     pub needed: usize,
     /// What each node said.
     pub nodes: Vec<NodeWord>,
@@ -120,7 +141,9 @@ impl Coordinator {
             waiting,
             channels,
             company: Arc::new(Company::new(env.clone())),
+            history: History::new(env.now()),
             watches: Watches::default(),
+            waits: Waits::default(),
             settings,
             scans: links.iter().map(|_| tokio::sync::Mutex::default()).collect(),
             links,
@@ -133,7 +156,34 @@ impl Coordinator {
             draining: CancellationToken::new(),
             ledger: Ledger::default(),
             tries: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),
+            share: OnceLock::new(),
         })
+    }
+
+    /// The same among others of one proxy: who is here is here for all of them. To be called before anybody else has it.
+    pub fn beside(mut self: Arc<Self>, company: &Arc<Company>) -> Arc<Self> {
+        if let Some(this) = Arc::get_mut(&mut self) {
+            this.company.clone_from(company);
+        }
+        self
+    }
+
+    /// It has the names that are in this group.
+    pub fn has_names_of(&self, group: &Arc<str>, routing: &Arc<Routing>) {
+        // It is told once.
+        let _ = self.share.set(Share { group: group.clone(), routing: routing.clone() });
+    }
+
+    /// Whether a name is here, as far as is known. What came with the last vote and with the token counts: tokens that are handed out after the names
+    /// have gone are not above those of the new group.
+    fn has(&self, name: &LockName, is_half: bool) -> bool {
+        let Some(Share { group, routing }) = self.share.get().filter(|share| share.routing.changes() > 0) else { return true };
+        match routing.now().place(name.as_str()) {
+            _ if mutant!("any-table-is-accepted") => true,
+            None => **group == *DEFAULT,
+            Some(Place::In(place)) => place == group,
+            Some(place) => is_half && place.has(group),
+        }
     }
 
     /// Takes a lock. The work goes on in a task of its own, so that dropping the future drops nothing half done: an attempt
@@ -153,12 +203,12 @@ impl Coordinator {
     }
 
     /// The same in the caller's own task; who drops the other end of `answer` gives it up.
-    pub async fn try_until_answered(
+    pub fn try_until_answered(
         self: Arc<Self>,
         spec: AcquireSpec,
         answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
-    ) {
-        acquire::run(self, spec, answer).await;
+    ) -> impl Future<Output = ()> {
+        acquire::run(self, spec, answer)
     }
 
     /// Who is here.
@@ -258,11 +308,9 @@ impl Coordinator {
         if reasons.is_empty() { Ok(()) } else { Err(reasons) }
     }
 
-    /// Refreshes what is read at the time of a scrape.
-    pub fn observe(&self) {
-        // Both are at most MAX_NODES.
-        let margin = self.voting() as i64 - self.settings.quorum.size() as i64;
-        self.metrics.observe(margin, self.tasks.len());
+    /// Refreshes what is read at the time of a scrape. How many nodes vote beyond the quorum; below 0: too few.
+    pub fn observe(&self) -> i64 {
+        self.metrics.tasks(self.tasks.len());
         for (node, link) in self.links.iter().enumerate() {
             let clock = link.status().clock;
             self.metrics.node(node).clock(clock.offset, clock.rate);
@@ -271,14 +319,18 @@ impl Coordinator {
         if let (Counter::Designated(fence), Some(metrics)) = (&self.counter, self.metrics.fence()) {
             metrics.up(fence.link().can_serve());
         }
+        // Both are at most MAX_NODES.
+        self.voting() as i64 - self.settings.quorum.size() as i64
     }
 
     /// To be called now and then: forgets what has expired, and what is not waited for any more.
     pub fn forget_expired(self: &Arc<Self>) {
-        self.ledger.forget_expired(self.env.now());
+        self.ledger.forget_expired(self.env.now()).into_iter().for_each(|ended| self.tell_expired(ended));
         self.stop_listening();
         self.look_for_ends();
         self.review_watches();
+        self.look_after_waits();
+        self.tell_of_leases();
     }
 
     /// It shuts down soon: others are told, and nothing else changes.

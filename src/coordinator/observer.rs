@@ -49,7 +49,7 @@ impl Observer for NodeObserver {
             VoteStatus::Quarantined { because, .. } | VoteStatus::Seating { because, .. } => Some(because.as_str()),
             VoteStatus::OutNamed => Some("out_named"),
             VoteStatus::Suspect => Some("suspect"),
-            VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing => Some("joining"),
+            VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing | VoteStatus::Elsewhere => Some("joining"),
             VoteStatus::Foreign(_) => Some("foreign"),
         });
         match status {
@@ -57,6 +57,7 @@ impl Observer for NodeObserver {
             VoteStatus::Unread
             | VoteStatus::Raising
             | VoteStatus::Listing
+            | VoteStatus::Elsewhere
             | VoteStatus::Seating { .. }
             | VoteStatus::New { .. } => {
                 info!(node, %status, "does not vote yet");
@@ -81,5 +82,22 @@ impl Observer for NodeObserver {
             Reach::Unfit(why) => error!(node, %why, "not usable"),
             Reach::Suspended => warn!(node, "suspended: several calls in a row were unanswered"),
         }
+    }
+}
+
+/// For one more link to a node: counts its own calls. What happens to the node tells the first one, once.
+pub struct CallObserver(pub NodeMetrics);
+
+impl Observer for CallObserver {
+    fn on_call(&self, operations: usize, took: Duration) {
+        self.0.call(operations, took);
+    }
+
+    fn on_error(&self, kind: &'static str) {
+        self.0.error(kind);
+    }
+
+    fn on_vote_lost(&self) {
+        self.0.vote_lost();
     }
 }

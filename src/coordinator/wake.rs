@@ -77,6 +77,11 @@ impl Channels {
         }
     }
 
+    /// What others know this process by.
+    pub fn me(&self) -> &str {
+        &self.me
+    }
+
     fn is_mine(&self, sender: &str) -> bool {
         sender.split_once('.').is_some_and(|(who, _)| who == &*self.me)
     }

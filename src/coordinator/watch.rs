@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::engine::lease::{LockName, Mode, NamePrefix, Owner};
+use crate::engine::lease::{LockName, Mode, NamePrefix, Owner, Scope};
 use crate::engine::listing::PageSpec;
 use crate::engine::quorum::NodeIndex;
 use crate::node::Channel;
@@ -42,24 +42,6 @@ const ABOUT_NOW: Duration = Duration::from_secs(1);
 
 /// How many names of a page are looked at when a watch begins, and how many pages.
 const STOCK: (usize, usize) = (1_000, 10);
-
-/// Which locks.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Scope {
-    /// One.
-    Name(LockName),
-    /// Those whose names begin so.
-    Prefix(NamePrefix),
-}
-
-impl Scope {
-    fn covers(&self, name: &LockName) -> bool {
-        match self {
-            Self::Name(watched) => watched == name,
-            Self::Prefix(prefix) => name.as_str().starts_with(prefix.as_str()),
-        }
-    }
-}
 
 /// What a watcher is told.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -417,7 +399,9 @@ impl Coordinator {
     async fn first_pages(&self, prefix: &NamePrefix) -> Vec<(Place, Duration)> {
         let (mut found, mut after) = (Vec::new(), None);
         for _ in 0..STOCK.1 {
-            let Ok(page) = self.list(&PageSpec { after, prefix: prefix.clone(), size: STOCK.0, seen_by: None }).await else {
+            let Ok(page) =
+                self.list(&PageSpec { after, prefix: prefix.clone(), size: STOCK.0, seen_by: None, owner: None }).await
+            else {
                 break;
             };
             let alone = page.held.into_iter().filter(|held| held.sharers == 0);

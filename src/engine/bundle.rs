@@ -32,6 +32,12 @@ fn above(name: &str) -> Option<Vec<&str>> {
     is_path.then(|| name.match_indices('/').skip(2).map(|(at, _)| &name[..at]).collect())
 }
 
+/// The same of a name, each as a name.
+pub fn names_above(name: &LockName) -> Vec<LockName> {
+    // A part of a name is a name.
+    above(name.as_str()).into_iter().flatten().filter_map(|above| LockName::new(above).ok()).collect()
+}
+
 /// Whether something may be below a name.
 pub fn is_path(name: &LockName) -> bool {
     above(name.as_str()).is_some()
@@ -48,9 +54,7 @@ pub fn keys(names: &[LockName], mode: Mode, slots: u32, subtree: bool) -> Vec<Ke
     };
     for name in names {
         add(name.clone(), mode, slots);
-        for above in above(name.as_str()).unwrap_or_default() {
-            // A part of a name is a name.
-            let Ok(above) = LockName::new(above) else { continue };
+        for above in names_above(name) {
             match subtree {
                 _ if mutant!("paths-stand-alone") => {}
                 true => add(above, Mode::Shared, 1),

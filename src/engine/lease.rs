@@ -10,6 +10,11 @@ pub const RESERVED_PREFIX: &str = "redlockd:";
 /// Names of what is below a name begin so.
 const TREE: &str = "redlockd:tree:";
 
+/// What a tree is the tree of; other texts as they are.
+pub(super) fn top_of(text: &str) -> &str {
+    text.strip_prefix(TREE).unwrap_or(text)
+}
+
 /// The name of a lock: 1 to 512 bytes of UTF-8 without control characters, not beginning with `redlockd:`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockName(Arc<str>);
@@ -68,6 +73,25 @@ impl NamePrefix {
     /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+}
+
+/// Which locks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// One.
+    Name(LockName),
+    /// Those whose names begin so.
+    Prefix(NamePrefix),
+}
+
+impl Scope {
+    /// Whether this is one of them.
+    pub fn covers(&self, name: &LockName) -> bool {
+        match self {
+            Self::Name(wanted) => wanted == name,
+            Self::Prefix(prefix) => name.as_str().starts_with(prefix.as_str()),
+        }
     }
 }
 

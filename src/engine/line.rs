@@ -10,6 +10,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use super::lease::{LockName, Mode};
+use super::spares::Spares;
 
 /// A waiter. Rises, so that it tells who came first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,10 +48,15 @@ const SHARERS_AT_ONCE: usize = 64;
 
 /// Somebody in a line.
 #[derive(Debug)]
-struct InLine<W> {
+pub struct InLine<W> {
     ticket: Ticket,
-    wakes: W,
+    /// What wakes it.
+    pub wakes: W,
     mode: Mode,
+    /// One of so many will do; 1: a plain lock.
+    slots: u32,
+    /// It has an attempt under way. Those who share have as many as they like.
+    trying: bool,
 }
 
 /// One name's.
@@ -60,8 +66,6 @@ struct Line<W, N> {
     /// When the lock last went to a waiter of this line, and the hold time: a moving mean.
     last_grant: Option<Duration>,
     hold: Option<Duration>,
-    /// The head has an attempt under way.
-    trying: bool,
     news: Option<N>,
 }
 
@@ -73,16 +77,17 @@ pub struct Lines<W, N> {
     lines: HashMap<LockName, Line<W, N>>,
     waiting: usize,
     next: u64,
+    spares: Spares,
 }
 
 impl<W: Clone, N: Clone> Lines<W, N> {
     /// It is empty.
     pub fn new(longest: usize) -> Self {
-        Self { longest, lines: HashMap::new(), waiting: 0, next: 0 }
+        Self { longest, lines: HashMap::new(), waiting: 0, next: 0, spares: Spares::default() }
     }
 
-    /// Takes the place at the end of the line. The first one there may try at once.
-    pub fn join(&mut self, name: &LockName, wakes: W, mode: Mode) -> Result<Ticket, Full> {
+    /// Takes the place at the end of the line, for one of so many slots. The first one there may try at once.
+    pub fn join(&mut self, name: &LockName, wakes: W, mode: Mode, slots: u32) -> Result<Ticket, Full> {
         if self.len(name) >= self.longest {
             return Err(Full { waiters: self.longest, expected: self.expected(name, self.longest) });
         }
@@ -90,9 +95,8 @@ impl<W: Clone, N: Clone> Lines<W, N> {
         self.next += 1;
         self.waiting += 1;
         let line = self.lines.entry(name.clone());
-        let line =
-            line.or_insert_with(|| Line { queue: VecDeque::new(), last_grant: None, hold: None, trying: false, news: None });
-        line.queue.push_back(InLine { ticket, wakes, mode });
+        let line = line.or_insert_with(|| Line { queue: VecDeque::new(), last_grant: None, hold: None, news: None });
+        line.queue.push_back(InLine { ticket, wakes, mode, slots, trying: false });
         Ok(ticket)
     }
 
@@ -102,7 +106,7 @@ impl<W: Clone, N: Clone> Lines<W, N> {
         let Some(line) = self.lines.get_mut(name) else { return none() };
         let Some(place) = line.place(ticket) else { return none() };
         let had_a_turn = line.turns();
-        line.queue.remove(place);
+        let was_trying = line.queue.remove(place).is_some_and(|waiter| waiter.trying);
         self.waiting -= 1;
         if line.queue.is_empty() {
             self.lines.remove(name);
@@ -119,61 +123,60 @@ impl<W: Clone, N: Clone> Lines<W, N> {
             return (None, others);
         }
         // What its last try would have told is not known.
-        if std::mem::take(&mut line.trying) {
+        if was_trying {
             line.news = None;
         }
         (line.queue.front().map(|head| head.wakes.clone()), others)
     }
 
-    /// The head of the line got the lock; `news` of it for those behind. `now` on any clock that does not go back.
-    pub fn on_grant(&mut self, name: &LockName, news: Option<N>, now: Duration) {
+    /// Somebody in the line got the lock; `news` of it for those behind. `now` on any clock that does not go back.
+    pub fn on_grant(&mut self, name: &LockName, ticket: Ticket, news: Option<N>, now: Duration) {
         let Some(line) = self.lines.get_mut(name) else { return };
         if let Some(last) = line.last_grant.replace(now) {
             let took = now.saturating_sub(last);
             line.hold = Some(line.hold.map_or(took, |mean| (mean * (NEWEST - 1) + took) / NEWEST));
         }
-        (line.trying, line.news) = (false, news);
+        line.has_tried(ticket, news);
     }
 
-    /// The head begins an attempt. `false`: it has one, because something is being handed over to it.
-    pub fn on_try(&mut self, name: &LockName) -> bool {
+    /// A waiter begins an attempt. `false`: it has one, because something is being handed over to it.
+    pub fn on_try(&mut self, name: &LockName, ticket: Ticket) -> bool {
+        let Some(line) = self.lines.get_mut(name) else { return false };
         // Nothing is handed over to those who share.
-        self.lines.get_mut(name).is_some_and(|line| line.shares() || !std::mem::replace(&mut line.trying, true))
+        line.shares() || line.waiter(ticket).is_some_and(|waiter| !std::mem::replace(&mut waiter.trying, true))
     }
 
-    /// The head of the line tried in vain. A waiter of this line may have the lock instead.
-    pub fn on_failure(&mut self, name: &LockName, news: Option<N>) {
-        let Some(line) = self.lines.get_mut(name) else { return };
-        (line.trying, line.news) = (false, news);
+    /// It tried in vain. A waiter of this line may have the lock instead.
+    pub fn on_failure(&mut self, name: &LockName, ticket: Ticket, news: Option<N>) {
+        if let Some(line) = self.lines.get_mut(name) {
+            line.has_tried(ticket, news);
+        }
     }
 
-    /// The lock is being released through this proxy. `has_had_enough`: it was handed over in this line many times in a row, and others get
-    /// theirs.
-    pub fn on_release(&mut self, name: &LockName, has_had_enough: bool) -> Next<W> {
-        self.on_release_if(name, has_had_enough, |_| true)
+    /// The lock, or a slot of the semaphore `name`, is being released through this proxy. `has_had_enough`: it was handed over in this line many
+    /// times in a row, and others get theirs.
+    pub fn on_release(&mut self, name: &LockName, slot: u32, has_had_enough: bool) -> Next<W> {
+        let next = match self.lines.get_mut(name) {
+            Some(line) => line.on_release(slot, has_had_enough),
+            None => Next::Empty,
+        };
+        if matches!(next, Next::Empty | Next::Trying(_)) {
+            self.spares.put(name, slot);
+        }
+        next
     }
 
-    /// The same with a slot that not every waiter may have: if the head may not, it stays where it is, and the slot is free.
-    pub fn on_release_if(&mut self, name: &LockName, has_had_enough: bool, may_have: impl FnOnce(&W) -> bool) -> Next<W> {
-        let Some(line) = self.lines.get_mut(name) else { return Next::Empty };
-        let last = mutant!("handover-to-the-last-in-line");
-        let Some(head) = (if last { line.queue.back() } else { line.queue.front() }) else { return Next::Empty };
-        let head = head.wakes.clone();
-        line.news = None;
-        if !may_have(&head) {
-            return Next::Empty;
-        }
-        if line.shares() {
-            return Next::Sharers(line.queue.iter().take(line.turns()).map(|waiter| waiter.wakes.clone()).collect());
-        }
-        if line.trying {
-            return Next::Trying(head);
-        }
-        if has_had_enough {
-            return Next::Yields(head);
-        }
-        line.trying = true;
-        Next::Heir(head)
+    /// A slot that was given back when nobody wanted it, for a caller who is not in line and wants one of so many.
+    pub fn take_spare(&mut self, name: &LockName, slots: u32) -> Option<u32> {
+        self.spares.take(name, slots)
+    }
+
+    /// The same for a waiter, wherever it stands, who begins an attempt with it.
+    pub fn try_spare(&mut self, name: &LockName, ticket: Ticket) -> Option<u32> {
+        let waiter = self.lines.get_mut(name)?.waiter(ticket).filter(|waiter| waiter.slots > 1 && !waiter.trying)?;
+        let slot = self.spares.take(name, waiter.slots)?;
+        waiter.trying = true;
+        Some(slot)
     }
 
     /// The lock may be free, for another reason: the head, who has to look again.
@@ -217,9 +220,14 @@ impl<W: Clone, N: Clone> Lines<W, N> {
         Some(hold.saturating_mul(u32::try_from(before).unwrap_or(u32::MAX).saturating_add(1)))
     }
 
-    /// Whether nobody waits for anything.
+    /// All lines, with whoever waits longest first.
+    pub fn all(&self) -> impl Iterator<Item = (&LockName, &VecDeque<InLine<W>>)> {
+        self.lines.iter().map(|(name, line)| (name, &line.queue))
+    }
+
+    /// Whether nobody waits for anything, and no semaphore is in use.
     pub fn is_idle(&self) -> bool {
-        self.waiting == 0
+        self.waiting == 0 && self.spares.is_empty()
     }
 
     /// How many wait for a name.
@@ -228,10 +236,54 @@ impl<W: Clone, N: Clone> Lines<W, N> {
     }
 }
 
+impl<W: Clone, N> Line<W, N> {
+    fn on_release(&mut self, slot: u32, has_had_enough: bool) -> Next<W> {
+        self.news = None;
+        if slot == 0 && self.shares() {
+            return Next::Sharers(self.queue.iter().take(self.turns()).map(|waiter| waiter.wakes.clone()).collect());
+        }
+        let Some(heir) = self.heir(slot) else { return Next::Empty };
+        let wakes = heir.wakes.clone();
+        // A lock goes from hand to hand alone: who wants to share it tries for itself, when it has its turn.
+        if heir.trying || heir.mode == Mode::Shared {
+            return Next::Trying(wakes);
+        }
+        if has_had_enough {
+            return Next::Yields(wakes);
+        }
+        heir.trying = true;
+        Next::Heir(wakes)
+    }
+
+    /// Who gets a slot, of those who may have it: the first one, or the first without an attempt under way, which may get another slot. Nobody
+    /// overtakes one who wants this slot and no other.
+    fn heir(&mut self, slot: u32) -> Option<&mut InLine<W>> {
+        if mutant!("handover-to-the-last-in-line") {
+            return self.queue.back_mut();
+        }
+        let may_have = |waiter: &InLine<W>| slot < waiter.slots || mutant!("handover-beyond-the-slots");
+        let first = self.queue.iter().position(may_have)?;
+        let mut others = self.queue.iter().enumerate().skip(first).filter(|(_, waiter)| may_have(waiter));
+        let heir = others.find(|(_, waiter)| !waiter.trying || waiter.slots == 1);
+        let place = heir.map_or(first, |(place, _)| place);
+        self.queue.get_mut(place)
+    }
+}
+
 impl<W, N> Line<W, N> {
     fn place(&self, ticket: Ticket) -> Option<usize> {
         // In the order of their tickets.
         self.queue.binary_search_by_key(&ticket, |waiter| waiter.ticket).ok()
+    }
+
+    fn waiter(&mut self, ticket: Ticket) -> Option<&mut InLine<W>> {
+        let place = self.place(ticket)?;
+        self.queue.get_mut(place)
+    }
+
+    fn has_tried(&mut self, ticket: Ticket, news: Option<N>) {
+        self.news = news;
+        self.waiter(ticket).into_iter().for_each(|waiter| waiter.trying = false);
     }
 
     /// Whether the head wants to share the lock.
@@ -273,7 +325,7 @@ mod tests {
     fn the_first_one_is_the_head_and_the_next_one_follows() {
         let mut lines = Lines::<_, ()>::new(LONGEST);
         let a = name("a");
-        let [first, second, third] = [1, 2, 3].map(|who| lines.join(&a, who, Mode::Alone).unwrap());
+        let [first, second, third] = [1, 2, 3].map(|who| lines.join(&a, who, Mode::Alone, 1).unwrap());
         assert_eq!([first, second, third].map(|ticket| lines.place(&a, ticket)), [Some(0), Some(1), Some(2)]);
         assert_eq!(lines.leave(&a, second), nobody(), "there is no new head");
         assert_eq!(lines.leave(&a, second), nobody(), "it has left before");
@@ -287,9 +339,9 @@ mod tests {
     fn lines_are_bounded() {
         let mut lines = Lines::<_, ()>::new(LONGEST);
         let [a, b] = ["a", "b"].map(name);
-        (0..3).for_each(|who| assert!(lines.join(&a, who, Mode::Alone).is_ok()));
-        assert_eq!(lines.join(&a, 9, Mode::Alone), Err(Full { waiters: 3, expected: None }));
-        (0..2).for_each(|who| assert!(lines.join(&b, who, Mode::Alone).is_ok()));
+        (0..3).for_each(|who| assert!(lines.join(&a, who, Mode::Alone, 1).is_ok()));
+        assert_eq!(lines.join(&a, 9, Mode::Alone, 1), Err(Full { waiters: 3, expected: None }));
+        (0..2).for_each(|who| assert!(lines.join(&b, who, Mode::Alone, 1).is_ok()));
         assert_eq!((lines.len(&a), lines.len(&b), lines.waiting), (3, 2, 5));
     }
 
@@ -297,54 +349,86 @@ mod tests {
     fn news_last_until_something_happens() {
         let mut lines = Lines::new(LONGEST);
         let a = name("a");
-        let first = lines.join(&a, 1, Mode::Alone).unwrap();
-        lines.join(&a, 2, Mode::Alone).unwrap();
+        let [first, second] = [1, 2].map(|who| lines.join(&a, who, Mode::Alone, 1).unwrap());
         assert_eq!(lines.news(&a), None);
-        lines.on_failure(&a, Some("held"));
+        lines.on_failure(&a, first, Some("held"));
         assert_eq!(lines.news(&a), Some("held"));
-        assert_eq!(lines.on_release(&a, false), Next::Heir(1));
+        assert_eq!(lines.on_release(&a, 0, false), Next::Heir(1));
         assert_eq!(lines.news(&a), None);
-        lines.on_grant(&a, Some("ours"), Duration::ZERO);
+        lines.on_grant(&a, first, Some("ours"), Duration::ZERO);
         assert_eq!(lines.leave(&a, first), (Some(2), vec![]));
         assert_eq!(lines.news(&a), Some("ours"), "for the new head");
         assert_eq!(lines.on_freed(&a), Some(2));
         assert_eq!(lines.news(&a), None);
-        lines.on_failure(&a, None);
+        lines.on_failure(&a, second, None);
         assert_eq!(lines.news(&a), None);
-        assert_eq!(lines.on_release(&name("b"), false), Next::Empty);
+        assert_eq!(lines.on_release(&name("b"), 0, false), Next::Empty);
     }
 
     #[test]
     fn a_line_that_has_had_enough_lets_the_lock_go() {
         let mut lines = Lines::<_, ()>::new(LONGEST);
         let a = name("a");
-        lines.join(&a, 1, Mode::Alone).unwrap();
-        assert_eq!(lines.on_release(&a, true), Next::Yields(1));
-        assert!(lines.on_try(&a), "it has to try");
-        assert_eq!(lines.on_release(&a, true), Next::Trying(1));
+        let head = lines.join(&a, 1, Mode::Alone, 1).unwrap();
+        assert_eq!(lines.on_release(&a, 0, true), Next::Yields(1));
+        assert!(lines.on_try(&a, head), "it has to try");
+        assert_eq!(lines.on_release(&a, 0, true), Next::Trying(1));
     }
 
     #[test]
     fn a_head_that_leaves_while_it_tries_leaves_no_news() {
         let mut lines = Lines::new(LONGEST);
         let a = name("a");
-        let [first, second, _] = [1, 2, 3].map(|who| lines.join(&a, who, Mode::Alone).unwrap());
-        lines.on_failure(&a, Some("held"));
-        assert!(lines.on_try(&a));
+        let [first, second, _] = [1, 2, 3].map(|who| lines.join(&a, who, Mode::Alone, 1).unwrap());
+        lines.on_failure(&a, first, Some("held"));
+        assert!(lines.on_try(&a, first));
         lines.leave(&a, first);
         assert_eq!(lines.news(&a), None);
-        lines.on_grant(&a, Some("ours"), Duration::ZERO);
+        lines.on_grant(&a, second, Some("ours"), Duration::ZERO);
         lines.leave(&a, second);
         assert_eq!(lines.news(&a), Some("ours"));
     }
 
     #[test]
-    fn a_slot_goes_to_no_head_that_did_not_ask_for_so_many() {
+    fn a_slot_goes_to_the_first_who_may_have_it_and_has_no_other_under_way() {
         let mut lines = Lines::<_, ()>::new(LONGEST);
         let a = name("a");
-        lines.join(&a, 2, Mode::Alone).unwrap();
-        assert_eq!(lines.on_release_if(&a, false, |slots| *slots > 2), Next::Empty);
-        assert_eq!(lines.on_release_if(&a, false, |slots| *slots > 1), Next::Heir(2));
+        let [two, three, _] = [2, 3, 1].map(|slots| lines.join(&a, slots, Mode::Alone, slots).unwrap());
+        assert_eq!(lines.on_release(&a, 3, false), Next::Empty, "nobody asked for so many");
+        assert_eq!(lines.on_release(&a, 2, false), Next::Heir(3));
+        assert_eq!([1, 1].map(|slot| lines.on_release(&a, slot, false)), [Next::Heir(2), Next::Trying(2)]);
+        assert_eq!([0, 0].map(|slot| lines.on_release(&a, slot, false)), [Next::Heir(1), Next::Trying(1)]);
+        lines.on_failure(&a, two, None);
+        lines.on_grant(&a, three, None, Duration::ZERO);
+        assert_eq!(lines.on_release(&a, 1, true), Next::Yields(2));
+    }
+
+    #[test]
+    fn who_wants_to_share_a_lock_is_handed_none_behind_one_who_takes_any_slot() {
+        let mut lines = Lines::<_, ()>::new(LONGEST);
+        let a = name("a");
+        let head = lines.join(&a, 1, Mode::Alone, 2).unwrap();
+        lines.join(&a, 2, Mode::Shared, 1).unwrap();
+        assert!(lines.on_try(&a, head));
+        assert_eq!(lines.on_release(&a, 0, false), Next::Trying(2));
+    }
+
+    /// Else many who come at once for a semaphore with room would go in one after the other.
+    #[test]
+    fn a_slot_that_nobody_wanted_is_tried_by_whoever_comes_next() {
+        let mut lines = Lines::<_, ()>::new(LONGEST);
+        let a = name("a");
+        assert_eq!(lines.take_spare(&a, 3), None, "from now on it is known as a semaphore");
+        [1, 2].into_iter().for_each(|slot| assert_eq!(lines.on_release(&a, slot, false), Next::Empty));
+        let [first, second, plain] = [3, 3, 1].map(|slots| lines.join(&a, slots, Mode::Alone, slots).unwrap());
+        assert_eq!([second, first, first, plain].map(|who| lines.try_spare(&a, who)), [Some(1), Some(2), None, None]);
+        assert!(!lines.on_try(&a, second), "it has an attempt under way");
+        assert_eq!(lines.on_release(&a, 2, false), Next::Trying(3));
+        lines.on_failure(&a, first, None);
+        assert_eq!(lines.try_spare(&a, first), Some(2));
+        lines.on_failure(&a, second, None);
+        lines.on_release(&a, 0, false);
+        assert_eq!(lines.try_spare(&a, second), None, "who wants this one alone has not to fear for it");
     }
 
     #[test]
@@ -353,18 +437,18 @@ mod tests {
         let mut lines = Lines::<_, ()>::new(200);
         let a = name("a");
         let modes = [Alone, Shared, Shared, Alone, Shared];
-        let tickets: Vec<Ticket> = (0..).zip(modes).map(|(who, mode)| lines.join(&a, who, mode).unwrap()).collect();
+        let tickets: Vec<Ticket> = (0..).zip(modes).map(|(who, mode)| lines.join(&a, who, mode, 1).unwrap()).collect();
         let turns = |lines: &Lines<_, ()>| -> Vec<usize> { (0..5).filter(|who| lines.has_turn(&a, tickets[*who])).collect() };
         assert_eq!(turns(&lines), [0]);
         assert_eq!(lines.leave(&a, tickets[0]), (Some(1), vec![2]));
         assert_eq!((turns(&lines), lines.companions(&a)), (vec![0, 1, 2], vec![2]), "who has left has nobody before it");
-        assert_eq!(lines.on_release(&a, false), Next::Sharers(vec![1, 2]));
-        assert!(lines.on_try(&a) && lines.on_try(&a), "each tries for itself");
+        assert_eq!(lines.on_release(&a, 0, false), Next::Sharers(vec![1, 2]));
+        assert!([1, 1, 2].into_iter().all(|who| lines.on_try(&a, tickets[who])), "each tries for itself");
         assert_eq!(lines.leave(&a, tickets[3]), (None, vec![4]), "nobody is before it any more");
         assert_eq!(lines.leave(&a, tickets[1]), (Some(2), vec![]));
         assert_eq!(lines.leave(&a, tickets[2]), (Some(4), vec![]));
         assert_eq!(lines.leave(&a, tickets[4]), nobody());
-        (0..100).for_each(|who| assert!(lines.join(&a, who, Shared).is_ok()));
+        (0..100).for_each(|who| assert!(lines.join(&a, who, Shared, 1).is_ok()));
         assert_eq!(lines.companions(&a).len(), SHARERS_AT_ONCE - 1);
     }
 
@@ -373,28 +457,29 @@ mod tests {
     fn nothing_is_handed_to_who_is_trying() {
         let mut lines = Lines::<_, ()>::new(LONGEST);
         let a = name("a");
-        let first = lines.join(&a, 1, Mode::Alone).unwrap();
-        assert!(lines.on_try(&a));
-        assert!(!lines.on_try(&a));
-        assert_eq!(lines.on_release(&a, false), Next::Trying(1));
-        lines.on_failure(&a, None);
-        assert_eq!(lines.on_release(&a, false), Next::Heir(1));
-        assert_eq!(lines.on_release(&a, false), Next::Trying(1), "it has one now");
-        lines.join(&a, 2, Mode::Alone).unwrap();
+        let first = lines.join(&a, 1, Mode::Alone, 1).unwrap();
+        assert!(lines.on_try(&a, first));
+        assert!(!lines.on_try(&a, first));
+        assert_eq!(lines.on_release(&a, 0, false), Next::Trying(1));
+        lines.on_failure(&a, first, None);
+        assert_eq!(lines.on_release(&a, 0, false), Next::Heir(1));
+        assert_eq!(lines.on_release(&a, 0, false), Next::Trying(1), "it has one now");
+        lines.join(&a, 2, Mode::Alone, 1).unwrap();
         assert_eq!(lines.leave(&a, first), (Some(2), vec![]));
-        assert_eq!(lines.on_release(&a, false), Next::Heir(2));
+        assert_eq!(lines.on_release(&a, 0, false), Next::Heir(2));
     }
 
     #[test]
     fn the_expected_wait_is_a_mean_of_the_last_hold_times() {
         let mut lines = Lines::<_, ()>::new(100);
         let a = name("a");
-        (0..50).for_each(|who| assert!(lines.join(&a, who, Mode::Alone).is_ok()));
+        let head = lines.join(&a, 0, Mode::Alone, 1).unwrap();
+        (1..50).for_each(|who| assert!(lines.join(&a, who, Mode::Alone, 1).is_ok()));
         assert_eq!(lines.expected(&a, 0), None);
-        (0..=10).for_each(|grant| lines.on_grant(&a, Some(()), Duration::from_millis(20 * grant)));
+        (0..=10).for_each(|grant| lines.on_grant(&a, head, Some(()), Duration::from_millis(20 * grant)));
         assert_eq!(lines.expected(&a, 0), Some(Duration::from_millis(20)));
         assert_eq!(lines.expected(&a, 9), Some(Duration::from_millis(200)));
-        lines.on_grant(&a, Some(()), Duration::from_millis(200 + 100));
+        lines.on_grant(&a, head, Some(()), Duration::from_millis(200 + 100));
         assert_eq!(lines.expected(&a, 0), Some(Duration::from_millis(30)), "an eighth of what is more");
     }
 
@@ -412,7 +497,7 @@ mod tests {
                 };
                 if joins {
                     let fits = of(&all, at).len() < LONGEST;
-                    let joined = lines.join(&names[at], (), Mode::Alone);
+                    let joined = lines.join(&names[at], (), Mode::Alone, 1);
                     prop_assert_eq!(joined.is_ok(), fits);
                     all.extend(joined.ok().map(|ticket| (at, ticket)));
                 } else if !all.is_empty() {
@@ -442,7 +527,7 @@ mod tests {
             let waiters: Vec<(LockName, Ticket)> = (0..100_000)
                 .map(|number| {
                     let name = name(&format!("{round}/{number}"));
-                    let ticket = lines.join(&name, (), Mode::Alone).unwrap();
+                    let ticket = lines.join(&name, (), Mode::Alone, 1).unwrap();
                     (name, ticket)
                 })
                 .collect();

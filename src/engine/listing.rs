@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::access::{Right, Rights};
-use super::lease::{LockName, LockValue, NamePrefix};
+use super::lease::{LockName, LockValue, NamePrefix, Owner};
 use super::quorum::Quorum;
 use super::reply::Stored;
 
@@ -23,6 +23,8 @@ pub struct PageSpec {
     pub size: usize,
     /// Of those that these let be seen; `None`: of all. Left out before the page is cut, so that no page token names a hidden one.
     pub seen_by: Option<Arc<Rights>>,
+    /// Of this holder; `None`: of any.
+    pub owner: Option<Owner>,
 }
 
 /// What a node holds under a name.
@@ -45,6 +47,7 @@ impl Found {
 pub struct NodePage {
     after: Option<LockName>,
     seen_by: Option<Arc<Rights>>,
+    owner: Option<Owner>,
     most: usize,
     found: BTreeMap<LockName, Found>,
     /// There are more behind the last one.
@@ -59,6 +62,7 @@ impl NodePage {
         Self {
             after: spec.after.clone(),
             seen_by: spec.seen_by.clone(),
+            owner: spec.owner.clone(),
             most: spec.size,
             found: BTreeMap::new(),
             is_cut: false,
@@ -71,6 +75,9 @@ impl NodePage {
     pub fn put(&mut self, name: &str, stored: Stored, asked_ms: u64) {
         let Stored { value, left_ms, sharers } = stored;
         let Some(value) = value.filter(|_| self.has_room_for(name)) else { return };
+        if self.owner.is_some() && LockValue::public_label(&value) != self.owner {
+            return;
+        }
         let Ok(name) = LockName::new(name) else { return };
         self.found.insert(name, Found { value, ends_ms: left_ms.map(|ms| ms.saturating_add(asked_ms)), sharers });
         if self.found.len() > self.most {
@@ -177,7 +184,7 @@ mod tests {
     }
 
     fn spec(after: Option<LockName>, size: usize) -> PageSpec {
-        PageSpec { prefix: NamePrefix::new("").unwrap(), after, size, seen_by: None }
+        PageSpec { prefix: NamePrefix::new("").unwrap(), after, size, seen_by: None, owner: None }
     }
 
     fn stored(value: u8, left_ms: Option<u64>) -> Stored {

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use super::routes::Routes;
+
 /// Where tokens come from: every proxy of a cluster has to agree about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CounterKind {
@@ -114,6 +116,10 @@ pub struct Record {
     pub replid: Arc<str>,
     /// The list of nodes before the present one; empty: there was none.
     pub before: Vec<Arc<str>>,
+    /// Which of several groups it belongs to; empty: the default one.
+    pub group: Arc<str>,
+    /// Which group serves which names.
+    pub routes: Arc<Routes>,
     /// The configured nodes.
     pub nodes: Vec<Arc<str>>,
 }
@@ -135,13 +141,17 @@ pub struct Joining {
 
 const HEAD: &str = "redlockd/1";
 
+/// So begins what proxies that know no groups must not take for a record: they would serve what is elsewhere.
+const HEAD_OF_GROUPS: &str = "redlockd/2";
+
 fn list<T: ToString>(entries: &[T]) -> String {
     entries.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
 impl fmt::Display for Record {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{HEAD} run_id={}", self.run_id)?;
+        let has_groups = !self.group.is_empty() || !self.routes.is_empty();
+        write!(f, "{} run_id={}", if has_groups { HEAD_OF_GROUPS } else { HEAD }, self.run_id)?;
         if let Some(Joining { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining {
             write!(f, " joining={mark} because={} since_ms={since_ms} seen_ms={seen_ms}", because.as_str())?;
             if let Some(ms) = ahead_ms {
@@ -156,6 +166,12 @@ impl fmt::Display for Record {
         if !self.before.is_empty() {
             write!(f, " before={}", list(&self.before).replace(' ', "%20"))?;
         }
+        if !self.group.is_empty() {
+            write!(f, " group={}", self.group)?;
+        }
+        if !self.routes.is_empty() {
+            write!(f, " routes={}", self.routes)?;
+        }
         // The names come last: only they may hold blanks.
         write!(f, " nodes={}", self.nodes.join(","))
     }
@@ -166,7 +182,7 @@ impl Record {
     pub fn parse(text: &str) -> Option<Self> {
         let (fields, nodes) = text.split_once(" nodes=")?;
         let mut words = fields.split(' ');
-        if words.next()? != HEAD {
+        if ![HEAD, HEAD_OF_GROUPS].contains(&words.next()?) {
             return None;
         }
         let field = |name: &str| words.clone().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
@@ -188,6 +204,7 @@ impl Record {
         };
         let before = field("before").map(|list| list.split(',').map(|name| name.replace("%20", " ").into()).collect());
         (seats.len() == nodes.len()).then_some(())?;
+        let routes = field("routes").map_or(Some(Routes::default()), Routes::parse)?;
         Some(Self {
             run_id: field("run_id")?.into(),
             joining,
@@ -198,6 +215,8 @@ impl Record {
             seats,
             replid: field("replid").unwrap_or_default().into(),
             before: before.unwrap_or_default(),
+            group: field("group").unwrap_or_default().into(),
+            routes: routes.into(),
             nodes,
         })
     }
@@ -236,7 +255,7 @@ mod tests {
     #[test]
     fn what_is_no_record_is_none() {
         let wrong_seats = OLD.replace(" nodes", " id=0 seats=0 nodes");
-        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/2"), &wrong_seats] {
+        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/3"), &wrong_seats] {
             assert_eq!(Record::parse(text), None, "{text}");
         }
     }
@@ -258,6 +277,7 @@ mod tests {
         fn a_record_is_read_as_it_was_written(
             ids in prop::collection::vec((0_u64..1 << 53, any::<u32>()), 3), mark in "[0-9a-f]{1,16}", joins: bool,
             ahead_ms in prop::option::of(any::<u32>()), numbers: [u32; 4], replid in "[0-9a-f]{0,8}", listed_before: bool,
+            group in "[a-z]{0,3}", prefixes in prop::collection::vec("\\PC{1,5}", 0..3),
         ) {
             let seats: Vec<MemberId> = ids.iter().map(|(micros, random)| MemberId { micros: *micros + 1, random: *random }).collect();
             let [since_ms, seen_ms, max_ttl_ms, listed_ms] = numbers.map(u64::from);
@@ -267,7 +287,8 @@ mod tests {
             let before = if listed_before { nodes[..2].to_vec() } else { Vec::new() };
             let record = Record {
                 run_id: "r".into(), joining: joins.then_some(joining), max_ttl_ms, counter: CounterKind::Quorum, listed_ms,
-                id: seats[0], seats, replid: replid.into(), before, nodes,
+                id: seats[0], seats, replid: replid.into(), before, group: group.as_str().into(), nodes,
+                routes: Routes::first(prefixes.iter().map(|prefix| (prefix.as_str().into(), "eu".into()))).into(),
             };
             prop_assert_eq!(Record::parse(&record.to_string()), Some(record));
         }

@@ -72,6 +72,8 @@ pub enum Reply {
         /// If all are taken: milliseconds until the first of them ends; `None` if none does.
         full_for_ms: Option<u64>,
     },
+    /// Notes, in the order in which they were asked for: their texts, and for how many milliseconds they stand still. An empty one is not there.
+    Notes(Vec<(Arc<str>, u64)>),
     /// Whose data the node has.
     Replication(Replication),
     /// The counter has no block, or too few numbers left in it.

@@ -3,32 +3,10 @@
 
 use std::sync::Arc;
 
-use super::lease::LockName;
 use super::quorum::{NodeIndex, Quorum};
 use super::reply::Reply;
 
-/// The most slots of a semaphore.
-pub const MAX_SLOTS: u32 = 1_000;
-
-/// The longest name of a semaphore, in bytes: that of its last slot is as long as a name can be.
-pub const MAX_NAME_BYTES: usize = LockName::MAX_BYTES - "#999".len();
-
-/// What a slot is called.
-pub fn slot_name(semaphore: &LockName, slot: u32) -> LockName {
-    if slot == 0 {
-        return semaphore.clone();
-    }
-    // A name of which there is no slot has one place only.
-    LockName::new(&format!("{}#{slot}", semaphore.as_str())).unwrap_or_else(|_| semaphore.clone())
-}
-
-/// The semaphore of which a name may be a slot, and which one; `None`, if it can be the first one only.
-pub fn slot_of(name: &str) -> Option<(&str, u32)> {
-    let (semaphore, digits) = name.rsplit_once('#')?;
-    let is_number = !digits.starts_with('0') && digits.bytes().all(|digit| digit.is_ascii_digit());
-    let slot = digits.parse().ok().filter(|slot| is_number && *slot < MAX_SLOTS)?;
-    (!semaphore.is_empty()).then_some((semaphore, slot))
-}
+pub use super::slot_names::{MAX_NAME_BYTES, MAX_SLOTS, slot_name, slot_of};
 
 /// Where a try is worth while.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,6 +87,7 @@ const OURS: u8 = b'2';
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::lease::LockName;
 
     fn told(taken: &str, full_for_ms: Option<u64>) -> Reply {
         Reply::Slots { taken: taken.as_bytes().into(), full_for_ms }

@@ -1,23 +1,12 @@
 //! Messages as JSON, in protobuf's own mapping, by the descriptors that reflection serves: what is added to the contract needs nothing here.
 
-use std::sync::LazyLock;
-
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
+use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor};
 use serde_json::{Deserializer, Map, Value};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::api::problem::shown;
-use crate::proto;
-
-/// All that is served, and what failures have to say.
-static CONTRACT: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let mut pool = DescriptorPool::new();
-    for descriptors in [proto::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET, tonic_types::pb::FILE_DESCRIPTOR_SET] {
-        pool.decode_file_descriptor_set(descriptors).expect("descriptors that were built in");
-    }
-    pool
-});
+use crate::contract::CONTRACT;
 
 /// The method that a path names.
 pub fn method(path: &str) -> Option<MethodDescriptor> {
@@ -105,6 +94,7 @@ mod tests {
     use rand::{Rng, SeedableRng};
 
     use super::*;
+    use crate::proto;
 
     fn any_message(form: MessageDescriptor, lots: &mut StdRng) -> DynamicMessage {
         let mut message = DynamicMessage::new(form.clone());

@@ -10,6 +10,7 @@ use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::TcpIncoming;
 use tracing::{debug, warn};
@@ -52,8 +53,9 @@ pub struct Ports {
     pub socket: Option<Socket>,
 }
 
-/// Serves until `ended` is cancelled, and then until all connections have ended; requests that are under way by then are served.
-pub async fn serve(Ports { tcp, door, socket }: Ports, services: Services, ended: CancellationToken) {
+/// Serves until `ended` is cancelled, and then until all connections have ended; requests that are under way by then are served. Connections go to
+/// the threads in turn.
+pub async fn serve(Ports { tcp, door, socket }: Ports, services: Services, threads: Vec<Handle>, ended: CancellationToken) {
     // The system's keep-alive is for those who die before HTTP/2's begins.
     let mut incoming = TcpIncoming::from(tcp)
         .with_nodelay(Some(true))
@@ -62,15 +64,15 @@ pub async fn serve(Ports { tcp, door, socket }: Ports, services: Services, ended
         .with_keepalive_retries(Some(3));
     let server =
         Server { services, connections: GracefulShutdown::new(), http2: http2(), http1: http1(), ended: ended.clone() };
-    loop {
+    for thread in threads.iter().cycle() {
         tokio::select! {
             biased;
             () = ended.cancelled() => break,
             accepted = accept(&mut incoming) => match accepted {
-                Some(stream) => server.over_tcp(stream, door.clone()),
+                Some(stream) => server.over_tcp(stream, door.clone(), thread),
                 None => break,
             },
-            stream = accept_at(socket.as_ref()) => server.over_socket(stream),
+            stream = accept_at(socket.as_ref()) => server.over_socket(stream, thread),
         }
     }
     drop((incoming, socket));
@@ -86,29 +88,33 @@ struct Server {
 }
 
 impl Server {
-    fn over_tcp(&self, stream: TcpStream, door: Arc<Door>) {
+    fn over_tcp(&self, stream: TcpStream, door: Arc<Door>, thread: &Handle) {
         // One that is gone already says nothing any more.
         let Ok(peer) = stream.peer_addr() else { return };
-        self.welcome(Peer::Address(peer.ip().to_canonical()), async move {
+        self.welcome(Peer::Address(peer.ip().to_canonical()), thread, async move {
+            // From now on it wakes the thread that serves it.
+            let stream = stream.into_std().and_then(TcpStream::from_std).ok()?;
             // hyper's keep-alive begins after the client's first word, and a dead one would never say it.
             let speaks = tokio::time::timeout(KEEPALIVE_INTERVAL, speaks(&stream)).await.unwrap_or(false);
             if speaks { door.open(stream, peer).await } else { None }
         });
     }
 
-    fn over_socket(&self, stream: UnixStream) {
+    fn over_socket(&self, stream: UnixStream, thread: &Handle) {
         let Ok(user) = stream.peer_cred() else { return };
-        self.welcome(Peer::User(user.uid()), async move { Some(Stream::Unix(stream)) });
+        self.welcome(Peer::User(user.uid()), thread, async move {
+            stream.into_std().and_then(UnixStream::from_std).ok().map(Stream::Unix)
+        });
     }
 
     /// Serves a connection, once it has begun.
-    fn welcome(&self, peer: Peer, begins: impl Future<Output = Option<Stream>> + Send + 'static) {
+    fn welcome(&self, peer: Peer, thread: &Handle, begins: impl Future<Output = Option<Stream>> + Send + 'static) {
         let services = self.services.to(peer);
         // The others are for clients who have few.
         let Some(place) = services.connect() else { return debug!(%peer, "it has too many connections") };
         let (watcher, http2, http1) = (self.connections.watcher(), self.http2.clone(), self.http1.clone());
         let ended = self.ended.clone();
-        tokio::spawn(async move {
+        thread.spawn(async move {
             let _place = place;
             let begun = tokio::select! {
                 biased;

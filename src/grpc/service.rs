@@ -56,7 +56,8 @@ impl Service {
 
     fn take<M>(&self, request: Request<M>) -> (M, Arrival) {
         let credentials = request.extensions().get::<Credentials>().cloned();
-        let arrival = self.0.arrival(timeout(request.metadata().as_ref()), credentials);
+        let headers = request.metadata().as_ref();
+        let arrival = self.0.arrival(headers, timeout(headers), credentials);
         (request.into_inner(), arrival)
     }
 }
@@ -138,8 +139,34 @@ impl OperatorService for Service {
         Ok(Response::new(self.0.who_am_i(arrival).await?))
     }
 
+    async fn move_names(
+        &self,
+        request: Request<proto::MoveNamesRequest>,
+    ) -> Result<Response<proto::MoveNamesResponse>, Status> {
+        let (message, arrival) = self.take(request);
+        Ok(Response::new(self.0.move_names(message, arrival).await?))
+    }
+
+    async fn list_waits(
+        &self,
+        request: Request<proto::ListWaitsRequest>,
+    ) -> Result<Response<proto::ListWaitsResponse>, Status> {
+        let (message, arrival) = self.take(request);
+        Ok(Response::new(self.0.list_waits(message, arrival).await?))
+    }
+
     async fn revoke(&self, request: Request<proto::RevokeRequest>) -> Result<Response<proto::RevokeResponse>, Status> {
         let (message, arrival) = self.take(request);
         Ok(Response::new(self.0.revoke(message, arrival).await?))
+    }
+
+    async fn history(&self, request: Request<proto::HistoryRequest>) -> Result<Response<proto::HistoryResponse>, Status> {
+        let (message, arrival) = self.take(request);
+        Ok(Response::new(self.0.history(message, arrival).await?))
+    }
+
+    async fn overview(&self, request: Request<proto::OverviewRequest>) -> Result<Response<proto::OverviewResponse>, Status> {
+        let (message, arrival) = self.take(request);
+        Ok(Response::new(self.0.overview(message, arrival).await?))
     }
 }

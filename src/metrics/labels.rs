@@ -32,6 +32,10 @@ label_enum!(
         ListNodes => "ListNodes",
         WhoAmI => "WhoAmI",
         Revoke => "Revoke",
+        ListWaits => "ListWaits",
+        History => "History",
+        Overview => "Overview",
+        MoveNames => "MoveNames",
     }
 );
 
@@ -54,6 +58,7 @@ label_enum!(
         Cancelled => "cancelled",
         PermissionDenied => "permission_denied",
         Unauthenticated => "unauthenticated",
+        Deadlock => "deadlock",
     }
 );
 
@@ -94,16 +99,17 @@ label_enum!(
 
 /// Which outcomes a procedure has.
 pub(super) fn outcomes(rpc: Rpc) -> &'static [Outcome] {
-    use Outcome::{Contended, Free, Granted, Held, Lost, NotHeld, Ok, Released, Renewed};
+    use Outcome::{Contended, Deadlock, Free, Granted, Held, Lost, NotHeld, Ok, Released, Renewed};
     match rpc {
-        Rpc::Acquire => &[Granted, Contended],
+        Rpc::Acquire => &[Granted, Contended, Deadlock],
         Rpc::Release => &[Released, NotHeld],
         Rpc::Renew => &[Renewed, Lost],
         Rpc::Adopt => &[Granted, Lost],
         Rpc::Check => &[Held, NotHeld],
         Rpc::Get => &[Held, Free],
         Rpc::Revoke => &[Ok, Free],
-        Rpc::List | Rpc::ListNodes | Rpc::WhoAmI | Rpc::Watch | Rpc::Session => &[Ok],
+        Rpc::List | Rpc::ListNodes | Rpc::ListWaits | Rpc::WhoAmI | Rpc::History => &[Ok],
+        Rpc::Watch | Rpc::Session | Rpc::Overview | Rpc::MoveNames => &[Ok],
     }
 }
 

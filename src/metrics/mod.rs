@@ -3,6 +3,7 @@
 //! Handles are resolved once; an event is an atomic addition. Lock names are never labels.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
@@ -56,7 +57,12 @@ impl Registry {
 
     /// The proxy's handles. `nodes` and `fence`, the designated counter's server, are addresses without credentials.
     pub fn metrics(&self, nodes: &[Arc<str>], fence: Option<&Arc<str>>) -> Metrics {
-        self.within(|| Metrics::new(nodes, fence))
+        self.metrics_of(nodes, fence, &[])
+    }
+
+    /// The same for a proxy with these groups of nodes; `nodes` and `fence` are those of one.
+    pub fn metrics_of(&self, nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Metrics {
+        self.within(|| Metrics::new(nodes, fence, groups))
     }
 
     /// Everything, in Prometheus's text format.
@@ -75,6 +81,24 @@ fn one_per<L: Copy, T>(all: &[(L, &'static str)], make: impl Fn(&'static str) ->
     all.iter().map(|(_, label)| make(label)).collect()
 }
 
+/// A number that several groups of nodes add up to.
+struct Part {
+    all: Gauge,
+    ours: AtomicI64,
+}
+
+impl Part {
+    fn of(all: Gauge) -> Self {
+        Self { all, ours: AtomicI64::new(0) }
+    }
+
+    /// Ours is so high now.
+    fn is(&self, count: usize) {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        self.all.increment((count - self.ours.swap(count, Ordering::Relaxed)) as f64);
+    }
+}
+
 /// The handles of one proxy.
 pub struct Metrics {
     requests: Vec<Vec<Option<Counter>>>,
@@ -87,18 +111,21 @@ pub struct Metrics {
     handovers: Counter,
     wakeups: Vec<Counter>,
     hints: Counter,
-    watchers: Gauge,
+    watchers: Part,
     sessions: Gauge,
     session_leases: Gauge,
+    deadlocks: Part,
     renewals: Vec<Counter>,
     leases_lost: Vec<Counter>,
     handshakes: Vec<Counter>,
     access_refusals: [Counter; 2],
     access_version: Gauge,
     audit_dropped: Counter,
+    spans_dropped: Counter,
     certificate_ends: Gauge,
     quorum_margin: Gauge,
-    tasks: Gauge,
+    margins: Vec<(Arc<str>, Gauge)>,
+    tasks: Part,
     inflight: Gauge,
     tokens: Counter,
     last_token: Gauge,
@@ -110,7 +137,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    fn new(nodes: &[Arc<str>], fence: Option<&Arc<str>>) -> Self {
+    fn new(nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Self {
+        let margin = |group: &Arc<str>| (group.clone(), gauge!("redlock_group_quorum_margin", "group" => group.to_string()));
         gauge!("redlock_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
         let requests = Rpc::ALL
             .iter()
@@ -137,9 +165,10 @@ impl Metrics {
             handovers: counter!("redlock_handovers_total"),
             wakeups: one_per(WakeCause::ALL, |label| counter!("redlock_wakeups_total", "cause" => label)),
             hints: counter!("redlock_hints_total"),
-            watchers: gauge!("redlock_watchers"),
+            watchers: Part::of(gauge!("redlock_watchers")),
             sessions: gauge!("redlock_sessions"),
             session_leases: gauge!("redlock_session_leases"),
+            deadlocks: Part::of(gauge!("redlock_deadlocks")),
             renewals: one_per(RenewalOutcome::ALL, |label| counter!("redlock_renewals_total", "outcome" => label)),
             leases_lost: one_per(LossReason::ALL, |label| counter!("redlock_leases_lost_total", "reason" => label)),
             handshakes: one_per(Handshake::ALL, |label| counter!("redlock_tls_handshakes_total", "outcome" => label)),
@@ -147,9 +176,11 @@ impl Metrics {
                 .map(|enforced| counter!("redlock_access_refusals_total", "enforced" => enforced)),
             access_version: gauge!("redlock_access_version"),
             audit_dropped: counter!("redlock_audit_dropped_total"),
+            spans_dropped: counter!("redlock_spans_dropped_total"),
             certificate_ends: gauge!("redlock_tls_certificate_end_seconds"),
             quorum_margin: gauge!("redlock_quorum_margin"),
-            tasks: gauge!("redlock_tasks"),
+            margins: groups.iter().map(margin).collect(),
+            tasks: Part::of(gauge!("redlock_tasks")),
             inflight: gauge!("redlock_inflight_requests"),
             tokens: counter!("redlock_fencing_tokens_total"),
             last_token: gauge!("redlock_fencing_last_token"),
@@ -208,7 +239,7 @@ impl Metrics {
 
     /// So many watch locks.
     pub fn watchers(&self, count: usize) {
-        self.watchers.set(count as f64);
+        self.watchers.is(count);
     }
 
     /// So many sessions stand.
@@ -219,6 +250,11 @@ impl Metrics {
     /// So many more leases, or fewer, are kept for sessions.
     pub fn session_leases(&self, more: i64) {
         self.session_leases.increment(more as f64);
+    }
+
+    /// So many circles are known of callers who wait for each other.
+    pub fn deadlocks(&self, count: usize) {
+        self.deadlocks.is(count);
     }
 
     /// A caller has stopped waiting, with or without the lock.
@@ -257,6 +293,11 @@ impl Metrics {
         self.audit_dropped.increment(lines);
     }
 
+    /// So many spans are missing in traces.
+    pub fn spans_dropped(&self, spans: u64) {
+        self.spans_dropped.increment(spans);
+    }
+
     /// Another access file is in force.
     pub fn access_version(&self, version: u32) {
         self.access_version.set(f64::from(version));
@@ -289,10 +330,21 @@ impl Metrics {
         self.tokens_unavailable.increment(count as u64);
     }
 
-    /// What is read at the time of a scrape: voting nodes beyond the quorum (negative: too few), tasks that run.
-    pub fn observe(&self, quorum_margin: i64, tasks: usize) {
-        self.quorum_margin.set(quorum_margin as f64);
-        self.tasks.set(tasks as f64);
+    /// So many tasks run.
+    pub fn tasks(&self, count: usize) {
+        self.tasks.is(count);
+    }
+
+    /// Voting nodes beyond the quorum (negative: too few) of each group.
+    pub fn margins<'a>(&self, groups: impl Iterator<Item = (&'a str, i64)>) {
+        let mut least = i64::MAX;
+        for (group, margin) in groups {
+            least = least.min(margin);
+            if let Some((_, gauge)) = self.margins.iter().find(|(name, _)| **name == *group) {
+                gauge.set(margin as f64);
+            }
+        }
+        self.quorum_margin.set(least as f64);
     }
 
     /// The handles of a lock node.
@@ -430,7 +482,7 @@ mod tests {
     #[test]
     fn every_metric_has_a_help_text_and_buckets_where_it_has_a_distribution() {
         let registry = Registry::new().unwrap();
-        let metrics = registry.metrics(&["n1:1".into()], Some(&"f:1".into()));
+        let metrics = registry.metrics_of(&["n1:1".into()], Some(&"f:1".into()), &["default".into()]);
         metrics.request(Rpc::Acquire, Outcome::Granted, Duration::from_millis(2));
         metrics.granted(Duration::from_secs(9), Duration::from_secs(10));
         metrics.released(Duration::from_secs(1));

@@ -63,14 +63,13 @@ fn number(raw: Raw) -> Option<u64> {
 fn entry(op: &Op, raw: Raw) -> Reply {
     match (op, raw) {
         (Op::Tokens { .. } | Op::GiveBlock { .. }, Raw::List(list)) => counter(&list),
-        (Op::Acquire { bucket: Some(_), .. } | Op::Join { bucket: Some(_), .. }, Raw::List(list))
-            if matches!(list[..], [Raw::Integer(_)]) =>
-        {
-            match list[..] {
-                [Raw::Integer(number)] if number > 0 => Reply::Counted { number: number.unsigned_abs() },
-                _ => server_error(format!("an unknown number: {list:?}")),
-            }
-        }
+        (
+            Op::Acquire { bucket: Some(_), .. } | Op::Join { bucket: Some(_), .. } | Op::Half { bucket: Some(_), .. },
+            Raw::List(list),
+        ) if matches!(list[..], [Raw::Integer(_)]) => match list[..] {
+            [Raw::Integer(number)] if number > 0 => Reply::Counted { number: number.unsigned_abs() },
+            _ => server_error(format!("an unknown number: {list:?}")),
+        },
         (Op::HandOver { .. }, Raw::List(list)) if matches!(list[..], [Raw::Integer(_), ..]) => handed_over(&list),
         (Op::TellCounters { .. }, Raw::List(list)) => counters(&list),
         (Op::Release { .. } | Op::Leave { .. }, Raw::List(list)) => match list[..] {
@@ -82,6 +81,7 @@ fn entry(op: &Op, raw: Raw) -> Reply {
             [Raw::Bytes(taken), Raw::Integer(left)] => Reply::Slots { taken: taken.clone(), full_for_ms: time_left(*left) },
             _ => server_error("slots of an unknown form".to_owned()),
         },
+        (Op::ReadNotes { .. }, Raw::List(list)) => notes(&list),
         (Op::Scan { .. } | Op::Look { .. } | Op::Lengthen { .. }, Raw::List(list)) => scanned(&list),
         (_, Raw::Integer(1)) => Reply::Yes,
         (_, Raw::Integer(0)) => Reply::Absent,
@@ -129,6 +129,18 @@ fn counters(list: &[Raw]) -> Reply {
         _ => None,
     }
     .unwrap_or_else(|| server_error("counters of an unknown form".to_owned()))
+}
+
+/// What other proxies have left.
+fn notes(list: &[Raw]) -> Reply {
+    let note = |pair: &[Raw]| match pair {
+        [Raw::Bytes(text), Raw::Integer(left)] => {
+            Some((String::from_utf8_lossy(text).into(), time_left(*left).unwrap_or_default()))
+        }
+        _ => None,
+    };
+    let notes: Option<Vec<_>> = list.chunks(2).map(note).collect();
+    notes.map_or_else(|| server_error("notes of an unknown form".to_owned()), Reply::Notes)
 }
 
 /// A part of the locks.

@@ -32,6 +32,11 @@ pub trait ReplyTo: Send + Sync {
         true
     }
 
+    /// Whether the lock is on its way from one group of nodes to another, and has to be had in both.
+    fn is_half(&self) -> bool {
+        false
+    }
+
     /// Who wants to know of the release that is in a hand-over, if that is all that is left to be done of it.
     fn for_release(&self) -> Option<Arc<dyn ReplyTo>> {
         None

@@ -2,8 +2,8 @@
 //! `engine::membership`.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -11,10 +11,12 @@ use tokio::time::Instant;
 
 use crate::engine::clock::Sample;
 use crate::engine::fencing::BlockEnd;
-use crate::engine::membership::{ClusterConfig, Members, Newcomer, RecordChange, Vote, VoteStatus};
+use crate::engine::membership::{ClusterConfig, Members, Newcomer, RecordChange, Serves, Vote, VoteStatus};
 use crate::engine::quorum::{NodeIndex, Quorum};
 use crate::engine::reply::Reply;
+use crate::engine::routes::Routes;
 
+use super::routing::{Routing, Told};
 use super::{NodeTime, Op, Probe, Replies};
 
 /// All nodes of a cluster.
@@ -26,6 +28,9 @@ pub struct Membership {
     sleeps: AtomicU32,
     /// Has a node looked at soon.
     calls: Vec<Notify>,
+    /// What all groups of this proxy have in common, and how often that had changed when it was last looked at.
+    routing: OnceLock<Arc<Routing>>,
+    routed: AtomicU64,
 }
 
 struct Identity {
@@ -47,7 +52,15 @@ impl Membership {
     pub fn new(cluster: ClusterConfig, quorum: Quorum, now: Instant, luck: u64) -> Arc<Self> {
         let calls = std::iter::repeat_with(Notify::new).take(quorum.nodes()).collect();
         let members = Mutex::new(Members::new(cluster, quorum, luck));
-        Arc::new(Self { members, identities: Mutex::default(), epoch: now, sleeps: AtomicU32::new(0), calls })
+        Arc::new(Self {
+            members,
+            identities: Mutex::default(),
+            epoch: now,
+            sleeps: AtomicU32::new(0),
+            calls,
+            routing: OnceLock::new(),
+            routed: AtomicU64::new(0),
+        })
     }
 
     fn members(&self) -> MutexGuard<'_, Members> {
@@ -111,6 +124,42 @@ impl Membership {
         twin
     }
 
+    /// Learns from now on which group serves which names, and tells it.
+    pub fn works_by(self: &Arc<Self>, routing: &Arc<Routing>) {
+        // It joins once.
+        let _ = self.routing.set(routing.clone());
+        let this: Weak<Self> = Arc::downgrade(self);
+        routing.joins(this);
+    }
+
+    /// How many nodes have this table.
+    pub fn have(&self, routes: &Routes) -> usize {
+        self.members().have(routes)
+    }
+
+    /// See [`Members::proposal`].
+    pub fn proposal(&self, present: &Routes, next: &Arc<Routes>) -> Option<(NodeIndex, RecordChange)> {
+        self.members().proposal(present, next)
+    }
+
+    /// For how long a lease may last that any proxy has granted.
+    pub fn longest_lease(&self) -> Duration {
+        self.members().quarantine()
+    }
+
+    fn compare_routes(&self, members: &mut Members) {
+        let Some(routing) = self.routing.get() else { return };
+        if members.routes().is_later_than(&routing.now()) {
+            routing.learn(members.routes());
+        }
+        let changes = routing.changes();
+        if self.routed.swap(changes, Ordering::Relaxed) != changes {
+            members.learn_routes(&routing.now());
+        }
+    }
+}
+
+impl Told for Membership {
     fn call_all(&self) {
         self.calls.iter().for_each(Notify::notify_one);
     }
@@ -127,6 +176,8 @@ pub struct Judged {
     pub is_unsettled: bool,
     /// Its name has to be looked up again.
     pub must_reconnect: bool,
+    /// Which names; `None`: all.
+    serves: Option<Serves>,
 }
 
 impl Judged {
@@ -134,14 +185,17 @@ impl Judged {
     pub fn unseated(replies: &Replies) -> Self {
         let block_end = BlockEnd::parse(&replies.block).map_or(0, |end| end.number);
         let vote = Ok(Vote { block_end, ..Vote::default() });
-        Self { vote, longest_ms: u64::MAX, is_unsettled: false, must_reconnect: false }
+        Self { vote, longest_ms: u64::MAX, is_unsettled: false, must_reconnect: false, serves: None }
     }
 
-    /// Why the answer to this operation does not count.
-    pub fn objection(&self, op: &Op) -> Option<&VoteStatus> {
+    /// Why the answer to this operation does not count. `is_half`: another group has to say yes, too.
+    pub fn objection(&self, op: &Op, is_half: bool) -> Option<&VoteStatus> {
         match &self.vote {
             Err(status) => Some(status).filter(|_| op.grants_for().is_some() || matches!(op, Op::RaiseBucket { .. })),
-            Ok(_) => (op.grants_for()?.as_millis() > self.longest_ms).then_some(&VoteStatus::Raising),
+            Ok(_) if op.grants_for()?.as_millis() > self.longest_ms => Some(&VoteStatus::Raising),
+            Ok(_) => {
+                self.serves.as_ref().is_some_and(|serves| !serves.has(op.key(), is_half)).then_some(&VoteStatus::Elsewhere)
+            }
         }
     }
 }
@@ -197,6 +251,7 @@ impl Seat {
         replies.earlier.iter().for_each(|time| earlier &= take(time).is_some());
         let vote = take(&replies.time).filter(|_| earlier);
         membership.sleeps.store(members.sleeps(), Ordering::Relaxed);
+        membership.compare_routes(&mut members);
         if (members.hearing() && !heard_before) || members.take_news() {
             membership.call_all();
         }
@@ -205,6 +260,7 @@ impl Seat {
             vote: vote.ok_or_else(|| members.vote_status(self.node, received)),
             longest_ms: members.longest_lease_ms(),
             is_unsettled: members.is_unsettled(self.node),
+            serves: members.serves(self.node),
         }
     }
 

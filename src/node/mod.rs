@@ -26,6 +26,7 @@ pub mod op;
 pub mod plan;
 pub mod redis;
 pub mod resp;
+pub mod routing;
 pub mod script;
 pub mod socket;
 pub mod subscription;

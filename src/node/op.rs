@@ -55,7 +55,7 @@ pub enum Op {
     LiftCounters {
         /// The counters' key.
         key: Key,
-        /// The newcomer's.
+        /// The newcomer's; empty: whoever it is.
         mark: Arc<str>,
         /// What buckets that were never used stand at.
         base: u64,
@@ -105,6 +105,21 @@ pub enum Op {
         new: LockValue,
         /// From now.
         ttl: Ttl,
+    },
+    /// Let a lease stand here too, whose lock is on its way from one group of nodes to another.
+    Half {
+        /// Where.
+        key: Key,
+        /// What it is known by.
+        value: LockValue,
+        /// What it was known by before.
+        before: LockValue,
+        /// From now.
+        ttl: Ttl,
+        /// With the quorum counter: which of the node's buckets counts.
+        bucket: Option<u16>,
+        /// Alone, or with others.
+        mode: Mode,
     },
     /// Let a lease run out that no renewal finds any more.
     Revoke {
@@ -234,6 +249,35 @@ pub enum Op {
         /// What the values of one request begin with; empty: of none.
         request: Arc<str>,
     },
+    /// Leave a note for other proxies.
+    Note {
+        /// Where.
+        key: Key,
+        /// What it says.
+        text: Arc<str>,
+        /// For how long it stands.
+        ms: u64,
+        /// Where all such notes are listed.
+        list: Key,
+    },
+    /// Leave a note about a lease.
+    Describe {
+        /// Where.
+        key: Key,
+        /// What it says. Below the first line stays what was there, if this has one line.
+        line: Arc<str>,
+        /// For how long it stands.
+        ms: u64,
+        /// The note about the same lease when it had another value.
+        before: Option<Key>,
+    },
+    /// Read notes.
+    ReadNotes {
+        /// The first one's.
+        key: Key,
+        /// Their keys, as [`super::script::pack`] packs them.
+        keys: Arc<str>,
+    },
     /// Take fencing tokens.
     Tokens {
         /// The counter's key.
@@ -358,6 +402,7 @@ impl Op {
             | Self::Release { key, .. }
             | Self::Renew { key, .. }
             | Self::Adopt { key, .. }
+            | Self::Half { key, .. }
             | Self::Revoke { key, .. }
             | Self::Keep { key, .. }
             | Self::Repair { key, .. }
@@ -371,6 +416,9 @@ impl Op {
             | Self::Inspect { key }
             | Self::Scan { key, .. }
             | Self::Slots { key, .. }
+            | Self::Note { key, .. }
+            | Self::Describe { key, .. }
+            | Self::ReadNotes { key, .. }
             | Self::Tokens { key, .. }
             | Self::Record { key, .. }
             | Self::Look { key, .. }
@@ -392,6 +440,7 @@ impl Op {
             | Self::HandOver { ttl, .. }
             | Self::Renew { ttl, .. }
             | Self::Adopt { ttl, .. }
+            | Self::Half { ttl, .. }
             | Self::Join { ttl, .. } => Some(*ttl),
             Self::Prolong { ttl, .. } | Self::Swap { ttl, .. } => *ttl,
             _ => None,
@@ -423,6 +472,7 @@ impl Op {
             | Self::Revoke { old, new, .. }
             | Self::Swap { old, new, .. } => (Some(new), Some(old)),
             Self::Keep { value, keeper, .. } => (Some(value), Some(keeper)),
+            Self::Half { value, before, .. } => (Some(value), Some(before)),
             Self::Acquire { value, .. }
             | Self::Repair { value, .. }
             | Self::Renew { value, .. }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::engine::lease::Ttl;
+use crate::engine::lease::{Mode, Ttl};
 use crate::engine::lessons::Lesson;
 use crate::engine::membership::RecordChange;
 
@@ -56,6 +56,7 @@ const BATCH: &str = concat!(
     include_str!("../../lua/repair.lua"),
     include_str!("../../lua/inspect.lua"),
     include_str!("../../lua/scan.lua"),
+    include_str!("../../lua/notes.lua"),
     include_str!("../../lua/slots.lua"),
     include_str!("../../lua/fence.lua"),
     include_str!("../../lua/block.lua"),
@@ -63,6 +64,7 @@ const BATCH: &str = concat!(
     include_str!("../../lua/teach.lua"),
     include_str!("../../lua/buckets.lua"),
     include_str!("../../lua/handover.lua"),
+    include_str!("../../lua/half.lua"),
     include_str!("../../lua/adopt.lua"),
     include_str!("../../lua/revoke.lua"),
     include_str!("../../lua/keep.lua"),
@@ -150,6 +152,8 @@ fn letter(op: &Op) -> &'static str {
         Op::Release { wake: Some(_), .. } => "W",
         Op::Renew { .. } => "N",
         Op::Adopt { .. } => "D",
+        Op::Half { mode: Mode::Alone, .. } => "h",
+        Op::Half { mode: Mode::Shared, .. } => "q",
         Op::Revoke { .. } => "U",
         Op::Keep { .. } => "r",
         Op::Repair { .. } => "H",
@@ -163,6 +167,9 @@ fn letter(op: &Op) -> &'static str {
         Op::Scan { .. } => "K",
         Op::Look { .. } => "k",
         Op::Slots { .. } => "s",
+        Op::Note { .. } => "n",
+        Op::Describe { .. } => "d",
+        Op::ReadNotes { .. } => "a",
         Op::Tokens { .. } => "T",
         Op::Record { .. } => "M",
         Op::Teach { lesson: Lesson::Hold(..) | Lesson::Drop(_), .. } => "t",
@@ -191,6 +198,10 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<Arg<'a>>) {
         Op::Adopt { old, new, ttl, .. } => {
             args.extend([Text(new.as_str()), Number(ttl.as_millis()), Text(old.as_str())]);
         }
+        Op::Half { value, before, ttl, bucket, .. } => {
+            args.extend([Text(value.as_str()), Number(ttl.as_millis())]);
+            args.extend([bucket.map_or(Text(""), |bucket| Number(u64::from(bucket))), Text(before.as_str())]);
+        }
         Op::Keep { value, keeper, ms, .. } => args.extend([Text(value.as_str()), Text(keeper.as_str()), Number(*ms)]),
         Op::Revoke { old, new, .. } => args.extend([Text(new.as_str()), Text(old.as_str())]),
         Op::HandOver { old, new, ttl, bucket, .. } => {
@@ -215,7 +226,11 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<Arg<'a>>) {
         Op::GoFirst { who, waited_ms, ms, .. } => args.extend([Text(who), Number(*waited_ms), Number(*ms)]),
         Op::TellCounters { from, .. } => args.push(Text(from)),
         Op::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
-        Op::Look { keys, .. } => args.push(Text(keys)),
+        Op::Look { keys, .. } | Op::ReadNotes { keys, .. } => args.push(Text(keys)),
+        Op::Note { text, ms, list, .. } => args.extend([Text(text), Number(*ms), Text(list)]),
+        Op::Describe { line, ms, before, .. } => {
+            args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
+        }
         Op::Slots { slots, request, .. } => args.extend([Number(u64::from(*slots)), Text(request)]),
         Op::LiftCounters { mark, base, numbers, .. } => args.extend([Text(mark), Number(*base), Text(numbers)]),
         Op::Teach { mark, lesson: Lesson::Hold(text, ms) | Lesson::Share(text, ms), .. } => {

@@ -126,6 +126,19 @@ pub(super) struct Kept {
     pub looks: Option<Moment>,
 }
 
+/// A lease that could not be renewed so far, with less than half of its validity left.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AtRisk {
+    /// Of what.
+    pub name: LockName,
+    /// Whose.
+    pub owner: Option<Owner>,
+    /// For how long its holder may still work.
+    pub left: Duration,
+    /// Why.
+    pub why: String,
+}
+
 /// Something to tell; of a lease, only that there is something.
 pub(super) enum Note {
     Opened {
@@ -200,7 +213,8 @@ impl Desk {
     /// If one of the leases stands by this value, it was revoked.
     pub fn revoke(&self, value: &LockValue, why: &str) {
         let state = &mut *self.state();
-        let revoked = state.leases.iter().find(|(_, kept)| kept.id.value == *value).map(|(lease, _)| *lease);
+        let revoked =
+            state.leases.iter().find(|(_, kept)| kept.id.asked_for().any(|(_, own)| own == value)).map(|(lease, _)| *lease);
         if let Some(lease) = revoked {
             state.revoked.push((lease, why.to_owned()));
             self.changed.notify_one();
@@ -284,6 +298,16 @@ impl Desk {
             }
         };
         Some(Told { acked, since: now.saturating_duration_since(received), what })
+    }
+
+    /// A lease, if it is at risk still.
+    pub fn risk(&self, lease: LeaseNumber, why: String) -> Option<AtRisk> {
+        let now = self.sessions.coordinator.now();
+        let state = self.state();
+        let kept = state.leases.get(&lease).filter(|kept| kept.schedule.is_at_risk())?;
+        let left = self.validity(kept, now).map(Validity::as_duration).unwrap_or_default();
+        let owner = LockValue::public_label(kept.id.value.as_str().as_bytes());
+        Some(AtRisk { name: kept.id.name.clone(), owner, left, why })
     }
 
     /// What is left of a lease for a client that counts from when it sent what had been heard.

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::attempt::AcquireFailure;
+use crate::coordinator::history::Fate;
 use crate::coordinator::lease::Lease;
 use crate::engine::access::Right;
 use crate::engine::lease::Ttl;
@@ -106,7 +106,11 @@ impl Session {
             match due {
                 None => return,
                 Some(Due::Renew(ttl)) => self.post_renewal(lease, None, ttl, false),
-                Some(Due::AtRisk(hindrance)) => self.desk.tell(Note::AtRisk(lease, self.words(hindrance))),
+                Some(Due::AtRisk(hindrance)) => {
+                    let why = self.words(hindrance);
+                    self.sessions.risks.add(&self.desk, lease, &why);
+                    self.desk.tell(Note::AtRisk(lease, why));
+                }
                 Some(Due::Lost(hindrance)) => return self.lose(lease, hindrance),
             }
         }
@@ -137,9 +141,10 @@ impl Session {
         self.tell_lost(lease, kept.heard, started, left_ms, (hindrance, why));
     }
 
-    /// Into the audit file.
+    /// For people who ask later.
     pub(super) fn write_loss_down(&self, kept: &Kept, hindrance: Hindrance) {
-        self.claim.tell_of_leases("lost", &kept.id, &[("why", json!(loss(hindrance).as_str()))]);
+        let why = loss(hindrance).as_str();
+        self.coordinator.tell(&kept.id, Fate::Lost(why), self.coordinator.now(), &self.claim);
     }
 
     pub(super) fn tell_not_held(&self, lease: LeaseNumber, left: &Lease) {
@@ -205,7 +210,7 @@ impl Session {
         self.release_more();
     }
 
-    /// Of those that are to be released, as many as a client may have under way: more than nodes have room for would be refused.
+    /// Of those that are to be released, as many as a client may have under way: each takes memory.
     pub(super) fn release_more(&mut self) {
         while self.work.len() < UNANSWERED
             && let Some((lease, kept)) = self.leaving.pop_first()

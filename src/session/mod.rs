@@ -13,23 +13,30 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::TaskTracker;
 
-use crate::access::claim::Claim;
+use crate::access::claim::{Claim, Unwritten};
 use crate::access::{Denied, Identity};
 use crate::admission::{Caller, Gate, Passage, Place, Pool, TooMany};
+use crate::coordinator::NoQuorum;
 use crate::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
 use crate::coordinator::lease::{Lease, Released};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::{Coordinator, NoQuorum};
 use crate::engine::lease::{LockValue, Ttl};
 use crate::engine::schedule::{Hindrance, Moment};
+use crate::groups::Groups;
 
 mod desk;
 mod keeping;
 mod requests;
+mod revoke;
+mod risks;
 mod task;
+mod turns;
 
+pub use desk::{AtRisk, End, LeaseView, Outbox, Told, What};
 use desk::{Desk, Leases};
-pub use desk::{End, LeaseView, Outbox, Told, What};
+pub use revoke::Revocation;
+use risks::Risks;
+use turns::Turns;
 
 /// Why a lease can not be kept from others when it is given back.
 pub const NOT_KEPT: &str = "is for a lock that one caller has alone and by one name, and this one is shared, or has several";
@@ -138,9 +145,12 @@ pub enum Failure {
     TooMany(TooMany),
     /// Not by this client.
     Denied(Denied),
+    /// The audit file has to have it first, and does not take it.
+    Unwritten(Unwritten),
 }
 
 /// What comes from the client.
+#[expect(clippy::large_enum_variant, reason = "nearly all are messages, and none is kept")]
 pub enum Inbound {
     /// A message.
     Message(Message),
@@ -152,12 +162,14 @@ pub enum Inbound {
 
 /// The sessions of a proxy.
 pub struct Sessions {
-    coordinator: Arc<Coordinator>,
+    coordinator: Arc<Groups>,
     gate: Arc<Gate>,
     registry: Mutex<Registry>,
     /// What their leases count from.
     epoch: Instant,
     tasks: TaskTracker,
+    risks: Risks,
+    turns: Turns,
 }
 
 #[derive(Default)]
@@ -179,9 +191,17 @@ struct Left {
 
 impl Sessions {
     /// There are none yet.
-    pub fn new(coordinator: Arc<Coordinator>, gate: Arc<Gate>) -> Arc<Self> {
+    pub fn new(coordinator: Arc<Groups>, gate: Arc<Gate>) -> Arc<Self> {
         let epoch = coordinator.now();
-        Arc::new(Self { coordinator, gate, registry: Mutex::default(), epoch, tasks: TaskTracker::new() })
+        Arc::new(Self {
+            coordinator,
+            gate,
+            registry: Mutex::default(),
+            epoch,
+            tasks: TaskTracker::new(),
+            risks: Risks::default(),
+            turns: Turns::default(),
+        })
     }
 
     /// Begins one over what comes from its client.
@@ -201,6 +221,11 @@ impl Sessions {
     pub fn revoked(&self, value: &LockValue, why: &str) {
         let desks: Vec<Arc<Desk>> = self.registry().desks.values().cloned().collect();
         desks.iter().for_each(|desk| desk.revoke(value, why));
+    }
+
+    /// The leases of all of them that are at risk now, the newest 100 at most.
+    pub fn at_risk(&self) -> Vec<AtRisk> {
+        self.risks.now()
     }
 
     /// Ends when the last of them has ended. For a proxy that shuts down: they end then.
@@ -232,7 +257,8 @@ struct Adopted {
     asked: Asked,
     passage: Passage,
     started: Instant,
-    /// As the lease is known from now on.
+    /// As the lease was known, and as it is from now on.
+    before: LockId,
     id: LockId,
     ttl: Ttl,
     max_hold: Option<Duration>,
@@ -261,6 +287,7 @@ struct Successor {
 /// What was done.
 enum Done {
     Acquired { asked: Asked, passage: Passage, ttl: Ttl, max_hold: Option<Duration> },
+    Unwritten { asked: Asked, passage: Passage, why: Unwritten },
     Adopted(Adopted, Result<Lease, NoQuorum>),
     Renewed(Renewal, Result<Lease, NoQuorum>),
     Released { lease: LeaseNumber, asked: Option<(Asked, Passage)>, answer: Result<Released, NoQuorum> },
@@ -297,7 +324,7 @@ enum Phase {
 
 struct Session {
     sessions: Arc<Sessions>,
-    coordinator: Arc<Coordinator>,
+    coordinator: Arc<Groups>,
     caller: Caller,
     claim: Claim,
     _place: Place,

@@ -7,6 +7,7 @@ use tokio::sync::oneshot;
 use crate::admission::{Passage, Pool};
 use crate::coordinator::NoQuorum;
 use crate::coordinator::acquire::spec::{AcquireFailure, AcquireSpec};
+use crate::coordinator::history::Fate;
 use crate::coordinator::lease::{Lease, Released};
 use crate::coordinator::lock_id::LockId;
 use crate::engine::access::Right;
@@ -63,12 +64,38 @@ impl Session {
         if self.can_not_begin(asked.seq) || !self.may_lock(asked.seq, spec.names()) {
             return;
         }
+        if spec.about.takes_over
+            && let Err(denied) = self.claim.may(Right::Force, spec.name.as_str())
+        {
+            return self.fail(asked.seq, Failure::Denied(denied));
+        }
+        if spec.bundle.is_some()
+            && let Some((one, other)) = self.coordinator.apart(spec.names())
+        {
+            let problem = format!("names {:?} and {:?}, which are in different groups of nodes", one.as_str(), other.as_str());
+            return self.fail(asked.seq, Failure::Invalid(BadField { field: "more_names", problem }));
+        }
         let pool = if spec.wait.is_zero() { Pool::Requests } else { Pool::Waiters };
         let Some(passage) = self.admit(Rpc::Acquire, asked, pool) else { return };
-        let (answer, answered) = oneshot::channel();
+        let passage = passage.followed_by(&spec.trace);
+        let (mut answer, answered) = oneshot::channel();
         self.acquires.insert(asked.seq, answered);
         self.unanswered += 1;
         let (coordinator, ttl) = (self.coordinator.clone(), spec.ttl);
+        if spec.about.takes_over {
+            let (sessions, claim) = (self.sessions.clone(), self.claim.clone());
+            return self.work.push(Box::pin(async move {
+                tokio::select! {
+                    biased;
+                    () = answer.closed() => {}
+                    taken = sessions.take_over(spec, &claim) => match taken {
+                        Ok(outcome) => drop(answer.send(outcome)),
+                        Err(why) => return Done::Unwritten { asked, passage, why },
+                    },
+                }
+                Done::Acquired { asked, passage, ttl, max_hold }
+            }));
+        }
         self.work.push(Box::pin(async move {
             coordinator.try_until_answered(spec, answer).await;
             Done::Acquired { asked, passage, ttl, max_hold }
@@ -86,7 +113,8 @@ impl Session {
         self.work.push(Box::pin(async move {
             let mut adoption = coordinator.adoption(id, ttl, attempt);
             let answer = coordinator.adopt(&mut adoption, asked.received).await;
-            Done::Adopted(Adopted { asked, passage, started, id: adoption.new, ttl, max_hold, sleeps }, answer)
+            let (before, id) = (adoption.old, adoption.new);
+            Done::Adopted(Adopted { asked, passage, started, before, id, ttl, max_hold, sleeps }, answer)
         }));
     }
 
@@ -109,14 +137,18 @@ impl Session {
         }
         let keep_for = asked.map(|(_, keep_for)| keep_for);
         let asked = asked.map(|(asked, _)| self.counted(Rpc::Release, asked));
-        let (coordinator, witness) = (self.coordinator.clone(), self.claim.witness());
+        let (coordinator, claim, at) = (self.coordinator.clone(), self.claim.clone(), self.coordinator.now());
+        let sessions = self.sessions.clone();
         self.work.push(Box::pin(async move {
             let answer = match keep_for {
                 Some(keep_for) => coordinator.release_and_keep(&kept.id, keep_for).await,
-                None => coordinator.release_what_stands(&kept.id).await,
+                None => {
+                    let _turn = sessions.turns.release().await;
+                    coordinator.release_what_stands(&kept.id).await
+                }
             };
-            if let (Ok(Released::Released), Some(witness)) = (&answer, witness) {
-                witness.tell_of_leases("released", &kept.id, &[]);
+            if let Ok(released) = &answer {
+                coordinator.tell(&kept.id, released.fate(), at, &claim);
             }
             Done::Released { lease, asked, answer }
         }));
@@ -163,9 +195,13 @@ impl Session {
         }) else {
             return;
         };
-        let (coordinator, started, sleeps) = (self.coordinator.clone(), self.coordinator.now(), self.coordinator.sleeps());
-        let heard = self.desk.state().acked;
+        let (coordinator, sessions, heard) = (self.coordinator.clone(), self.sessions.clone(), self.desk.state().acked);
         self.work.push(Box::pin(async move {
+            let (_turn, ttl) = match &asked {
+                Some(_) => (None, ttl),
+                None => sessions.turns.renewal(&coordinator, ttl).await,
+            };
+            let (started, sleeps) = (coordinator.now(), coordinator.sleeps());
             let answer = match lets_others_in {
                 true => coordinator.let_others_in(&id, ttl, heard.1).await,
                 false => coordinator.renew(&id, ttl, heard.1).await,
@@ -179,6 +215,11 @@ impl Session {
             Done::Acquired { asked, mut passage, ttl, max_hold } => {
                 self.unanswered -= 1;
                 passage.ends(self.on_acquired(asked, ttl, max_hold));
+            }
+            Done::Unwritten { asked, passage, why } => {
+                self.acquires.remove(&asked.seq);
+                self.fail(asked.seq, Failure::Unwritten(why));
+                self.answered(Some((asked, passage)), Outcome::Unavailable);
             }
             Done::Adopted(adopted, answer) => self.on_adopted(adopted, answer),
             Done::Renewed(renewal, answer) => self.on_renewed(renewal, answer),
@@ -209,12 +250,12 @@ impl Session {
     }
 
     pub(super) fn on_adopted(&mut self, adopted: Adopted, answer: Result<Lease, NoQuorum>) {
-        let Adopted { asked: Asked { seq, received }, mut passage, started, id, ttl, max_hold, sleeps } = adopted;
+        let Adopted { asked: Asked { seq, received }, mut passage, started, before, id, ttl, max_hold, sleeps } = adopted;
         self.unanswered -= 1;
         let outcome = match answer {
             Ok(lease) if lease.held => {
                 let (schedule, heard) = (self.schedule(ttl, received, started, max_hold), (seq, received));
-                self.claim.tell_of_leases("adopted", &id, &[]);
+                self.coordinator.tell(&id, Fate::Adopted(&before), self.coordinator.now(), &self.claim);
                 let kept = Kept { id, no_token: None, schedule, heard, sleeps, grant: None, is_queued: false, looks: None };
                 let kept = Box::new(kept);
                 match self.phase {
@@ -246,7 +287,7 @@ impl Session {
         match answer {
             Some(Ok(Ok(grant))) => {
                 let schedule = self.schedule(ttl, received, grant.started(), max_hold);
-                let grant = grant.witnessed_by(self.claim.witness());
+                let grant = grant.witnessed_by(self.claim.clone());
                 let (id, sleeps, heard) = (grant.lock_id(), self.coordinator.sleeps(), (seq, received));
                 let no_token = grant.token.as_ref().err().cloned().map(Box::new);
                 let grant = Some(Box::new(grant));
@@ -332,6 +373,7 @@ fn outcome_of(failure: &AcquireFailure) -> Outcome {
         AcquireFailure::Contended { .. } => Outcome::Contended,
         AcquireFailure::LineFull(_) => Outcome::ResourceExhausted,
         AcquireFailure::Deadline => Outcome::DeadlineExceeded,
+        AcquireFailure::Circle(_) => Outcome::Deadlock,
         AcquireFailure::NoQuorum(_)
         | AcquireFailure::NoToken(_)
         | AcquireFailure::TooLate { .. }

@@ -7,6 +7,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use redlockd::client::Client;
 
+use crate::ops::traces::Collector;
 use crate::session::client::Session;
 use crate::support::certificates::Certificates;
 use crate::support::*;
@@ -53,7 +54,7 @@ fn median(figures: &mut [f64]) -> f64 {
 async fn a_session_of_one_among_many_identities_goes_on_at_its_pace() {
     let span = Duration::from_millis(std::env::var("ACCESS_MS").map_or(50, |ms| ms.parse().expect("ACCESS_MS is a number")));
     let program = std::env::var_os("ACCESS_AT").map(PathBuf::from);
-    let (clusters, files) = ([Cluster::start(5), Cluster::start(5)], Certificates::new());
+    let (clusters, files) = ([(); 3].map(|()| Cluster::start(5)), Certificates::new());
     let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));
     // The last one: it takes the longest to be found.
     files.sign(&format!("worker-{}.internal", IDENTITIES - 1), &cert, &key);
@@ -71,12 +72,27 @@ async fn a_session_of_one_among_many_identities_goes_on_at_its_pace() {
     let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
     let open = Proxy::start_measured(program.as_deref(), &clusters[0], &[]).await;
     let guarded = Proxy::start_measured(program.as_deref(), &clusters[1], &flags).await;
-    let known = Client::builder([format!("https://{}", guarded.grpc)]).ca_file(&files.ca).identity_files(&cert, &key);
-    let clients = [Client::builder([open.url()]).connect().await.unwrap(), known.connect().await.unwrap()];
-    let names = ["anyone, in plain text", "TLS, certificates and 100 identities"];
+    let (collector, audit) = (Collector::start().await, path(&files.file("audit.log")));
+    let more = [
+        "--audit-file",
+        &audit,
+        "--audit-leases",
+        "true",
+        "--tracing-otlp-endpoint",
+        &collector.url,
+        "--tracing-sample-ratio",
+        "0.01",
+    ];
+    let watched = Proxy::start_measured(program.as_deref(), &clusters[2], &[&flags[..], &more].concat()).await;
+    let known =
+        |proxy: &Proxy| Client::builder([format!("https://{}", proxy.grpc)]).ca_file(&files.ca).identity_files(&cert, &key);
+    let builders = [Client::builder([open.url()]), known(&guarded), known(&watched)];
+    let clients = join_all(builders.map(async |builder| builder.connect().await.unwrap())).await;
+    let names =
+        ["anyone, in plain text", "TLS, certificates and 100 identities", "the same, with audit of leases and traces at 1 %"];
     let mut ways: Vec<Way> = names
         .into_iter()
-        .zip([open, guarded])
+        .zip([open, guarded, watched])
         .zip(clients)
         .map(|((name, proxy), client)| Way { name, proxy, client, pairs: Vec::new(), cpu: Vec::new() })
         .collect();

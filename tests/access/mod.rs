@@ -16,7 +16,7 @@ mod audit;
 mod cost;
 mod limits;
 mod revoke;
-mod rights;
+pub mod rights;
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -184,12 +184,13 @@ async fn metrics_and_probes_speak_tls_where_they_are_asked_to() {
     let (cluster, files) = (Cluster::start(3), Certificates::new());
     let flags = [&flags(&files)[..], &["--tls-metrics", "true"]].concat();
     let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &flags).await;
-    let script = "import ssl, sys, urllib.request as r; print(r.urlopen(sys.argv[1], context=ssl.create_default_context(cafile=sys.argv[2])).read().decode())";
+    let script = "import ssl, sys, urllib.request as r; page = r.Request(sys.argv[1], headers={'Host': 'locks.example.com'}); print(r.urlopen(page, context=ssl.create_default_context(cafile=sys.argv[2])).read().decode())";
     let get = |path: &str| {
         let url = format!("https://{}{path}", proxy.http);
         std::process::Command::new("python3").args(["-c", script, &url, text(&files.ca)]).output().unwrap()
     };
     until("the proxy to be ready", || async { get("/readyz").status.success().then_some(()) }).await;
     says(&String::from_utf8_lossy(&get("/metrics").stdout), &["redlock_build_info", "redlock_tls_handshakes_total"]);
+    says(&String::from_utf8_lossy(&get("/").stdout), &["Locks are granted"]);
     assert_eq!(proxy.http_get("/livez").await.0, 0, "nothing is answered in plain text");
 }

@@ -91,7 +91,10 @@ async fn a_holder_at_another_proxy_is_told_with_its_next_renewal() {
     };
     let renewed = ran("renew");
     assert_eq!(renewed.code, 1, "{}", renewed.stderr);
-    says(&renewed.stdout, &["\"revoked\":true"]);
+    let told: serde_json::Value = serde_json::from_str(&renewed.stdout).unwrap();
+    assert_eq!(told["revoked"], true);
+    // Told that nothing is left, it would stop while the next one begins.
+    assert!(told["validity_ms"].as_u64().is_some_and(|left| left > 10_000), "it has time to stop: {told}");
     assert_eq!(ran("release").code, 0, "its holder gives it back");
     assert!(holder(&here, "b").await.is_none());
 }
@@ -134,4 +137,46 @@ async fn a_session_that_closes_leaves_what_was_revoked_at_another_proxy() {
     let released = there.client().await.release(proto::ReleaseRequest { lock_id: held.lock_id, ..Default::default() }).await;
     assert_eq!(released.unwrap().into_inner().outcome(), proto::ReleaseOutcome::Released, "its holder gives it back");
     assert!(holder(&there, "a").await.is_none());
+}
+
+#[tokio::test]
+async fn who_takes_over_gets_the_lock_when_its_holder_has_stopped() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    let client = connect(&proxy).await;
+    // A path is held together with the trees above it.
+    let old = client.lock("//a/b").and("//a/a").ttl(Duration::from_secs(280)).acquire().await.unwrap();
+    let next = tokio::spawn(client.lock("//a/b").owner("bob").take_over().wait(PATIENCE).acquire());
+    says(&tokio::time::timeout(PATIENCE, old.lost()).await.unwrap().detail, &["bob takes over"]);
+    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    assert!(!next.is_finished(), "there are never two holders");
+    old.release().await.unwrap();
+    next.await.unwrap().unwrap().release().await.unwrap();
+    client.shutdown().await;
+
+    let mut calls = proxy.client().await;
+    let request =
+        proto::AcquireRequest { take_over: true, wait: seconds(1), request_id: vec![7; 16].into(), attempt: 1, ..want("b") };
+    granted(&mut calls, request.clone()).await;
+    // A retry takes the place of its first attempt, and revokes nothing.
+    granted(&mut calls, proto::AcquireRequest { attempt: 2, ..request.clone() }).await;
+    for bad in [proto::AcquireRequest { wait: None, ..request.clone() }, proto::AcquireRequest { slots: 2, ..request }] {
+        says(acquire_error(&mut calls, bad).await.message(), &["take_over"]);
+    }
+}
+
+#[tokio::test]
+async fn to_take_over_needs_the_right_to_force() {
+    let (cluster, access) = (Cluster::start(3), super::rights::Access::new());
+    access.write(&[("worker", "lock = [\"*\"]"), ("oncall", "lock = [\"*\"]\nforce = [\"*\"]")]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    assert_eq!(access.ask(&proxy, "worker", &["acquire", "a", "--ttl", "4m"]).code, 0);
+    let by_call = ["acquire", "--take-over", "--wait", "100ms", "a"];
+    let is_revoked = || access.ask(&proxy, "worker", &["list", "-o", "json"]).stdout.contains("\"revoked\":true");
+    for args in [&by_call[..], &["run", "--take-over", "a", "--", "true"]] {
+        let ran = access.ask(&proxy, "worker", args);
+        assert!(ran.code == 77 && ran.stderr.contains("force") && !is_revoked(), "{}", ran.stderr);
+    }
+    assert_eq!(access.ask(&proxy, "oncall", &by_call).code, 1, "its holder has minutes left");
+    assert!(is_revoked());
 }

@@ -33,7 +33,7 @@ enum Needs {
     Operate,
 }
 
-const CALLS: [(&str, Needs); 11] = [
+const CALLS: [(&str, Needs); 15] = [
     ("Acquire", Needs::Lock),
     ("Release", Needs::Identity),
     ("Renew", Needs::Lock),
@@ -46,6 +46,10 @@ const CALLS: [(&str, Needs); 11] = [
     ("ListNodes", Needs::Operate),
     ("WhoAmI", Needs::Nothing),
     ("Revoke", Needs::Force),
+    ("ListWaits", Needs::See),
+    ("History", Needs::See),
+    ("Overview", Needs::See),
+    ("MoveNames", Needs::Operate),
 ];
 
 /// `renew` can only name what this session was granted: see what becomes of those whose right is taken away.
@@ -136,13 +140,30 @@ const NAME: &str = "orders/1";
 
 async fn call(calls: Calls, method: &str, lock_id: &str) -> Result<(), Status> {
     let (name, lock_id) = (NAME.to_owned(), lock_id.to_owned());
-    if ["ListNodes", "WhoAmI", "Revoke"].contains(&method) {
+    if ["ListNodes", "WhoAmI", "Revoke", "ListWaits", "History", "Overview", "MoveNames"].contains(&method) {
         let mut client = proto::operator_service_client::OperatorServiceClient::new(calls);
         return match method {
+            "ListWaits" => {
+                let request = proto::ListWaitsRequest { prefix: "orders/".to_owned(), ..Default::default() };
+                client.list_waits(request).await.map(drop)
+            }
+            "History" => {
+                let scope = Some(proto::history_request::Scope::Name(name));
+                client.history(proto::HistoryRequest { scope, limit: 0 }).await.map(drop)
+            }
             "ListNodes" => client.list_nodes(proto::ListNodesRequest {}).await.map(drop),
             "Revoke" => {
                 let request = proto::RevokeRequest { name, reason: "a test".to_owned(), ..Default::default() };
                 client.revoke(request).await.map(drop)
+            }
+            // It is there already.
+            "MoveNames" => {
+                let (prefix, group) = ("orders/".to_owned(), "default".to_owned());
+                client.move_names(proto::MoveNamesRequest { prefix, group, ..Default::default() }).await.map(drop)
+            }
+            "Overview" => {
+                let request = proto::OverviewRequest { prefix: "orders/".to_owned(), ..Default::default() };
+                client.overview(request).await.map(drop)
             }
             _ => client.who_am_i(proto::WhoAmIRequest {}).await.map(drop),
         };
@@ -322,6 +343,10 @@ async fn lists_and_watches_show_what_one_may_see() {
         }
     }
     assert_eq!(listed, ["b/1", "b/2", "d"]);
+    let mut operator = proto::operator_service_client::OperatorServiceClient::new(calls(&channel, "public"));
+    let past = operator.history(proto::HistoryRequest::default()).await.unwrap().into_inner();
+    assert!(past.restricted);
+    assert_eq!(past.events.into_iter().map(|event| event.name).collect::<Vec<_>>(), ["b/1", "b/2", "d"]);
     let all = access.ask(&proxy, "worker", &["list"]);
     assert_eq!((all.stdout.matches("b/").count(), all.stderr.contains("may see")), (2, false), "{}", all.stdout);
     let some = access.ask(&proxy, "public", &["list"]);

@@ -13,7 +13,7 @@ use super::*;
 const MANY: usize = 1_000;
 
 fn page(size: usize) -> PageSpec {
-    PageSpec { prefix: NamePrefix::new("").unwrap(), after: None, size, seen_by: None }
+    PageSpec { prefix: NamePrefix::new("").unwrap(), after: None, size, seen_by: None, owner: None }
 }
 
 /// A world whose nodes answer after 10 ms and hold the same locks, with ten minutes left.

@@ -19,6 +19,7 @@ use redlockd::engine::line::Full;
 use redlockd::engine::membership::{ClusterConfig, CounterKind};
 use redlockd::engine::quorum::Quorum;
 use redlockd::engine::validity::{DriftFactor, Validity};
+use redlockd::groups::Groups;
 use redlockd::metrics::Registry;
 use redlockd::node::env::Env;
 use redlockd::node::link::{Link, Observer, Timing};
@@ -26,6 +27,7 @@ use redlockd::node::membership::Membership;
 use redlockd::node::plan::Planner;
 use redlockd::node::{Channel, Connection, Course, Listener, Node, NodeTime, Op, Probe, Replies, WireError, channel_number};
 use redlockd::session::Sessions;
+use redlockd::trace::Trace;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -194,13 +196,14 @@ async fn world(count: usize) -> World {
         drift: DriftFactor::DEFAULT,
         bootstrap: false,
         teaches: true,
+        group: Default::default(),
     };
     let membership = Membership::new(cluster, settings.quorum, env.now(), 0);
     let blocks = || Blocks::new(links.clone(), settings.quorum, env.clone());
     let counter = Counter::Designated(DesignatedCounter::new(fence_link, blocks(), membership, env.clone(), metrics.clone()));
     let blocks = blocks();
     let coordinator = Coordinator::new(settings, links, counter, env.clone(), metrics.clone());
-    let sessions = Sessions::new(coordinator.clone(), Gate::new(100, 1_000, env, metrics));
+    let sessions = Sessions::new(Groups::one(coordinator.clone()), Gate::new(100, 1_000, env, metrics));
     World { nodes, fence, blocks, coordinator, sessions }
 }
 
@@ -223,6 +226,7 @@ impl World {
 fn spec(ttl_ms: u64) -> AcquireSpec {
     AcquireSpec {
         bundle: None,
+        about: std::sync::Arc::default(),
         name: LockName::new("a").unwrap(),
         slots: 1,
         mode: Mode::Alone,
@@ -234,6 +238,8 @@ fn spec(ttl_ms: u64) -> AcquireSpec {
         min_validity_ms: 1,
         received: Instant::now(),
         deadline: None,
+        trace: Trace::default(),
+        half: Default::default(),
     }
 }
 

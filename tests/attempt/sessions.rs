@@ -185,6 +185,34 @@ async fn a_session_that_is_closed_releases_however_much_it_held() {
     }
 }
 
+/// Nobody waits for those releases: they neither take all places nor come before a caller.
+#[tokio::test(start_paused = true)]
+async fn many_sessions_that_end_at_once_hold_no_caller_up() {
+    const LEASES: usize = 1_500;
+    let world = world(1).await;
+    let mut clients: Vec<Client> = (0..3).map(|_| Client::of(&world)).collect();
+    for (client, which) in clients.iter_mut().zip(0..) {
+        for number in 0..LEASES {
+            client.take_named(&format!("{which}/{number}"), 300_000).await;
+        }
+    }
+    world.set_delays(&[10]);
+    for client in &mut clients {
+        client.send(Request::Close);
+    }
+    sleep(Duration::from_millis(1)).await;
+    let start = Instant::now();
+    drop(hold(&world, spec(10_000)).await);
+    assert!(ms_since(start) <= 30, "after {} ms", ms_since(start));
+    for client in &mut clients {
+        let mut released = 0;
+        while let Some(told) = client.next().await {
+            released += usize::from(matches!(told.what, What::Released(_, Released::Released)));
+        }
+        assert_eq!(released, LEASES);
+    }
+}
+
 /// No message is too long for those who come back to very much.
 #[tokio::test(start_paused = true)]
 async fn what_a_session_holds_is_listed_in_parts() {

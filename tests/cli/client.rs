@@ -46,7 +46,7 @@ async fn every_outcome_has_its_fields_and_its_code() {
     let held = answer(&proxy, &["get", "orders/42"], DONE);
     assert_eq!(
         fields(&held),
-        ["outcome", "name", "owner", "time_left_ms", "fencing_token", "lease", "revoked", "waiters", "votes"]
+        ["outcome", "name", "owner", "time_left_ms", "fencing_token", "lease", "revoked", "waiters", "line", "votes"]
     );
     assert_eq!(held["fencing_token"], granted["fencing_token"]);
     assert_eq!((&held["outcome"], &held["owner"]), (&json!("held"), &json!("ann")));
@@ -71,7 +71,7 @@ async fn every_outcome_has_its_fields_and_its_code() {
 
     cluster.no_key_left().await;
     let free = answer(&proxy, &["get", "orders/42"], DONE);
-    assert_eq!(fields(&free), ["outcome", "name", "waiters", "votes"]);
+    assert_eq!(fields(&free), ["outcome", "name", "waiters", "line", "votes"]);
     assert_eq!((&free["outcome"], &free["votes"][0]["state"]), (&json!("free"), &json!("free")));
 
     cluster.fence.kill();
@@ -273,6 +273,7 @@ async fn nodes_has_a_line_for_each_server() {
             "clock_offset_ms",
             "clock_drift_ratio",
             "votes_lost",
+            "group",
         ];
         assert_eq!(fields(line), names);
         assert_eq!(text(&line["node"]), server.address());
@@ -287,7 +288,36 @@ async fn nodes_has_a_line_for_each_server() {
     for server in servers {
         assert!(table.lines().any(|line| line.contains(&server.address())), "{table}");
     }
-    says(&table, &["down", "refused", "2 nodes can vote", "2 are a quorum"]);
+    says(&table, &["down", "refused", "2 of 3 nodes can vote", "2 are a quorum", "FENCING COUNTER"]);
+}
+
+#[tokio::test]
+async fn what_people_read_fits_a_terminal_and_nothing_of_a_name_is_lost() {
+    let mut cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let (name, owner) = (format!("orders/{}/42", "x".repeat(60)), format!("app@{}:7", "y".repeat(64)));
+    let acquire = |more: &[&str]| run(&proxy, &[&["acquire", &name, "--ttl", "2m", "--owner", &owner], more].concat()).code;
+    assert_eq!(acquire(&[]), DONE);
+    assert_eq!(run(&proxy, &["acquire", "pool", "--slots", "3", "--ttl", "2m", "--owner", &owner]).code, DONE);
+    assert_eq!(run(&proxy, &["acquire", "config", "--shared", "--ttl", "2m", "--owner", &owner]).code, DONE);
+    assert_eq!(acquire(&["-w", "100ms"]), CONFLICT);
+    cluster.nodes[2].kill();
+    until("a dead node", || async { proxy.nodes().await.nodes[2].detail.contains("refused").then_some(()) }).await;
+    let cases: [(&[&str], &[&str]); 7] = [
+        (&["get", &name], &[&name, &owner]),
+        (&["get", "pool", "--slots", "3"], &["pool", &owner]),
+        (&["get", "config"], &["config", &owner]),
+        (&["list"], &[&name, &owner]),
+        (&["history", &name], &[&owner]),
+        (&["history"], &[&name, &owner]),
+        (&["nodes"], &["refused", "VERSION"]),
+    ];
+    for (args, facts) in cases {
+        let ran = run(&proxy, args);
+        assert_eq!(ran.code, DONE, "{}", ran.stderr);
+        says(&ran.stdout, facts);
+        assert!(ran.stdout.lines().all(|line| line.chars().count() <= 80), "{args:?}:\n{}", ran.stdout);
+    }
 }
 
 /// Reads what a command prints while it runs.

@@ -57,10 +57,9 @@ async fn a_list_goes_on_through_all_pages() {
 
     let table = run(&proxy, &["list", "orders/"]).stdout;
     let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(lines[0], ["NAME", "OWNER", "TIME", "LEFT", "TOKEN", "NODES", "WAITERS"]);
+    assert_eq!(lines[0], ["NAME", "OWNER", "LEFT", "NODES", "IN", "LINE"]);
     assert_eq!(lines[1][..2], ["orders/0", "bob"]);
-    assert_eq!(lines[1][lines[1].len() - 3..], [granted["fencing_token"].to_string().as_str(), "3", "0"]);
-    assert_eq!(lines[2][lines[2].len() - 3..], ["-", "3", "0"], "the token is not known here");
+    assert_eq!(lines[1][lines[1].len() - 2..], ["3", "0"]);
     assert_eq!((lines.len(), &lines[27][..]), (28, &["26", "locks"][..]));
     says(&run(&proxy, &["list", "--limit", "1"]).stdout, &["1 lock, and maybe more"]);
     assert!(!table.contains(&format!("{:032x}", 4_097)), "a secret: {table}");

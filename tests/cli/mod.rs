@@ -1,5 +1,6 @@
 //! What people type: the client commands, the configuration, `redlockd dev`.
 mod bad_day;
+mod bootstrap;
 mod client;
 mod config;
 mod dev;
@@ -8,6 +9,7 @@ mod list;
 mod manual;
 mod run;
 mod terminal;
+mod top;
 
 use crate::support::Ran;
 use serde_json::Value;

@@ -105,6 +105,8 @@ async fn proxies_of_an_earlier_version_respect_what_is_new() {
         // Whoever holds a plain lock may go on at either.
         assert!(is_held(&mut client, &lease.lock_id).await, "{kind:?}");
         release(&mut client, &lease.lock_id).await;
+        // Else the proxy that granted it says from memory, for a moment, that it is held.
+        release(&mut before, &lease.lock_id).await;
     }
     let refused = before.acquire(AcquireRequest { mode: mode(LockMode::All), ..long("a") }).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::InvalidArgument, "it would ignore what it does not know");

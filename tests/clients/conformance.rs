@@ -85,6 +85,15 @@ fn request(client: &Client, command: &Value) -> LockRequest {
     if let Some(owner) = command["owner"].as_str() {
         request = request.owner(owner);
     }
+    if command["shared"] == true {
+        request = request.shared();
+    }
+    if command["subtree"] == true {
+        request = request.subtree();
+    }
+    let more_names = command["and"].as_array().into_iter().flatten();
+    request = more_names.fold(request, |request, name| request.and(name.as_str().unwrap()));
+    request = request.reason(command["reason"].as_str().unwrap_or_default());
     request.slots(command["slots"].as_u64().map_or(1, |slots| slots as u32))
 }
 

@@ -1,6 +1,7 @@
 //! All clients, in whatever language, keep the same rules: one table of scenarios runs each client's `conformance` program
 //! (`clients/README.md`) on real proxies and nodes. What is right stands in `scenarios`, once, and nothing of it is per client.
 mod conformance;
+mod kinds;
 mod languages;
 mod program;
 mod scenarios;
@@ -37,6 +38,12 @@ macro_rules! clients {
             a_thousand_leases
             work_that_is_done_at_most_every_so_often
             one_leader_at_a_time
+            readers_share_and_a_writer_waits_for_all
+            several_names_are_all_or_none
+            a_subtree_excludes_what_is_below
+            leases_of_all_kinds_outlive_a_proxy
+            a_reason_that_all_can_read
+            kinds_that_there_are_not
         })*
     };
 }

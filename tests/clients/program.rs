@@ -12,6 +12,13 @@ use crate::support::*;
 
 type Lines = Arc<Mutex<Vec<Value>>>;
 
+/// The command to take a lock.
+pub fn to_lock(id: u64, name: &str, more: Value) -> Value {
+    let mut command = json!({"do": "lock", "id": id, "name": name});
+    command.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    command
+}
+
 pub struct Program {
     process: Process,
     input: Option<ChildStdin>,
@@ -79,9 +86,7 @@ impl Program {
 
     /// Takes a lock, and gives its token.
     pub async fn lock(&mut self, id: u64, name: &str, more: Value) -> u64 {
-        let mut command = json!({"do": "lock", "id": id, "name": name});
-        command.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        self.ask(command, "held").await["token"].as_u64().unwrap()
+        self.ask(to_lock(id, name, more), "held").await["token"].as_u64().unwrap()
     }
 
     /// How long its lease is good for, in milliseconds.

@@ -9,6 +9,7 @@ use redlockd::proto::AcquireRequest;
 use redlockd::proto::acquire_response::Outcome;
 use serde_json::json;
 
+pub use super::kinds::*;
 use super::stage::{LONG_MS, Stage, TTL};
 use crate::support::*;
 

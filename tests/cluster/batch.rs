@@ -1,5 +1,8 @@
 //! Operations of many callers travel in one call. What one of them meets is its own affair.
 
+use std::cell::RefCell;
+use std::ops::RangeInclusive;
+
 use tokio::task::JoinHandle;
 use tonic::{Response, Status};
 use tonic_types::StatusExt;
@@ -29,8 +32,8 @@ impl Scene {
         (calls, self.proxy.metric_sum("redlock_node_batch_size_sum", &self.gates[0].address.to_string()).await)
     }
 
-    /// Lets `work` queue `count` operations behind one that is under way at every node, then lets them go as one call.
-    async fn as_one_batch<T>(&self, count: u32, work: impl AsyncFnOnce() -> T) -> T {
+    /// Lets `work` queue so many operations behind one that is under way at every node, then lets them go as one call.
+    async fn as_one_batch<T>(&self, count: RangeInclusive<u32>, work: impl AsyncFnOnce() -> T) -> T {
         self.proxy.idle().await;
         let (calls, operations) = self.calls().await;
         self.gates.iter().for_each(Gate::hold_replies);
@@ -41,15 +44,21 @@ impl Scene {
         })
         .await;
         let result = work().await;
+        let shown = RefCell::new(Vec::new());
         until("all operations to wait", || async {
-            self.proxy.nodes().await.nodes[..5].iter().all(|node| node.queued == count).then_some(())
+            let queued: Vec<u32> = self.proxy.nodes().await.nodes[..5].iter().map(|node| node.queued).collect();
+            if *shown.borrow() != queued {
+                println!("{queued:?} of {count:?} wait");
+                shown.replace(queued.clone());
+            }
+            queued.iter().all(|queued| count.contains(queued)).then_some(())
         })
         .await;
         self.gates.iter().for_each(Gate::open);
         let answer = plug.await.unwrap().unwrap().into_inner().outcome.unwrap();
         until("one call to have carried them", || async {
             let (calls_now, operations_now) = self.calls().await;
-            (calls_now >= calls + 2.0 && operations_now >= operations + 1.0 + f64::from(count)).then_some(())
+            (calls_now >= calls + 2.0 && operations_now >= operations + 1.0 + f64::from(*count.start())).then_some(())
         })
         .await;
         let acquire_response::Outcome::Granted(grant) = answer else { panic!("{answer:?}") };
@@ -73,7 +82,9 @@ impl Scene {
         let mut client = self.proxy.client().await;
         let mut leases = Vec::new();
         for name in names {
-            leases.push(granted(&mut client, lasting(&name)).await.lock_id);
+            // With a reason, the nodes are told of it at once, and not when it is a second old: `as_one_batch` counts operations.
+            let request = proto::AcquireRequest { reason: "a batch".to_owned(), ..lasting(&name) };
+            leases.push(granted(&mut client, request).await.lock_id);
         }
         // The last nodes too.
         self.proxy.idle().await;
@@ -114,7 +125,8 @@ async fn a_key_of_another_type_spoils_no_other_operation() {
         }
     }
     let (good, bad, releasing, looks) = scene
-        .as_one_batch(10 + 3 + 10 + 3, async || {
+        // One of those who look asks for all who waits elsewhere, if nobody has a moment ago.
+        .as_one_batch(10 + 3 + 10 + 3..=10 + 3 + 10 + 3 + 1, async || {
             let (mut good, mut bad, mut releasing, mut looks) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
             for (number, lease) in leases.iter().enumerate() {
                 good.push(scene.acquiring(&format!("new/{number}")).await);
@@ -200,7 +212,7 @@ async fn operations_that_share_a_call_with_what_a_full_node_refuses_go_on() {
     for with_others in [true, false] {
         let (releases, renewals) = if with_others { (10, 5) } else { (0, 0) };
         let (acquiring, releasing, renewing) = scene
-            .as_one_batch(10 + releases + renewals, async || {
+            .as_one_batch(10 + releases + renewals..=10 + releases + renewals, async || {
                 limit_memory(&scene.cluster.nodes, "1");
                 let (mut acquiring, mut releasing, mut renewing) = (Vec::new(), Vec::new(), Vec::new());
                 for number in 0..10 {

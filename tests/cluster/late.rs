@@ -53,7 +53,7 @@ async fn connections_that_are_replaced_hand_their_clean_up_on() {
     let late = [0, 1, 2];
     // First the replies are kept back, then the SETs themselves, which arrive when nobody knows of them any more.
     for hold in [Gate::hold_replies, Gate::hold_requests] {
-        let before: Vec<u64> = cluster.nodes.iter().map(|node| node.calls_of("set")).collect();
+        let before: Vec<u64> = cluster.nodes.iter().map(|node| node.sets_of_locks()).collect();
         late.iter().for_each(|node| hold(&gates[*node]));
         let status = client.acquire(lasting("orders/42")).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
@@ -65,7 +65,7 @@ async fn connections_that_are_replaced_hand_their_clean_up_on() {
         .await;
         gates.iter().for_each(Gate::open);
         until("the SETs to arrive", || async {
-            late.iter().all(|node| cluster.nodes[*node].calls_of("set") > before[*node]).then_some(())
+            late.iter().all(|node| cluster.nodes[*node].sets_of_locks() > before[*node]).then_some(())
         })
         .await;
         all_is_well(&cluster, &proxy).await;
@@ -105,7 +105,7 @@ async fn a_set_that_was_lost_with_its_connection_is_not_sent_again() {
     let gates = gate::before_all(cluster.nodes.iter().map(|node| node.port)).await;
     let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
-    let sets = cluster.nodes[0].calls_of("set");
+    let sets = cluster.nodes[0].sets_of_locks();
     // Its SET on node 0 is lost; the others grant it, so nobody cleans up.
     gates[0].hold_requests();
     let grant = granted(&mut client, lasting("orders/42")).await;
@@ -121,7 +121,7 @@ async fn a_set_that_was_lost_with_its_connection_is_not_sent_again() {
     until("the other key on node 0", || async { cluster.nodes[0].keys().contains(&"lock:orders/43".to_owned()).then_some(()) })
         .await;
     assert_eq!(cluster.nodes[0].keys(), ["lock:orders/43"]);
-    assert_eq!(cluster.nodes[0].calls_of("set"), sets + 1);
+    assert_eq!(cluster.nodes[0].sets_of_locks(), sets + 1);
     for lease in [grant, other] {
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
@@ -132,8 +132,9 @@ async fn a_set_that_was_lost_with_its_connection_is_not_sent_again() {
 #[tokio::test]
 async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
     let cluster = Cluster::start(5);
-    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "200ms"]).await;
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) }).await;
+    // Behind a probe that the stopped node does not answer, the SET would never be sent.
+    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "200ms", "--nodes-probe-interval", "1h"]).await;
+    warm_up(&proxy).await;
     let mut client = proxy.client().await;
     let refusing = [1, 2, 3];
     // Continued at once, and after its connection was given up and several tries to connect again were.
@@ -143,7 +144,7 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
             cluster.nodes[node].cli(&["SET", &format!("lock:{name}"), "somebody else's", "PX", "280000"]);
         }
         let node = &cluster.nodes[0];
-        let (sets, deletes) = (node.calls_of("set"), node.calls_of("del"));
+        let (sets, deletes) = (node.sets_of_locks(), node.calls_of("del"));
         node.stop();
         // Lost by the refusals alone, without waiting for the stopped one; a busy machine may answer that too few replied.
         until("three refusals", || async {
@@ -166,7 +167,7 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
         }
         node.resume();
         until("the SET to be run and to be undone", || async {
-            (node.calls_of("set") > sets && node.calls_of("del") > deletes).then_some(())
+            (node.sets_of_locks() > sets && node.calls_of("del") > deletes).then_some(())
         })
         .await;
         for node in refusing {

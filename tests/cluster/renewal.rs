@@ -31,7 +31,7 @@ async fn late_at_one_node(together: bool, lost: bool) {
     }
     assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     let waiting = if together { 2 } else { 1 };
-    until("them to wait for node 0", || async { (proxy.node(0).await.queued == waiting).then_some(()) }).await;
+    until("them to wait for node 0", || async { (proxy.node(0).await.queued >= waiting).then_some(()) }).await;
     gate.open();
     proxy.idle().await;
     // Something that comes after all of it.

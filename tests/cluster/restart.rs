@@ -150,7 +150,7 @@ async fn only_releases_go_to_the_connection_that_replaces_a_broken_one() {
     for round in 0..3 {
         let old = granted(&mut client, lasting("old")).await;
         until("the old lease on node 0", || async { (node.keys() == ["lock:old"]).then_some(()) }).await;
-        let sets = node.calls_of("set");
+        let sets = node.sets_of_locks();
         // No look may be the call that is under way.
         proxy.idle().await;
         // One call under way, and behind it three SETs and a release. The other nodes grant and release.
@@ -162,7 +162,7 @@ async fn only_releases_go_to_the_connection_that_replaces_a_broken_one() {
             leases.push(granted(&mut client, lasting(&format!("new/{number}"))).await);
         }
         assert_eq!(release(&mut client, &old.lock_id).await, ReleaseOutcome::Released);
-        until("three SETs and a release to wait", || async { (proxy.node(0).await.queued == 4).then_some(()) }).await;
+        until("three SETs and a release to wait", || async { (proxy.node(0).await.queued >= 4).then_some(()) }).await;
         assert!(node.keys().contains(&"lock:old".to_owned()));
 
         gates[0].cut();
@@ -175,7 +175,7 @@ async fn only_releases_go_to_the_connection_that_replaces_a_broken_one() {
         .await;
         let sentinel = granted(&mut client, lasting("sentinel")).await;
         until("an operation after that", || async { node.keys().contains(&"lock:sentinel".to_owned()).then_some(()) }).await;
-        assert_eq!(node.calls_of("set"), sets + 2, "the plug's and the sentinel's in round {round}");
+        assert_eq!(node.sets_of_locks(), sets + 2, "the plug's and the sentinel's in round {round}");
         assert_eq!(cluster.nodes[1].keys().len(), 5);
         leases.push(sentinel);
         for lease in leases {

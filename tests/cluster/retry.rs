@@ -36,7 +36,7 @@ impl Scene {
     }
 
     fn sets(&self) -> Vec<u64> {
-        self.cluster.nodes.iter().map(|node| node.calls_of("set")).collect()
+        self.cluster.nodes.iter().map(|node| node.sets_of_locks()).collect()
     }
 
     /// Cancels the first try where it is held up, lets the second one be granted, then lets the first one and its clean-up
@@ -87,7 +87,7 @@ impl Scene {
         self.gates.iter().for_each(Gate::open);
         until("the first try and its clean-up to arrive", || async {
             let arrived = |(node, redis): (usize, &Redis)| match holds_request(node) {
-                true => redis.calls_of("set") > sets[node],
+                true => redis.sets_of_locks() > sets[node],
                 // The values are compared, and found to be another's.
                 false => redis.calls_of("mget") > gets[node],
             };

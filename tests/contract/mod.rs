@@ -4,6 +4,7 @@
 //! (`make test-matrix`) all servers do, and each says its version.
 mod calls;
 mod lua;
+mod notes;
 mod operations;
 mod random;
 mod real;

@@ -241,6 +241,24 @@ async fn a_lock_is_kept_for_no_longer_than_its_lease_had() {
     .await;
 }
 
+/// Else a holder whose first answer was lost while its lock moved stands in its own way.
+#[tokio::test]
+async fn the_half_of_a_retry_takes_the_place_of_its_own_lower_attempts_only() {
+    on_every_node(async |node| {
+        let mode = redlockd::engine::lease::Mode::Alone;
+        let half =
+            |new: &LockValue| Op::Half { key: KEY.into(), value: new.clone(), before: value(1), ttl: LONG, bucket: None, mode };
+        let (first, second) = (of_request(7, 1, 1), of_request(7, 2, 2));
+        for attempt in [&first, &second, &second] {
+            assert_eq!(node.one(half(attempt)).await, Reply::Yes);
+        }
+        for other in [&first, &of_request(8, 9, 9)] {
+            is_other(&node.one(half(other)).await, Some(second.as_str().as_bytes()), Some(LONG_MS));
+        }
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn an_adoption_lets_the_time_count_from_now_and_replaces_its_own_lower_attempts_only() {
     on_every_node(async |node| {
@@ -250,7 +268,8 @@ async fn an_adoption_lets_the_time_count_from_now_and_replaces_its_own_lower_att
         is_held(&node.one(adopt(KEY, &old, &second, LONG)).await, Some(LONG_MS));
         let stands = |reply: &Reply| is_other(reply, Some(second.as_str().as_bytes()), Some(LONG_MS));
         stands(&node.one(adopt(KEY, &old, &first, LONG)).await);
-        stands(&node.one(adopt(KEY, &old, &second, LONG)).await);
+        // It is repeated when names move under it.
+        is_held(&node.one(adopt(KEY, &old, &second, LONG)).await, Some(LONG_MS));
         stands(&node.one(adopt(KEY, &old, &of_request(8, 9, 9), LONG)).await);
         for bytes in FOREIGN {
             node.backstage.put(KEY, bytes, Some(HALF));

@@ -1,5 +1,5 @@
-//! Clients that want few names and use their leases well and badly: they write, renew, check, pause past the end and write all
-//! the same, crash, lose answers and ask again elsewhere, and use lock ids that are not theirs any more.
+//! Clients that want all kinds of locks and use their leases well and badly: they write, renew, check, let others in, pause past the end
+//! and write all the same, crash, lose answers and ask again elsewhere, and use lock ids that are not theirs any more.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,29 +12,23 @@ use redlockd::proto;
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::check_response::Outcome as Checked;
 use redlockd::proto::granted::Fencing;
-use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::renew_response::Outcome as Renewed;
 use redlockd::proto::{ReleaseOutcome, TokenRequirement};
-use tokio::time::{sleep, timeout};
-use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tokio::time::sleep;
+use tonic::Request;
 
 use super::record::Record;
+use super::wants::{any_lock, besides, kind_of, protected, shares, slot_name};
 use super::world::Clients;
-use crate::oracle::history::{Call, Fault, Held, LeaseId, Slot};
+use crate::oracle::history::{Fault, Held, LeaseId, Slot, Tree};
 use crate::support::{millis, std_duration};
 
 pub const CLIENTS: usize = 24;
-pub const NAMES: [&str; 6] = ["orders/1", "orders/2", "orders/3", "mail", "cron", "ledger"];
-
 /// No lease is asked for longer than this.
 pub const LONGEST_TTL_MS: u64 = 3_000;
 
 /// What the proxies subtract from the longest TTL for clocks that run apart, and some.
 const DRIFT: Duration = Duration::from_millis(10);
-
-/// Nothing here has to be fast: an answer that takes this much longer than was asked for hangs.
-const SLACK: Duration = Duration::from_secs(30);
 
 /// Tries of one request, each at another proxy.
 const ATTEMPTS: u32 = 3;
@@ -51,38 +45,24 @@ pub struct Client {
     pub graves: Vec<(LeaseId, String)>,
 }
 
-/// A slot is a lock of its own.
-fn slot_name(name: &str, slot: u32) -> String {
-    if slot == 0 { name.to_owned() } else { format!("{name}#{slot}") }
-}
-
 /// A lease in use.
 struct Lease {
     id: LeaseId,
     lock_id: String,
     name: String,
+    /// What it writes to, or only reads.
+    protected: Vec<String>,
+    reads: bool,
     token: Option<u64>,
     until: Instant,
     /// What was asked for.
     request: proto::AcquireRequest,
 }
 
-/// How long a client waits for an answer.
-#[derive(Clone, Copy)]
-enum Patience {
-    /// For as long as it takes.
-    Endless,
-    /// Then it drops the call.
-    Drops(Duration),
-    /// Then its deadline has passed, of which the proxy knows.
-    Deadline(Duration),
-}
-
 impl Client {
     pub async fn run(mut self) {
         while !self.stopping.load(Ordering::Relaxed) {
-            let name = NAMES.iter().choose(&mut self.rng).expect("there are names");
-            let request = self.wanting(name);
+            let request = self.wanting();
             match self.acquire(request).await {
                 Some(lease) => self.hold(lease).await,
                 None => self.rest(5..100).await,
@@ -98,36 +78,18 @@ impl Client {
         sleep(Duration::from_millis(pause)).await;
     }
 
-    fn wanting(&mut self, name: &str) -> proto::AcquireRequest {
+    fn wanting(&mut self) -> proto::AcquireRequest {
         let rng = &mut self.rng;
         let id = rng.random_bool(0.7).then(|| rng.random::<[u8; 16]>().to_vec());
         let token = if rng.random_bool(0.95) { TokenRequirement::Required } else { TokenRequirement::BestEffort };
         proto::AcquireRequest {
-            name: name.to_owned(),
-            slots: if rng.random_bool(0.25) { rng.random_range(2..=4) } else { 0 },
             ttl: millis(a_ttl(rng)),
             wait: millis(if rng.random_bool(0.3) { 0 } else { rng.random_range(100..3_000) }),
             owner: self.name.clone(),
             token: token.into(),
             attempt: u32::from(id.is_some()),
             request_id: id.unwrap_or_default().into(),
-            ..Default::default()
-        }
-    }
-
-    /// One of the proxies, another than `but`.
-    fn a_proxy(&mut self, but: Option<usize>) -> (usize, LockServiceClient<Channel>) {
-        let proxies = self.proxies.lock().unwrap();
-        let index = (0..proxies.len()).filter(|index| Some(*index) != but).choose(&mut self.rng).expect("another proxy");
-        (index, proxies[index].clone())
-    }
-
-    fn patience(&mut self) -> Patience {
-        let patience = Duration::from_millis(self.rng.random_range(20..4_000));
-        match self.rng.random_range(0..4) {
-            0 => Patience::Drops(patience),
-            1 => Patience::Deadline(patience),
-            _ => Patience::Endless,
+            ..any_lock(rng)
         }
     }
 
@@ -137,14 +99,19 @@ impl Client {
         loop {
             let (proxy, mut client) = self.a_proxy(asked);
             asked = Some(proxy);
-            let what = format!("acquire {} at proxy {}", request.name, proxy + 1);
+            let kind = kind_of(&request);
+            let what = format!("acquire {} ({kind}) at proxy {}", request.name, proxy + 1);
             let (patience, message) = (self.patience(), Request::new(request.clone()));
             let wait = std_duration(request.wait);
             let sent = Instant::now();
             match self.call(what, wait, patience, message, async |message| client.acquire(message).await).await {
                 Ok(answer) => match answer.outcome.expect("an outcome") {
-                    Outcome::Granted(granted) => return Some(self.granted(request, granted, sent)),
+                    Outcome::Granted(granted) => {
+                        self.record.kind(kind, |tally| tally.grants += 1);
+                        return Some(self.granted(request, granted, sent));
+                    }
                     Outcome::Contended(_) => {
+                        self.record.kind(kind, |tally| tally.refusals += 1);
                         self.record.loss("contended");
                         return None;
                     }
@@ -166,10 +133,10 @@ impl Client {
             Some(Fencing::FencingToken(token)) => Some(token),
             _ => None,
         };
-        let (record, name) = (&self.record, slot_name(&request.name, granted.slot));
+        let (record, name, reads) = (&self.record, slot_name(&request.name, granted.slot), shares(&request));
         let held = Held { from: record.now(), until: record.at(until) };
         let id = record.lease(crate::oracle::history::Lease {
-            shared: false,
+            shared: reads,
             name: name.clone(),
             client: self.name.clone(),
             token,
@@ -177,10 +144,15 @@ impl Client {
             granted_by: held.from,
             held: Some(held),
         });
+        record.besides(id, besides(&request));
+        if request.subtree {
+            record.tree(Tree { lease: id, top: request.name.clone() });
+        }
         if request.slots > 1 {
             record.slot(Slot { lease: id, semaphore: request.name.clone(), slots: request.slots });
         }
-        Lease { id, lock_id: granted.lock_id, name, token, until, request }
+        let protected = protected(&request, granted.slot);
+        Lease { id, lock_id: granted.lock_id, name, protected, reads, token, until, request }
     }
 
     /// Works under a lease for a while, then leaves it in one of many ways.
@@ -192,9 +164,11 @@ impl Client {
                 self.record.count("leases that ended during the work");
                 break;
             }
-            match self.rng.random_range(0..10) {
-                0 | 1 => self.renew(&mut lease).await,
-                2 => self.check(&lease).await,
+            match self.rng.random_range(0..20) {
+                0..4 => self.renew(&mut lease).await,
+                4 | 5 => self.check(&lease).await,
+                // Nobody can share a tree.
+                6 if !lease.reads && !lease.request.subtree => self.let_others_in(&mut lease).await,
                 _ => {}
             }
         }
@@ -208,8 +182,9 @@ impl Client {
 
     fn write(&mut self, lease: &Lease) {
         let Some(token) = lease.token else { return };
-        // A refusal is the proof that somebody else was granted the lock since.
-        if !self.record.write(lease.id, &lease.name, token) {
+        // A refusal is the proof that somebody who excludes it was granted the lock since.
+        let refused = lease.protected.iter().filter(|name| !self.record.write(lease.id, name, token, lease.reads));
+        if refused.count() > 0 {
             self.bury(lease);
         }
     }
@@ -224,26 +199,50 @@ impl Client {
 
     async fn renew(&mut self, lease: &mut Lease) {
         let (ttl, sent) = (a_ttl(&mut self.rng), Instant::now());
-        match self.try_renew(lease.id, &lease.lock_id, ttl).await {
+        match self.try_renew(lease.id, &lease.lock_id, ttl, false).await {
             Ok(Renewed::Renewed(renewed)) => {
                 self.record.count("renewed");
-                let until = sent + std_duration(renewed.served_for) + std_duration(renewed.validity);
                 // No renewal takes anything away.
-                lease.until = lease.until.max(until);
+                lease.until = lease.until.max(ends(sent, &renewed));
                 self.record.until(lease.id, lease.until, "renewed");
             }
-            // One that took as long as its TTL is lost for that alone.
-            Ok(Renewed::Lost(_)) if sent.elapsed() + DRIFT >= Duration::from_millis(ttl) => {
-                self.record.count("renewals that were too late");
-            }
-            Ok(Renewed::Lost(_)) => self.found_lost(lease, "renewals that found the lease lost", Duration::ZERO),
+            Ok(Renewed::Lost(_)) => self.renewed_in_vain(lease.id, lease.until, (sent, ttl)),
             Err(_) => self.record.count("renewals without an answer"),
         }
     }
 
-    async fn try_renew(&mut self, id: LeaseId, lock_id: &str, ttl_ms: u64) -> Result<Renewed, &'static str> {
-        let message =
-            Request::new(proto::RenewRequest { lock_id: lock_id.to_owned(), ttl: millis(ttl_ms), ..Default::default() });
+    /// Others may share the lock from now on. It stops writing before it asks, and relies on nothing until it has an answer.
+    async fn let_others_in(&mut self, lease: &mut Lease) {
+        let (asked, promised) = (Instant::now(), lease.until);
+        (lease.reads, lease.until) = (true, promised.min(asked));
+        self.record.until(lease.id, lease.until, "lets others in");
+        for _ in 0..ATTEMPTS {
+            let (ttl, sent) = (a_ttl(&mut self.rng), Instant::now());
+            match self.try_renew(lease.id, &lease.lock_id, ttl, true).await {
+                Ok(Renewed::Renewed(renewed)) => {
+                    self.record.count("downgraded");
+                    lease.until = promised.max(ends(sent, &renewed));
+                    // Nobody has had the lock alone in between.
+                    lease.id = self.record.let_others_in(lease.id, asked, lease.until);
+                    return;
+                }
+                Ok(Renewed::Lost(_)) => return self.renewed_in_vain(lease.id, promised, (sent, ttl)),
+                Err(_) => self.record.count("downgrades without an answer"),
+            }
+        }
+    }
+
+    fn renewed_in_vain(&mut self, lease: LeaseId, promised: Instant, (sent, ttl): (Instant, u64)) {
+        // One that took as long as its TTL is lost for that alone.
+        if sent.elapsed() + DRIFT >= Duration::from_millis(ttl) {
+            self.record.count("renewals that were too late");
+        } else {
+            self.found_lost(lease, promised, "renewals that found the lease lost", Duration::ZERO);
+        }
+    }
+
+    async fn try_renew(&mut self, id: LeaseId, lock_id: &str, ttl: u64, downgrade: bool) -> Result<Renewed, &'static str> {
+        let message = Request::new(proto::RenewRequest { lock_id: lock_id.to_owned(), ttl: millis(ttl), downgrade });
         let (proxy, mut client) = self.a_proxy(None);
         let (what, patience) = (format!("renew lease {id} at proxy {}", proxy + 1), self.patience());
         let answer = self.call(what, Duration::ZERO, patience, message, async |message| client.renew(message).await).await?;
@@ -259,18 +258,20 @@ impl Client {
         match answer.map(|answer| answer.outcome.expect("an outcome")) {
             Ok(Checked::Held(_)) => self.record.count("checks that found the lease held"),
             // It answers so too if its own time and the drift are all that is left.
-            Ok(Checked::NotHeld(_)) => self.found_lost(lease, "checks that found the lease gone", sent.elapsed() + DRIFT),
+            Ok(Checked::NotHeld(_)) => {
+                self.found_lost(lease.id, lease.until, "checks that found the lease gone", sent.elapsed() + DRIFT);
+            }
             Err(_) => self.record.count("checks without an answer"),
         }
     }
 
     /// A quorum does not hold the lease, or does so for less than `doubt`: it must not have promised more.
-    fn found_lost(&mut self, lease: &Lease, what: &str, doubt: Duration) {
+    fn found_lost(&mut self, lease: LeaseId, promised: Instant, what: &str, doubt: Duration) {
         self.record.count(what);
-        self.record.note(format_args!("lease {}: {what}, doubt {doubt:?}", lease.id));
+        self.record.note(format_args!("lease {lease}: {what}, doubt {doubt:?}"));
         let kept = Instant::now() + doubt;
-        if kept < lease.until {
-            self.record.promise(lease.id, lease.until, kept);
+        if kept < promised {
+            self.record.promise(lease, promised, kept);
         }
     }
 
@@ -293,8 +294,8 @@ impl Client {
         self.record.count("granted requests that were asked again");
         let request = proto::AcquireRequest { attempt: lease.request.attempt + 1, ..lease.request.clone() };
         if let Some(newer) = self.acquire(request).await {
-            // Another slot takes the place of none.
-            if newer.name == lease.name {
+            // Another slot takes the place of none, and who shares a lock has it twice.
+            if newer.name == lease.name && !lease.reads {
                 self.bury(&lease);
             }
             self.write(&newer);
@@ -312,7 +313,7 @@ impl Client {
                 }
                 // A repeat may find what the first has done.
                 Ok(_) if attempt == 1 => {
-                    return self.found_lost(&lease, "releases that found the lease gone", Duration::ZERO);
+                    return self.found_lost(lease.id, lease.until, "releases that found the lease gone", Duration::ZERO);
                 }
                 Ok(_) => return self.record.count("repeated releases that found nothing"),
                 Err(_) => self.record.count("releases without an answer"),
@@ -335,60 +336,19 @@ impl Client {
             if let Ok(outcome) = self.try_release(id, &lock_id).await {
                 self.record.intrusion(id, "release", outcome == ReleaseOutcome::Released);
             }
-        } else if let Ok(outcome) = self.try_renew(id, &lock_id, LONGEST_TTL_MS).await {
+        } else if let Ok(outcome) = self.try_renew(id, &lock_id, LONGEST_TTL_MS, false).await {
             self.record.intrusion(id, "renew", matches!(outcome, Renewed::Renewed(_)));
         }
     }
+}
 
-    /// A call, and what came of it. It has to be answered within `wait`, or given up when the client's patience ends.
-    async fn call<M, T>(
-        &self,
-        what: String,
-        wait: Duration,
-        patience: Patience,
-        mut message: Request<M>,
-        call: impl AsyncFnOnce(Request<M>) -> Result<Response<T>, Status>,
-    ) -> Result<T, &'static str> {
-        let sent = Instant::now();
-        let (limit, due) = match patience {
-            Patience::Endless => (wait + SLACK, wait + SLACK),
-            Patience::Drops(patience) => (patience, patience + SLACK),
-            Patience::Deadline(deadline) => {
-                message.set_timeout(deadline);
-                (deadline + SLACK, deadline + SLACK)
-            }
-        };
-        let outcome = timeout(limit, call(message)).await;
-        let hangs = outcome.is_err() && !matches!(patience, Patience::Drops(_));
-        let answered = (!hangs).then(|| self.record.now());
-        self.record.call(Call {
-            what: format!("{}: {what}", self.name),
-            sent: self.record.at(sent),
-            answered,
-            due: self.record.at(sent + due),
-        });
-        match outcome {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(word(&status)),
-            Err(_) => Err("given up by the client"),
-        }
-    }
+/// When a lease ends that was renewed.
+fn ends(sent: Instant, renewed: &proto::Renewed) -> Instant {
+    sent + std_duration(renewed.served_for) + std_duration(renewed.validity)
 }
 
 /// Mostly short, so that a lock whose holder crashed is soon of use again.
 fn a_ttl(rng: &mut StdRng) -> u64 {
     let mut any = || rng.random_range(300..=LONGEST_TTL_MS);
     any().min(any())
-}
-
-/// What a status counts as.
-fn word(status: &Status) -> &'static str {
-    match status.code() {
-        Code::Unavailable if status.message().is_empty() || status.details().is_empty() => "connection lost",
-        Code::Unavailable => "UNAVAILABLE",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Code::Cancelled => "CANCELLED",
-        Code::Unknown | Code::Internal => "connection lost",
-        _ => panic!("no client asks for this: {status:?}"),
-    }
 }

@@ -6,7 +6,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
-use crate::oracle::history::{At, Call, Fault, Held, History, Intrusion, Lease, LeaseId, Promise, Slot, Write};
+use redlockd::engine::fencing::Token;
+
+use crate::oracle::history::{At, Beside, Call, Fault, Held, History, Intrusion, Lease, LeaseId, Promise, Slot, Tree, Write};
+use crate::oracle::resource::Register;
 
 /// Shared by all that take part.
 #[derive(Clone)]
@@ -17,18 +20,32 @@ pub struct Record {
 
 pub struct Inner {
     pub history: History,
-    /// The highest token that was written with, per name.
-    register: BTreeMap<String, u64>,
+    register: Register,
+    /// What became of the requests for each kind of lock.
+    pub kinds: BTreeMap<&'static str, Tally>,
     /// What else happened, for the figures.
     pub counts: BTreeMap<String, usize>,
     /// Faults that are over, by kind.
     pub faults: BTreeMap<String, usize>,
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tally {
+    pub grants: usize,
+    /// Others had it.
+    pub refusals: usize,
+}
+
+impl fmt::Display for Tally {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} granted, {} refused", self.grants, self.refusals)
+    }
+}
+
 impl Record {
     pub fn new() -> Self {
-        let (register, counts, faults) = Default::default();
-        let inner = Inner { history: History::verbose(), register, counts, faults };
+        let (register, kinds, counts, faults) = Default::default();
+        let inner = Inner { history: History::verbose(), register, kinds, counts, faults };
         Self { began: Instant::now(), inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -56,6 +73,10 @@ impl Record {
         *self.look().faults.entry(kind.to_owned()).or_default() += 1;
     }
 
+    pub fn kind(&self, kind: &'static str, count: impl FnOnce(&mut Tally)) {
+        count(self.look().kinds.entry(kind).or_default());
+    }
+
     pub fn loss(&self, how: &'static str) {
         *self.look().history.losses.entry(how).or_default() += 1;
     }
@@ -69,6 +90,26 @@ impl Record {
         let id = inner.history.leases.len();
         inner.history.note(self.now(), format_args!("lease {id}: {lease:?}"));
         inner.history.leases.push(lease);
+        id
+    }
+
+    /// It has all that is below a name, too.
+    pub fn tree(&self, tree: Tree) {
+        self.look().history.trees.push(tree);
+    }
+
+    /// What a lease has beside its first lock, and whether that is shared.
+    pub fn besides(&self, lease: LeaseId, others: Vec<(String, bool)>) {
+        let others = others.into_iter().map(|(name, shared)| Beside { lease, name, shared });
+        self.look().history.besides.extend(others);
+    }
+
+    /// The holder has let others in, and goes on as another lease.
+    pub fn let_others_in(&self, lease: LeaseId, from: Instant, until: Instant) -> LeaseId {
+        let held = Held { from: self.at(from), until: self.at(until) };
+        let mut inner = self.look();
+        let id = inner.history.let_others_in(lease, held);
+        inner.history.note(self.now(), format_args!("lease {lease}: goes on as lease {id}, which others may share: {held:?}"));
         id
     }
 
@@ -87,15 +128,14 @@ impl Record {
         }
     }
 
-    /// The resource: takes a token that is not below the highest that it has seen.
-    pub fn write(&self, lease: LeaseId, name: &str, token: u64) -> bool {
+    /// What the resource says to a write, or to a read of one of those who share the lock.
+    pub fn write(&self, lease: LeaseId, name: &str, token: u64, reads: bool) -> bool {
+        let shown = Token::new(token).expect("a grant has a good token");
         let mut inner = self.look();
         let at = self.now();
-        let highest = inner.register.entry(name.to_owned()).or_default();
-        let accepted = token >= *highest;
-        *highest = token.max(*highest);
-        inner.history.note(at, format_args!("lease {lease}: write, accepted: {accepted}"));
-        inner.history.writes.push(Write { at, name: name.to_owned(), lease, token, reads: false, accepted });
+        let accepted = if reads { inner.register.read(name, shown) } else { inner.register.write(name, shown) };
+        inner.history.note(at, format_args!("lease {lease}: write to {name}, or read ({reads}), accepted: {accepted}"));
+        inner.history.writes.push(Write { at, name: name.to_owned(), lease, token, reads, accepted });
         accepted
     }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use super::clients::NAMES;
 use super::plan::Target;
+use super::wants::{NAMES, PATHS};
 use crate::oracle::history::{At, Fault, History, Lease};
 use crate::oracle::{Violation, overlaps};
 
@@ -108,7 +108,7 @@ impl<'a> Timeline<'a> {
             ends.chain(history.faults.iter().map(|fault| fault.until)).max().unwrap_or(Duration::from_secs(1)).as_secs_f64();
         let (mut lanes, mut height) = (BTreeMap::new(), AXIS);
         let servers = Target::ALL.iter().map(|target| (target.to_string(), SERVER_LANE));
-        let names = NAMES.iter().map(|name| ((*name).to_owned(), NAME_LANE));
+        let names = NAMES.iter().chain(&PATHS).map(|name| ((*name).to_owned(), NAME_LANE));
         for (lane, tall) in names.chain(servers).chain([("clients".to_owned(), SERVER_LANE)]) {
             lanes.insert(lane, (height, tall));
             height += tall;
@@ -138,7 +138,9 @@ impl<'a> Timeline<'a> {
             self.draw_fault(&mut drawing, fault);
         }
         let mut rows: BTreeMap<&str, usize> = BTreeMap::new();
-        for lease in &self.history.leases {
+        let mut locks = self.history.locks();
+        locks.sort_by_key(|lock| lock.granted_by);
+        for lease in &locks {
             // Neighbours in different rows, so that an overlap can be seen.
             let row = rows.entry(&lease.name).or_default();
             *row += 1;
@@ -203,7 +205,7 @@ impl<'a> Timeline<'a> {
             let _ = write!(
                 drawing,
                 "<rect class=band x={x:.1} y={AXIS} width={width:.1} height=\"{}\" />",
-                NAME_LANE * NAMES.len() as f64
+                NAME_LANE * (NAMES.len() + PATHS.len()) as f64
             );
         }
         let _ = write!(

@@ -13,10 +13,11 @@ use redlockd::proto::acquire_response::Outcome;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::clients::{CLIENTS, Client, LONGEST_TTL_MS, NAMES};
+use super::clients::{CLIENTS, Client, LONGEST_TTL_MS};
 use super::plan::{LONGEST_LEAP, PROXIES, Planned, plan};
 use super::record::{Inner, Record};
 use super::report::Report;
+use super::wants::{self, KINDS};
 use super::world::{Clients, World};
 use crate::oracle::history::{Fault, History, Leftover, Recovery};
 use crate::oracle::{Assumptions, judge, overlaps};
@@ -31,9 +32,9 @@ const SLACK: Duration = Duration::from_secs(30);
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
 /// Less than this in a minute, and the run proves nothing. A tenth of what a machine with two busy cores does.
-const GRANTS_A_MINUTE: f64 = 60.0;
+const GRANTS_A_MINUTE: f64 = 40.0;
 const LOSSES_A_MINUTE: f64 = 80.0;
-const REFUSED_WRITES_A_MINUTE: f64 = 5.0;
+const REFUSED_WRITES_A_MINUTE: f64 = 1.5;
 
 pub struct Run {
     name: &'static str,
@@ -140,9 +141,8 @@ impl Run {
     async fn recover(&self, proxies: &Clients) {
         let asked = Instant::now();
         let due = asked + QUIET + SLACK;
-        for (number, name) in NAMES.iter().enumerate() {
-            let (ttl, wait) = (millis(LONGEST_TTL_MS), millis(5_000));
-            let request = proto::AcquireRequest { name: (*name).to_owned(), ttl, wait, ..Default::default() };
+        for (number, lock) in wants::everything().enumerate() {
+            let request = proto::AcquireRequest { ttl: millis(LONGEST_TTL_MS), wait: millis(5_000), ..lock };
             let mut granted = None;
             while granted.is_none() && Instant::now() < due {
                 let mut client = { proxies.lock().unwrap()[number % PROXIES].clone() };
@@ -152,7 +152,7 @@ impl Run {
                 }
             }
             let (asked, due) = (self.record.at(asked), self.record.at(due));
-            self.record.look().history.recoveries.push(Recovery { name: (*name).to_owned(), asked, granted, due });
+            self.record.look().history.recoveries.push(Recovery { name: request.name, asked, granted, due });
         }
     }
 
@@ -160,7 +160,7 @@ impl Run {
     async fn find_leftovers(&self, world: &World) {
         world.settled().await;
         sleep(QUIET).await;
-        for (node, key) in world.keys() {
+        for (node, key) in world.leftovers() {
             self.record.look().history.leftovers.push(Leftover { node: node.to_string(), key, excused: None });
         }
     }
@@ -211,6 +211,7 @@ impl Run {
                     ("acquire to grant, longest", format!("{:.0} ms", waited.longest)),
                 ]),
             ),
+            ("Kinds", inner.kinds.iter().map(|(kind, tally)| ((*kind).to_owned(), tally.to_string())).collect()),
             ("Losses", history.losses.iter().map(|(how, count)| ((*how).to_owned(), count.to_string())).collect()),
             ("Clients", numbers(&inner.counts)),
             ("Faults", numbers(&inner.faults)),
@@ -226,6 +227,10 @@ impl Run {
         assert!(!few(tally.losses, LOSSES_A_MINUTE), "{tally:?}");
         assert!(!few(tally.refused_writes, REFUSED_WRITES_A_MINUTE), "{tally:?}");
         assert!(!inner.history.intrusions.is_empty(), "nobody used a dead lock id");
+        for kind in &KINDS {
+            let of_kind = inner.kinds.get(kind.name).copied().unwrap_or_default();
+            assert!(!few(of_kind.grants, kind.grants) && !few(of_kind.refusals, kind.refusals), "{}: {of_kind:?}", kind.name);
+        }
         let planned = self.faults.iter().map(|fault| fault.kind.label());
         let missing: Vec<String> = planned.filter(|kind| !inner.faults.contains_key(kind)).collect();
         assert!(missing.is_empty(), "planned and not done: {missing:?}");

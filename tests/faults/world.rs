@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use tonic::transport::Channel;
 
+use super::clients::LONGEST_TTL_MS;
 use super::plan::{NODES, PROXIES, Planned, Target, What};
 use crate::support::clock::Clock;
 use crate::support::gate::{self, Gate, Hold};
@@ -15,6 +16,9 @@ use crate::support::{Cluster, DURABLE, Proxy, Redis};
 /// Short, so that a node that suffers is noticed while it does.
 const FLAGS: [&str; 8] =
     ["--nodes-timeout", "150ms", "--fencing-timeout", "200ms", "--limits-max-ttl", "5s", "--limits-default-ttl", "5s"];
+
+/// For how long a note about a lease stands: two minutes, and its TTL.
+const NOTE_STANDS_MS: i64 = 120_000 + LONGEST_TTL_MS as i64;
 
 /// How clients reach each proxy; the address of one that is started again is new.
 pub type Clients = Arc<Mutex<Vec<LockServiceClient<Channel>>>>;
@@ -54,10 +58,10 @@ impl World {
         }
     }
 
-    /// Every lock's key on every node.
-    pub fn keys(&self) -> Vec<(Target, String)> {
+    /// What should have gone from the nodes, all kinds of locks and what belongs to them, when nobody has wanted any for a while.
+    pub fn leftovers(&self) -> Vec<(Target, String)> {
         let nodes = self.cluster.nodes.iter().enumerate();
-        nodes.flat_map(|(index, node)| node.keys().into_iter().map(move |key| (Target::Node(index), key))).collect()
+        nodes.flat_map(|(index, node)| leftovers(node).into_iter().map(move |key| (Target::Node(index), key))).collect()
     }
 
     pub fn begin(&mut self, fault: &Planned) {
@@ -110,6 +114,24 @@ impl World {
         let of_proxies = self.gates.iter().enumerate().filter(move |(proxy, _)| struck.is_none_or(|struck| struck == *proxy));
         of_proxies.map(move |(_, gates)| &gates[server])
     }
+}
+
+fn leftovers(node: &Redis) -> Vec<String> {
+    const ALL: &str = "local all = {} \
+        for _, key in ipairs(redis.call('KEYS', '*')) do all[#all + 1] = redis.call('PTTL', key) .. ' ' .. key end \
+        return all";
+    let all = node.cli(&["EVAL", ALL, "0"]);
+    let keys = all.lines().filter_map(|line| line.split_once(' '));
+    let is_left = |(left_ms, key): &(&str, &str)| {
+        let left: i64 = left_ms.parse().unwrap();
+        match key.strip_prefix("redlockd:") {
+            Some(own) if own == "member" || own.starts_with("fence:") => false,
+            // What people may want to know of a lease outlasts it.
+            Some(own) if own.starts_with("about:") => !(0..=NOTE_STANDS_MS).contains(&left),
+            _ => true,
+        }
+    };
+    keys.filter(is_left).map(|(_, key)| key.to_owned()).collect()
 }
 
 fn close(gate: &Gate, fault: &Planned) {

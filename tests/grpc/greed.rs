@@ -13,7 +13,7 @@ use tonic::Code;
 use crate::support::*;
 
 /// What a proxy may grow by through one connection, in KiB.
-const MOST_KIB: u64 = 32 * 1024;
+const MOST_KIB: u64 = 48 * 1024;
 
 /// A client that speaks HTTP/2 by hand, from one of this machine's own addresses, and reads so many bytes of each answer.
 pub async fn connect(proxy: SocketAddr, from: &str, window: u32) -> SendRequest<Bytes> {

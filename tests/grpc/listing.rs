@@ -14,7 +14,7 @@ use crate::support::*;
 type Client = LockServiceClient<Channel>;
 
 async fn page(client: &mut Client, prefix: &str, page_size: u32, page_token: &str) -> ListResponse {
-    let request = ListRequest { prefix: prefix.to_owned(), page_size, page_token: page_token.to_owned() };
+    let request = ListRequest { prefix: prefix.to_owned(), page_size, page_token: page_token.to_owned(), ..Default::default() };
     client.list(request).await.unwrap().into_inner()
 }
 
@@ -267,4 +267,16 @@ async fn only_some_lists_are_made_at_a_time() {
     }
     assert_eq!(proxy.metric("redlock_requests_total{rpc=\"List\",outcome=\"ok\"}").await, 4.0);
     assert_eq!(proxy.metric("redlock_requests_total{rpc=\"List\",outcome=\"resource_exhausted\"}").await, 1.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_locks_of_one_owner_are_found_behind_pages_of_others() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    plant(&cluster.nodes, "a/", 300);
+    assert_eq!(run(&proxy, &["acquire", "z", "--owner", "bob", "--ttl", "4m"]).code, 0);
+    let page = client.list(ListRequest { owner: "bob".to_owned(), ..Default::default() }).await.unwrap().into_inner();
+    assert_eq!((names(&page.locks), &*page.next_page_token), (vec!["z"], ""));
+    says(&run(&proxy, &["list", "--owner", "ann"]).stdout, &["300 locks"]);
 }

@@ -620,6 +620,7 @@ async fn one_server_under_two_names_votes_once() {
         drift: DriftFactor::DEFAULT,
         bootstrap: false,
         teaches: true,
+        group: Default::default(),
     };
     let membership = Membership::new(cluster, Quorum::of(2).unwrap(), Instant::now(), 0);
     let [first, second] = [0, 1].map(|index| Scene::at(index, Some(Seat::new(&membership, index))));
@@ -735,6 +736,7 @@ async fn renewals_count_where_votes_do() {
             drift: DriftFactor::DEFAULT,
             bootstrap: false,
             teaches: true,
+            group: Default::default(),
         };
         let membership = Membership::new(cluster, Quorum::of(3).unwrap(), Instant::now(), 0);
         let mut scene = Scene::at(0, Some(Seat::new(&membership, 0)));
@@ -933,6 +935,7 @@ fn alone() -> ClusterConfig {
         drift: DriftFactor::DEFAULT,
         bootstrap: false,
         teaches: true,
+        group: Default::default(),
     }
 }
 

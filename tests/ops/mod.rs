@@ -1,10 +1,17 @@
 //! What operators see: metrics, probes, logs.
+mod dashboard;
+
 use std::collections::BTreeSet;
 
 use crate::support::*;
 use redlockd::coordinator::lock_id::LockId;
 use redlockd::metrics::CATALOGUE;
 use redlockd::proto;
+
+mod crowd;
+mod incident;
+mod page;
+pub mod traces;
 
 /// One of every kind of request.
 async fn use_it(proxy: &Proxy, name: &str) -> String {

@@ -1,4 +1,5 @@
-//! Section 1: at most one valid exclusive lease per lock name, at the client, and none beside those who share it (kinds.md, section 2).
+//! Section 1: at most one valid exclusive lease per lock name, at the client, and none beside those who share it (kinds.md, section 2). Who has a tree
+//! has all that is below it alone, and nobody has something above it alone meanwhile (section 4).
 
 use std::collections::BTreeMap;
 
@@ -13,41 +14,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             by_name.entry(&lease.name).or_default().push((held, lease));
         }
     }
-    by_name.values_mut().flat_map(overlaps).chain(trees(history, &locks)).collect()
-}
-
-/// Who has all that is below a name has it alone, and nobody has something above it alone meanwhile (kinds.md, section 4).
-fn trees(history: &History, locks: &[Lease]) -> Vec<Violation> {
-    let mut found = Vec::new();
-    for beside in &history.besides {
-        // Whoever has something below a name has a share of its tree.
-        let tree = &history.leases[beside.lease];
-        let Some(top) = beside.name.strip_prefix("redlockd:tree:").filter(|top| *top == tree.name) else { continue };
-        for lock in locks {
-            let conflicts = is_below(&lock.name, top) || (!lock.shared && is_below(top, &lock.name));
-            // What a lease has beside its first lock is its own.
-            let is_same = lock.client == tree.client && lock.token == tree.token;
-            if conflicts && !is_same && meet(lock, tree) {
-                let what = format!(
-                    "{} holds all below {top} (token {:?}), and {} holds {}",
-                    tree.client, tree.token, lock.client, lock.name
-                );
-                found.push(Violation { invariant: "exclusion", what });
-            }
-        }
-    }
-    found
-}
-
-fn is_below(name: &str, top: &str) -> bool {
-    name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
-}
-
-fn meet(one: &Lease, other: &Lease) -> bool {
-    match (one.held, other.held) {
-        (Some(one), Some(other)) => one.from.max(other.from) < one.until.min(other.until),
-        _ => false,
-    }
+    by_name.values_mut().flat_map(overlaps).collect()
 }
 
 fn overlaps(leases: &mut Vec<(Held, &Lease)>) -> Vec<Violation> {

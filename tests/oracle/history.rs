@@ -1,7 +1,7 @@
 //! What happened in a run, as an observer outside of it saw it, in true time. Recorded by the simulation and by the runs on
 //! real servers; judged by the oracle.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -82,6 +82,10 @@ pub struct Wait {
     pub client: String,
     /// It wants to share the lock.
     pub shared: bool,
+    /// Any of so many slots will do; 1: a plain lock.
+    pub slots: u32,
+    /// Which it got.
+    pub slot: u32,
     /// When it came.
     pub joined: At,
     /// When it got the lock.
@@ -264,6 +268,8 @@ pub struct History {
     pub slots: Vec<Slot>,
     /// Every lock beside the first of a lease on several.
     pub besides: Vec<Beside>,
+    /// Every tree that a lease has.
+    pub trees: Vec<Tree>,
     /// Every denial.
     pub denials: Vec<Denial>,
     /// Every word of a session.
@@ -274,6 +280,8 @@ pub struct History {
     pub recoveries: Vec<Recovery>,
     /// Every fault.
     pub faults: Vec<Fault>,
+    /// How often names came to another group of nodes.
+    pub moved: u64,
     /// Attempts that were answered without a grant, by how.
     pub losses: BTreeMap<&'static str, usize>,
     /// What happened, line by line.
@@ -289,6 +297,15 @@ pub struct Beside {
     pub name: String,
     /// With others who share it.
     pub shared: bool,
+}
+
+/// A lease has all that is below a name, too.
+#[derive(Clone, Debug)]
+pub struct Tree {
+    /// Which.
+    pub lease: LeaseId,
+    /// The name.
+    pub top: String,
 }
 
 /// The lines of a history, in order: hashed, and kept if somebody wants to read them.
@@ -325,14 +342,31 @@ impl History {
         self.log.lines.as_deref().unwrap_or_default()
     }
 
-    /// Every lock of every lease, as if each were a lease of its own.
+    /// Every lock of every lease, as if each were a lease of its own. Who has a tree has each name below it alone, and shares those above.
     pub fn locks(&self) -> Vec<Lease> {
-        let beside = |Beside { lease, name, shared }: &Beside| Lease {
-            name: name.clone(),
-            shared: *shared,
-            ..self.leases[*lease].clone()
-        };
-        self.leases.iter().cloned().chain(self.besides.iter().map(beside)).collect()
+        let lock = |lease: LeaseId, name: &str, shared| Lease { name: name.to_owned(), shared, ..self.leases[lease].clone() };
+        let besides = self.besides.iter().map(|beside| lock(beside.lease, &beside.name, beside.shared));
+        let mut locks: Vec<Lease> = self.leases.iter().cloned().chain(besides).collect();
+        let names: BTreeSet<String> = locks.iter().map(|lock| lock.name.clone()).collect();
+        for tree in &self.trees {
+            for name in &names {
+                let is_above = is_below(&tree.top, name);
+                if is_above || is_below(name, &tree.top) {
+                    locks.push(lock(tree.lease, name, is_above));
+                }
+            }
+        }
+        locks
+    }
+
+    /// A holder has let others in: what it holds from then on is another lease, which others may share.
+    pub fn let_others_in(&mut self, before: LeaseId, held: Held) -> LeaseId {
+        let lease = self.leases.len();
+        // Its token is that of the grant.
+        self.leases.push(Lease { shared: true, token: None, held: Some(held), ..self.leases[before].clone() });
+        let besides: Vec<Beside> = self.besides.iter().filter(|beside| beside.lease == before).cloned().collect();
+        self.besides.extend(besides.into_iter().map(|beside| Beside { lease, shared: true, ..beside }));
+        lease
     }
 
     /// What a run achieved.
@@ -357,4 +391,8 @@ pub struct Tally {
     pub writes: usize,
     /// Writes that it refused as stale.
     pub refused_writes: usize,
+}
+
+fn is_below(name: &str, top: &str) -> bool {
+    name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
 }

@@ -7,7 +7,9 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     let early = |kept: &Kept| {
         let before = &history.leases[kept.lease];
         let is_early = |lease: &&super::history::Lease| {
-            lease.name == before.name && lease.held.is_some_and(|held| kept.from < held.from && held.from < kept.until)
+            // Who hears of a grant when it is over never had it.
+            let began = lease.held.filter(|held| held.from < held.until).map(|held| held.from);
+            lease.name == before.name && began.is_some_and(|began| kept.from < began && began < kept.until)
         };
         let next = history.leases.iter().find(is_early)?;
         let what = format!(

@@ -7,33 +7,37 @@
 use std::collections::BTreeMap;
 
 use super::Violation;
-use super::history::{History, Lease, Write};
+use super::history::{At, History, Lease, Write};
+
+/// What was taken, with its lease; of all that was done to a name, or of the writes.
+type Taken<'a> = BTreeMap<(&'a str, bool), (&'a Write, &'a Lease)>;
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
-    // Of all that was done, and of the writes.
-    let mut newest: BTreeMap<(&str, bool), (&Write, &Lease)> = BTreeMap::new();
+    // Nobody knows exactly when a lease was granted: the newest by its earliest time, and by its latest.
+    let (mut earliest, mut latest) = (Taken::new(), Taken::new());
     let mut found = Vec::new();
     for write in &history.writes {
-        let lease = &history.leases[write.lease];
-        let known = newest.get(&(write.name.as_str(), write.reads)).copied();
-        if let Some((last, holder)) = known {
-            let stale = lease.granted_by < holder.not_before;
-            let newer = holder.granted_by < lease.not_before;
-            if write.accepted && stale {
-                found.push(violation(write, lease, last, holder, TAKEN));
-            }
-            if !write.accepted && newer {
-                found.push(violation(write, lease, last, holder, "refused, though newer"));
-            }
+        let (lease, seen) = (&history.leases[write.lease], (write.name.as_str(), write.reads));
+        if write.accepted {
+            let newer = earliest.get(&seen).filter(|(_, holder)| lease.granted_by < holder.not_before);
+            found.extend(newer.map(|(last, holder)| violation(write, lease, last, holder, TAKEN)));
+        } else {
+            let older = latest.get(&seen).filter(|(_, holder)| holder.granted_by < lease.not_before);
+            found.extend(older.map(|(last, holder)| violation(write, lease, last, holder, "refused, though newer")));
         }
         for counts_for_reads in [false, true].into_iter().filter(|reads| write.accepted && !(*reads && write.reads)) {
-            let known = newest.entry((&write.name, counts_for_reads)).or_insert((write, lease));
-            if known.1.not_before <= lease.not_before {
-                *known = (write, lease);
-            }
+            keep_newest(&mut earliest, (&write.name, counts_for_reads), (write, lease), |lease| lease.not_before);
+            keep_newest(&mut latest, (&write.name, counts_for_reads), (write, lease), |lease| lease.granted_by);
         }
     }
     found
+}
+
+fn keep_newest<'a>(taken: &mut Taken<'a>, seen: (&'a str, bool), this: (&'a Write, &'a Lease), granted: fn(&Lease) -> At) {
+    let newest = taken.entry(seen).or_insert(this);
+    if granted(newest.1) <= granted(this.1) {
+        *newest = this;
+    }
 }
 
 /// Writes of stale holders that the resource took.

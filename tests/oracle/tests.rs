@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::history::{
-    Call, Denial, Fault, Held, History, Intrusion, Kept, Lease, Leftover, Promise, Recovery, Removal, Said, Slot, Wait, Word,
-    Write,
+    Beside, Call, Denial, Fault, Held, History, Intrusion, Kept, Lease, Leftover, Promise, Recovery, Removal, Said, Slot, Tree,
+    Wait, Word, Write,
 };
 use super::{Assumptions, Violation, judge, overlaps, stale_writes_taken};
 
@@ -31,6 +31,8 @@ fn wait(joined: u64, got: Option<u64>, left: Option<u64>) -> Wait {
         line: "a".to_owned(),
         client: "one".to_owned(),
         shared: false,
+        slots: 1,
+        slot: 0,
         joined: at(joined),
         got: got.map(at),
         left: left.map(at),
@@ -157,6 +159,56 @@ fn those_who_share_a_lock_may_have_it_at_the_same_time() {
     assert_eq!(invariants(&alone, Assumptions::Broken), ["register"], "what it reads was written by a later holder");
 }
 
+/// Each of the names counts, not only the first.
+#[test]
+fn a_lease_on_several_names_of_which_another_has_one_is_rejected() {
+    let several = |other: &'static str| {
+        move |history: &mut History| {
+            history.leases.push(Lease { name: "b".to_owned(), ..lease("three", 9, 120, 150) });
+            history.besides.push(Beside { lease: 2, name: other.to_owned(), shared: false });
+        }
+    };
+    rejects("exclusion", HoldsIn::Guarded, several("a"));
+    let mut history = good();
+    several("c")(&mut history);
+    assert_eq!(judge(&history, Assumptions::Hold), []);
+}
+
+/// Below a tree that somebody has, nobody has anything; above it, nobody has anything alone.
+#[test]
+fn a_lock_that_conflicts_with_a_tree_is_rejected() {
+    let beside_a_tree = |name: &'static str, shared: bool| {
+        move |history: &mut History| {
+            history.leases[1].name = "//a/b".to_owned();
+            history.trees.push(Tree { lease: 1, top: "//a/b".to_owned() });
+            history.leases.push(Lease { name: name.to_owned(), shared, ..lease("three", 9, 120, 150) });
+        }
+    };
+    for (name, shared) in [("//a/b/c", false), ("//a/b/c/d", true), ("//a/b", true), ("//a", false)] {
+        rejects("exclusion", HoldsIn::Guarded, beside_a_tree(name, shared));
+    }
+    for (name, shared) in [("//a", true), ("//a/bc", false), ("//a/c", false), ("//a/b#1", false)] {
+        let mut history = good();
+        beside_a_tree(name, shared)(&mut history);
+        assert_eq!(judge(&history, Assumptions::Hold), [], "{name}");
+    }
+}
+
+#[test]
+fn a_holder_that_lets_others_in_keeps_out_who_wants_the_lock_alone() {
+    let let_in = |shared: bool| {
+        move |history: &mut History| {
+            history.leases[1].held = Some(Held { from: at(113), until: at(120) });
+            history.let_others_in(1, Held { from: at(120), until: at(200) });
+            history.leases.push(Lease { shared, ..lease("three", 9, 121, 150) });
+        }
+    };
+    rejects("exclusion", HoldsIn::Guarded, let_in(false));
+    let mut history = good();
+    let_in(true)(&mut history);
+    assert_eq!(judge(&history, Assumptions::Hold), []);
+}
+
 #[test]
 fn a_long_lease_overlaps_with_all_that_it_covers() {
     let mut history = good();
@@ -219,6 +271,18 @@ fn a_resource_that_refuses_the_newer_holder_is_rejected() {
     rejects("register", HoldsIn::Broken, |history| history.writes[1].accepted = false);
 }
 
+/// The client of the later one may have asked before that of the earlier one did, and waited.
+#[test]
+fn a_resource_that_refuses_whoever_was_followed_by_one_that_had_waited_is_right() {
+    let mut history = good();
+    history.leases.push(Lease { not_before: at(5), ..lease("three", 9, 210, 300) });
+    // One between the two, that comes late.
+    history.leases.push(Lease { not_before: at(201), granted_by: at(202), ..lease("four", 10, 202, 205) });
+    history.leases[2].token = Some(11);
+    history.writes.extend([write(2, 11, 220, true), write(3, 10, 230, false)]);
+    assert_eq!(judge(&history, Assumptions::Hold), []);
+}
+
 #[test]
 fn a_key_that_somebody_else_removed_is_rejected() {
     rejects("ownership", HoldsIn::Hold, |history| history.removals[0].by = "w".to_owned());
@@ -270,6 +334,20 @@ fn whoever_overtakes_in_line_is_rejected() {
     rejects("fifo", HoldsIn::Broken, |history| history.waits[1].left = Some(at(31)));
     rejects("fifo", HoldsIn::Broken, |history| history.waits[1].left = None);
     rejects("fifo", HoldsIn::Broken, |history| history.waits[3].joined = at(11));
+}
+
+#[test]
+fn of_those_who_want_any_slot_some_may_overtake_and_no_more() {
+    let line = |others: u64, slots| {
+        let all = (0..=others).map(|n| Wait { slots: 3, slot: 2, ..wait(n, Some(100 - n), Some(100 - n)) });
+        let mut waits: Vec<Wait> = all.collect();
+        waits[0].slots = slots;
+        History { waits, ..History::default() }
+    };
+    let found = |history: &History| invariants(history, Assumptions::Broken);
+    assert_eq!(found(&line(15, 3)), Vec::<&str>::new());
+    assert_eq!(found(&line(16, 3)), ["fifo"]);
+    assert_eq!(found(&line(16, 2)), Vec::<&str>::new(), "it does not want what the others got");
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! Rolling restarts: each of three proxies is drained and started again, then each node, one after another, while the Rust client
 //! takes and releases locks at a steady pace. No call fails, no two leases overlap, tokens rise. `make prove-rolling` does it
 //! again and again. And every node is replaced by another server behind its name: `make prove-replace`. And proxies are
-//! upgraded: `make prove-upgrade`.
+//! upgraded: `make prove-upgrade`. And all of it while names move between groups: `make prove-groups`.
+mod groups;
 mod load;
 mod record;
 mod replace;
@@ -62,6 +63,17 @@ impl World {
         for proxy in &self.proxies {
             proxy.ready().await;
             until("every node to vote", || async { (proxy.nodes().await.voting as usize == NODES).then_some(()) }).await;
+        }
+    }
+
+    /// Every proxy is connected to this server.
+    async fn sees(&self, server: &Redis) {
+        let run_id = server.info("run_id");
+        for proxy in &self.proxies {
+            until("the new server to be seen", || async {
+                proxy.nodes().await.nodes.iter().any(|node| node.run_id == run_id).then_some(())
+            })
+            .await;
         }
     }
 

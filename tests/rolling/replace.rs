@@ -45,10 +45,7 @@ async fn nodes_are_replaced_behind_their_names_and_no_call_fails() {
         for index in 0..NODES {
             let (began, next) = (Instant::now(), Redis::start(&[]));
             names.lead_to(index, next.port);
-            let run_id = next.info("run_id");
-            for proxy in &world.proxies {
-                until("the new server to be seen", || async { (proxy.node(index).await.run_id == run_id).then_some(()) }).await;
-            }
+            world.sees(&next).await;
             old.push(std::mem::replace(&mut world.cluster.nodes[index], next));
             world.is_over(format!("node {} replaced", index + 1), began).await;
             assert!(!world.cluster.nodes[index].keys().is_empty(), "it votes, and holds nothing of what is held all along");

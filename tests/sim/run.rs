@@ -104,6 +104,7 @@ impl Draw {
             established: rng.random_ratio(3, 4),
             counter,
             second: Second::Alike,
+            moves: false,
         };
         let clients = rng.random_range(4..=7);
         let revokes = rng.random_ratio(1, 3) && !crowd;
@@ -119,7 +120,20 @@ fn longest_ttl(habits: &Habits, holders: usize) -> u64 {
 
 /// A random run, in which all assumptions hold, or one does not.
 pub fn random(seed: u64, counter: CounterKind, breakage: Option<Breakage>, verbose: bool) -> Judged {
-    let draw = Draw::new(seed, counter, breakage);
+    run(seed, Draw::new(seed, counter, breakage), breakage, verbose)
+}
+
+/// The same in front of two groups of nodes, between which names move.
+pub fn moving(seed: u64, counter: CounterKind, verbose: bool) -> Judged {
+    let mut draw = Draw::new(seed, counter, None);
+    draw.size.moves = true;
+    let mut judged = run(seed, draw, None, verbose);
+    // Who waits stands in line anew where the lock is, and turns are counted anew.
+    judged.violations.retain(|violation| !["fifo", "starvation"].contains(&violation.invariant));
+    judged
+}
+
+fn run(seed: u64, draw: Draw, breakage: Option<Breakage>, verbose: bool) -> Judged {
     let assumptions = breakage.map_or(Assumptions::Hold, Breakage::assumptions);
     simulate(seed, draw.size, assumptions, verbose, async move |world| {
         let Draw { clients, holders, habits, revokes, plan, .. } = draw;
@@ -134,6 +148,9 @@ pub fn random(seed: u64, counter: CounterKind, breakage: Option<Breakage>, verbo
         }
         if revokes {
             lives.spawn(world::operator::live(world.clone(), habits.names, habits.until));
+        }
+        if world.size.moves {
+            lives.spawn(world::operator::move_names(world.clone(), habits.until));
         }
         plan.happen(world.clone()).await;
         while lives.join_next().await.is_some() {}
@@ -207,7 +224,8 @@ fn note_leftovers(world: &World) {
         for (key, value, _) in site.server.keys(site.wall_clock(now)) {
             let value = String::from_utf8_lossy(&value.unwrap_or_default()).into_owned();
             if key.starts_with("lock:") && !state.owned.contains(&value) {
-                let excused = state.excused.get(&(site.number, value)).map(ToString::to_string);
+                let moved = world.size.moves.then_some("its lock has moved to another group of nodes since");
+                let excused = state.excused.get(&(site.number, value)).copied().or(moved).map(ToString::to_string);
                 state.history.leftovers.push(Leftover { node: format!("node {}", site.number), key, excused });
             }
         }

@@ -27,6 +27,7 @@ const SIZE: Size = Size {
     established: true,
     counter: CounterKind::Designated,
     second: Second::Alike,
+    moves: false,
 };
 
 /// More than any TTL of these stories.

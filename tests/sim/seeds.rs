@@ -17,6 +17,9 @@ const SEEDS: u64 = 100;
 /// For so many runs in which all assumptions hold there is one for each way to break one.
 const BROKEN_SHARE: u64 = 10;
 
+/// The same of runs in which names move.
+const MOVING_SHARE: u64 = 4;
+
 /// So many runs show some of everything.
 const ENOUGH: u64 = 100;
 
@@ -43,6 +46,8 @@ struct Sum {
     /// Writes of stale holders that the register took.
     stale_taken: usize,
     overlaps: usize,
+    /// How often names came to another group of nodes.
+    moved: u64,
     /// Runs with an overlap.
     overlapping: u64,
     failed: Vec<(u64, &'static str, String)>,
@@ -75,6 +80,7 @@ impl Sum {
         let overlaps = overlaps(&judged.history);
         self.overlaps += overlaps;
         self.overlapping += u64::from(overlaps > 0);
+        self.moved += judged.history.moved;
         if let Some(violation) = judged.violations.first() {
             self.failed.push((seed, kind, violation.to_string()));
         }
@@ -87,13 +93,13 @@ fn first_seed() -> u64 {
 }
 
 /// Runs so many seeds.
-fn run_some(count: u64, breakage: Option<Breakage>) -> Sum {
+fn run_some(count: u64, course: Course) -> Sum {
     let first = first_seed();
-    run_all(first, first + count - 1, breakage)
+    run_all(first, first + count - 1, course)
 }
 
 /// Runs the seeds `from..=to` on all processors.
-fn run_all(from: u64, to: u64, breakage: Option<Breakage>) -> Sum {
+fn run_all(from: u64, to: u64, course: Course) -> Sum {
     let (next, sum) = (AtomicU64::new(from), Mutex::new(Sum::default()));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| {
@@ -105,7 +111,7 @@ fn run_all(from: u64, to: u64, breakage: Option<Breakage>) -> Sum {
                         break;
                     }
                     for counter in BOTH {
-                        let judged = run_one(seed, counter, breakage);
+                        let judged = run_one(seed, counter, course);
                         sum.lock().unwrap().add(seed, counter, &judged);
                     }
                 }
@@ -115,20 +121,41 @@ fn run_all(from: u64, to: u64, breakage: Option<Breakage>) -> Sum {
     sum.into_inner().unwrap()
 }
 
+/// What is special about some runs.
+#[derive(Clone, Copy, Debug)]
+enum Course {
+    /// An assumption does not hold.
+    Breaks(Option<Breakage>),
+    /// Names move between two groups of nodes.
+    Moves,
+}
+
+/// Nothing is.
+const USUAL: Course = Course::Breaks(None);
+
+impl Course {
+    fn run(self, seed: u64, counter: CounterKind, verbose: bool) -> Judged {
+        match self {
+            Self::Breaks(breakage) => run::random(seed, counter, breakage, verbose),
+            Self::Moves => run::moving(seed, counter, verbose),
+        }
+    }
+}
+
 /// Runs a seed; a panic in it is a violation too.
-fn run_one(seed: u64, counter: CounterKind, breakage: Option<Breakage>) -> Judged {
-    std::panic::catch_unwind(|| run::random(seed, counter, breakage, false)).unwrap_or_else(|_| Judged {
+fn run_one(seed: u64, counter: CounterKind, course: Course) -> Judged {
+    std::panic::catch_unwind(|| course.run(seed, counter, false)).unwrap_or_else(|_| Judged {
         history: History::default(),
         violations: vec![Violation { invariant: "panic", what: "see above".to_owned() }],
     })
 }
 
-fn replay(seed: u64, breakage: Option<Breakage>) {
+fn replay(seed: u64, course: Course) {
     let counter = match std::env::var("SIM_COUNTER") {
         Ok(kind) => CounterKind::parse(&kind).unwrap_or_else(|| panic!("SIM_COUNTER={kind}: it is designated or quorum")),
         Err(_) => CounterKind::Designated,
     };
-    let judged = run::random(seed, counter, breakage, true);
+    let judged = course.run(seed, counter, true);
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     println!("SIM_SEED={seed} hash {} {:?}", judged.history.hash(), judged.history.tally());
     assert!(judged.violations.is_empty(), "SIM_SEED={seed}: {:#?}", judged.violations);
@@ -195,10 +222,10 @@ fn wanted_seeds() -> u64 {
 #[test]
 fn every_promise_holds_in_every_run() {
     match number("SIM_SEED") {
-        Some(seed) if std::env::var_os("SIM_BREAKS").is_none() => replay(seed, None),
+        Some(seed) if std::env::var_os("SIM_BREAKS").is_none() => replay(seed, USUAL),
         Some(_) => {}
         None => {
-            let sum = run_some(wanted_seeds(), None);
+            let sum = run_some(wanted_seeds(), USUAL);
             println!("from seed {}: {}", first_seed(), sum.text());
             println!("every seed: {}", sum.write_down("hold").display());
             sum.must_be_sound(None);
@@ -207,15 +234,40 @@ fn every_promise_holds_in_every_run() {
     }
 }
 
+/// The same in front of two groups of nodes, while names move from one to the other and back.
+#[test]
+fn every_promise_holds_while_names_move() {
+    if let Some(seed) = number("SIM_SEED") {
+        if std::env::var("SIM_BREAKS").is_ok_and(|breaks| breaks == "moves") {
+            replay(seed, Course::Moves);
+        }
+        return;
+    }
+    let sum = run_some(wanted_seeds().div_ceil(MOVING_SHARE), Course::Moves);
+    println!("{}; names moved {} times", sum.text(), sum.moved);
+    if let Some((seed, kind, violation)) = sum.failed.iter().min() {
+        panic!(
+            "SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS=moves: {violation} ({} of {} runs failed)",
+            sum.failed.len(),
+            sum.runs
+        );
+    }
+    assert_eq!(sum.overlaps, 0);
+    assert!(sum.runs < ENOUGH || sum.moved * 4 > sum.runs, "names moved {} times in {} runs", sum.moved, sum.runs);
+}
+
 /// Nodes forget, clocks are set: exclusion holds. Somebody deletes keys: it does not, and the tokens protect the register still.
 #[test]
 fn quarantine_and_tokens_protect_whom_they_are_for() {
     if let Some(seed) = number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
+        if breaks == "moves" {
+            return;
+        }
         let wanted = Breakage::ALL.into_iter().find(|(breakage, _)| format!("{breakage:?}") == breaks);
         let wanted = wanted.map(|(breakage, _)| breakage);
         assert!(wanted.is_some() || breaks.is_empty(), "SIM_BREAKS={breaks}: it is one of {:?}", Breakage::ALL);
-        return wanted.map_or((), |breakage| replay(seed, Some(breakage)));
+        return wanted.map_or((), |breakage| replay(seed, Course::Breaks(Some(breakage))));
     }
     let seeds = wanted_seeds().div_ceil(BROKEN_SHARE);
     println!(
@@ -224,7 +276,7 @@ fn quarantine_and_tokens_protect_whom_they_are_for() {
     println!("| --- | --- | --- | --- | --- | --- | --- |");
     let mut broken = 0;
     for (breakage, what) in Breakage::ALL {
-        let sum = run_some(seeds, Some(breakage));
+        let sum = run_some(seeds, Course::Breaks(Some(breakage)));
         let (grants, refused, taken) = (sum.tally.grants, sum.tally.refused_writes, sum.stale_taken);
         println!("| {what} | {} | {} | {grants} | {} | {refused} | {taken} |", sum.runs, sum.overlapping, sum.overlaps);
         sum.write_down(&format!("{breakage:?}"));
@@ -250,6 +302,8 @@ fn one_seed_is_one_history() {
 /// Every mutant is caught, and the program without one passes the same runs.
 #[cfg(feature = "mutants")]
 mod mutants {
+    use std::iter::once;
+
     use redlockd::mutants::{ALL, choose};
 
     use super::*;
@@ -258,18 +312,50 @@ mod mutants {
     const MOST: u64 = 200;
     /// Of the program without a mutant.
     const UNMUTATED: u64 = 40;
-    const AT_A_TIME: u64 = 10;
+    /// Few, because most mutants are caught by one of the first.
+    const AT_A_TIME: u64 = 2;
+
+    /// Those that few runs catch, with the seed of one that did. It is tried first, to save time; where it catches nothing any more, all
+    /// others are.
+    const RARE: [(&str, u64); 7] = [
+        ("any-table-is-accepted", 91),
+        ("error-is-refusal", 177),
+        ("kept-without-drift", 77),
+        ("run-id-of-the-counter-ignored", 46),
+        ("release-is-not-sent-again", 45),
+        ("drift-of-the-wait-ignored", 28),
+        ("revoked-lease-goes-on", 25),
+    ];
+
+    /// Those that do harm only while names move.
+    const MOVING: [&str; 4] =
+        ["any-table-is-accepted", "moved-counter-is-not-raised", "move-ends-early", "moving-lease-stays-behind"];
 
     /// The first seed that fails, and how. Every other block of runs has nodes that forget or clocks that are set.
-    fn first_failure(most: u64) -> Option<(u64, &'static str, String)> {
+    fn first_failure(mutant: &str, most: u64) -> Option<(u64, &'static str, String)> {
         if let Some(bad) = crate::stage::first_bad_end(3) {
             return Some(bad);
         }
+        if MOVING.contains(&mutant) {
+            let rare = RARE.into_iter().filter(|(name, _)| *name == mutant).map(|(_, seed)| seed - 1);
+            let starts = rare.chain((0..most).step_by(AT_A_TIME as usize));
+            let failed = |start| run_all(start + 1, start + AT_A_TIME, Course::Moves).failed.into_iter().min();
+            return starts.filter_map(failed).next();
+        }
         let guarded = Breakage::ALL.into_iter().filter(|(breakage, _)| breakage.assumptions() == Assumptions::Guarded);
-        let mut guarded = guarded.map(|(breakage, _)| breakage).cycle();
+        let guarded = guarded.map(|(breakage, _)| breakage);
+        let rare = RARE.into_iter().find(|(name, _)| *name == mutant).into_iter();
+        let mut rare = rare.flat_map(|(_, seed)| once(None).chain(guarded.clone().map(Some)).map(move |how| (seed, how)));
+        if let Some(bad) =
+            rare.find_map(|(seed, breakage)| run_all(seed, seed, Course::Breaks(breakage)).failed.into_iter().min())
+        {
+            return Some(bad);
+        }
+        let mut guarded = guarded.cycle();
         let starts = (0..most).step_by(AT_A_TIME as usize);
         let blocks = starts.flat_map(|start| [(start, None), (start, guarded.next())]);
-        let failed = |(start, breakage)| run_all(start + 1, start + AT_A_TIME, breakage).failed.into_iter().min();
+        let failed =
+            |(start, breakage)| run_all(start + 1, start + AT_A_TIME, Course::Breaks(breakage)).failed.into_iter().min();
         blocks.filter_map(failed).next()
     }
 
@@ -285,7 +371,7 @@ mod mutants {
         let (mut survivors, wanted) = (0, number("SIM_SEEDS").unwrap_or(MOST));
         for name in &chosen {
             choose(Some(name));
-            match first_failure(wanted) {
+            match first_failure(name, wanted) {
                 // A mistake of the test catches nothing: a mutant that fits no script any more, say.
                 Some((seed, _, violation)) if violation.starts_with("panic") => {
                     survivors += 1;
@@ -299,7 +385,7 @@ mod mutants {
             }
         }
         choose(None);
-        let unmutated = if only.is_none() { first_failure(UNMUTATED) } else { None };
+        let unmutated = if only.is_none() { first_failure("", UNMUTATED) } else { None };
         std::panic::set_hook(hook);
         assert_eq!(unmutated, None, "the program without a mutant fails");
         println!("{}/{} caught", chosen.len() - survivors, chosen.len());

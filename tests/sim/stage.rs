@@ -16,7 +16,7 @@ use crate::run::simulate;
 use crate::seeds::number;
 use crate::world::client::{Client, InHand, Outcome};
 use crate::world::{Second, Size, World};
-use crate::{answers, counters, seats};
+use crate::{answers, counters, moves, seats};
 
 /// A lease that outlasts every story; its votes may take six seconds.
 pub const LONG: u64 = 60_000;
@@ -32,6 +32,7 @@ pub const SIZE: Size = Size {
     established: true,
     counter: CounterKind::Designated,
     second: Second::Alike,
+    moves: false,
 };
 
 #[derive(Clone)]
@@ -59,7 +60,7 @@ impl Story {
 }
 
 fn all() -> Vec<Story> {
-    [seats::stories(), counters::stories(), answers::stories()].concat()
+    [seats::stories(), counters::stories(), answers::stories(), moves::stories()].concat()
 }
 
 /// The first story that ends badly.
@@ -123,7 +124,7 @@ impl Stage {
         // What has happened just now is seen a moment later.
         self.wait(500).await;
         for _ in 0..1_000 {
-            if self.world.proxy(proxy).coordinator.voting() >= nodes {
+            if self.world.proxy(proxy).coordinator.weakest().voting() >= nodes {
                 break;
             }
             self.wait(20).await;

@@ -261,6 +261,17 @@ impl Redis {
         self.cli(&["GET", &format!("lock:{name}")])
     }
 
+    /// How often it was sent the SET of a lock. What is told of leases that are a second old is none; each is told once a minute.
+    pub fn sets_of_locks(&self) -> u64 {
+        let notes = || self.cli(&["KEYS", "redlockd:about:*"]).lines().filter(|line| !line.is_empty()).count() as u64;
+        loop {
+            let (before, sets) = (notes(), self.calls_of("set"));
+            if notes() == before {
+                return sets - before;
+            }
+        }
+    }
+
     /// How often it ran a command of this name (in lower case) since it was started, in scripts and outside of them.
     pub fn calls_of(&self, command: &str) -> u64 {
         let stats = self.cli(&["INFO", "commandstats"]);
@@ -386,7 +397,7 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_redlockd");
 
 fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK")) {
+    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK") || name.starts_with("OTEL_")) {
         command.env_remove(name);
     }
     command

@@ -34,7 +34,7 @@ fn library() -> Vec<PathBuf> {
 }
 
 /// What a module of `src/` may use of the others. Downwards only; `main` may use all. Those without a line are crates.
-const ARROWS: [(&str, &[&str]); 24] = [
+const ARROWS: [(&str, &[&str]); 32] = [
     ("commit", &[]),
     ("engine", &[]),
     ("metrics", &[]),
@@ -44,16 +44,24 @@ const ARROWS: [(&str, &[&str]); 24] = [
     ("node", &["clock", "engine", "text", "tls"]),
     ("config", &["engine", "node", "text", "tls"]),
     ("seldom", &[]),
+    ("threads", &[]),
     ("audit", &["metrics", "node"]),
     ("access", &["admission", "audit", "coordinator", "engine", "metrics", "node", "seldom", "text"]),
     ("transport", &["access", "metrics", "node", "seldom", "tls"]),
-    ("coordinator", &["engine", "node", "metrics", "text"]),
-    ("admission", &["engine", "metrics", "node"]),
-    ("session", &["access", "admission", "coordinator", "engine", "metrics", "node"]),
-    ("api", &["access", "admission", "coordinator", "engine", "metrics", "proto", "session"]),
-    ("grpc", &["access", "admission", "api", "coordinator", "proto", "session", "transport"]),
-    ("admin", &["access", "coordinator", "engine", "node", "metrics", "text", "transport"]),
-    ("files", &["access", "audit", "config", "coordinator", "engine", "node", "tls"]),
+    ("trace", &["metrics"]),
+    ("otlp", &["metrics", "node", "trace"]),
+    ("coordinator", &["engine", "node", "metrics", "text", "trace"]),
+    ("admission", &["engine", "metrics", "node", "trace"]),
+    ("groups", &["coordinator", "engine", "metrics", "node"]),
+    ("session", &["access", "admission", "coordinator", "engine", "groups", "metrics", "node"]),
+    ("api", &["access", "admission", "coordinator", "engine", "groups", "metrics", "otlp", "proto", "session", "trace"]),
+    ("contract", &["proto"]),
+    ("grpc", &["access", "admission", "api", "contract", "coordinator", "proto", "session", "transport"]),
+    ("markup", &[]),
+    ("people", &["proto"]),
+    ("page", &["access", "admission", "api", "contract", "engine", "markup", "node", "people", "proto", "text", "transport"]),
+    ("admin", &["access", "coordinator", "engine", "groups", "node", "metrics", "page", "text", "transport"]),
+    ("files", &["access", "audit", "config", "engine", "groups", "node", "tls"]),
     (
         "proxy",
         &[
@@ -65,18 +73,25 @@ const ARROWS: [(&str, &[&str]); 24] = [
             "coordinator",
             "engine",
             "files",
+            "groups",
             "grpc",
             "metrics",
             "node",
+            "otlp",
+            "page",
             "proto",
             "text",
+            "threads",
             "tls",
             "transport",
         ],
     ),
     ("preflight", &["config", "engine", "node", "out", "tls"]),
-    ("cli", &["client", "clock", "out", "proto", "text"]),
-    ("commands", &["access", "args", "config", "dev", "engine", "files", "out", "preflight", "proxy", "tls"]),
+    ("cli", &["client", "clock", "out", "people", "proto", "text"]),
+    (
+        "commands",
+        &["access", "args", "config", "dev", "engine", "files", "groups", "metrics", "out", "preflight", "proxy", "tls"],
+    ),
     ("args", &["preflight", "cli", "config", "engine", "text"]),
 ];
 

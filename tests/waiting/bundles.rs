@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use redlockd::proto::get_response::State;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::renew_response::Outcome as Renewal;
-use redlockd::proto::{AcquireRequest, ListRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest};
+use redlockd::proto::{AcquireRequest, GetRequest, ListRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -224,4 +225,33 @@ async fn commands_run_with_several_locks_and_within_each_other() {
     let tree = ["run", "--server", &url, "--subtree", "//w", "--", "sh", "-c"];
     let below = format!("{} run --server {url} -n //w/1 -- true", env!("CARGO_BIN_EXE_redlockd"));
     assert_eq!(redlockd().args(tree).arg(below).status().unwrap().code(), Some(1));
+}
+
+#[tokio::test]
+async fn who_asks_for_a_path_is_told_what_is_held_around_it() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let get = async |name: &str| {
+        let request = GetRequest { name: name.to_owned(), slots: 0 };
+        proxy.client().await.get(request).await.unwrap().into_inner()
+    };
+    let below = [granted(&mut client, want("//w/eu/7")).await, granted(&mut client, want("//w/us")).await];
+    let top = get("//w").await;
+    assert!(matches!(top.state, Some(State::Free(_))), "{top:?}");
+    assert_eq!((top.leases_below, top.tree), (2, None));
+    assert_eq!((get("//w/eu").await.leases_below, get("//w/us").await.leases_below), (1, 0));
+    for lease in below {
+        release(&mut client, &lease.lock_id).await;
+    }
+
+    granted(&mut client, AcquireRequest { owner: "mover".to_owned(), ..subtree("//w/eu") }).await;
+    let inside = get("//w/eu/7/8").await;
+    assert!(matches!(inside.state, Some(State::Free(_))), "{inside:?}");
+    let tree = inside.tree.unwrap();
+    assert_eq!((tree.name.as_str(), tree.holder.unwrap().owner.as_str()), ("//w/eu", "mover"));
+    assert_eq!((get("//w/eu").await.tree, get("//w/us").await.tree), (None, None));
+    let told = redlockd().args(["get", "//w/eu/7", "--server", &proxy.url()]).output().unwrap();
+    let told = String::from_utf8(told.stdout).unwrap();
+    assert!(told.contains("held: //w/eu and all below it by mover"), "{told}");
 }

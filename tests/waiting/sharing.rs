@@ -84,6 +84,20 @@ async fn a_holder_lets_others_in_and_nobody_has_the_lock_alone_in_between() {
 }
 
 /// Each time somebody new has it before the last one has gone.
+/// Its lock id still says that it has the lock alone.
+#[tokio::test]
+async fn whoever_let_others_in_keeps_nobody_out_after_the_release() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let lease = granted(&mut client, AcquireRequest { ttl: seconds(200), ..want("config") }).await;
+    let lets_in = RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade: true };
+    client.renew(lets_in).await.unwrap();
+    let release = ReleaseRequest { lock_id: lease.lock_id, keep_for: seconds(100) };
+    assert_eq!(client.release(release).await.unwrap().into_inner().outcome(), ReleaseOutcome::Released);
+    granted(&mut client, want("config")).await;
+}
+
 #[tokio::test]
 async fn who_wants_a_lock_alone_gets_it_although_others_share_it_all_the_time() {
     let cluster = Cluster::start(3);

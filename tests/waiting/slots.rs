@@ -81,6 +81,26 @@ async fn whoever_waits_gets_any_slot_that_is_released() {
     }
 }
 
+/// Its answer was lost. Another slot is free by then, and would be a second one.
+#[tokio::test]
+async fn the_retry_of_a_request_gets_the_slot_that_it_has_already() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let asks = |id: u8, attempt| AcquireRequest { request_id: vec![id; 16].into(), attempt, ..one_of(2, "pool") };
+    for (round, wait) in [(0, None), (1, seconds(5))] {
+        let other = granted(&mut client, asks(round, 1)).await;
+        let ours = granted(&mut client, asks(round + 10, 1)).await;
+        assert_eq!(ours.slot, 1 - other.slot);
+        assert_eq!(release(&proxy, &other.lock_id).await, proto::ReleaseOutcome::Released);
+        let again = granted(&mut client, AcquireRequest { wait, ..asks(round + 10, 2) }).await;
+        assert_eq!(again.slot, ours.slot);
+        assert_eq!(release(&proxy, &again.lock_id).await, proto::ReleaseOutcome::Released);
+    }
+    let get = GetRequest { name: "pool".to_owned(), slots: 2 };
+    assert_eq!(client.get(get).await.unwrap().into_inner().holders, []);
+}
+
 /// All at once, at two proxies, and none of them more than once: some lose slots to each other, and find others.
 #[tokio::test]
 async fn callers_that_come_at_once_fill_every_slot() {

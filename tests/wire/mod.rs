@@ -145,7 +145,7 @@ async fn passwords_come_from_a_file_or_the_environment_and_a_wrong_one_is_named(
     let proxy = Proxy::start_unready(&urls, &fence.url(), &flags).await;
     let status = until("the nodes to refuse the password", || async {
         let status = proxy.client().await.acquire(want("a")).await.unwrap_err();
-        status.message().contains("auth").then_some(status)
+        (!status.message().contains("not connected yet")).then_some(status)
     })
     .await;
     assert_eq!(status.code(), tonic::Code::Unavailable);

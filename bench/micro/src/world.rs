@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use redlockd::coordinator::about::About;
 use redlockd::coordinator::acquire::attempt::AcquireSpec;
 use redlockd::coordinator::lease::Released;
 use redlockd::coordinator::observer::NodeObserver;
@@ -17,6 +18,7 @@ use redlockd::metrics::{Metrics, NodeMetrics, Registry};
 use redlockd::node::env::Env;
 use redlockd::node::link::{Link, Timing};
 use redlockd::node::membership::{Membership, Seat};
+use redlockd::trace::Trace;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep};
 
@@ -46,6 +48,8 @@ pub fn name(number: usize) -> LockName {
 /// A proxy without its gRPC side.
 pub struct World {
     coordinator: Arc<Coordinator>,
+    /// What is known of a caller, once for all its requests.
+    about: Arc<About>,
 }
 
 impl World {
@@ -71,13 +75,14 @@ impl World {
         while coordinator.voting() < NODES || coordinator.ready().is_err() {
             sleep(Duration::from_millis(1)).await;
         }
-        Self { coordinator }
+        Self { coordinator, about: Arc::default() }
     }
 
     /// Takes a lock and releases it, as an RPC does; gives its token.
     pub async fn pair(&self, name: &LockName) -> u64 {
         let spec = AcquireSpec {
             bundle: None,
+            about: self.about.clone(),
             name: name.clone(),
             slots: 1,
             mode: Mode::Alone,
@@ -89,6 +94,8 @@ impl World {
             min_validity_ms: 1,
             received: Instant::now(),
             deadline: None,
+            trace: Trace::default(),
+            half: Default::default(),
         };
         let grant = self.coordinator.acquire(spec).await.expect("nobody else wants it");
         let id = grant.lock_id();
@@ -101,7 +108,15 @@ impl World {
 
 fn cluster(names: &[Arc<str>]) -> ClusterConfig {
     let (counter, drift) = (CounterKind::Designated, DriftFactor::DEFAULT);
-    ClusterConfig { nodes: names.to_vec(), counter, max_ttl: ttl(300_000), drift, bootstrap: false, teaches: true }
+    ClusterConfig {
+        nodes: names.to_vec(),
+        counter,
+        max_ttl: ttl(300_000),
+        drift,
+        bootstrap: false,
+        teaches: true,
+        group: Default::default(),
+    }
 }
 
 /// A node's, or with `seat: None` the counter's.

@@ -143,6 +143,16 @@ impl Servers {
         self.recipe.nodes.clone()
     }
 
+    /// The designated server's URL.
+    pub fn fence(&self) -> Option<&str> {
+        self.recipe.fence.as_deref()
+    }
+
+    /// What stands before each name on the nodes.
+    pub fn key_prefix(&self) -> &str {
+        &self.key_prefix
+    }
+
     /// The lock nodes and the designated server.
     fn redis_urls(&self) -> impl Iterator<Item = &String> {
         self.recipe.nodes.iter().chain(&self.recipe.fence)

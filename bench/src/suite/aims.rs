@@ -13,6 +13,10 @@ pub enum Key {
     StreamTonicCpu64,
     UnaryRslock64,
     UnaryRslock256,
+    UnaryRslock1,
+    DirectBare64,
+    ThreadsUnary,
+    ThreadsStream,
     UnaryEtcd64,
     StreamEtcd64,
     HungRate,
@@ -23,6 +27,7 @@ pub enum Key {
     HeldStream,
     HeldMemory,
     LeaseMemory,
+    SessionMemory,
     IdleMemory,
     HungMemory,
     NodesUnary,
@@ -30,6 +35,10 @@ pub enum Key {
     ProxiesRate,
     ProxiesCpu,
     Rate5000,
+    OverUnary,
+    AfterUnary,
+    OverStream,
+    AfterStream,
 }
 
 use Better::{Higher, Lower};
@@ -38,14 +47,18 @@ use Key::*;
 /// What it is, its unit, which side is the good one, the floor and the aim.
 type Line = (Key, &'static str, &'static str, Better, Option<f64>, Option<f64>);
 
-const LINES: [Line; 24] = [
-    (StreamRslock64, "stream over rslock, 64 in flight: pairs/s", "", Higher, Some(1.3), Some(2.0)),
-    (StreamRslock256, "stream over rslock, 256 in flight: pairs/s", "", Higher, Some(2.0), Some(3.0)),
-    (StreamRslockCpu64, "stream over rslock, 64 in flight: CPU per pair", "", Lower, Some(0.7), Some(0.45)),
+const LINES: [Line; 33] = [
+    (StreamRslock64, "stream over rslock, 64 in flight: pairs/s", "", Higher, Some(2.0), Some(2.5)),
+    (StreamRslock256, "stream over rslock, 256 in flight: pairs/s", "", Higher, Some(3.0), Some(3.5)),
+    (StreamRslockCpu64, "stream over rslock, 64 in flight: CPU per pair", "", Lower, Some(0.45), Some(0.4)),
     (StreamTonic64, "stream over unary, both by tonic's client, 64 in flight: pairs/s", "", Higher, Some(2.0), None),
     (StreamTonicCpu64, "stream over unary, both by tonic's client, 64 in flight: CPU per pair", "", Lower, Some(0.5), None),
-    (UnaryRslock64, "unary over rslock, 64 clients: pairs/s", "", Higher, Some(0.7), Some(1.0)),
-    (UnaryRslock256, "unary over rslock, 256 clients: pairs/s", "", Higher, Some(0.8), Some(1.0)),
+    (UnaryRslock64, "unary over rslock, 64 clients: pairs/s", "", Higher, Some(1.0), Some(1.2)),
+    (UnaryRslock256, "unary over rslock, 256 clients: pairs/s", "", Higher, Some(1.3), Some(1.5)),
+    (UnaryRslock1, "unary over rslock, a lone client: pairs/s", "", Higher, Some(0.6), Some(0.8)),
+    (DirectBare64, "the coordinator over the bare commands, 64 in flight: pairs/s", "", Higher, Some(0.75), Some(0.9)),
+    (ThreadsUnary, "two threads over one, unary, 256 clients: CPU of the proxy per pair", "", Lower, Some(1.33), None),
+    (ThreadsStream, "two threads over one, two streams, 256 in flight: CPU of the proxy per pair", "", Lower, Some(1.33), None),
     (UnaryEtcd64, "unary over etcd, 64 clients: pairs/s", "", Higher, Some(2.0), Some(2.5)),
     (StreamEtcd64, "stream over etcd, 64 in flight: pairs/s", "", Higher, Some(5.0), Some(6.0)),
     (HungRate, "one hung node of five, unary, 64 clients: pairs/s", "", Higher, Some(0.9), Some(0.95)),
@@ -56,6 +69,7 @@ const LINES: [Line; 24] = [
     (HeldStream, "a million held locks over ten, stream, 64 in flight: pairs/s", "", Higher, Some(0.7), Some(0.85)),
     (HeldMemory, "memory of the proxy with a million unary locks held, beyond that with ten", "MB", Lower, None, Some(1.0)),
     (LeaseMemory, "memory of the proxy for a lease of a session, with 50,000 in 4 of them", "bytes", Lower, Some(400.0), None),
+    (SessionMemory, "memory of the proxy with 100,000 sessions that have a lease each", "MB", Lower, Some(2000.0), None),
     (IdleMemory, "memory of the idle proxy", "MB", Lower, Some(25.0), None),
     (HungMemory, "growth of the proxy under load with a hung node, from its second minute on", "MB", Lower, None, Some(1.0)),
     (
@@ -91,6 +105,10 @@ const LINES: [Line; 24] = [
         Some(1.05),
     ),
     (Rate5000, "p99 of the acquire from the due time, unary, 5000 pairs/s due", "ms", Lower, Some(20.0), None),
+    (OverUnary, "twice the highest rate over that rate, unary: pairs/s made", "", Higher, Some(0.9), Some(0.95)),
+    (AfterUnary, "the highest rate 5 s after that over before, unary: pairs/s made", "", Higher, Some(1.0), Some(1.0)),
+    (OverStream, "twice the highest rate over that rate, stream: pairs/s made", "", Higher, Some(0.9), Some(0.95)),
+    (AfterStream, "the highest rate 5 s after that over before, stream: pairs/s made", "", Higher, Some(1.0), Some(1.0)),
 ];
 
 /// All of them, and what is known of them.

@@ -1,11 +1,14 @@
 //! `redlockd-bench suite`: the measurements that the project judges itself by, with the ratios that it aims at.
 //!
-//! - [`standard`]: what takes less than ten minutes. [`long`] and [`leases`]: what does not. [`aims`]: the ratios.
+//! - [`standard`]: what takes less than ten minutes. [`long`], [`leases`] and [`sessions`]: what does not. [`overload`]: more than can be carried. [`aims`]: the ratios.
 
 mod aims;
 mod leases;
 mod long;
+mod overload;
+mod sessions;
 mod standard;
+mod threads;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -38,10 +41,14 @@ enum Part {
     Hung,
     /// Given rates, and the knee
     Rates,
+    /// A proxy with two threads against one with one
+    Threads,
     /// A million held locks against ten
     Held,
     /// 50,000 leases in sessions, and the proxy's memory
     Leases,
+    /// 100,000 sessions with a lease each, and the proxy's memory
+    Sessions,
     /// 1 to 7 nodes
     Nodes,
     /// Three proxies on the same nodes
@@ -56,7 +63,7 @@ enum Part {
 /// or anything failed while all nodes were well. A ratio that is missed is told, and fails nothing.
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
-    /// What takes longer: held, leases, nodes, proxies, long-hung, instead of compare, hung, rates
+    /// What takes longer: held, leases, sessions, nodes, proxies, long-hung, instead of compare, hung, rates, threads
     #[arg(long)]
     long: bool,
     /// These parts only
@@ -84,6 +91,9 @@ pub struct SuiteArgs {
     /// Leases of sessions in the part leases
     #[arg(long, value_name = "COUNT", default_value_t = 50_000, value_parser = value_parser!(u64).range(1..=200_000))]
     session_leases: u64,
+    /// Sessions in the part sessions
+    #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = value_parser!(u64).range(1..=200_000))]
+    sessions: u64,
     /// Threads of this process that serve the clients; 1 is a runtime without threads of its own, which suits nearly all targets
     /// best where the servers need the other processors
     #[arg(long, value_parser = value_parser!(u8).range(1..=i64::from(MOST_THREADS)), default_value_t = 1)]
@@ -111,8 +121,8 @@ impl SuiteArgs {
     fn parts(&self) -> Vec<Part> {
         match (self.parts.is_empty(), self.long) {
             (false, _) => self.parts.clone(),
-            (true, false) => vec![Part::Compare, Part::Hung, Part::Rates],
-            (true, true) => vec![Part::Held, Part::Leases, Part::Nodes, Part::Proxies, Part::LongHung],
+            (true, false) => vec![Part::Compare, Part::Hung, Part::Rates, Part::Threads],
+            (true, true) => vec![Part::Held, Part::Leases, Part::Sessions, Part::Nodes, Part::Proxies, Part::LongHung],
         }
     }
 
@@ -151,11 +161,17 @@ impl Suite<'_> {
         if parts.iter().any(|part| standard.contains(part)) {
             self.on_one_cluster(parts).await?;
         }
+        if parts.contains(&Part::Threads) {
+            threads::two_against_one(self).await?;
+        }
         if parts.contains(&Part::Held) {
             long::held(self).await?;
         }
         if parts.contains(&Part::Leases) {
             leases::memory(self).await?;
+        }
+        if parts.contains(&Part::Sessions) {
+            sessions::memory(self).await?;
         }
         if parts.contains(&Part::Nodes) {
             long::nodes(self).await?;

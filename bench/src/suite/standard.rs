@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::aims::Key;
+use super::overload::overload;
 use super::{CLIENTS, Suite};
 use crate::Error;
 use crate::arrivals::Rhythm;
@@ -16,7 +17,8 @@ use crate::servers::Servers;
 use crate::targets::Target;
 use crate::window::Window;
 
-const TARGETS: [Target; 6] = [Target::Unary, Target::Tonic, Target::Stream, Target::Direct, Target::Rslock, Target::Etcd];
+const TARGETS: [Target; 7] =
+    [Target::Unary, Target::Tonic, Target::Stream, Target::Direct, Target::Bare, Target::Rslock, Target::Etcd];
 
 /// Until a proxy that has just started is idle.
 pub const SETTLE: Duration = Duration::from_secs(2);
@@ -62,10 +64,12 @@ fn set_aims(suite: &mut Suite<'_>, sides: &[Side<'_>], clients: usize, processes
     let rate = |one, other| ratio(windows(one), windows(other), |window: &Window| Some(window.pairs_per_s()));
     let aims = &mut suite.aims;
     match clients {
+        1 => aims.set(Key::UnaryRslock1, rate(Target::Unary, Target::Rslock)),
         64 => {
             aims.set(Key::StreamRslock64, rate(Target::Stream, Target::Rslock));
             aims.set(Key::UnaryRslock64, rate(Target::Unary, Target::Rslock));
             aims.set(Key::StreamTonic64, rate(Target::Stream, Target::Tonic));
+            aims.set(Key::DirectBare64, rate(Target::Direct, Target::Bare));
             aims.set(Key::UnaryEtcd64, rate(Target::Unary, Target::Etcd));
             aims.set(Key::StreamEtcd64, rate(Target::Stream, Target::Etcd));
             let cpu = |target| {
@@ -104,23 +108,24 @@ pub fn hangs(lasts: Duration, around: Duration) -> FaultPlan {
     FaultPlan { kind: FaultKind::Stop, nodes: 1, when: When { at: around, lasts }, delay: Duration::ZERO }
 }
 
-/// The rate that has to be carried, and the highest that is.
+/// As all given rates are made here.
+pub fn at_rates(rates: Rates) -> Open {
+    Open { rates, rhythm: Rhythm::Poisson, clients: MOST_UNDER_WAY, rule: Rule { p99: Duration::from_millis(100) } }
+}
+
+/// The rate that has to be carried, the highest that is, and what becomes of twice as much.
 pub async fn rates(suite: &mut Suite<'_>, servers: &Servers) -> Result<(), Error> {
-    let open = |rates| Open {
-        rates,
-        rhythm: Rhythm::Poisson,
-        clients: MOST_UNDER_WAY,
-        rule: Rule { p99: Duration::from_millis(100) },
-    };
     // Long enough for a p99.9.
     let window = suite.bench.manner.window;
     suite.bench.manner.window = 4 * window;
-    suite.bench.open_loop(Target::Unary, servers, &open(Rates::Steps(vec![RATE]))).await?;
+    suite.bench.open_loop(Target::Unary, servers, &at_rates(Rates::Steps(vec![RATE]))).await?;
     suite.bench.manner.window = window;
     let step = suite.bench.results.open_loop.last().and_then(|open| open.steps.first());
     suite.aims.set_one(Key::Rate5000, step.map(|step| step.acquire.p99_ms));
-    for target in [Target::Unary, Target::Stream] {
-        suite.bench.open_loop(target, servers, &open(Rates::Search(FIRST_RATE))).await?;
+    let targets = [(Target::Unary, (Key::OverUnary, Key::AfterUnary)), (Target::Stream, (Key::OverStream, Key::AfterStream))];
+    for (target, keys) in targets {
+        suite.bench.open_loop(target, servers, &at_rates(Rates::Search(FIRST_RATE))).await?;
+        overload(suite, servers, target, keys).await?;
     }
     Ok(())
 }

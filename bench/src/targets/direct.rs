@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use clap::Parser;
 use redlockd::args::{Cli, Command};
 use redlockd::config::{Config, ConfigError};
-use redlockd::coordinator::Coordinator;
 use redlockd::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
 use redlockd::coordinator::lease::Released;
 use redlockd::coordinator::lock_id::LockId;
 use redlockd::engine::lease::{LockName, Mode, Ttl};
+use redlockd::groups::Groups;
 use redlockd::metrics::Registry;
 use redlockd::run;
+use redlockd::trace::Trace;
 use tokio::task::JoinSet;
 
 use crate::Error;
@@ -28,7 +29,7 @@ const HOUSEKEEPING: Duration = Duration::from_millis(250);
 
 /// The coordinator. It ends with the last of its clients.
 struct Library {
-    coordinator: Arc<Coordinator>,
+    coordinator: Arc<Groups>,
     _background: JoinSet<()>,
 }
 
@@ -82,7 +83,7 @@ fn config(serve: &[String]) -> Result<Config, Error> {
     args.layers().resolve().map_err(|errors| words(errors).into())
 }
 
-async fn keep_house(coordinator: Arc<Coordinator>, registry: Arc<Registry>) {
+async fn keep_house(coordinator: Arc<Groups>, registry: Arc<Registry>) {
     let mut ticks = tokio::time::interval(HOUSEKEEPING);
     loop {
         ticks.tick().await;
@@ -114,7 +115,7 @@ impl Client for Direct {
     }
 
     async fn give_back(&mut self, id: LockId) -> Result<(), Failure> {
-        match self.library.coordinator.release(&id).await {
+        match self.library.coordinator.release_what_stands(&id).await {
             Ok(Released::Released) => Ok(()),
             Ok(Released::NotHeld) => Err(Failure::new("release: not held", "release: the lease had ended before")),
             Err(no_quorum) => Err(Failure::new("release: unavailable", format!("release: {no_quorum:?}"))),
@@ -129,6 +130,7 @@ fn spec(name: &str, terms: Terms, received: tokio::time::Instant) -> Result<Acqu
     let ttl = ttl.ok_or_else(|| wrong(format!("a TTL of {:?}", terms.ttl)))?;
     Ok(AcquireSpec {
         bundle: None,
+        about: std::sync::Arc::default(),
         name,
         slots: 1,
         mode: Mode::Alone,
@@ -140,6 +142,8 @@ fn spec(name: &str, terms: Terms, received: tokio::time::Instant) -> Result<Acqu
         min_validity_ms: 1,
         received,
         deadline: None,
+        trace: Trace::default(),
+        half: Default::default(),
     })
 }
 
@@ -150,6 +154,7 @@ fn failure(failure: AcquireFailure) -> Failure {
         AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_) | AcquireFailure::Draining => "acquire: unavailable",
         AcquireFailure::TooLate { .. } => "acquire: too late",
         AcquireFailure::Deadline => "acquire: deadline exceeded",
+        AcquireFailure::Circle(_) => "acquire: aborted",
     };
     Failure::new(kind, format!("acquire: {failure:?}"))
 }

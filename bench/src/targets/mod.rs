@@ -1,5 +1,6 @@
 //! What can be measured: for each target, what a client does.
 
+pub mod bare;
 pub mod direct;
 pub mod etcd;
 pub mod rslock;
@@ -26,6 +27,8 @@ pub enum Target {
     Stream,
     /// The coordinator of redlockd within this process, without gRPC: what the protocol costs by itself
     Direct,
+    /// The same commands on the nodes, without a coordinator: what it could reach at most
+    Bare,
     /// The library rslock: plain Redlock without tokens
     Rslock,
     /// etcd's lock service, by unary gRPC calls
@@ -41,6 +44,7 @@ impl Target {
             Self::Tonic => "tonic",
             Self::Stream => "stream",
             Self::Direct => "direct",
+            Self::Bare => "bare",
             Self::Rslock => "rslock",
             Self::Etcd => "etcd",
         }
@@ -53,6 +57,6 @@ impl Target {
 
     /// Whether its clients talk to the lock nodes themselves.
     pub fn needs_the_nodes(self) -> bool {
-        matches!(self, Self::Direct | Self::Rslock)
+        matches!(self, Self::Direct | Self::Bare | Self::Rslock)
     }
 }

@@ -13,6 +13,7 @@ use redlockd::proto::{
     SessionResponse,
 };
 use tokio::sync::{mpsc, oneshot};
+use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 use super::unary::{released, request, validity_within};
@@ -34,9 +35,16 @@ pub struct Streamed {
 pub async fn clients(proxies: &[String], count: usize, terms: Terms) -> Result<Vec<Streamed>, Error> {
     let mut sessions = Vec::new();
     for proxy in proxies {
-        sessions.push(Session::open(proxy, terms).await?);
+        sessions.push(Session::open(channel(proxy).await?, terms).await?);
     }
     Ok((0..count).map(|i| Streamed { session: sessions[i % sessions.len()].clone(), terms }).collect())
+}
+
+impl Streamed {
+    /// With a session of its own.
+    pub async fn open(channel: Channel, terms: Terms) -> Result<Self, Error> {
+        Ok(Self { session: Session::open(channel, terms).await?, terms })
+    }
 }
 
 /// A stream. It ends in order when nobody uses it any more.
@@ -64,11 +72,11 @@ struct Waiting {
 }
 
 impl Session {
-    async fn open(proxy: &str, terms: Terms) -> Result<Arc<Self>, Error> {
+    async fn open(channel: Channel, terms: Terms) -> Result<Arc<Self>, Error> {
         let (requests, messages) = mpsc::unbounded_channel();
         let next = async |mut messages: mpsc::UnboundedReceiver<_>| Some((messages.recv().await?, messages));
         let messages = futures::stream::unfold(messages, next);
-        let responses = LockServiceClient::new(channel(proxy).await?).session(messages).await?.into_inner();
+        let responses = LockServiceClient::new(channel).session(messages).await?.into_inner();
         let session = Arc::new(Self(Mutex::new(State::new(requests))));
         tokio::spawn(read(responses, Arc::downgrade(&session)));
         tokio::spawn(keep_alive(Arc::downgrade(&session), terms.ttl / KEEP_ALIVES_PER_TTL));

@@ -18,9 +18,16 @@ const LONGEST_WAIT = 3_600_000;
 export const endOf = (clock, sent, { servedFor, validity }) =>
   Math.min(sent + milliseconds(servedFor), clock.now()) + milliseconds(validity);
 
-function contended({ owner = "", retryAfter }, name) {
-  const error = new Contended(`${visible(name)} is held by ${visible(owner) || "a caller without a label"}`);
+/** @param asked the name that was asked for: of several, the proxy says which one is in the way */
+function contended({ owner = "", retryAfter, name }, asked) {
+  const error = new Contended(`${visible(name || asked)} is held by ${visible(owner) || "a caller without a label"}`);
   return Object.assign(error, { owner: visible(owner), retryAfter: milliseconds(retryAfter) });
+}
+
+function mode({ shared, and, subtree, atMostEvery }) {
+  if (shared) return "LOCK_MODE_SHARED";
+  // Proxies that would ignore what else is asked for refuse this mode.
+  return and?.length || subtree || atMostEvery > 0 ? "LOCK_MODE_ALL" : undefined;
 }
 
 export class Request {
@@ -78,14 +85,13 @@ export class Request {
   }
 
   #message(wait) {
-    const { name, owner, ttl, firstTtl, slots, atMostEvery, notice } = this.#wish;
+    const { name, and, subtree, owner, reason, ttl, firstTtl, slots, notice } = this.#wish;
     return {
-      name, owner, ttl: seconds(firstTtl), wait: seconds(wait), requestId: this.#requestId, attempt: ++this.#attempt,
+      name, moreNames: and, subtree, mode: mode(this.#wish), owner, reason,
+      ttl: seconds(firstTtl), wait: seconds(wait), requestId: this.#requestId, attempt: ++this.#attempt,
       // A lease that would be given up at once is of no use.
       minValidity: seconds(Math.min(notice + 1, ttl)),
       ...(slots !== 1 && { slots }),
-      // Proxies that could not keep others out afterwards refuse this.
-      ...(atMostEvery > 0 && { mode: "LOCK_MODE_ALL" }),
     };
   }
 

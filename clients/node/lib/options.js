@@ -5,7 +5,7 @@ import os from "node:os";
 import { Invalid, visible } from "./errors.js";
 
 const DEFAULTS = { ttl: 10_000, wait: 0, slots: 1, atMostEvery: 0, notice: undefined };
-const KNOWN = ["ttl", "wait", "owner", "slots", "atMostEvery", "notice", "signal"];
+const KNOWN = ["ttl", "wait", "owner", "shared", "and", "subtree", "slots", "atMostEvery", "notice", "reason", "signal"];
 /** What clocks of nodes may be corrected by while others are kept out. */
 const CLOCKS = 20;
 const LONGEST_OWNER = 128;
@@ -18,6 +18,10 @@ function check(name, options) {
     const value = options[key];
     const isTime = typeof value === "number" && value >= 0 && (value < Infinity || key === "wait");
     if (value !== undefined && !isTime) throw new Invalid(`${key} has to be a number of milliseconds`);
+  }
+  // Proxies would refuse only the release, and the lock would stay taken.
+  if (options.atMostEvery && (options.shared || options.and?.length || options.subtree)) {
+    throw new Invalid("atMostEvery is for one name that one caller has alone: not with shared, and or subtree");
   }
 }
 

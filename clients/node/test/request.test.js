@@ -37,6 +37,26 @@ test("a lock that is taken is an answer at once without a wait, and asked for ag
   assert(waits.length === 3 && waits[0] <= 30 && waits[1] < waits[0] && waits[2] < waits[1], `${waits}`);
 });
 
+test("a request says what kind of lock it is for", async (t) => {
+  const proxy = await mock(t);
+  const kinds = [
+    [{}, {}],
+    [{ shared: true, and: ["b"] }, { mode: "LOCK_MODE_SHARED", moreNames: ["b"] }],
+    [{ and: ["b", "c"], reason: "x" }, { mode: "LOCK_MODE_ALL", moreNames: ["b", "c"], reason: "x" }],
+    [{ subtree: true }, { mode: "LOCK_MODE_ALL", subtree: true }],
+  ];
+  for (const [options, fields] of kinds) {
+    await client([proxy]).lock("a", options);
+    const { mode, moreNames, subtree, reason } = proxy.of("Acquire").at(-1).message;
+    assert.deepEqual(JSON.parse(JSON.stringify({ mode, moreNames, subtree, reason })), fields);
+  }
+});
+
+test("of several names, the error says which one is taken", async (t) => {
+  const proxy = await mock(t, { Acquire: () => ({ contended: { owner: "somebody", name: "b" } }) });
+  assert.match((await failure(client([proxy]).lock("a", { and: ["b"] }))).message, /^b is held by somebody/);
+});
+
 test("what goes wrong is repeated until the wait and 10 s are over, and then told of each proxy", async (t) => {
   const [down, gone] = [await mock(t, { Acquire: () => refused(503, "unavailable", "no quorum") }), await mock(t)];
   gone.stop();

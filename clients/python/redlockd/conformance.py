@@ -15,6 +15,7 @@ from .errors import Contended, Error, Invalid, Lost, NotAllowed
 Command = dict[str, Any]
 
 _TIMES = ("ttl", "wait", "at_most_every", "notice")
+_OTHERS = ("owner", "shared", "subtree", "slots", "reason")
 _ANSWERS = {Contended: "contended", NotAllowed: "not_allowed", Invalid: "invalid", Lost: "not_held"}
 
 
@@ -52,7 +53,7 @@ class Program:
     async def lock(self, command: Command) -> None:
         """Holds a lock until it is lost or released."""
         options = {name: command[name] / 1_000 for name in _TIMES if name in command}
-        options.update({name: command[name] for name in ("slots", "owner") if name in command})
+        options.update({name: command[name] for name in _OTHERS if name in command}, and_=command.get("and", []))
         is_lost = False
         try:
             async with aio.lock(command["name"], **options) as lease:

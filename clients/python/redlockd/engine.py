@@ -181,12 +181,15 @@ class Claim:
 
     @property
     def name(self) -> str:
-        """What is locked."""
+        """What is locked: the first name, if there are several."""
         return self._state.name
 
     @property
     def token(self) -> int:
-        """The fencing token, above that of every earlier holder. Give it to the protected resource with every write."""
+        """The fencing token. Give it to the protected resource with every write.
+
+        It is above that of every earlier holder, except for those who share the lock or have another slot.
+        """
         return self._state.token
 
     @property

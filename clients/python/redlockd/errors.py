@@ -15,6 +15,7 @@ class Contended(Error):
 
     def __init__(self, name: str, owner: str = "", retry_after: float = 0.0) -> None:
         super().__init__(name, owner, retry_after)
+        #: What the other caller has: of several names, the one that is in the way.
         self.name = name
         #: The public label of the holder; empty if it gave none.
         self.owner = owner

@@ -108,7 +108,8 @@ class Keeper:
         try:
             if "contended" in answer:
                 other = answer["contended"]
-                return Contended(wish.name, visible(str(other.get("owner", ""))), seconds(other.get("retryAfter")))
+                name = str(other.get("name") or wish.name)
+                return Contended(name, visible(str(other.get("owner", ""))), seconds(other.get("retryAfter")))
             state = _granted(answer["granted"], wish, sent, self.proxies.index(proxy))
         except (KeyError, TypeError, ValueError, AttributeError):
             stray(answer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import os
 import socket
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
@@ -24,17 +25,25 @@ class Options(TypedDict, total=False):
     ttl: How long the lease lasts without a renewal, 10 by default: so soon is the lock of a program that died free.
     wait: How long to wait in line; 0, the default, tries once, and `math.inf` waits for ever.
     owner: For others who find the lock taken; `user@host:pid` by default.
+    shared: Beside others who ask for the same; nobody has the lock alone meanwhile.
+    and_: These names, too: all or none, as one lease with one token.
+    subtree: With everything below, for names that begin with `//`.
     slots: So many callers hold the name at a time; 1 by default.
     at_most_every: Nobody else gets the lock for so long since it was asked for, unless the work fails.
     notice: So long before its end a lease that could not be renewed is lost; a twentieth of the TTL, or 0.5.
+    reason: Why the lock is wanted, for everyone who asks who has it.
     """
 
     ttl: float
     wait: float
     owner: str | None
+    shared: bool
+    and_: Sequence[str]
+    subtree: bool
     slots: int
     at_most_every: float | None
     notice: float | None
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -45,13 +54,19 @@ class Wish:
     ttl: float = 10.0
     wait: float = 0.0
     owner: str | None = None
+    shared: bool = False
+    and_: Sequence[str] = ()
+    subtree: bool = False
     slots: int = 1
     at_most_every: float | None = None
     notice: float | None = None
+    reason: str = ""
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str):
             raise Invalid(f"the name of a lock is a text, and not {self.name!r}")
+        if not isinstance(self.and_, (list, tuple)):
+            raise Invalid(f"and_ is a list of names, and not {self.and_!r}")
         if not isinstance(self.slots, int) or self.slots < 1:
             raise Invalid(f"slots is a number from 1 on, and not {self.slots!r}")
         for field in ("ttl", "wait", "at_most_every", "notice"):
@@ -59,6 +74,9 @@ class Wish:
             is_number = isinstance(value, (int, float)) and value >= 0 and (value < float("inf") or field == "wait")
             if not is_number and (value is not None or field in ("ttl", "wait")):
                 raise Invalid(f"{field} is a number of seconds, and not {value!r}")
+        if self.at_most_every and (self.shared or self.and_ or self.subtree):
+            # Proxies would refuse only the release, and the lock would stay taken.
+            raise Invalid("at_most_every is for one name that one caller has alone: not with shared, and_ or subtree")
 
     @property
     def first_ttl(self) -> float:
@@ -86,10 +104,16 @@ class Wish:
             message["wait"] = duration(min(wait, _LONGEST_WAIT))
         if self.slots > 1:
             message["slots"] = self.slots
-        if self.at_most_every is not None:
-            # A proxy that does not know `keep_for` refuses this mode.
-            message["mode"] = "LOCK_MODE_ALL"
+        more = {"mode": self._mode, "moreNames": self.and_, "subtree": self.subtree, "reason": self.reason}
+        message.update({field: value for field, value in more.items() if value})
         return message
+
+    @property
+    def _mode(self) -> str | None:
+        if self.shared:
+            return "LOCK_MODE_SHARED"
+        # Proxies that would ignore what else is asked for refuse this mode.
+        return "LOCK_MODE_ALL" if self.and_ or self.subtree or self.at_most_every is not None else None
 
 
 def _caller() -> str:

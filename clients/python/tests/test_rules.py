@@ -20,6 +20,7 @@ from redlockd import clock, keeper, proxy
 AWAY = 503, {"code": "unavailable", "message": "no quorum"}
 BUSY = 429, {"code": "resource_exhausted", "message": "too many"}
 TAKEN = 200, {"contended": {"owner": "somebody", "retryAfter": "0.010s"}}
+KIND = {"mode", "moreNames", "subtree", "reason"}
 RENEWED = 200, {"renewed": {"validity": "3s"}}
 
 
@@ -180,6 +181,29 @@ class ARequestForALock(RuleTest):
             self.client(server).lock("a").acquire()
         self.assertEqual((raised.exception.owner, raised.exception.retry_after), ("somebody", 0.01))
         self.assertEqual(len(server.named("Acquire")), 1)
+
+    def test_says_what_kind_of_lock_it_is_for(self):
+        kinds = (
+            ({}, {}),
+            ({"shared": True, "and_": ("b",)}, {"mode": "LOCK_MODE_SHARED", "moreNames": ["b"]}),
+            ({"and_": ["b", "c"], "reason": "x"}, {"mode": "LOCK_MODE_ALL", "moreNames": ["b", "c"], "reason": "x"}),
+            ({"subtree": True}, {"mode": "LOCK_MODE_ALL", "subtree": True}),
+        )
+        server = self.start()
+        client = self.client(server)
+        for options, fields in kinds:
+            with self.subTest(options), client.lock("a", **options) as lease:
+                said = server.named("Acquire")[-1]
+                self.assertEqual({field: said[field] for field in said.keys() & KIND}, fields)
+                self.assertEqual(lease.name, "a")
+        with self.assertRaisesRegex(redlockd.Invalid, "list of names"):
+            client.lock("a", and_="bc")
+
+    def test_for_several_names_says_which_one_is_taken(self):
+        taken = 200, {"contended": {"owner": "somebody", "name": "b"}}
+        with self.assertRaisesRegex(redlockd.Contended, "^b: somebody") as raised:
+            self.client(self.start(answering(acquire=taken))).lock("a", and_=["b"]).acquire()
+        self.assertEqual(raised.exception.name, "b")
 
 
 class AProxyThatHangs(RuleTest):

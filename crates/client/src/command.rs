@@ -59,6 +59,12 @@ pub(super) struct Wish {
     pub(super) slots: u32,
     /// With others who do the same.
     pub(super) is_shared: bool,
+    /// For everyone who asks who has it.
+    pub(super) reason: String,
+    /// Its holder is to lose it.
+    pub(super) takes_over: bool,
+    /// Lock ids of what its caller has meanwhile, which would rather be refused than wait in a circle.
+    pub(super) while_holding: Vec<String>,
 }
 
 /// What a caller is told who wants a lock.

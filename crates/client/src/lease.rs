@@ -67,7 +67,7 @@ impl Lease {
         &self.hold.state
     }
 
-    /// What is locked.
+    /// What is locked: the first name, if there are several.
     pub fn name(&self) -> &str {
         self.state().name()
     }

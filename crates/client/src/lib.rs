@@ -347,10 +347,10 @@ impl Client {
         if request.ttl < SHORTEST_TTL || request.max_hold.is_some_and(|max_hold| max_hold < SHORTEST_TTL) {
             return Err(AcquireError::Invalid(format!("ttl and max_hold have to be {SHORTEST_TTL:?} or more")));
         }
-        if request.is_shared && request.keep.is_some() {
-            return Err(AcquireError::Invalid(
-                "who shares a lock can not keep others out: `at_most_every` is without `shared`".to_owned(),
-            ));
+        if request.keep.is_some() && (request.is_shared || request.is_subtree || !request.more_names.is_empty()) {
+            // Proxies would refuse only the release, and the lock would stay taken.
+            let why = "`at_most_every` is for one name that one caller has alone: not with `shared`, `and` or `subtree`";
+            return Err(AcquireError::Invalid(why.to_owned()));
         }
         let wish = request.to_wish(now, &shared.owner);
         let patience = wish.wait_ends.and_then(|ends| ends.checked_add(shared.patience));

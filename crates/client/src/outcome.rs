@@ -137,6 +137,9 @@ pub enum AcquireError {
     },
     /// Not by this client: the proxies' access file gives it no right to the lock, or does not know it. Says which right is missing.
     NotAllowed(String),
+    /// Callers wait for each other, and this one came last ([`crate::LockRequest::while_holding`]): it gives back what it has, and begins anew. Says who
+    /// waits for what.
+    Deadlock(String),
     /// The client was shut down.
     Closed,
     /// The proxy refused for another reason.
@@ -165,6 +168,7 @@ impl fmt::Display for AcquireError {
             Self::Unavailable { message, .. } => write!(f, "UNAVAILABLE: {message}"),
             Self::Busy { message, .. } => write!(f, "RESOURCE_EXHAUSTED: {message}"),
             Self::NotAllowed(message) => write!(f, "not allowed: {message}"),
+            Self::Deadlock(message) => write!(f, "ABORTED: {message}"),
             Self::Closed => write!(f, "the client was shut down"),
             Self::Failed { code, message } => write!(f, "the proxy answered with code {code}: {message}"),
         }

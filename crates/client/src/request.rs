@@ -30,6 +30,9 @@ pub struct LockRequest {
     pub(super) keep: Option<Duration>,
     pub(super) slots: u32,
     pub(super) is_shared: bool,
+    pub(super) reason: String,
+    pub(super) takes_over: bool,
+    pub(super) while_holding: Vec<String>,
 }
 
 impl LockRequest {
@@ -49,6 +52,9 @@ impl LockRequest {
             keep: None,
             slots: 1,
             is_shared: false,
+            reason: String::new(),
+            takes_over: false,
+            while_holding: Vec::new(),
         }
     }
 
@@ -82,6 +88,26 @@ impl LockRequest {
     /// Default: that of the client.
     pub fn owner(mut self, owner: impl Into<String>) -> Self {
         self.owner = Some(owner.into());
+        self
+    }
+
+    /// The newest wins: whoever has the lock is told that it is lost, and has the rest of its lease to stop. Needs a [`wait`](Self::wait), and the right `force`.
+    pub fn take_over(mut self) -> Self {
+        self.takes_over = true;
+        self
+    }
+
+    /// Why the lock is wanted, for everyone who asks who has it: at most 256 bytes without control characters. Default: none.
+    pub fn reason(mut self, reason: impl Into<String>) -> Self {
+        self.reason = reason.into();
+        self
+    }
+
+    /// What its caller has while it waits for this lock, by its lock id ([`Lease::lock_id`]); may be said several times, for 64 leases at most. If the
+    /// holder of this lock waits for one of these, maybe over others, nobody could ever go on: then the one who came last gets
+    /// [`AcquireError::Deadlock`] within about a second, and gives back what it has. Proxies of version 0.1 ignore it.
+    pub fn while_holding(mut self, lock_id: impl Into<String>) -> Self {
+        self.while_holding.push(lock_id.into());
         self
     }
 
@@ -179,6 +205,9 @@ impl LockRequest {
             keep: self.keep,
             slots: self.slots,
             is_shared: self.is_shared,
+            reason: self.reason.clone(),
+            takes_over: self.takes_over,
+            while_holding: self.while_holding.clone(),
         }
     }
 }

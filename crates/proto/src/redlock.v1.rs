@@ -51,6 +51,21 @@ pub struct AcquireRequest {
     /// and so on, so that with `slots` a name has 508 bytes at most. Proxies of version 0.1 know of slot 0 only.
     #[prost(uint32, tag = "12")]
     pub slots: u32,
+    /// Why the lock is wanted, for everyone who asks who has it: at most 256 bytes of UTF-8 without control characters. Default: none.
+    #[prost(string, tag = "13")]
+    pub reason: ::prost::alloc::string::String,
+    /// The newest wins: whoever has the lock loses it as by `OperatorService.Revoke`, and the caller waits until it is given back or the lease is
+    /// over, behind those who wait already. Needs the right `force` and a `wait`; for one name that is held alone. Earlier proxies only wait.
+    /// Default: false.
+    #[prost(bool, tag = "14")]
+    pub take_over: bool,
+    /// What to do when callers wait for each other. Default: go on waiting.
+    #[prost(enumeration = "DeadlockPolicy", tag = "15")]
+    pub deadlock: i32,
+    /// The lock ids of what the caller has while it waits for this: at most 64. They are how callers are found who wait for each other, and name no
+    /// secret to anyone else. Default: none.
+    #[prost(string, repeated, tag = "16")]
+    pub while_holding: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The outcome of an Acquire.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -293,9 +308,19 @@ pub struct GetResponse {
     /// How many callers stand in line for the name at this proxy.
     #[prost(uint32, tag = "4")]
     pub waiters: u32,
+    /// Who waits for the name, at every proxy: whoever waits longest first, at most 64 of each proxy. Those at other proxies who have waited for more than
+    /// a second or two.
+    #[prost(message, repeated, tag = "5")]
+    pub line: ::prost::alloc::vec::Vec<Waiter>,
     /// With `slots`: who has the slots that are taken, in their order. If the lock is shared: who shares it.
     #[prost(message, repeated, tag = "6")]
     pub holders: ::prost::alloc::vec::Vec<Holder>,
+    /// Of a path, such as `//a`: how many leases there are on names below it, such as `//a/b`. Whoever wants all of `//a` has to wait for them.
+    #[prost(uint32, tag = "7")]
+    pub leases_below: u32,
+    /// Of a path, such as `//a/b`: who has one above it with everything below, such as `//a`. Nobody else gets this name meanwhile.
+    #[prost(message, optional, tag = "8")]
+    pub tree: ::core::option::Option<TreeHolder>,
     /// Exactly one of them is set.
     #[prost(oneof = "get_response::State", tags = "1, 2")]
     pub state: ::core::option::Option<get_response::State>,
@@ -312,6 +337,38 @@ pub mod get_response {
         #[prost(message, tag = "2")]
         Free(super::Free),
     }
+}
+/// Who has a name and everything below it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TreeHolder {
+    /// The name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Who has it.
+    #[prost(message, optional, tag = "2")]
+    pub holder: ::core::option::Option<Holder>,
+}
+/// Somebody who waits for a lock.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Waiter {
+    /// Its public label; empty if it gave none.
+    #[prost(string, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// For how long it has waited.
+    #[prost(message, optional, tag = "2")]
+    pub waited: ::core::option::Option<::prost_types::Duration>,
+    /// For how long it will wait still.
+    #[prost(message, optional, tag = "3")]
+    pub waits_still: ::core::option::Option<::prost_types::Duration>,
+    /// At which proxy: its host and port.
+    #[prost(string, tag = "4")]
+    pub proxy: ::prost::alloc::string::String,
+    /// Whether it wants to share the lock.
+    #[prost(enumeration = "LockMode", tag = "5")]
+    pub mode: i32,
+    /// What it has meanwhile, by its own word.
+    #[prost(string, repeated, tag = "6")]
+    pub holds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Who holds a name.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -338,6 +395,19 @@ pub struct Holder {
     /// Which lease: 16 hex digits, which open nothing.
     #[prost(string, tag = "7")]
     pub lease: ::prost::alloc::string::String,
+    /// For how long it has been held, by the wall clocks of the proxies; absent while it is younger than a second or two, and unknown of others than redlockd.
+    /// So are the three fields below.
+    #[prost(message, optional, tag = "8")]
+    pub held_for: ::core::option::Option<::prost_types::Duration>,
+    /// Through which proxy it was granted or renewed last: its host and port.
+    #[prost(string, tag = "9")]
+    pub proxy: ::prost::alloc::string::String,
+    /// From where it was asked for: an IP address, or a user of the proxy's machine.
+    #[prost(string, tag = "10")]
+    pub peer: ::prost::alloc::string::String,
+    /// Why, by the holder's own word: `AcquireRequest.reason`.
+    #[prost(string, tag = "11")]
+    pub reason: ::prost::alloc::string::String,
     /// Whether an operator has taken it away: nothing prolongs it any more.
     #[prost(bool, tag = "12")]
     pub revoked: bool,
@@ -377,6 +447,9 @@ pub struct ListRequest {
     /// same `prefix`. Default: the first page.
     #[prost(string, tag = "3")]
     pub page_token: ::prost::alloc::string::String,
+    /// Only the locks whose holder has exactly this label; of a shared lock, the holder who has it longest. Earlier proxies list all. Default: of any holder.
+    #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
 }
 /// A page of the names that are held. UNAVAILABLE when a quorum of the nodes did not tell everything; RESOURCE_EXHAUSTED when
 /// 4 lists are being made at this proxy.
@@ -467,6 +540,18 @@ pub struct HeldLock {
     /// As in `Holder.lease`.
     #[prost(string, tag = "10")]
     pub lease: ::prost::alloc::string::String,
+    /// As in `Holder.held_for`.
+    #[prost(message, optional, tag = "11")]
+    pub held_for: ::core::option::Option<::prost_types::Duration>,
+    /// As in `Holder.proxy`.
+    #[prost(string, tag = "12")]
+    pub proxy: ::prost::alloc::string::String,
+    /// As in `Holder.peer`.
+    #[prost(string, tag = "13")]
+    pub peer: ::prost::alloc::string::String,
+    /// As in `Holder.reason`.
+    #[prost(string, tag = "14")]
+    pub reason: ::prost::alloc::string::String,
     /// As in `Holder.revoked`.
     #[prost(bool, tag = "15")]
     pub revoked: bool,
@@ -842,6 +927,40 @@ impl TokenRequirement {
             "TOKEN_REQUIREMENT_UNSPECIFIED" => Some(Self::Unspecified),
             "TOKEN_REQUIREMENT_REQUIRED" => Some(Self::Required),
             "TOKEN_REQUIREMENT_BEST_EFFORT" => Some(Self::BestEffort),
+            _ => None,
+        }
+    }
+}
+/// What a caller does who waits for a lock whose holder, maybe over others, waits for a lock of this caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DeadlockPolicy {
+    /// The same as DEADLOCK_POLICY_WAIT.
+    Unspecified = 0,
+    /// It waits until its wait is over, or somebody gives way.
+    Wait = 1,
+    /// Of those in the circle who say so, the one who came last is answered ABORTED within about a second, with the circle in the message, and has
+    /// to give back what it holds. Others can go on then.
+    Refuse = 2,
+}
+impl DeadlockPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DEADLOCK_POLICY_UNSPECIFIED",
+            Self::Wait => "DEADLOCK_POLICY_WAIT",
+            Self::Refuse => "DEADLOCK_POLICY_REFUSE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DEADLOCK_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "DEADLOCK_POLICY_WAIT" => Some(Self::Wait),
+            "DEADLOCK_POLICY_REFUSE" => Some(Self::Refuse),
             _ => None,
         }
     }
@@ -1912,6 +2031,130 @@ pub mod lock_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// What to move.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveNamesRequest {
+    /// How the names begin: 1 to 128 bytes of UTF-8 without control characters.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// Where to: the name of a group as the proxy is configured; `default` is that of all other names.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// Why, for the audit file: at most 256 bytes.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// It has begun, or was done before.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveNamesResponse {
+    /// Where the names are now, and where they will be.
+    #[prost(message, optional, tag = "1")]
+    pub route: ::core::option::Option<Route>,
+}
+/// Where locks are whose names begin alike. The longest prefix counts; names with none are in the group `default`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Route {
+    /// How the names begin.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// The group that has them.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// The group that will have them; empty: they stay.
+    #[prost(string, tag = "3")]
+    pub moves_to: ::prost::alloc::string::String,
+}
+/// Nodes that are asked together, and have a counter of their own.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupStatus {
+    /// What it is called.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How many yes votes make a grant.
+    #[prost(uint32, tag = "2")]
+    pub quorum: u32,
+    /// How many nodes can vote now.
+    #[prost(uint32, tag = "3")]
+    pub voting: u32,
+    /// How many nodes are configured.
+    #[prost(uint32, tag = "4")]
+    pub nodes: u32,
+    /// Why it grants no lock now; empty: it does.
+    #[prost(string, repeated, tag = "5")]
+    pub not_ready: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Which events to tell.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryRequest {
+    /// The most events, 1 to 1,000; more counts as 1,000. The newest are told. Default (0): 100.
+    #[prost(uint32, tag = "3")]
+    pub limit: u32,
+    /// Default: all locks.
+    #[prost(oneof = "history_request::Scope", tags = "1, 2")]
+    pub scope: ::core::option::Option<history_request::Scope>,
+}
+/// Nested message and enum types in `HistoryRequest`.
+pub mod history_request {
+    /// Default: all locks.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Scope {
+        /// One lock, by its name; of a semaphore all slots.
+        #[prost(string, tag = "1")]
+        Name(::prost::alloc::string::String),
+        /// All locks whose names begin so: at most 512 bytes of UTF-8 without control characters.
+        #[prost(string, tag = "2")]
+        Prefix(::prost::alloc::string::String),
+    }
+}
+/// What the proxy knows.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryResponse {
+    /// In the order in which they happened.
+    #[prost(message, repeated, tag = "1")]
+    pub events: ::prost::alloc::vec::Vec<HistoryEvent>,
+    /// For so long nothing is missing that happened through this proxy; before that it has not run, has forgotten something, or was to tell no more.
+    #[prost(message, optional, tag = "2")]
+    pub reaches_back: ::core::option::Option<::prost_types::Duration>,
+    /// There may be more: only those locks are told of that this caller may see.
+    #[prost(bool, tag = "3")]
+    pub restricted: bool,
+    /// What this proxy is called: the name of its machine and its port.
+    #[prost(string, tag = "4")]
+    pub proxy: ::prost::alloc::string::String,
+}
+/// An event.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryEvent {
+    /// What happened.
+    #[prost(enumeration = "HistoryEventKind", tag = "1")]
+    pub kind: i32,
+    /// To which lock.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// How long ago, by the proxy's monotonic clock.
+    #[prost(message, optional, tag = "3")]
+    pub ago: ::core::option::Option<::prost_types::Duration>,
+    /// The public label of the holder, or of the caller that went without the lock; empty if it gave none.
+    #[prost(string, tag = "4")]
+    pub owner: ::prost::alloc::string::String,
+    /// Which lease, as `Holder.lease` has it: 16 hex digits. Empty with HISTORY_EVENT_KIND_REFUSED.
+    #[prost(string, tag = "5")]
+    pub lease: ::prost::alloc::string::String,
+    /// The token of the lease, if there is one; absent with HISTORY_EVENT_KIND_REFUSED and HISTORY_EVENT_KIND_REVOKED.
+    #[prost(uint64, optional, tag = "6")]
+    pub fencing_token: ::core::option::Option<u64>,
+    /// With HISTORY_EVENT_KIND_GRANTED, HISTORY_EVENT_KIND_HANDED_OVER and HISTORY_EVENT_KIND_REFUSED: for how long the caller had waited. With
+    /// HISTORY_EVENT_KIND_REVOKED: for how long the holder may have worked after it. Else: since when it had the lock, by the proxies' wall clocks.
+    #[prost(message, optional, tag = "7")]
+    pub lasted: ::core::option::Option<::prost_types::Duration>,
+    /// With HISTORY_EVENT_KIND_LOST and HISTORY_EVENT_KIND_REFUSED: why. With HISTORY_EVENT_KIND_REVOKED: by whom, and why. With
+    /// HISTORY_EVENT_KIND_ADOPTED: the lease that it was before, or empty if it is still known by the same. Else empty.
+    #[prost(string, tag = "8")]
+    pub detail: ::prost::alloc::string::String,
+    /// How many callers in a row went without the lock; else 1.
+    #[prost(uint32, tag = "9")]
+    pub count: u32,
+}
 /// What the caller shows is asked for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WhoAmIRequest {}
@@ -2003,6 +2246,65 @@ pub struct Deleted {
     #[prost(string, tag = "3")]
     pub lease: ::prost::alloc::string::String,
 }
+/// Which lines are wanted.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListWaitsRequest {
+    /// How the names of the locks begin: at most 512 bytes of UTF-8 without control characters. Default: all names.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// The most lines that are told of: 1 to 1,000; more counts as 1,000. Default (0): 100.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+/// Who waits.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListWaitsResponse {
+    /// The longest lines first.
+    #[prost(message, repeated, tag = "1")]
+    pub lines: ::prost::alloc::vec::Vec<WaitingLine>,
+    /// Callers who wait for each other, as far as they say what they hold (`AcquireRequest.while_holding`): none of them can go on.
+    #[prost(message, repeated, tag = "2")]
+    pub deadlocks: ::prost::alloc::vec::Vec<Deadlock>,
+    /// How many wait in all, also in lines that are not listed.
+    #[prost(uint32, tag = "3")]
+    pub waiters: u32,
+    /// There may be more: only those lines are listed that this caller may see.
+    #[prost(bool, tag = "4")]
+    pub restricted: bool,
+}
+/// Those who wait for one lock.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WaitingLine {
+    /// Which lock.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How many they are, at all proxies.
+    #[prost(uint32, tag = "2")]
+    pub waiters: u32,
+    /// Some of them, whoever waits longest first: at most 64 of each proxy.
+    #[prost(message, repeated, tag = "3")]
+    pub first: ::prost::alloc::vec::Vec<Waiter>,
+}
+/// Callers of whom each waits for what the next one has, and the last one for what the first one has.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Deadlock {
+    /// They.
+    #[prost(message, repeated, tag = "1")]
+    pub members: ::prost::alloc::vec::Vec<DeadlockMember>,
+}
+/// One of them.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeadlockMember {
+    /// Who, and for how long it has waited.
+    #[prost(message, optional, tag = "1")]
+    pub waiter: ::core::option::Option<Waiter>,
+    /// What it has that another one of them waits for.
+    #[prost(string, tag = "2")]
+    pub holds: ::prost::alloc::string::String,
+    /// What it waits for.
+    #[prost(string, tag = "3")]
+    pub wants: ::prost::alloc::string::String,
+}
 /// Asks for every node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {}
@@ -2018,6 +2320,12 @@ pub struct ListNodesResponse {
     /// How many nodes can vote now.
     #[prost(uint32, tag = "3")]
     pub voting: u32,
+    /// The groups of nodes. Where there are several, the numbers above are of the one that can lose the fewest.
+    #[prost(message, repeated, tag = "4")]
+    pub groups: ::prost::alloc::vec::Vec<GroupStatus>,
+    /// Which group has which names; empty: the group `default` has all.
+    #[prost(message, repeated, tag = "5")]
+    pub routes: ::prost::alloc::vec::Vec<Route>,
 }
 /// One server.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2067,6 +2375,148 @@ pub struct NodeStatus {
     /// Yes votes of it that this proxy did not count, because of its marker or its clock.
     #[prost(uint64, tag = "15")]
     pub votes_lost: u64,
+    /// Which group of nodes it belongs to.
+    #[prost(string, tag = "16")]
+    pub group: ::prost::alloc::string::String,
+}
+/// What to look at.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OverviewRequest {
+    /// Only names that begin so, as in `ListRequest.prefix`. Default: all.
+    #[prost(string, tag = "1")]
+    pub prefix: ::prost::alloc::string::String,
+    /// Only what this owner holds, as in `OwnerShare.owner`. Default: what anybody holds.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+}
+/// Answers anybody who may see a name that begins so. RESOURCE_EXHAUSTED when 16 other overviews are being read at this proxy.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OverviewResponse {
+    /// Why no lock can be had now; empty: locks are granted.
+    #[prost(string, repeated, tag = "1")]
+    pub not_ready: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How many nodes can vote now.
+    #[prost(uint32, tag = "2")]
+    pub voting: u32,
+    /// How many yes votes make a grant.
+    #[prost(uint32, tag = "3")]
+    pub quorum: u32,
+    /// How many nodes are configured.
+    #[prost(uint32, tag = "4")]
+    pub nodes: u32,
+    /// How many locks are held.
+    #[prost(uint64, tag = "5")]
+    pub locks: u64,
+    /// For how long the proxy has been reading them, or how long ago it began to do so. Absent: no node has told anything yet.
+    #[prost(message, optional, tag = "6")]
+    pub age: ::core::option::Option<::prost_types::Duration>,
+    /// Not all have been read yet: there are more.
+    #[prost(bool, tag = "7")]
+    pub unfinished: bool,
+    /// There may be more: only those count that this caller may see.
+    #[prost(bool, tag = "8")]
+    pub restricted: bool,
+    /// The first 100 of them, in order of the bytes of their names.
+    #[prost(message, repeated, tag = "9")]
+    pub first: ::prost::alloc::vec::Vec<HeldLock>,
+    /// Who holds the most locks: 20 at most, the greatest first.
+    #[prost(message, repeated, tag = "10")]
+    pub owners: ::prost::alloc::vec::Vec<OwnerShare>,
+    /// Leases of sessions at this proxy that could not be renewed so far, and have less than half of their validity left: 100 at most, the newest first.
+    #[prost(message, repeated, tag = "11")]
+    pub at_risk: ::prost::alloc::vec::Vec<LeaseAtRisk>,
+    /// Those that have been held for longest: 20 at most, the oldest first. Only such as have been held for more than a second or two.
+    #[prost(message, repeated, tag = "12")]
+    pub longest_held: ::prost::alloc::vec::Vec<HeldLock>,
+    /// Why some groups of nodes grant no locks, while others do. The numbers of nodes are those of the group that can lose the fewest.
+    #[prost(string, repeated, tag = "13")]
+    pub groups_not_ready: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A lease that may be lost soon.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LeaseAtRisk {
+    /// Of which lock.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The holder's public label; empty if it gave none.
+    #[prost(string, tag = "2")]
+    pub owner: ::prost::alloc::string::String,
+    /// For so long the holder may still work.
+    #[prost(message, optional, tag = "3")]
+    pub validity: ::core::option::Option<::prost_types::Duration>,
+    /// Why it could not be renewed.
+    #[prost(string, tag = "4")]
+    pub detail: ::prost::alloc::string::String,
+}
+/// What an owner holds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OwnerShare {
+    /// The public label of its leases, without the number of a process at its end: `app@web-3` stands for `app@web-3:4711` and all others there.
+    /// Empty: those who gave none.
+    #[prost(string, tag = "1")]
+    pub owner: ::prost::alloc::string::String,
+    /// How many locks. With more than 4,096 owners at least so many.
+    #[prost(uint64, tag = "2")]
+    pub locks: u64,
+}
+/// What happened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HistoryEventKind {
+    /// Never sent.
+    Unspecified = 0,
+    /// A caller got the lock.
+    Granted = 1,
+    /// The same, in one step with the release of the holder before.
+    HandedOver = 2,
+    /// A lease that was granted elsewhere goes on here: a session adopted it, or it was renewed through this proxy for the first time. Other renewals
+    /// are not told.
+    Adopted = 3,
+    /// The holder gave the lock back.
+    Released = 4,
+    /// A lease was found to have ended, or could not be renewed any longer: `detail` says why. Its holder was told.
+    Lost = 5,
+    /// The time of a lease was over, and nobody had given it back or renewed it through this proxy. Another proxy may have done that: its history
+    /// says so. Not told of shared locks, nor of more than 4,096 leases at a time.
+    Expired = 6,
+    /// A lease was taken away through this proxy.
+    Revoked = 7,
+    /// A caller had waited, and went without the lock. Several in a row are one event: that of the last of them, with their `count`.
+    Refused = 8,
+}
+impl HistoryEventKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HISTORY_EVENT_KIND_UNSPECIFIED",
+            Self::Granted => "HISTORY_EVENT_KIND_GRANTED",
+            Self::HandedOver => "HISTORY_EVENT_KIND_HANDED_OVER",
+            Self::Adopted => "HISTORY_EVENT_KIND_ADOPTED",
+            Self::Released => "HISTORY_EVENT_KIND_RELEASED",
+            Self::Lost => "HISTORY_EVENT_KIND_LOST",
+            Self::Expired => "HISTORY_EVENT_KIND_EXPIRED",
+            Self::Revoked => "HISTORY_EVENT_KIND_REVOKED",
+            Self::Refused => "HISTORY_EVENT_KIND_REFUSED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HISTORY_EVENT_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "HISTORY_EVENT_KIND_GRANTED" => Some(Self::Granted),
+            "HISTORY_EVENT_KIND_HANDED_OVER" => Some(Self::HandedOver),
+            "HISTORY_EVENT_KIND_ADOPTED" => Some(Self::Adopted),
+            "HISTORY_EVENT_KIND_RELEASED" => Some(Self::Released),
+            "HISTORY_EVENT_KIND_LOST" => Some(Self::Lost),
+            "HISTORY_EVENT_KIND_EXPIRED" => Some(Self::Expired),
+            "HISTORY_EVENT_KIND_REVOKED" => Some(Self::Revoked),
+            "HISTORY_EVENT_KIND_REFUSED" => Some(Self::Refused),
+            _ => None,
+        }
+    }
 }
 /// What a server is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -2317,6 +2767,114 @@ pub mod operator_service_client {
                 .insert(GrpcMethod::new("redlock.v1.OperatorService", "Revoke"));
             self.inner.unary(req, path, codec).await
         }
+        /// Who waits for which lock, at every proxy in front of the same nodes, and which callers wait for each other. Reads only. Those at other proxies are
+        /// told of when they have waited for more than a second or two.
+        pub async fn list_waits(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListWaitsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWaitsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.OperatorService/ListWaits",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("redlock.v1.OperatorService", "ListWaits"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// What became of locks of late, as far as the proxy that is asked knows: what was done through it. So ask every proxy. Sends nothing to the nodes.
+        /// Of each name it knows the last 16 events, for up to 4,096 names; since it was started.
+        pub async fn history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::HistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.OperatorService/History",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("redlock.v1.OperatorService", "History"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Whether locks are granted, and what is held, in short: for people who look on. Answers at once, however many locks there are: the proxy reads them in
+        /// the background for as long as somebody asks, from one node after the other, at a twentieth of that node's time. So the figures are about right, and
+        /// a name may be listed that was released since: `Get` knows. Safe to repeat.
+        pub async fn overview(
+            &mut self,
+            request: impl tonic::IntoRequest<super::OverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OverviewResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.OperatorService/Overview",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("redlock.v1.OperatorService", "Overview"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets all locks whose names begin so move to another group of nodes. It takes as long as the longest lease may last, and goes on by itself. No lease is
+        /// lost: holders renew and release as ever. `ListNodes` says where it is. Safe to repeat: what is there, or on its way there, stays so.
+        ///
+        /// INVALID_ARGUMENT: this proxy has no such group, or names can not begin so. FAILED_PRECONDITION: another move is under way; or, with RetryInfo, these
+        /// names have just moved. UNAVAILABLE: a node of either group, or the first one of the default group, can not be asked.
+        pub async fn move_names(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveNamesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveNamesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.OperatorService/MoveNames",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("redlock.v1.OperatorService", "MoveNames"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2356,6 +2914,43 @@ pub mod operator_service_server {
             &self,
             request: tonic::Request<super::RevokeRequest>,
         ) -> std::result::Result<tonic::Response<super::RevokeResponse>, tonic::Status>;
+        /// Who waits for which lock, at every proxy in front of the same nodes, and which callers wait for each other. Reads only. Those at other proxies are
+        /// told of when they have waited for more than a second or two.
+        async fn list_waits(
+            &self,
+            request: tonic::Request<super::ListWaitsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListWaitsResponse>,
+            tonic::Status,
+        >;
+        /// What became of locks of late, as far as the proxy that is asked knows: what was done through it. So ask every proxy. Sends nothing to the nodes.
+        /// Of each name it knows the last 16 events, for up to 4,096 names; since it was started.
+        async fn history(
+            &self,
+            request: tonic::Request<super::HistoryRequest>,
+        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
+        /// Whether locks are granted, and what is held, in short: for people who look on. Answers at once, however many locks there are: the proxy reads them in
+        /// the background for as long as somebody asks, from one node after the other, at a twentieth of that node's time. So the figures are about right, and
+        /// a name may be listed that was released since: `Get` knows. Safe to repeat.
+        async fn overview(
+            &self,
+            request: tonic::Request<super::OverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::OverviewResponse>,
+            tonic::Status,
+        >;
+        /// Lets all locks whose names begin so move to another group of nodes. It takes as long as the longest lease may last, and goes on by itself. No lease is
+        /// lost: holders renew and release as ever. `ListNodes` says where it is. Safe to repeat: what is there, or on its way there, stays so.
+        ///
+        /// INVALID_ARGUMENT: this proxy has no such group, or names can not begin so. FAILED_PRECONDITION: another move is under way; or, with RetryInfo, these
+        /// names have just moved. UNAVAILABLE: a node of either group, or the first one of the default group, can not be asked.
+        async fn move_names(
+            &self,
+            request: tonic::Request<super::MoveNamesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveNamesResponse>,
+            tonic::Status,
+        >;
     }
     /// The proxy's view of the servers behind it.
     #[derive(Debug)]
@@ -2554,6 +3149,186 @@ pub mod operator_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RevokeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/redlock.v1.OperatorService/ListWaits" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListWaitsSvc<T: OperatorService>(pub Arc<T>);
+                    impl<
+                        T: OperatorService,
+                    > tonic::server::UnaryService<super::ListWaitsRequest>
+                    for ListWaitsSvc<T> {
+                        type Response = super::ListWaitsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListWaitsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OperatorService>::list_waits(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListWaitsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/redlock.v1.OperatorService/History" => {
+                    #[allow(non_camel_case_types)]
+                    struct HistorySvc<T: OperatorService>(pub Arc<T>);
+                    impl<
+                        T: OperatorService,
+                    > tonic::server::UnaryService<super::HistoryRequest>
+                    for HistorySvc<T> {
+                        type Response = super::HistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OperatorService>::history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = HistorySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/redlock.v1.OperatorService/Overview" => {
+                    #[allow(non_camel_case_types)]
+                    struct OverviewSvc<T: OperatorService>(pub Arc<T>);
+                    impl<
+                        T: OperatorService,
+                    > tonic::server::UnaryService<super::OverviewRequest>
+                    for OverviewSvc<T> {
+                        type Response = super::OverviewResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::OverviewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OperatorService>::overview(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = OverviewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/redlock.v1.OperatorService/MoveNames" => {
+                    #[allow(non_camel_case_types)]
+                    struct MoveNamesSvc<T: OperatorService>(pub Arc<T>);
+                    impl<
+                        T: OperatorService,
+                    > tonic::server::UnaryService<super::MoveNamesRequest>
+                    for MoveNamesSvc<T> {
+                        type Response = super::MoveNamesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MoveNamesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OperatorService>::move_names(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MoveNamesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -19,7 +19,7 @@ use crate::cli::{CliError, ExitCode};
 use crate::client::Lease;
 use crate::{clock, out, text};
 
-use super::nested::mode;
+use super::nested::{around, mode};
 use super::processes::{Process, descendants};
 use super::terminal::{Terminal, is_a_job};
 use super::{Ending, RunArgs, Signals, killed_by, software, suspend_ourselves};
@@ -60,6 +60,8 @@ impl Job {
         command.env("REDLOCK_NAME", names.join("\n")).env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
         command.env("REDLOCK_SLOT", lease.slot().to_string()).env("REDLOCK_MODE", mode(args));
         command.env("REDLOCK_RUN", getpid().to_string());
+        let ids = around().into_iter().chain([lease.lock_id().as_str().to_owned()]);
+        command.env("REDLOCK_LOCK_IDS", ids.collect::<Vec<_>>().join("\n"));
         match lease.token() {
             Some(token) => command.env("REDLOCK_FENCING_TOKEN", token.to_string()),
             None => command.env_remove("REDLOCK_FENCING_TOKEN"),

@@ -62,12 +62,14 @@ SIGKILL after --grace, with all that it has started, before another caller can h
 ends is ended in the same way, before the lock is released.
 
 The command finds REDLOCK_NAME (a line for each), REDLOCK_MODE (exclusive, shared or slot), REDLOCK_SLOT, REDLOCK_FENCING_TOKEN (let the protected resource refuse a token lower than the highest it has \
-seen) and REDLOCK_LOCK_ID (a secret; out of date as soon as another proxy takes over) in its environment. Of a command that is \
+seen) and REDLOCK_LOCK_ID (a secret; out of date as soon as another proxy takes over; REDLOCK_LOCK_IDS has those of all `run` around it) in its environment. Of a command that is \
 suspended (Ctrl-Z, or in the background because it wants to read from the terminal) the lease ends with its TTL; if it goes on \
-later, it is ended. If the command runs redlockd for a lock that it has already, that one starts its own command at once.
+later, it is ended. If the command runs redlockd for a lock that it has already, that one starts its own command at once. If it runs \
+redlockd for another one, and commands would wait for each other for ever, the one that came last ends with 75 and says who they are.
 
 Exit codes: that of the command; 128 and the number of the signal that killed it; 126 it can not be executed, 127 it is not \
-there; 1 another caller has the lock (-E); 64 usage; 69 no proxy, or it can not grant; 75 the lease was lost while the command ran.")]
+there; 1 another caller has the lock (-E); 64 usage; 69 no proxy, or it can not grant; 75 the lease was lost while the command ran, or commands wait \
+for each other.")]
 pub struct RunArgs {
     /// What to lock: 1 to 512 bytes
     name: String,
@@ -123,6 +125,12 @@ pub struct RunArgs {
     /// Public label of the holder [default: user@host:pid]
     #[arg(long)]
     owner: Option<String>,
+    /// Why, for everyone who asks who has the lock: at most 256 bytes
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+    reason: String,
+    /// The newest wins: revoke the lease of whoever has the lock, then wait for it. Needs the right `force`
+    #[arg(long)]
+    take_over: bool,
     /// Take the lock even if the fencing counter can not be reached
     #[arg(long)]
     best_effort_token: bool,
@@ -236,8 +244,13 @@ fn request(client: &Client, args: &RunArgs, ending: Ending) -> LockRequest {
         .ttl(args.ttl)
         .wait(args.lock_wait())
         .owner(owner)
+        .reason(&args.reason)
         .notice(ending.grace + ending.margin);
     request = args.and.iter().fold(request, LockRequest::and);
+    request = nested::around().into_iter().fold(request, LockRequest::while_holding);
+    if args.take_over {
+        request = request.take_over();
+    }
     if args.subtree {
         request = request.subtree();
     }
@@ -280,7 +293,7 @@ fn failure(error: &AcquireError) -> CliError {
     let code = match error {
         AcquireError::Invalid(_) => ExitCode::USAGE,
         AcquireError::Unavailable { .. } => ExitCode::UNAVAILABLE,
-        AcquireError::Busy { .. } => ExitCode::TEMPORARY,
+        AcquireError::Busy { .. } | AcquireError::Deadlock(_) => ExitCode::TEMPORARY,
         AcquireError::NotAllowed(_) => ExitCode::NOT_ALLOWED,
         _ => ExitCode::SOFTWARE,
     };

@@ -6,6 +6,9 @@ use nix::unistd::{Pid, getpid};
 use super::RunArgs;
 use super::processes::descendants;
 
+/// So many can be told of.
+const MOST_AROUND: usize = 64;
+
 /// How the lock around is held, for the environment of its command.
 pub(super) fn mode(args: &RunArgs) -> &'static str {
     match (args.slots, args.shared) {
@@ -20,6 +23,14 @@ pub(super) fn is_held(args: &RunArgs) -> bool {
     let [names, mode, run] =
         ["REDLOCK_NAME", "REDLOCK_MODE", "REDLOCK_RUN"].map(|name| std::env::var(name).unwrap_or_default());
     holds(args, &names, &mode) && run.parse().is_ok_and(|run| has_started_us(Pid::from_raw(run)))
+}
+
+/// The lock ids of all that hold a lock around this one. If they have ended, nobody waits for them.
+pub(super) fn around() -> Vec<String> {
+    let ids = std::env::var("REDLOCK_LOCK_IDS").unwrap_or_default();
+    // The innermost come last.
+    let skip = ids.lines().count().saturating_sub(MOST_AROUND);
+    ids.lines().skip(skip).map(str::to_owned).collect()
 }
 
 /// An environment outlives its `run`, as `at` keeps it for its jobs: only what that one has started ends before its lease does.

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 use crate::coordinator::{Coordinator, Counter, NodeWord};
 use crate::engine::backoff::RETRY;
 use crate::engine::lease::LockName;
+use crate::engine::membership::VoteStatus;
 use crate::engine::round::{AcquireRound, Loss};
 use crate::engine::validity::votes_within;
 use crate::metrics::AttemptOutcome;
@@ -19,8 +20,10 @@ use crate::node::link::STALL_GRACE;
 
 use super::ballot::{Ballot, VoteResult, prepare};
 
-pub use super::grant::{Grant, Witness};
+pub use super::grant::Grant;
 pub use super::spec::{AcquireFailure, AcquireSpec, LineView};
+
+use super::spec::Half;
 
 /// In which order the nodes are asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,22 +61,19 @@ pub(crate) async fn finish(
     ballot: Arc<Ballot>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Tried {
-    let tried = match await_votes(coordinator, spec, &ballot, answer).await {
-        Awaited::Decided(result) => judge(coordinator, spec, &ballot, result),
-        Awaited::Deadline => Tried::Failed(AcquireFailure::Deadline),
-        Awaited::Abandoned => Tried::Abandoned,
-    };
+    let tried = await_and_judge(coordinator, spec, &ballot, answer).await;
     let outcome = match &tried {
         Tried::Granted(_) => AttemptOutcome::Granted,
         Tried::Failed(AcquireFailure::Contended { .. }) => AttemptOutcome::Contended,
         Tried::Failed(AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_)) => AttemptOutcome::NoQuorum,
         Tried::Failed(AcquireFailure::TooLate { .. }) => AttemptOutcome::TooLate,
         // A caller that found the line full tries nothing.
-        Tried::Failed(AcquireFailure::Deadline | AcquireFailure::Draining | AcquireFailure::LineFull(_)) | Tried::Abandoned => {
-            AttemptOutcome::Abandoned
-        }
+        Tried::Failed(
+            AcquireFailure::Deadline | AcquireFailure::Draining | AcquireFailure::LineFull(_) | AcquireFailure::Circle(_),
+        )
+        | Tried::Abandoned => AttemptOutcome::Abandoned,
     };
-    coordinator.metrics.attempt(outcome);
+    ballot.end(outcome);
     if ballot.inherits() && matches!(tried, Tried::Granted(_)) {
         coordinator.metrics.handed_over();
     }
@@ -87,6 +87,20 @@ pub(crate) async fn finish(
         }
     }
     tried
+}
+
+/// The same, and leaves on the nodes what is there.
+pub(super) async fn await_and_judge(
+    coordinator: &Arc<Coordinator>,
+    spec: &AcquireSpec,
+    ballot: &Arc<Ballot>,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> Tried {
+    match await_votes(coordinator, spec, ballot, answer).await {
+        Awaited::Decided(result) => judge(coordinator, spec, ballot, result),
+        Awaited::Deadline => Tried::Failed(AcquireFailure::Deadline),
+        Awaited::Abandoned => Tried::Abandoned,
+    }
 }
 
 /// Starts the clock, then posts the SETs for one of the slots that are wanted.
@@ -120,7 +134,7 @@ async fn await_votes(
 ) -> Awaited {
     let votes_end = ballot.started + votes_within(spec.ttl);
     let mut votes_timer = coordinator.env.sleep_until(votes_end);
-    let mut deadline = Box::pin(coordinator.deadline(spec.deadline));
+    let mut deadline = std::pin::pin!(coordinator.deadline(spec.deadline));
     let mut stage = VoteStage::Open;
     loop {
         // Biased: what has been received counts before any timer is looked at.
@@ -171,6 +185,9 @@ fn judge(coordinator: &Arc<Coordinator>, spec: &AcquireSpec, ballot: &Arc<Ballot
         }
         VoteResult::Quorum(token) => token,
     };
+    if let Some(failure) = has_gone(coordinator, spec, &ballot.name) {
+        return Tried::Failed(failure);
+    }
     // Read after the last reply that the grant needs, the token's included.
     let now = coordinator.env.now();
     match ballot.validity(now) {
@@ -180,6 +197,14 @@ fn judge(coordinator: &Arc<Coordinator>, spec: &AcquireSpec, ballot: &Arc<Ballot
             Tried::Granted(Grant::new(ballot.clone(), token))
         }
     }
+}
+
+/// Whether the locks of a name are in another group of nodes by now: no try here will get one.
+pub(super) fn has_gone(coordinator: &Coordinator, spec: &AcquireSpec, name: &LockName) -> Option<AcquireFailure> {
+    (!coordinator.has(name, spec.half != Half::Whole)).then(|| {
+        let said = coordinator.links.iter().map(|_| VoteStatus::Elsewhere.to_string()).collect();
+        AcquireFailure::NoQuorum(coordinator.no_quorum(said))
+    })
 }
 
 fn lost(coordinator: &Coordinator, ballot: &Ballot, loss: Loss) -> AcquireFailure {

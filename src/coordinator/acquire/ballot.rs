@@ -6,6 +6,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::coordinator::followed::FollowedVotes;
+use crate::coordinator::history::{Fate, Witness};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::designated::{Minted, TokenTo};
 use crate::coordinator::token::quorum::bucket;
@@ -18,20 +20,19 @@ use crate::engine::round::{AcquireRound, Loss, Step, TokenStep};
 use crate::engine::slots::slot_of;
 use crate::engine::validity::{self, Spent, Validity};
 use crate::metrics::AttemptOutcome;
-use crate::node::link::Link;
 use crate::node::mailbox::{Place, ReplyTo};
 use crate::node::script::BLOCK_KEY;
 use crate::node::{Heard, Op};
 
-use super::grant::{Locks, Witness};
-use super::spec::{AcquireFailure, AcquireSpec, LineView, request_hash};
+use super::grant::Locks;
+use super::spec::{About, AcquireFailure, AcquireSpec, Half, LineView, request_hash};
 
 /// Where the votes of one try are counted.
 pub(crate) struct Ballot {
     pub(crate) name: LockName,
     mode: Mode,
     owner: Option<Owner>,
-    value: LockValue,
+    pub(super) value: LockValue,
     ttl: Ttl,
     min_validity_ms: u64,
     received: Instant,
@@ -41,8 +42,12 @@ pub(crate) struct Ballot {
     /// How often in a row the lock was handed over within its line, this time included; 0: it was free.
     handovers: u32,
     /// With the quorum counter: what counts for its name.
-    bucket: Option<u16>,
+    pub(super) bucket: Option<u16>,
+    about: Arc<About>,
+    is_half: bool,
     coordinator: Arc<Coordinator>,
+    /// If somebody follows the call.
+    followed: Option<Box<FollowedVotes>>,
     this: Weak<Self>,
     state: Mutex<BallotState>,
     pub(crate) decided: Notify,
@@ -85,12 +90,37 @@ impl Ballot {
             Mode::Alone => Op::Acquire { key, value, ttl, bucket },
             Mode::Shared => Op::Join { key, value, ttl, waited_ms: whole_millis(self.started - self.received), bucket },
         });
-        let post = |node: NodeIndex| (node, links[node].post_acquire(op.clone(), self.clone(), self.started));
+        let reply_to = self.heard_by_follower(self.clone());
+        let post = |node: NodeIndex| (node, links[node].post_acquire(op.clone(), reply_to.clone(), self.started));
         self.keep_places(nodes.into_iter().map(post).collect());
     }
 
+    /// Has the value stand on all nodes, in place of what the lease was known by before: see `half`.
+    pub(super) fn stand(self: &Arc<Self>, before: &LockValue) {
+        let (key, value, before) = (self.coordinator.key(&self.name), self.value.clone(), before.clone());
+        let op = Op::Half { key, value, before, ttl: self.ttl, bucket: self.bucket, mode: self.mode };
+        let reply_to = self.heard_by_follower(self.clone());
+        let op = Arc::new(op);
+        self.coordinator.links.iter().for_each(|link| link.post(op.clone(), reply_to.clone(), self.started));
+    }
+
+    pub(super) fn heard_by_follower(&self, reply_to: Arc<dyn ReplyTo>) -> Arc<dyn ReplyTo> {
+        match &self.followed {
+            None => reply_to,
+            Some(followed) => followed.listener(&self.coordinator, reply_to, self.started),
+        }
+    }
+
+    /// The try is over.
+    pub(crate) fn end(&self, outcome: AttemptOutcome) {
+        self.coordinator.metrics.attempt(outcome);
+        if let Some(followed) = &self.followed {
+            followed.end(self.started, self.coordinator.env.now(), outcome);
+        }
+    }
+
     /// Keeps the places of releases, for as long as they may be needed.
-    fn keep_places(&self, places: Vec<(NodeIndex, Option<Place>)>) {
+    pub(super) fn keep_places(&self, places: Vec<(NodeIndex, Option<Place>)>) {
         let state = &mut *self.lock();
         if !state.round.is_given_up() {
             places.into_iter().for_each(|(node, place)| state.places[node] = place);
@@ -108,15 +138,24 @@ impl Ballot {
                 }
             }
             Step::GiveUp(loss) => self.conclude(VoteResult::Lost(loss)),
-            // The ballot is alive: the caller of this holds it.
-            Step::Grant => match (&self.coordinator.counter, self.this.upgrade()) {
-                (Counter::Designated(fence), Some(this)) => fence.request(this),
-                (Counter::Quorum, Some(this)) => {
-                    let count = self.lock().counts.as_mut().map(TokenCount::on_quorum);
-                    count.into_iter().for_each(|count| this.count(count));
+            Step::Grant => {
+                if let Some(followed) = &self.followed {
+                    followed.have_quorum(self.coordinator.env.now());
                 }
-                (_, None) => {}
-            },
+                self.fetch_token();
+            }
+        }
+    }
+
+    fn fetch_token(&self) {
+        // The ballot is alive: the caller of this holds it.
+        match (&self.coordinator.counter, self.this.upgrade()) {
+            (Counter::Designated(fence), Some(this)) => fence.request(this),
+            (Counter::Quorum, Some(this)) => {
+                let count = self.lock().counts.as_mut().map(TokenCount::on_quorum);
+                count.into_iter().for_each(|count| this.count(count));
+            }
+            (_, None) => {}
         }
     }
 
@@ -243,15 +282,15 @@ impl Locks for Ballot {
     }
 
     fn delivered(&self, token: Option<Token>, witness: Option<&dyn Witness>) {
+        let id = self.lock_id(token);
         if let Some(witness) = witness {
-            witness.sees(&self.lock_id(token), self.ttl, self.owner.as_ref());
+            let now = self.coordinator.env.now();
+            let (ttl, owner, waited) = (self.ttl, self.owner.as_ref(), now.saturating_duration_since(self.received));
+            let fate = Fate::Granted { ttl, owner, waited, handed_over: self.inherits() };
+            self.coordinator.tell(&id, fate, now, witness);
         }
         self.lock().places.fill_with(|| None);
-        // It says of one holder that others are kept out by it.
-        if self.mode == Mode::Alone {
-            let ends = self.started + self.ttl.as_duration();
-            self.coordinator.ledger.note(&self.lock_id(token), self.started, ends, self.handovers);
-        }
+        self.coordinator.on_granted(&id, (self.started, self.ttl), self.handovers, &self.about);
     }
 
     fn started(&self) -> Instant {
@@ -281,6 +320,10 @@ impl Locks for Ballot {
 impl ReplyTo for Ballot {
     fn on_sending(&self, node: NodeIndex) -> bool {
         self.lock().round.on_sending(node)
+    }
+
+    fn is_half(&self) -> bool {
+        self.is_half
     }
 
     fn on_reply(&self, node: NodeIndex, reply: Reply, heard: Option<Heard>) {
@@ -343,28 +386,6 @@ impl ReplyTo for Told {
     }
 }
 
-/// A lock on its way from its holder to a waiter: one operation on each node is the end of the one
-/// lease, and a vote for the other.
-struct HandOver {
-    ballot: Arc<Ballot>,
-    release: Arc<dyn ReplyTo>,
-}
-
-impl ReplyTo for HandOver {
-    fn on_sending(&self, node: NodeIndex) -> bool {
-        self.ballot.on_sending(node)
-    }
-
-    fn for_release(&self) -> Option<Arc<dyn ReplyTo>> {
-        Some(self.release.clone())
-    }
-
-    fn on_reply(&self, node: NodeIndex, reply: Reply, heard: Option<Heard>) {
-        self.release.on_reply(node, reply.clone(), heard);
-        self.ballot.on_reply(node, reply, heard);
-    }
-}
-
 /// The release of a ballot that was given up. A refusal that arrives before it is sent makes it needless.
 struct Cleanup(Arc<Ballot>);
 
@@ -374,25 +395,6 @@ impl ReplyTo for Cleanup {
     }
 
     fn on_reply(&self, _: NodeIndex, _: Reply, _: Option<Heard>) {}
-}
-
-/// For a lock that is being released: posts what both ends the lease of `old` and is a vote for the waiter, the
-/// `handovers`th time in a row. The replies go to `release` too.
-pub(crate) fn hand_over(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireSpec,
-    (name, old): (&LockName, &LockValue),
-    handovers: u32,
-    release: &Arc<impl ReplyTo + 'static>,
-) -> Arc<Ballot> {
-    let ballot = prepare(coordinator, spec, name.clone(), AcquireRound::new(coordinator.settings.quorum), handovers);
-    let (key, wake) = (coordinator.key(name), coordinator.wake_up());
-    let (old, new) = (old.clone(), ballot.value.clone());
-    let op = Arc::new(Op::HandOver { key, old, new, ttl: spec.ttl, bucket: ballot.bucket, wake });
-    let reply_to = Arc::new(HandOver { ballot: ballot.clone(), release: release.clone() });
-    let post = |link: &Arc<Link>| link.post_acquire(op.clone(), reply_to.clone(), ballot.started);
-    ballot.keep_places(coordinator.links.iter().map(post).enumerate().collect());
-    ballot
 }
 
 /// A ballot for one of the slots that are wanted, whose clock runs, before anything is posted.
@@ -409,7 +411,12 @@ pub(crate) fn prepare(
         name: slot,
         mode: spec.mode,
         owner: spec.owner.clone(),
-        value: LockValue::new(coordinator.env.secret(), request_key(coordinator, spec), spec.owner.as_ref()),
+        value: match &spec.half {
+            Half::Second(value) => value.clone(),
+            Half::Whole | Half::First => {
+                LockValue::new(coordinator.env.secret(), request_key(coordinator, spec), spec.owner.as_ref())
+            }
+        },
         ttl: spec.ttl,
         min_validity_ms: spec.min_validity_ms,
         received: spec.received,
@@ -418,7 +425,10 @@ pub(crate) fn prepare(
         sleeps: coordinator.sleeps(),
         handovers,
         bucket,
+        about: spec.about.clone(),
+        is_half: spec.half != Half::Whole,
         coordinator: coordinator.clone(),
+        followed: FollowedVotes::of(&spec.trace),
         this: this.clone(),
         state: Mutex::new(BallotState {
             round,

@@ -10,22 +10,20 @@ use futures::future::{BoxFuture, join, join_all};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::coordinator::ask::Question;
+use crate::coordinator::history::{Fate, Witness};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::token::quorum::bucket;
 use crate::coordinator::{Coordinator, Counter, NodeWord};
 use crate::engine::backoff::RETRY;
 use crate::engine::bundle::Key;
 use crate::engine::fencing::Token;
-use crate::engine::lease::{LockName, Mode};
+use crate::engine::lease::LockName;
 use crate::engine::reply::WhyKind;
-use crate::engine::round::{LeaseRound, Verdict};
 use crate::engine::slots::slot_of;
 use crate::engine::validity::{self, Spent, Validity};
-use crate::node::Op;
 
-use super::grant::{Grant, Locks, Witness};
-use super::spec::{AcquireFailure, AcquireSpec, LineView, digest};
+use super::attempt;
+use super::grant::{Grant, Locks};
+use super::spec::{AcquireFailure, AcquireSpec, Demand, Half, LineView, digest};
 
 /// Locks of a caller that does not know of them yet: dropped before, they are given back.
 struct Several {
@@ -85,17 +83,18 @@ impl Locks for Several {
     }
 
     fn delivered(&self, token: Option<Token>, witness: Option<&dyn Witness>) {
-        let (id, ends) = (self.lock_id(token), self.started + self.spec.ttl.as_duration());
+        let id = self.lock_id(token);
         self.parts.iter().for_each(|part| part.is_delivered.store(true, Ordering::Relaxed));
         for part in id.parts().into_iter().flatten() {
             // Others are told the token that the holder has.
             self.coordinator.ledger.forget(&part);
-            if part.mode == Mode::Alone {
-                self.coordinator.ledger.note(&part, self.started, ends, 0);
-            }
+            self.coordinator.on_granted(&part, (self.started, self.spec.ttl), 0, &self.spec.about);
         }
         if let Some(witness) = witness {
-            witness.sees(&id, self.spec.ttl, self.spec.owner.as_ref());
+            let (now, owner) = (self.coordinator.now(), self.spec.owner.as_ref());
+            let waited = now.saturating_duration_since(self.spec.received);
+            let fate = Fate::Granted { ttl: self.spec.ttl, owner, waited, handed_over: false };
+            self.coordinator.tell(&id, fate, now, witness);
         }
     }
 
@@ -165,7 +164,8 @@ impl Collecting<'_> {
                 },
                 Err(failure) => failure,
             };
-            let is_over = || self.spec.wait.is_zero() || self.coordinator.now() >= self.wait_ends;
+            let has_gone = || attempt::has_gone(self.coordinator, self.spec, &self.spec.name).is_some();
+            let is_over = || self.spec.wait.is_zero() || self.coordinator.now() >= self.wait_ends || has_gone();
             if matches!(failure, AcquireFailure::Deadline | AcquireFailure::Draining) || is_over() {
                 return Err(failure);
             }
@@ -223,8 +223,8 @@ impl Collecting<'_> {
         if mutant!("bundle-trusts-what-it-kept") {
             return Ok(());
         }
-        let now = self.coordinator.now();
-        let renewals = join_all(kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, now))).await;
+        let demand = Demand { received: self.coordinator.now(), is_half: self.spec.half != Half::Whole };
+        let renewals = join_all(kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, demand))).await;
         let lost = renewals.iter().position(|lease| lease.as_ref().is_ok_and(|lease| !lease.held));
         if let Some(lost) = lost {
             let name = kept[lost].id.name.clone();
@@ -268,21 +268,13 @@ impl Collecting<'_> {
         let Some(highest) = highest else { return Ok(Err(WhyKind::NotAwaited)) };
         if matches!(self.coordinator.counter, Counter::Quorum) && !mutant!("bundle-token-is-not-told") {
             let behind = kept.iter().filter(|part| part.token != Ok(highest));
-            let told = join_all(behind.map(|part| self.tell(part, highest))).await;
+            let told = join_all(behind.map(|part| self.coordinator.raise_to(&part.id, highest))).await;
             if !told.into_iter().all(|told| told) {
                 let said = "a quorum granted all, but could not be brought to one number".to_owned();
                 return Err(AcquireFailure::NoToken(NodeWord { node: "quorum counter".into(), said }));
             }
         }
         Ok(Ok(highest))
-    }
-
-    async fn tell(&self, part: &Part, token: Token) -> bool {
-        let question = Arc::new(Question::new(LeaseRound::new(self.coordinator.settings.quorum)));
-        let (key, value) = (self.coordinator.key(&part.id.name), part.id.value.clone());
-        let op = Op::RaiseBucket { key, value, bucket: bucket(part.id.name.as_str()), token: token.get() };
-        self.coordinator.ask(&question, self.coordinator.now(), op);
-        question.answer().await == Verdict::Held
     }
 }
 

@@ -1,13 +1,14 @@
 //! What a caller gets who got a lock: until the answer has reached it, the lease can be given up without a word.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::coordinator::history::Witness;
 use crate::coordinator::lock_id::LockId;
 use crate::engine::fencing::Token;
-use crate::engine::lease::{Owner, Ttl};
 use crate::engine::reply::WhyKind;
 use crate::engine::validity::Validity;
 
@@ -18,7 +19,7 @@ pub struct Grant {
     locks: Arc<dyn Locks>,
     /// The token, or why there is none.
     pub token: Result<Token, WhyKind>,
-    delivered: bool,
+    delivered: AtomicBool,
     witness: Option<Box<dyn Witness>>,
 }
 
@@ -36,28 +37,22 @@ pub(crate) trait Locks: Send + Sync {
     /// See [`Grant::held`].
     fn held(&self) -> AcquireFailure;
 
-    /// From now on the lease is the client's.
+    /// From now on the lease is the client's. Without a witness it is a part of another one, and nothing is told.
     fn delivered(&self, token: Option<Token>, witness: Option<&dyn Witness>);
 
     /// The caller is gone: it is given up, and the next in line tries.
     fn abandon(&self);
 }
 
-/// Is told of leases that have reached their holders.
-pub trait Witness: Send + Sync {
-    /// Of one, that lasts for so long if it is not renewed.
-    fn sees(&self, id: &LockId, ttl: Ttl, owner: Option<&Owner>);
-}
-
 impl Grant {
     /// Of what has a quorum, and enough time left.
     pub(crate) fn new(locks: Arc<dyn Locks>, token: Result<Token, WhyKind>) -> Self {
-        Self { locks, token, delivered: false, witness: None }
+        Self { locks, token, delivered: false.into(), witness: None }
     }
 
-    /// The same, of which `witness` is told when it has been delivered.
-    pub fn witnessed_by(mut self, witness: Option<impl Witness + 'static>) -> Self {
-        self.witness = witness.map(|witness| Box::new(witness) as Box<dyn Witness>);
+    /// The same for a caller: when it has been delivered, that is told, and `witness` too.
+    pub fn witnessed_by(mut self, witness: impl Witness + 'static) -> Self {
+        self.witness = Some(Box::new(witness));
         self
     }
 
@@ -81,16 +76,26 @@ impl Grant {
         self.locks.held()
     }
 
+    /// It is a part of a lease that its client has already: nothing takes it back.
+    pub(crate) fn stands(self) {
+        self.delivered.store(true, Ordering::Relaxed);
+    }
+
     /// The answer has been written: from now on the lease is the client's.
-    pub fn delivered(mut self) {
-        self.delivered = true;
-        self.locks.delivered(self.token.as_ref().ok().copied(), self.witness.as_deref());
+    pub fn delivered(self) {
+        self.told(self.token.as_ref().ok().copied(), self.witness.as_deref());
+    }
+
+    /// The same of one that is a part of another, with its token.
+    pub(crate) fn told(&self, token: Option<Token>, witness: Option<&dyn Witness>) {
+        self.delivered.store(true, Ordering::Relaxed);
+        self.locks.delivered(token, witness);
     }
 }
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        if !self.delivered {
+        if !self.delivered.load(Ordering::Relaxed) {
             self.locks.abandon();
         }
     }

@@ -2,12 +2,14 @@
 //! one. A lock that is released through this proxy is handed over to the head; else the head tries again when others tell that
 //! they have released it, when the holder's keys end, and now and then.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
+use crate::engine::circles::Circle;
 use crate::engine::lease::{LockName, Mode};
 use crate::engine::line::{Full, Lines, Next, Ticket};
 use crate::engine::slots::slot_of;
@@ -62,6 +64,8 @@ struct Calls {
     heard: Heard,
     /// The slot that was released last, of those that it may have.
     freed: Option<u32>,
+    /// It waits in a circle, and is to go.
+    refused: Option<Arc<Circle>>,
     /// It has left.
     gone: bool,
 }
@@ -134,6 +138,12 @@ impl Waiter {
         !calls.gone
     }
 
+    /// Ends its wait.
+    pub fn refuse(&self, circle: Arc<Circle>) {
+        self.calls().refused = Some(circle);
+        self.woken.notify_one();
+    }
+
     /// A slot of what it waits for is free, or will be.
     pub fn is_freed(&self, slot: u32) {
         if self.spec.slots > 1 && slot < self.spec.slots {
@@ -155,14 +165,16 @@ impl Waiter {
 pub(crate) struct WaitingRoom {
     lines: Mutex<Lines<Arc<Waiter>, News>>,
     epoch: Instant,
+    /// How many in line say that they hold something meanwhile.
+    pub(super) holding: AtomicUsize,
 }
 
 impl WaitingRoom {
     pub fn new(longest_line: usize, now: Instant) -> Self {
-        Self { lines: Mutex::new(Lines::new(longest_line)), epoch: now }
+        Self { lines: Mutex::new(Lines::new(longest_line)), epoch: now, holding: AtomicUsize::new(0) }
     }
 
-    fn lines(&self) -> MutexGuard<'_, Lines<Arc<Waiter>, News>> {
+    pub(super) fn lines(&self) -> MutexGuard<'_, Lines<Arc<Waiter>, News>> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -171,15 +183,19 @@ impl WaitingRoom {
     pub fn on_release(&self, name: &LockName, has_had_enough: bool) -> Next<Arc<Waiter>> {
         let has_had_enough = has_had_enough && !mutant!("handovers-without-limit");
         let mut lines = self.lines();
-        let (mut next, mut slot) = (lines.on_release(name, has_had_enough), 0);
+        let (mut next, mut slot) = (lines.on_release(name, 0, has_had_enough), 0);
         if let (Next::Empty, Some((semaphore, of_it))) = (&next, semaphore_of(&lines, name)) {
-            let may_have = |head: &Arc<Waiter>| of_it < head.spec.slots || mutant!("handover-beyond-the-slots");
-            (next, slot) = (lines.on_release_if(&semaphore, has_had_enough, may_have), of_it);
+            (next, slot) = (lines.on_release(&semaphore, of_it, has_had_enough), of_it);
         }
-        if let Next::Trying(head) | Next::Yields(head) = &next {
-            head.is_freed(slot);
+        if let Next::Yields(heir) = &next {
+            heir.is_freed(slot);
         }
         next
+    }
+
+    /// A slot that was given back when nobody here waited for one: for a caller who wants one of so many.
+    pub fn take_spare(&self, semaphore: &LockName, slots: u32) -> Option<u32> {
+        self.lines().take_spare(semaphore, slots)
     }
 
     /// Whether a name has waiters.
@@ -249,7 +265,7 @@ impl WaitingRoom {
     }
 }
 
-/// The semaphore that a name may be a slot of, if anybody waits for anything.
+/// The semaphore that a name may be a slot of, if there can be any.
 fn semaphore_of(lines: &Lines<Arc<Waiter>, News>, name: &LockName) -> Option<(LockName, u32)> {
     if lines.is_idle() {
         return None;
@@ -285,9 +301,12 @@ impl InLine {
         let waiter = Arc::new(Waiter { spec: spec.clone(), woken: Notify::new(), calls: Mutex::default() });
         let (ticket, is_first) = {
             let mut lines = coordinator.waiting.lines();
-            let ticket = lines.join(&spec.name, waiter.clone(), spec.mode)?;
+            let ticket = lines.join(&spec.name, waiter.clone(), spec.mode, spec.slots)?;
             (ticket, lines.len(&spec.name) == 1)
         };
+        if !spec.about.holds.is_empty() {
+            coordinator.waiting.holding.fetch_add(1, Ordering::Relaxed);
+        }
         if is_first || spec.slots > 1 {
             coordinator.listen_for(&spec.name, spec.slots);
         }
@@ -324,6 +343,16 @@ impl InLine {
         self.waiter.calls().handed.take()
     }
 
+    /// Begins an attempt with a slot that nobody wanted, if there is one.
+    pub fn try_spare(&self) -> Option<u32> {
+        if self.waiter.spec.slots > 1 { self.lines().try_spare(self.name(), self.ticket) } else { None }
+    }
+
+    /// Those with whom it waits in a circle, if it is to go.
+    pub fn take_refusal(&self) -> Option<Arc<Circle>> {
+        self.waiter.calls().refused.take()
+    }
+
     /// The slot that it heard of last.
     pub fn take_freed(&self) -> Option<u32> {
         self.waiter.calls().freed.take()
@@ -341,7 +370,7 @@ impl InLine {
 
     /// It is about to ask the nodes: nothing is handed over to it meanwhile. `false`: something is being handed over already.
     pub fn tries(&self) -> bool {
-        self.lines().on_try(self.name())
+        self.lines().on_try(self.name(), self.ticket)
     }
 
     /// It has asked in vain, or what was handed over did not arrive. What it was told is news for those behind it, unless it
@@ -350,7 +379,7 @@ impl InLine {
         let is_news = matches!(failure, AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_));
         let AcquireSpec { slots, mode, .. } = self.waiter.spec;
         let news = is_news.then(|| News { failure: failure.clone(), slots, mode, at: self.coordinator.now() });
-        self.lines().on_failure(self.name(), news);
+        self.lines().on_failure(self.name(), self.ticket, news);
     }
 
     /// It has got the lock: the next in line need not ask whether it is free. Of a semaphore other slots may be, and others may share what it shares.
@@ -359,12 +388,15 @@ impl InLine {
         let AcquireSpec { slots, mode, .. } = self.waiter.spec;
         let keeps_others_out = slots == 1 && mode == Mode::Alone;
         let news = keeps_others_out.then(|| News { failure: grant.held(), slots, mode, at });
-        self.lines().on_grant(self.name(), news, at - waiting.epoch);
+        self.lines().on_grant(self.name(), self.ticket, news, at - waiting.epoch);
     }
 }
 
 impl Drop for InLine {
     fn drop(&mut self) {
+        if !self.waiter.spec.about.holds.is_empty() {
+            self.coordinator.waiting.holding.fetch_sub(1, Ordering::Relaxed);
+        }
         let ((next, others), is_empty) = {
             let mut lines = self.lines();
             (lines.leave(self.name(), self.ticket), lines.len(self.name()) == 0)

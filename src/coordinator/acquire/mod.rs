@@ -8,7 +8,7 @@ use crate::coordinator::Coordinator;
 use crate::engine::lease::LockValue;
 use crate::engine::validity::{self, Spent};
 
-use attempt::{Manner, Tried, finish, open};
+use attempt::{Manner, open};
 use grant::Grant;
 use spec::{AcquireFailure, AcquireSpec, LineView, request_hash};
 
@@ -16,10 +16,13 @@ pub mod attempt;
 pub mod ballot;
 pub mod bundle;
 pub mod grant;
+mod half;
+pub(crate) mod handover;
 pub mod line;
 mod mark;
 mod slots;
 pub mod spec;
+mod told;
 mod wait;
 
 /// Tries until the lock is granted, the wait is over, or the caller is gone.
@@ -28,19 +31,28 @@ pub(crate) async fn run(
     spec: AcquireSpec,
     mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) {
-    let outcome = if let Some(several) = &spec.bundle {
+    let may_have_a_slot = spec.slots > 1 && spec.is_retry();
+    let slot = if may_have_a_slot { Box::pin(slots::had_before(&coordinator, &spec, &mut answer)).await } else { None };
+    let outcome = if let Some(grant) = slot {
+        Some(Ok(grant))
+    } else if let Some(several) = &spec.bundle {
         Box::pin(bundle::run(&coordinator, &spec, several, &mut answer)).await
     } else if spec.wait.is_zero() {
         let mut outcome = match hint(&coordinator, &spec) {
             Some(held) => Some(Err(held)),
-            None => one_try(&coordinator, &spec, &mut answer).await.outcome(),
+            None => {
+                let slot = slots::first_slot(&coordinator, &spec, None);
+                let ballot = open(&coordinator, &spec, slot, Manner::AllAtOnce);
+                slots::finish(&coordinator, &spec, ballot, &mut answer).await.outcome()
+            }
         };
         if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
             *line = coordinator.waiting.view(&spec.name);
         }
         outcome
     } else {
-        wait::wait(&coordinator, &spec, &mut answer).await
+        // Else every try has room for a wait, and is copied with it.
+        Box::pin(wait::wait(&coordinator, &spec, &mut answer)).await
     };
     if let Some(outcome) = outcome {
         // A grant that comes back because its caller is gone is dropped here, and so released.
@@ -72,18 +84,4 @@ fn hint(coordinator: &Coordinator, spec: &AcquireSpec) -> Option<AcquireFailure>
         line: LineView::default(),
         name: None,
     })
-}
-
-async fn one_try(
-    coordinator: &Arc<Coordinator>,
-    spec: &AcquireSpec,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Tried {
-    let slot = slots::first_slot(coordinator, spec, None);
-    let tried = finish(coordinator, spec, open(coordinator, spec, slot, Manner::AllAtOnce), answer).await;
-    if spec.slots == 1 {
-        return tried;
-    }
-    // Kept apart: callers of plain locks need no room for it.
-    Box::pin(slots::try_the_others(coordinator, spec, tried, answer)).await
 }

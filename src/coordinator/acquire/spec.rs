@@ -8,8 +8,12 @@ use tokio::time::Instant;
 
 use crate::coordinator::{NoQuorum, NodeWord};
 use crate::engine::bundle::Key;
-use crate::engine::lease::{LockName, Mode, Owner, Ttl};
+use crate::engine::circles::Circle;
+use crate::engine::lease::{LockName, LockValue, Mode, Owner, Ttl};
 use crate::engine::line::Full;
+use crate::trace::Trace;
+
+pub use crate::coordinator::about::About;
 
 /// What a caller wants; every field is within its bounds.
 #[derive(Clone, Debug)]
@@ -38,9 +42,47 @@ pub struct AcquireSpec {
     pub deadline: Option<Instant>,
     /// If several locks are wanted: all of them.
     pub bundle: Option<Arc<[Key]>>,
+    /// What it says of itself.
+    pub about: Arc<About>,
+    /// Who follows the call.
+    pub trace: Trace,
+    /// Whether it has to be had in two groups of nodes.
+    pub half: Half,
+}
+
+/// While a lock is on its way from one group of nodes to another, to have it takes both (protocol section 12).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Half {
+    /// It is in one group.
+    #[default]
+    Whole,
+    /// What is had first, where it was.
+    First,
+    /// The same value, where it will be.
+    Second(LockValue),
+}
+
+/// What is asked about a lease, apart from the lease.
+#[derive(Clone, Copy, Debug)]
+pub struct Demand {
+    /// When the request came.
+    pub received: Instant,
+    /// Its lock is on its way from one group of nodes to another: the other one is asked, too.
+    pub is_half: bool,
+}
+
+impl From<Instant> for Demand {
+    fn from(received: Instant) -> Self {
+        Self { received, is_half: false }
+    }
 }
 
 impl AcquireSpec {
+    /// Whether an earlier try of the same request may have it.
+    pub(crate) fn is_retry(&self) -> bool {
+        self.request.as_ref().is_some_and(|(_, attempt)| *attempt > 1)
+    }
+
     /// What its caller named.
     pub fn names(&self) -> impl Iterator<Item = &LockName> {
         let (one, several) = match &self.bundle {
@@ -84,6 +126,8 @@ pub enum AcquireFailure {
         /// What the lease would have lasted.
         ttl: Ttl,
     },
+    /// It waits for others who wait for it, and goes so that they can go on.
+    Circle(Arc<Circle>),
     /// The client's deadline passed.
     Deadline,
     /// The proxy is shutting down.

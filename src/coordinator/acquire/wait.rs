@@ -8,8 +8,11 @@ use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
 use crate::engine::backoff::{Backoff, RETRY};
+use crate::engine::lease::LockName;
+use crate::engine::slots::slot_name;
 use crate::engine::validity;
 use crate::metrics::WakeCause;
+use crate::trace::Part;
 
 use super::attempt::{self, Manner, Tried};
 use super::ballot::Ballot;
@@ -46,8 +49,37 @@ pub(crate) async fn wait(
     if let Some(Err(AcquireFailure::Contended { line: view, .. })) = &mut outcome {
         *view = line.view();
     }
-    coordinator.metrics.wait_ends(coordinator.env.now() - spec.received);
+    let now = coordinator.env.now();
+    let waited = now - spec.received;
+    coordinator.metrics.wait_ends(waited);
+    if let Some(recorder) = spec.trace.recorder() {
+        let until = if let Some(Ok(grant)) = &outcome { grant.started() } else { now };
+        recorder.ended(Part::Line, spec.received, until);
+    }
+    if !matches!(outcome, Some(Ok(_))) {
+        // Who wants all that is below a name waits for that name.
+        let name = spec.name.top().and_then(|top| LockName::new(top).ok());
+        let why =
+            outcome.as_ref().and_then(|outcome| outcome.as_ref().err()).map_or("it waited no longer".to_owned(), in_short);
+        coordinator.tell_refused(name.as_ref().unwrap_or(&spec.name), spec.owner.as_ref(), waited, &why);
+    }
     outcome
+}
+
+/// Why a wait was in vain.
+fn in_short(failure: &AcquireFailure) -> String {
+    match failure {
+        AcquireFailure::Contended { owner: Some(owner), .. } => return format!("{} had it", owner.as_str()),
+        AcquireFailure::Contended { .. } => "another caller had it",
+        AcquireFailure::LineFull(_) => "too many waited already",
+        AcquireFailure::NoQuorum(_) => "too few nodes answered",
+        AcquireFailure::NoToken(_) => "there was no fencing token",
+        AcquireFailure::TooLate { .. } => "the nodes answered too late",
+        AcquireFailure::Deadline => "its time was over",
+        AcquireFailure::Circle(_) => "it waited for others who waited for it",
+        AcquireFailure::Draining => "this proxy shut down",
+    }
+    .to_owned()
 }
 
 /// Waits for its turn, and then tries whenever the lock may be free.
@@ -65,15 +97,19 @@ async fn stand_in_line(
         if answer.is_closed() {
             return None;
         }
+        if let Some(failure) = attempt::has_gone(coordinator, spec, &spec.name) {
+            return Some(Err(failure));
+        }
         let until = match next(coordinator, spec, line, &mut patience) {
             Next::Wait(until) => until,
             Next::Over(failure) => return Some(Err(failure)),
             Next::Try(ballot) => {
                 let inherits = ballot.inherits();
-                let mut tried = attempt::finish(coordinator, spec, ballot, answer).await;
-                if spec.slots > 1 {
-                    tried = Box::pin(slots::try_the_others(coordinator, spec, tried, answer)).await;
-                }
+                // Whoever is behind others looks for no other slot: it would be theirs.
+                let tried = match line.has_turn() {
+                    true => slots::finish(coordinator, spec, ballot, answer).await,
+                    false => attempt::finish(coordinator, spec, ballot, answer).await,
+                };
                 let failure = match tried {
                     Tried::Granted(grant) => {
                         line.granted(&grant);
@@ -189,6 +225,12 @@ enum Next {
 fn next(coordinator: &Arc<Coordinator>, spec: &AcquireSpec, line: &InLine, patience: &mut Patience) -> Next {
     if let Some(ballot) = line.take_handed() {
         return Next::Try(ballot);
+    }
+    if let Some(circle) = line.take_refusal() {
+        return Next::Over(AcquireFailure::Circle(circle));
+    }
+    if let Some(slot) = line.try_spare() {
+        return Next::Try(attempt::open(coordinator, spec, slot_name(&spec.name, slot), Manner::AllAtOnce));
     }
     if !line.has_turn() && !mutant!("all-in-line-try") {
         // Those before it have not got it either.

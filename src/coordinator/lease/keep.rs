@@ -47,8 +47,8 @@ impl Coordinator {
         let op = Op::Keep { key: self.key(&id.name), value: id.value.clone(), keeper, ms: keep_ms + drift_ms };
         self.ask(&question, self.env.now(), op);
         let verdict = question.answer().await;
-        // What was revoked is free when its holder gives it back.
-        let is_done = self.is_held(verdict, &question)? || self.free_revoked(id).await?;
+        // Who has let others in keeps nobody out, and what was revoked is free when its holder gives it back.
+        let is_done = self.is_held(verdict, &question)? || self.stop_sharing(id).await? || self.free_revoked(id).await?;
         Ok(if is_done { Released::Released } else { Released::NotHeld })
     }
 }

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::coordinator::acquire::ballot;
+use crate::coordinator::acquire::handover::hand_over;
 use crate::coordinator::acquire::line::{self, Waiter, WakeReason};
 use crate::coordinator::ask::Question;
+use crate::coordinator::history::Fate;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::engine::lease::{Mode, Ttl};
@@ -16,12 +17,13 @@ use crate::engine::quorum::NodeIndex;
 use crate::engine::reply::Reply;
 use crate::engine::round::{LeaseRound, Verdict};
 use crate::engine::validity::Validity;
+use crate::metrics::LossReason;
 use crate::node::mailbox::ReplyTo;
 use crate::node::{Channel, Heard, Op};
 
 mod keep;
 mod renewal;
-pub(super) mod several;
+pub(crate) mod several;
 mod shared;
 
 pub(super) use renewal::Renewals;
@@ -37,6 +39,16 @@ pub enum Released {
     NotHeld,
 }
 
+impl Released {
+    /// What that says of the lease.
+    pub fn fate(self) -> Fate<'static> {
+        match self {
+            Self::Released => Fate::Released,
+            Self::NotHeld => Fate::ReleasedTooLate,
+        }
+    }
+}
+
 /// What became of a renewal or a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
@@ -50,6 +62,17 @@ pub struct Lease {
     pub served_for: Duration,
 }
 
+impl Lease {
+    /// What a renewal says of it.
+    pub fn fate(&self) -> Fate<'static> {
+        match self {
+            Self { held: true, .. } => Fate::Renewed,
+            Self { revoked: true, .. } => Fate::Lost(LossReason::Revoked.as_str()),
+            Self { .. } => Fate::Lost(LossReason::NotHeldByQuorum.as_str()),
+        }
+    }
+}
+
 /// A lease that is to go on as another one.
 pub struct Adoption {
     /// As it has been known.
@@ -58,6 +81,18 @@ pub struct Adoption {
     pub new: LockId,
     /// How long it shall last from now on.
     pub ttl: Ttl,
+}
+
+impl Adoption {
+    /// One for each of its locks, if it has several.
+    pub(crate) fn parts(&self) -> Option<Vec<Self>> {
+        Some(self.old.parts()?.into_iter().zip(self.new.parts()?).map(|(old, new)| Self { old, new, ttl: self.ttl }).collect())
+    }
+
+    /// What has become of these.
+    pub(crate) fn becomes(&mut self, parts: Vec<Self>) {
+        self.new = self.new.with(parts.into_iter().map(|part| part.new).collect());
+    }
 }
 
 /// A release, and who gets the lock after it.
@@ -164,7 +199,7 @@ impl Coordinator {
     }
 
     /// The same of a lease that nobody has been told of. What can not be deleted now ends with its TTL.
-    pub(super) fn let_go(self: &Arc<Self>, id: &LockId) {
+    pub fn let_go(self: &Arc<Self>, id: &LockId) {
         self.renewals.released(&id.value);
         match id.mode {
             Mode::Shared => drop(self.post_leaving(id)),
@@ -203,7 +238,7 @@ impl Coordinator {
             state: Mutex::new(Yielding { head, others_wait: false }),
         });
         if let Next::Heir(heir) = next {
-            line::hand(&heir, ballot::hand_over(self, &heir.spec, (&id.name, &id.value), handovers + 1, &releasing));
+            line::hand(&heir, hand_over(self, &heir.spec, (&id.name, &id.value), handovers + 1, &releasing));
             return releasing;
         }
         let (key, wake) = (self.key(&id.name), self.wake_up());

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::coordinator::acquire::spec::digest;
+use crate::coordinator::acquire::spec::{Demand, digest};
 use crate::coordinator::ask::Question;
 use crate::coordinator::lease_id::revoked as revoked_value;
 use crate::coordinator::lock_id::LockId;
@@ -79,6 +79,7 @@ struct Renewal {
     id: LockId,
     ttl: Ttl,
     posted: Instant,
+    is_half: bool,
 }
 
 impl Drop for Renewal {
@@ -115,6 +116,10 @@ impl Renewal {
 }
 
 impl ReplyTo for Renewal {
+    fn is_half(&self) -> bool {
+        self.is_half
+    }
+
     fn on_reply(&self, node: NodeIndex, reply: Reply, heard: Option<Heard>) {
         let names = heard.and_then(|heard| heard.vote).unwrap_or_default().names;
         self.question.with(|asked| asked.round.names(node, names));
@@ -136,54 +141,52 @@ impl ReplyTo for Renewal {
 
 impl Coordinator {
     /// Lets the TTL of a lease count from now.
-    pub async fn renew(self: &Arc<Self>, id: &LockId, ttl: Ttl, received: Instant) -> Result<Lease, NoQuorum> {
+    pub async fn renew(self: &Arc<Self>, id: &LockId, ttl: Ttl, demand: impl Into<Demand>) -> Result<Lease, NoQuorum> {
+        let demand = demand.into();
         match id.parts() {
-            None => self.renew_one(id, ttl, received).await,
-            Some(parts) => all_stand(join_all(parts.iter().map(|part| self.renew_one(part, ttl, received))).await),
+            None => self.renew_one(id, ttl, demand).await,
+            Some(parts) => all_stand(join_all(parts.iter().map(|part| self.renew_one(part, ttl, demand))).await),
         }
     }
 
-    async fn renew_one(self: &Arc<Self>, id: &LockId, ttl: Ttl, received: Instant) -> Result<Lease, NoQuorum> {
-        let lease = self.renew_as_it_is(id, ttl, received).await?;
-        let is_shared = !lease.held && id.mode == Mode::Alone && self.shares(&id.name, id.value.clone()).await;
+    async fn renew_one(self: &Arc<Self>, id: &LockId, ttl: Ttl, demand: Demand) -> Result<Lease, NoQuorum> {
+        let lease = self.renew_as_it_is(id, ttl, demand).await?;
+        let is_shared = !lease.held && id.mode == Mode::Alone && self.shares(&id.name, id.value.clone()).await?;
         // Its holder has let others in since it got this lock id.
-        if is_shared { self.renew_as_it_is(&id.shared(), ttl, received).await } else { Ok(lease) }
+        if is_shared { self.renew_as_it_is(&id.shared(), ttl, demand).await } else { Ok(lease) }
     }
 
-    async fn renew_as_it_is(self: &Arc<Self>, id: &LockId, ttl: Ttl, received: Instant) -> Result<Lease, NoQuorum> {
+    async fn renew_as_it_is(self: &Arc<Self>, id: &LockId, ttl: Ttl, demand: Demand) -> Result<Lease, NoQuorum> {
         let key = self.key(&id.name);
         let op = Op::renew(id.mode, key, id.value.clone(), ttl);
-        self.prolong(id, ttl, received, self.handovers(id), op).await
+        self.prolong(id, ttl, demand, self.handovers(id), op).await
     }
 
     /// Lets a lease go on as another one: what is done with the lock id that it had has no effect any more. Nothing is deleted
     /// if that fails: its holder keeps the validity that it had.
-    pub async fn adopt(self: &Arc<Self>, adoption: &mut Adoption, received: Instant) -> Result<Lease, NoQuorum> {
-        let (Some(old), Some(new)) = (adoption.old.parts(), adoption.new.parts()) else {
-            return self.adopt_one(adoption, received).await;
-        };
-        let ttl = adoption.ttl;
-        let mut parts: Vec<Adoption> = old.into_iter().zip(new).map(|(old, new)| Adoption { old, new, ttl }).collect();
-        let leases = join_all(parts.iter_mut().map(|part| self.adopt_one(part, received))).await;
-        adoption.new = adoption.new.with(parts.into_iter().map(|part| part.new).collect());
+    pub async fn adopt(self: &Arc<Self>, adoption: &mut Adoption, demand: impl Into<Demand>) -> Result<Lease, NoQuorum> {
+        let demand = demand.into();
+        let Some(mut parts) = adoption.parts() else { return self.adopt_one(adoption, demand).await };
+        let leases = join_all(parts.iter_mut().map(|part| self.adopt_one(part, demand))).await;
+        adoption.becomes(parts);
         all_stand(leases)
     }
 
-    async fn adopt_one(self: &Arc<Self>, adoption: &mut Adoption, received: Instant) -> Result<Lease, NoQuorum> {
-        let lease = self.adopt_as_it_is(adoption, received).await?;
+    async fn adopt_one(self: &Arc<Self>, adoption: &mut Adoption, demand: Demand) -> Result<Lease, NoQuorum> {
+        let lease = self.adopt_as_it_is(adoption, demand).await?;
         let Adoption { old, new, .. } = adoption;
-        if lease.held || old.mode == Mode::Shared || !self.shares(&old.name, old.value.clone()).await {
+        if lease.held || old.mode == Mode::Shared || !self.shares(&old.name, old.value.clone()).await? {
             return Ok(lease);
         }
         (old.mode, new.mode) = (Mode::Shared, Mode::Shared);
-        self.adopt_as_it_is(adoption, received).await
+        self.adopt_as_it_is(adoption, demand).await
     }
 
-    async fn adopt_as_it_is(self: &Arc<Self>, adoption: &Adoption, received: Instant) -> Result<Lease, NoQuorum> {
+    async fn adopt_as_it_is(self: &Arc<Self>, adoption: &Adoption, demand: Demand) -> Result<Lease, NoQuorum> {
         let Adoption { old, new, ttl } = adoption;
         let key = self.key(&new.name);
         let op = Op::adopt(old.mode, key, old.value.clone(), new.value.clone(), *ttl);
-        self.prolong(new, *ttl, received, self.handovers(old), op).await
+        self.prolong(new, *ttl, demand, self.handovers(old), op).await
     }
 
     /// What a lease shall be known by from now on. A retry has a higher `attempt`.
@@ -209,7 +212,7 @@ impl Coordinator {
         self: &Arc<Self>,
         id: &LockId,
         ttl: Ttl,
-        received: Instant,
+        Demand { received, is_half }: Demand,
         handovers: u32,
         op: Op,
     ) -> Result<Lease, NoQuorum> {
@@ -225,6 +228,7 @@ impl Coordinator {
             id: id.clone(),
             ttl,
             posted: started,
+            is_half,
         });
         self.ask(&renewal, started, op);
         let verdict = renewal.question.answer().await;
@@ -250,9 +254,10 @@ impl Coordinator {
             self.renewals.unless_released(&id.value, || {
                 // One that others share keeps nobody out by itself.
                 if id.mode == Mode::Alone {
-                    self.ledger.note(id, started, ends, handovers);
+                    self.stands(id, started, ends, handovers, None);
                 }
             });
+            self.tell_of_renewal(id, ttl, (before != id.value).then_some(&before));
             self.metrics.renewal(RenewalOutcome::Renewed);
             return Ok(lease(true, false, validity));
         }
@@ -262,15 +267,21 @@ impl Coordinator {
         self.ledger.forget(id);
         self.metrics.renewal(RenewalOutcome::Lost);
         let adopted = renewal.question.with(|asked| asked.round.found(|value| is_adoption_of(&id.value, value)));
-        let revoked = renewal.question.with(|asked| asked.round.found(|value| is_revocation_of(&before, value)))
-            || (id.mode == Mode::Shared && self.shares(&id.name, revoked_value(&before)).await);
+        let found = renewal.question.with(|asked| asked.round.found(|value| is_revocation_of(&before, value)));
+        let kept_ms = match id.mode {
+            Mode::Alone => renewal.question.with(|asked| asked.round.kept_ms(|value| is_revocation_of(&before, value))),
+            Mode::Shared => self.shared_for(&id.name, revoked_value(&before)).await.ok().flatten(),
+        };
+        let revoked = found || (id.mode == Mode::Shared && kept_ms.is_some());
         self.metrics.lease_lost(match verdict {
             Verdict::Held => LossReason::TooLate,
             Verdict::NotHeld | Verdict::Unknown if adopted => LossReason::Adopted,
             Verdict::NotHeld | Verdict::Unknown if revoked => LossReason::Revoked,
             Verdict::NotHeld | Verdict::Unknown => LossReason::NotHeldByQuorum,
         });
-        let left_ms = renewal.question.with(|asked| asked.round.left_ms(ttl.as_millis()));
+        // Of a lease that was revoked the rest is its holder's still, who has to stop within it.
+        let left_ms = renewal.question.with(|asked| asked.round.left_ms(ttl.as_millis())).or(kept_ms);
+        let spent = Spent::between(received, started, self.env.now());
         Ok(lease(false, revoked, left_ms.and_then(|ms| validity::remaining(ms, spent, self.settings.drift))))
     }
 }

@@ -6,7 +6,7 @@ use crate::engine::validity::Validity;
 use super::{Lease, Released};
 
 /// A lease stands while every one of its locks does, and as long as the one that ends first.
-pub(in crate::coordinator) fn all_stand(leases: Vec<Result<Lease, NoQuorum>>) -> Result<Lease, NoQuorum> {
+pub(crate) fn all_stand(leases: Vec<Result<Lease, NoQuorum>>) -> Result<Lease, NoQuorum> {
     let (mut all, mut unknown): (Option<Lease>, _) = (None, None);
     for lease in leases {
         match lease {
@@ -36,7 +36,7 @@ fn both(one: Lease, other: Lease) -> Lease {
 }
 
 /// All of them were given back, or some had been lost.
-pub(in crate::coordinator) fn all_released(released: Vec<Result<Released, NoQuorum>>) -> Result<Released, NoQuorum> {
+pub(crate) fn all_released(released: Vec<Result<Released, NoQuorum>>) -> Result<Released, NoQuorum> {
     let released = released.into_iter().collect::<Result<Vec<Released>, NoQuorum>>()?;
     Ok(if released.contains(&Released::NotHeld) { Released::NotHeld } else { Released::Released })
 }

@@ -2,8 +2,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use tokio::time::Instant;
-
+use crate::coordinator::acquire::spec::Demand;
 use crate::coordinator::ask::Question;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
@@ -65,10 +64,10 @@ impl Coordinator {
 
     /// Lets others share a lock that its holder has alone: the same lease, with the same token. In one step on each node, so that nobody gets the lock
     /// alone in between. One that was done half can be repeated.
-    pub async fn let_others_in(self: &Arc<Self>, id: &LockId, ttl: Ttl, received: Instant) -> Result<Lease, NoQuorum> {
+    pub async fn let_others_in(self: &Arc<Self>, id: &LockId, ttl: Ttl, demand: impl Into<Demand>) -> Result<Lease, NoQuorum> {
         let parts = id.parts().unwrap_or_else(|| vec![id.clone()]);
         parts.iter().for_each(|part| self.ledger.forget(part));
-        let lease = self.renew(&id.shared(), ttl, received).await?;
+        let lease = self.renew(&id.shared(), ttl, demand).await?;
         if lease.held {
             parts.iter().for_each(|part| self.waiting.on_freed(&part.name));
         }

@@ -61,6 +61,13 @@ impl Blocks {
         Err(self.no_quorum("taken"))
     }
 
+    /// Has a quorum know of the block that ends there, or of a later one.
+    pub async fn raise(&self, end: u64, owner: &Arc<str>) -> Result<(), WhyKind> {
+        let knows: fn(&Reply) -> bool = |reply| matches!(reply, Reply::Yes | Reply::Other(_));
+        let answers = self.ask_all(Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() }, knows).await;
+        if add_up(self.quorum, &answers, knows) { Ok(()) } else { Err(self.no_quorum("raised")) }
+    }
+
     /// Others that take one at the same time need a moment.
     pub async fn pause(&self) {
         let pause = Duration::from_micros(1_000 + self.env.random() % 10_000);

@@ -14,7 +14,7 @@ use tracing::{info, warn};
 
 use crate::coordinator::ask::{Answer, ask};
 use crate::coordinator::token::blocks::Blocks;
-use crate::engine::fencing::{self, Allowance, BlockEnd, Token};
+use crate::engine::fencing::{self, Allowance, BLOCK, BlockEnd, Token};
 use crate::engine::membership::Replication;
 use crate::engine::quorum::NodeIndex;
 use crate::engine::reply::{Reply, Why, WhyKind};
@@ -283,6 +283,22 @@ impl DesignatedCounter {
             )
             .into(),
         )
+    }
+
+    /// A number that no token has reached.
+    pub async fn above_all(&self) -> Result<u64, WhyKind> {
+        self.blocks.next().await
+    }
+
+    /// Lets all tokens from now on be above this number: the nodes are told of a block that no counter has.
+    pub async fn raise_above(&self, number: u64) -> Result<(), WhyKind> {
+        let owner =
+            self.link.status().probe.map(|probe| probe.run_id).ok_or_else(|| WhyKind::Down("not connected yet".into()))?;
+        // A block that is later is above the number as a whole.
+        let end = (number / BLOCK + 2) * BLOCK;
+        self.blocks.raise(end, &owner).await?;
+        self.least_end.fetch_max(end, Ordering::Relaxed);
+        Ok(())
     }
 
     /// The nodes know of a later block than that of a token: this counter was left behind. Its name is looked up again.

@@ -52,6 +52,11 @@ impl NodeCounters {
         }
     }
 
+    /// The highest of all.
+    pub fn highest(&self) -> u64 {
+        self.numbers.values().copied().max().unwrap_or_default().max(self.base)
+    }
+
     /// Brings a newcomer up to them. `Ok(false)`: it is none any more.
     pub async fn give(&self, link: &Link, mark: &Arc<str>, env: &dyn Env) -> Result<bool, WhyKind> {
         let left_out = mutant!("counters-are-not-brought-up");

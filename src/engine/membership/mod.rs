@@ -19,13 +19,16 @@ use crate::engine::listed::{self, Fit};
 use crate::engine::naming::{Names, Nodes};
 use crate::engine::quorum::{NodeIndex, Quorum};
 use crate::engine::record::{MemberId, Record};
+use crate::engine::routes::Routes;
 use crate::engine::validity::{DriftFactor, ceil_millis};
 
+mod groups;
 mod newcomers;
 mod records;
 mod vote_status;
 
 pub use crate::engine::record::{Because, CounterKind};
+pub use groups::{GroupConfig, Serves};
 pub use vote_status::VoteStatus;
 
 /// A server that is out-named, and still stands behind its name, takes the seat back after this at first, and after this at last.
@@ -46,6 +49,8 @@ pub struct ClusterConfig {
     pub bootstrap: bool,
     /// Locks can be told from the keys of other programs, so that a newcomer can be taught them.
     pub teaches: bool,
+    /// Its place among several groups of nodes.
+    pub group: GroupConfig,
 }
 
 /// What a server says of its replication.
@@ -112,6 +117,7 @@ pub enum Care {
 
 /// What was read as a node's record.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "there are nine at most, and nearly all of them are records")]
 enum Read {
     Unread,
     Absent,
@@ -180,6 +186,8 @@ pub struct Members {
     numbers: Vec<Vec<MemberId>>,
     /// The longest TTL that any record named.
     largest_ms: u64,
+    /// Which group serves which names, as far as is known.
+    routes: Arc<Routes>,
     /// Whether the counter holds no trace of an earlier time; unknown until it was asked.
     counter_untouched: Option<bool>,
     newness: Newness,
@@ -227,6 +235,7 @@ impl Members {
             latest: vec![MemberId::NONE; nodes],
             numbers: vec![vec![MemberId::NONE]; nodes],
             largest_ms: cluster.max_ttl.as_millis(),
+            routes: Arc::default(),
             cluster,
             counter_untouched: None,
             newness,
@@ -310,7 +319,9 @@ impl Members {
 
     /// What a record tells of its node and the others.
     fn note(&mut self, node: NodeIndex, record: &Record, now: Duration) {
-        let is_of_ours = !matches!(self.fit(node, record), Fit::Not(_)) && record.counter == self.cluster.counter;
+        let is_of_ours = self.is_of_our_group(record)
+            && !matches!(self.fit(node, record), Fit::Not(_))
+            && record.counter == self.cluster.counter;
         let known = &mut self.nodes[node];
         known.was_ours |= listed::is_same(&self.cluster.nodes, &record.nodes);
         if let Some(joining) = &record.joining {
@@ -331,6 +342,8 @@ impl Members {
         if !is_of_ours {
             return;
         }
+        self.learn_routes(&record.routes);
+        let known = &mut self.nodes[node];
         if !mutant!("longest-ttl-is-not-read") {
             self.news |= record.max_ttl_ms > self.largest_ms;
             self.largest_ms = self.largest_ms.max(record.max_ttl_ms);

@@ -67,7 +67,12 @@ impl Members {
         let known = &self.nodes[node];
         let Read::Record(record) = &known.read else { return None };
         record.joining.as_ref().filter(|joining| *joining.mark == *mark)?;
-        let new = Record { joining: None, ..self.brought_up(node, record) }.to_string().into();
+        let mut new = Record { joining: None, ..self.brought_up(node, record) };
+        // Names are the default group's until a table says otherwise: that another group is new says nothing of who holds them there.
+        if matches!(self.newness, Newness::Seen(_)) && self.cluster.group.name.is_empty() && new.routes.is_empty() {
+            new.routes.clone_from(&self.cluster.group.first);
+        }
+        let new = new.to_string().into();
         Some(RecordChange { expected: known.text.clone(), new, lift })
     }
 

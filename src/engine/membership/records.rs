@@ -52,6 +52,9 @@ impl Members {
             }
             Read::Record(record) => record,
         };
+        if !self.is_of_our_group(record) {
+            return VoteStatus::Foreign(self.of_another_group(record).into());
+        }
         if record.counter != self.cluster.counter {
             return VoteStatus::Foreign(
                 format!(
@@ -128,7 +131,10 @@ impl Members {
             Read::Absent => return Some(self.newcomer(node, Because::Missing, fresh)),
             Read::Record(record) => record,
         };
-        if record.counter != self.cluster.counter || matches!(self.fit(node, record), Fit::Before | Fit::Not(_)) {
+        if !self.is_of_our_group(record)
+            || record.counter != self.cluster.counter
+            || matches!(self.fit(node, record), Fit::Before | Fit::Not(_))
+        {
             return None;
         }
         let takes_back = known.out_named.is_some_and(|since| now.saturating_sub(since) >= self.takes_back_after(node));
@@ -189,6 +195,9 @@ impl Members {
             new.nodes.clone_from(&self.cluster.nodes);
         }
         self.cluster.nodes.iter().zip(&self.latest).for_each(|(name, id)| new.name(name, *id));
+        if self.routes.is_later_than(&new.routes) {
+            new.routes.clone_from(&self.routes);
+        }
         if !known.replication.was_replica || record.replid.is_empty() {
             new.replid = known.replication.replid.clone();
         }
@@ -255,6 +264,8 @@ impl Members {
             seats,
             replid: known.replication.replid.clone(),
             before,
+            group: self.cluster.group.name.clone(),
+            routes: self.routes.clone(),
             nodes: self.cluster.nodes.clone(),
         }
     }

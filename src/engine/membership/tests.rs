@@ -23,6 +23,7 @@ fn cluster(nodes: &[&str]) -> ClusterConfig {
         drift: DriftFactor::DEFAULT,
         bootstrap: false,
         teaches: true,
+        group: Default::default(),
     }
 }
 

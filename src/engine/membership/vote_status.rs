@@ -40,6 +40,8 @@ pub enum VoteStatus {
     Raising,
     /// The list of nodes is being changed to ours.
     Listing,
+    /// The name is served by another group of nodes, or on its way there.
+    Elsewhere,
     /// Its record and our configuration do not fit.
     Foreign(Arc<str>),
 }
@@ -95,6 +97,7 @@ impl fmt::Display for VoteStatus {
             Self::Listing => {
                 f.write_str("the list of nodes is being changed to that of this proxy, and has to stand on a quorum of those of before")
             }
+            Self::Elsewhere => f.write_str("locks whose names begin so are in another group of nodes, or on their way there"),
             Self::Foreign(why) => f.write_str(why),
         }
     }

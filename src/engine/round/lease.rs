@@ -118,6 +118,15 @@ impl LeaseRound {
         self.replies.iter().any(other)
     }
 
+    /// Milliseconds for which a quorum keeps another value that fits: so long nobody else gets the lock.
+    pub fn kept_ms(&self, fits: impl Fn(&[u8]) -> bool) -> Option<u64> {
+        let left = self.replies.iter().filter_map(|reply| match reply {
+            Some(Reply::Other(stored)) if stored.value.as_deref().is_some_and(&fits) => stored.left_ms,
+            _ => None,
+        });
+        self.quorum.reached_by_quorum(left.collect())
+    }
+
     /// What each node said, for people.
     pub fn report(&self) -> Vec<String> {
         self.replies.iter().map(describe_reply).collect()

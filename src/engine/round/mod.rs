@@ -10,10 +10,12 @@ use crate::engine::quorum::{NodeIndex, Quorum};
 use crate::engine::reply::{Reply, Stored, Why, WhyKind};
 
 mod lease;
+mod notes;
 mod sharers;
 mod survey;
 
 pub use lease::{LeaseRound, Verdict};
+pub use notes::{Note, NotesSurvey};
 pub use sharers::{Sharer, SharerSurvey};
 pub use survey::{Occupancy, Survey};
 

@@ -32,7 +32,7 @@ impl Link {
         let judged = self.judge(&replies, sent_at, now);
         let heard = Heard { time: replies.time, sent: sent_at, vote: judged.vote.as_ref().ok().copied() };
         for (entry, mut reply) in batch.iter().zip(replies.replies) {
-            if let Some(status) = judged.objection(&entry.op) {
+            if let Some(status) = judged.objection(&entry.op, entry.reply_to.is_half()) {
                 reply = self.discount(reply, status);
             }
             if let Reply::Unknown(why) = &reply {

@@ -11,11 +11,11 @@ use redlockd::engine::lease::{LockName, Mode, Ttl};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::oracle::history::{At, Denial, Held, Intrusion, Kept, Lease, Promise, Write};
+use crate::oracle::history::{At, Denial, Held, Intrusion, Kept, Promise, Write};
 
 use super::World;
 use super::clock::Monotonic;
-use super::proxy::{Cancel, Granted, Proxy, Want, note_besides};
+use super::proxy::{Cancel, Granted, Proxy, Want};
 
 /// How the clients of a run behave.
 #[derive(Clone, Debug)]
@@ -207,8 +207,8 @@ impl Client {
             let kept = Kept { lease: held.granted.lease, from: now, until: kept_until.min(promised) };
             shared.state().history.kept.push(kept);
         }
-        let is_revoked = shared.state().is_revoked(&held.granted.id);
-        if outcome == Some(Released::NotHeld) && !again && shared.now() < promised && !is_revoked {
+        let may_be_lost = shared.state().may_be_lost(&held.granted.id, shared.now());
+        if outcome == Some(Released::NotHeld) && !again && shared.now() < promised && !may_be_lost {
             let denial = Denial { at: shared.now(), lease: held.granted.lease, what: "release".to_owned() };
             shared.state().history.denials.push(denial);
         }
@@ -267,7 +267,7 @@ impl Client {
         let now = self.clock.now();
         // The proxy takes the time of the question off once more, and its drift.
         let clearly = now + (now - sent) + Duration::from_millis(10) < held.ends;
-        if answer == Some(false) && clearly && !shared.state().is_revoked(&held.granted.id) {
+        if answer == Some(false) && clearly && !shared.state().may_be_lost(&held.granted.id, shared.now()) {
             let denial = Denial { at: shared.now(), lease: held.granted.lease, what: "check".to_owned() };
             shared.state().history.denials.push(denial);
         }
@@ -286,7 +286,10 @@ impl Client {
     fn note_promise(&self, proxy: &Proxy, held: &InHand, ends: Instant) {
         let (lease, until) = (held.granted.lease, self.clock.when(ends));
         let kept_until = proxy.kept_until(&held.granted.id);
-        self.world.shared.state().history.promises.push(Promise { lease, until, kept_until });
+        // An answer that took longer than that promises nothing.
+        if until > self.world.shared.now() {
+            self.world.shared.state().history.promises.push(Promise { lease, until, kept_until });
+        }
     }
 
     /// Writes to the register, whatever the clock says.
@@ -319,18 +322,7 @@ impl Client {
             let wait = if shared.one_in(3) { Duration::ZERO } else { shared.span(0, 3_000) };
             let wait = if habits.crowd { Duration::from_secs(30) } else { wait };
             let mut want = self.want(&name, ttl_ms, wait);
-            match shared.chance(|rng| rng.random_range(0..6)) {
-                0 => want.slots = shared.chance(|rng| rng.random_range(2..=4)),
-                1 => want.mode = Mode::Shared,
-                2 => want.more = self.other_names(&want.name, habits.names),
-                3 => {
-                    // In a small tree of their own.
-                    let paths = ["//a", "//a/b", "//a/b/c", "//a/d"];
-                    want.name = LockName::new(shared.chance(|rng| *paths.choose(rng).expect("some"))).expect("a good name");
-                    want.subtree = shared.one_in(3);
-                }
-                _ => {}
-            }
+            self.any_kind(&mut want, habits.names);
             if shared.one_in(2) {
                 want.request = Some((shared.chance(|rng| rng.next_u64()).to_be_bytes().repeat(2), 1));
             }
@@ -343,6 +335,23 @@ impl Client {
                 }
                 Some(held) => self.use_it(held, habits.holds_ms).await,
             }
+        }
+    }
+
+    /// Half of what is wanted are plain locks.
+    pub fn any_kind(&self, want: &mut Want, names: usize) {
+        let shared = &self.world.shared;
+        match shared.chance(|rng| rng.random_range(0..6)) {
+            0 => want.slots = shared.chance(|rng| rng.random_range(2..=4)),
+            1 => want.mode = Mode::Shared,
+            2 => want.more = self.other_names(&want.name, names),
+            3 => {
+                // In a small tree of their own.
+                let paths = ["//a", "//a/b", "//a/b/c", "//a/d"];
+                want.name = LockName::new(shared.chance(|rng| *paths.choose(rng).expect("some"))).expect("a good name");
+                want.subtree = shared.one_in(3);
+            }
+            _ => {}
         }
     }
 
@@ -464,13 +473,7 @@ impl Client {
         let (id, ends, now) = (held.granted.id.shared(), sent + served_for + validity.as_duration(), shared.now());
         let until = self.clock.when(ends);
         shared.note(format_args!("{} lets others share {} until {until:?}", self.label, id.name.as_str()));
-        let state = &mut *shared.state();
-        let before = state.history.leases[held.granted.lease].clone();
-        let lease = state.history.leases.len();
-        // Its token is that of the grant.
-        let span = Some(Held { from: now, until });
-        state.history.leases.push(Lease { shared: true, token: None, held: span, ..before });
-        note_besides(&mut state.history, lease, &id);
+        let lease = shared.state().history.let_others_in(held.granted.lease, Held { from: now, until });
         Some(InHand { granted: Granted { lease, id, validity, served_for }, ends, ..held.clone() })
     }
 

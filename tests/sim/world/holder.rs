@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, RngCore};
 use redlockd::coordinator::lease::Released;
 use redlockd::coordinator::lock_id::LockId;
-use redlockd::engine::lease::{Mode, Ttl};
+use redlockd::engine::lease::Ttl;
 use redlockd::engine::schedule::Hindrance;
 use redlockd::session::{LeaseNumber, Options, Seq};
 use tokio::time::Instant;
@@ -175,13 +175,10 @@ impl Holder {
         if shared.one_in(4) {
             want.request = Some((shared.chance(|rng| rng.next_u64()).to_be_bytes().repeat(2), 1));
         }
-        match self.chance(4) {
-            0 => want.slots = 2 + self.chance(3) as u32,
-            1 => want.mode = Mode::Shared,
-            _ => {}
-        }
+        self.client.any_kind(&mut want, self.habits.names);
         let max_hold = shared.one_in(4).then(|| shared.span(ttl.as_millis() / 2, 2 * ttl.as_millis()));
         let seq = sitting.stream.ask(Ask::Acquire(want.clone(), max_hold));
+        let name = want.name.as_str();
         self.note(format_args!("asks for {name} as {seq} on stream {}, max hold {max_hold:?}", sitting.stream.number));
         sitting.wanted.insert(seq, Wanted::Lock(want, max_hold));
     }
@@ -422,7 +419,7 @@ impl Holder {
     fn is_denied(&self, hand: &InHand, promised: At, what: &str) {
         let shared = &self.client.world.shared;
         let now = shared.now();
-        if now < promised && !shared.state().is_revoked(&hand.granted.id) {
+        if now < promised && !shared.state().may_be_lost(&hand.granted.id, now) {
             let denial = Denial { at: now, lease: hand.granted.lease, what: what.to_owned() };
             shared.state().history.denials.push(denial);
         }

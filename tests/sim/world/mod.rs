@@ -9,7 +9,6 @@ pub mod lineage;
 pub mod net;
 pub mod operator;
 pub mod proxy;
-pub mod register;
 pub mod site;
 pub mod stream;
 
@@ -22,15 +21,15 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use redlockd::coordinator::lock_id::LockId;
 use redlockd::engine::lease::Ttl;
-use redlockd::engine::membership::{ClusterConfig, CounterKind};
+use redlockd::engine::membership::{ClusterConfig, CounterKind, GroupConfig};
 use redlockd::engine::validity::DriftFactor;
 
 use crate::oracle::history::{At, Fault, History, LeaseId};
+use crate::oracle::resource::Register;
 use clock::{MAX_RATE_PPM, Monotonic, TrueTime};
 use lineage::Lineage;
 use net::Line;
 use proxy::Proxy;
-use register::Register;
 use site::Site;
 
 /// How big it is.
@@ -50,7 +49,12 @@ pub struct Size {
     pub counter: CounterKind,
     /// How the second proxy is configured.
     pub second: Second,
+    /// There is a second group of nodes, to which names move and from which they come back.
+    pub moves: bool,
 }
+
+/// What the second group is called.
+pub const EU: &str = "eu";
 
 /// Proxies should all be configured alike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,7 +78,14 @@ impl Size {
             drift: DriftFactor::DEFAULT,
             bootstrap,
             teaches: true,
+            group: GroupConfig { key_prefix: "lock:".into(), ..GroupConfig::default() },
         }
+    }
+
+    /// The same of the second group.
+    pub fn second_group(&self, proxy: usize) -> ClusterConfig {
+        let group = GroupConfig { name: EU.into(), key_prefix: "lock:".into(), ..GroupConfig::default() };
+        ClusterConfig { group, ..self.cluster(proxy, false) }
     }
 }
 
@@ -122,6 +133,16 @@ impl State {
     /// Whether an operator has taken a lease away, or one of its locks.
     pub fn is_revoked(&self, id: &LockId) -> bool {
         every(id).iter().any(|id| self.revoked.contains(self.lineage.first(id.value.as_str())))
+    }
+
+    /// Whether a lease may be gone before its time: it was revoked, or a node that had forgotten it found two values for its lock, and keeps
+    /// everybody out since, its holder too.
+    pub fn may_be_lost(&self, id: &LockId, now: At) -> bool {
+        let is_disputed = |id: &LockId| {
+            let key = format!("lock:{}", id.name.as_str());
+            self.sites.iter().any(|site| site.keeps_until(&key, |value| value.starts_with("blocked:"), now) > now)
+        };
+        self.is_revoked(id) || every(id).iter().any(is_disputed)
     }
 
     /// Draws from the world's chance.
@@ -195,7 +216,7 @@ impl World {
             rng,
             history: if verbose { History::verbose() } else { History::default() },
             sites,
-            behind: vec![(0..=size.nodes).collect(); size.proxies],
+            behind: vec![(0..2 * size.nodes + 2).collect(); size.proxies],
             lines: vec![vec![Line::usual(size.latency); 2 * size.nodes + 2]; size.proxies],
             register: Register::default(),
             landed: BTreeMap::new(),

@@ -6,10 +6,12 @@ use std::time::Duration;
 use rand::Rng;
 use redlockd::coordinator::revoke::{Manner, Revoked};
 use redlockd::engine::lease::LockName;
+use redlockd::engine::routes::{CanNotMove, DEFAULT};
+use redlockd::groups::moves::NotMoved;
 
 use crate::oracle::history::At;
 
-use super::World;
+use super::{EU, World};
 
 /// Revokes some lock now and then, through any proxy.
 pub async fn live(world: Arc<World>, names: usize, until: At) {
@@ -42,4 +44,41 @@ pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, manner: Manner
     let first = state.lineage.first(taken.value.as_str()).to_owned();
     state.ending.insert(first);
     true
+}
+
+/// Lets all names move to the other group of nodes, and some of them back, through any proxy.
+pub async fn move_names(world: Arc<World>, until: At) {
+    let shared = &world.shared;
+    for (before, (prefix, to)) in [("name-", EU), ("name-0", DEFAULT), ("name-", DEFAULT)].into_iter().enumerate() {
+        loop {
+            shared.sleep(shared.span(50, 1_500)).await;
+            if shared.now() >= until {
+                return;
+            }
+            let proxy = world.proxy(shared.chance(|rng| rng.random_range(0..world.size.proxies)));
+            // A proxy that is stopped, or was killed, answers nothing.
+            tokio::select! {
+                biased;
+                () = proxy.gate.passes(shared.time) => {}
+                () = shared.sleep(Duration::from_millis(500)) => continue,
+            }
+            let begun = tokio::select! {
+                biased;
+                begun = proxy.coordinator.begin_to_move(prefix, to) => begun,
+                () = shared.sleep(Duration::from_secs(2)) => continue,
+            };
+            shared.note(format_args!(
+                "{prefix} is to move to {to}, says proxy {}: {:?}",
+                proxy.number,
+                begun.as_ref().map(ToString::to_string)
+            ));
+            if matches!(begun, Ok(_) | Err(NotMoved::TooSoon(_))) {
+                // Those before it are over.
+                shared.state().history.moved = before as u64;
+            }
+            if matches!(begun, Ok(_) | Err(NotMoved::Not(CanNotMove::IsThere))) {
+                break;
+            }
+        }
+    }
 }

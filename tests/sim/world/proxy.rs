@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redlockd::admission;
+use redlockd::api::convert::slot;
 use redlockd::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
 use redlockd::coordinator::lease::{Lease, Released};
 use redlockd::coordinator::lock_id::{HeldKey, LockId};
@@ -15,25 +16,28 @@ use redlockd::coordinator::token::designated::DesignatedCounter;
 use redlockd::coordinator::{Coordinator, Counter, Settings};
 use redlockd::engine::bundle::{self, Key};
 use redlockd::engine::lease::{LockName, Mode, Ttl};
-use redlockd::engine::membership::CounterKind;
+use redlockd::engine::membership::{ClusterConfig, CounterKind};
 use redlockd::engine::quorum::Quorum;
+use redlockd::engine::routes::DEFAULT;
 use redlockd::engine::validity::{DriftFactor, Validity};
-use redlockd::metrics::Registry;
+use redlockd::groups::{Group, Groups, Shard};
+use redlockd::metrics::{Metrics, Registry};
 use redlockd::node::env::Env;
 use redlockd::node::link::{Link, Observer, Timing};
 use redlockd::node::membership::{Membership, Seat};
 use redlockd::session::Sessions;
+use redlockd::trace::Trace;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::oracle::history::{At, Beside, Call, History, LeaseId, Promise, Slot, Wait};
+use crate::oracle::history::{At, Beside, Call, History, LeaseId, Promise, Slot, Tree, Wait};
 
 use super::clock::Gate;
 use super::env::{SimEnv, Still};
 use super::net::SimNode;
 use super::site::{Site, superseding};
-use super::{Shared, World, every};
+use super::{EU, Shared, World, every};
 
 /// A call to the designated server may take this long.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -46,7 +50,7 @@ struct Quiet;
 impl Observer for Quiet {}
 
 /// As the program does beside its work.
-async fn keep_house(coordinator: Arc<Coordinator>, shared: Arc<Shared>, gate: Gate) {
+async fn keep_house(coordinator: Arc<Groups>, shared: Arc<Shared>, gate: Gate) {
     while !gate.is_dead() {
         shared.sleep(Duration::from_millis(250)).await;
         gate.passes(shared.time).await;
@@ -64,8 +68,9 @@ pub struct Proxy {
     pub number: usize,
     pub gate: Gate,
     pub still: Still,
-    pub coordinator: Arc<Coordinator>,
+    pub coordinator: Arc<Groups>,
     pub sessions: Arc<Sessions>,
+    admission: Arc<admission::Gate>,
     links: Vec<Arc<Link>>,
     pub shared: Arc<Shared>,
     quorum: Quorum,
@@ -107,6 +112,7 @@ impl Want {
     pub fn spec(&self, received: Instant) -> AcquireSpec {
         AcquireSpec {
             bundle: self.bundle(),
+            about: std::sync::Arc::default(),
             name: self.name.clone(),
             slots: self.slots,
             mode: self.mode,
@@ -118,6 +124,8 @@ impl Want {
             min_validity_ms: 1,
             received,
             deadline: None,
+            trace: Trace::default(),
+            half: Default::default(),
         }
     }
 
@@ -129,7 +137,7 @@ impl Want {
 }
 
 /// What a lease has beside its first lock.
-pub fn note_besides(history: &mut History, lease: LeaseId, id: &LockId) {
+fn note_besides(history: &mut History, lease: LeaseId, id: &LockId) {
     for HeldKey { name, mode, .. } in id.bundle.iter().flat_map(|keys| &keys.0).filter(|key| key.name != id.name) {
         history.besides.push(Beside { lease, name: name.as_str().to_owned(), shared: *mode == Mode::Shared });
     }
@@ -155,35 +163,44 @@ impl Cancel {
     }
 }
 
-impl Proxy {
-    /// A new process at the place `number`.
-    pub fn start(world: &Arc<World>, number: usize, bootstrap: bool) -> Arc<Self> {
-        let (shared, gate, clock) = (world.shared.clone(), Gate::default(), world.monotonic());
-        let still = Still::default();
-        let env: Arc<dyn Env> = Arc::new(SimEnv { shared: shared.clone(), clock, gate: gate.clone(), still: still.clone() });
-        let nodes = world.size.nodes;
-        let labels: Vec<Arc<str>> = (0..nodes).map(|node| format!("n{node}").into()).collect();
-        let metrics = Arc::new(Registry::new().expect("our own buckets").metrics(&labels, Some(&"fence".into())));
+/// What a process has for one group of nodes.
+struct Part<'a> {
+    world: &'a Arc<World>,
+    number: usize,
+    gate: &'a Gate,
+    env: &'a Arc<dyn Env>,
+    metrics: &'a Arc<Metrics>,
+    /// Where its servers begin.
+    first: usize,
+}
+
+impl Part<'_> {
+    fn link(&self, index: usize, timeout: Duration, seat: Option<Seat>) -> Arc<Link> {
+        let (timing, site) = (Timing::new(timeout, Ttl::LONGEST.as_duration()), self.first + index);
+        let (shared, gate) = (self.world.shared.clone(), self.gate.clone());
+        let node = Box::new(SimNode { shared, proxy: self.number, site, gate });
+        // The counter has no index of its own.
+        let index = if seat.is_some() { index } else { 0 };
+        Arc::new(Link::new(index, format!("n{site}").into(), node, timing, self.env.clone(), Box::new(Quiet), seat))
+    }
+
+    fn start(&self, config: ClusterConfig, bootstrap: bool, name: &str) -> (Group, Vec<Arc<Link>>) {
+        let Self { world, env, metrics, .. } = self;
+        let (nodes, counter) = (world.size.nodes, world.size.counter);
         let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
-        let membership = Membership::new(world.size.cluster(number, bootstrap), quorum, env.now(), env.random());
-        let link = |index: usize, site: usize, timeout, seat: Option<Seat>| {
-            let timing = Timing::new(timeout, Ttl::LONGEST.as_duration());
-            let node = Box::new(SimNode { shared: shared.clone(), proxy: number, site, gate: gate.clone() });
-            let address = format!("n{site}").into();
-            Arc::new(Link::new(index, address, node, timing, env.clone(), Box::new(Quiet), seat))
-        };
+        let membership = Membership::new(config, quorum, env.now(), env.random());
         let links: Vec<Arc<Link>> =
-            (0..nodes).map(|node| link(node, node, world.size.node_timeout, Some(Seat::new(&membership, node)))).collect();
+            (0..nodes).map(|node| self.link(node, world.size.node_timeout, Some(Seat::new(&membership, node)))).collect();
         let (key_prefix, drift) = ("lock:".to_owned(), DriftFactor::DEFAULT);
-        let seating = Seating::new(links.clone(), quorum, membership.clone(), env.clone(), world.size.counter, &key_prefix);
+        let seating = Seating::new(links.clone(), quorum, membership.clone(), (*env).clone(), counter, &key_prefix);
         tokio::spawn(seating.keep());
         let settings = Settings { quorum, key_prefix, drift, longest_line: 100, handover_limit: 4 };
-        let counter = match world.size.counter {
+        let counter = match counter {
             CounterKind::Designated => {
-                let fence = link(0, nodes, FENCE_TIMEOUT, None);
+                let fence = self.link(nodes, FENCE_TIMEOUT, None);
                 run_link(&fence);
-                let blocks = Blocks::new(links.clone(), quorum, env.clone());
-                let fence = DesignatedCounter::new(fence, blocks, membership, env.clone(), metrics.clone());
+                let blocks = Blocks::new(links.clone(), quorum, (*env).clone());
+                let fence = DesignatedCounter::new(fence, blocks, membership.clone(), (*env).clone(), (*metrics).clone());
                 tokio::spawn(fence.clone().keep(bootstrap));
                 Counter::Designated(fence)
             }
@@ -193,12 +210,41 @@ impl Proxy {
             }
         };
         links.iter().for_each(run_link);
-        let coordinator = Coordinator::new(settings, links.clone(), counter, env.clone(), metrics.clone());
-        let sessions = Sessions::new(coordinator.clone(), admission::Gate::new(1_000, 1_000, env, metrics));
+        let coordinator = Coordinator::new(settings, links.clone(), counter, (*env).clone(), (*metrics).clone());
         (0..nodes).for_each(|node| drop(tokio::spawn(coordinator.clone().hear(node))));
+        (Group { name: name.into(), shards: vec![Shard { coordinator, membership: Some(membership) }] }, links)
+    }
+}
+
+impl Proxy {
+    /// A new process at the place `number`.
+    pub fn start(world: &Arc<World>, number: usize, bootstrap: bool) -> Arc<Self> {
+        let (shared, gate, clock) = (world.shared.clone(), Gate::default(), world.monotonic());
+        let still = Still::default();
+        let env: Arc<dyn Env> = Arc::new(SimEnv { shared: shared.clone(), clock, gate: gate.clone(), still: still.clone() });
+        let nodes = world.size.nodes;
+        let labels: Vec<Arc<str>> = (0..nodes).map(|node| format!("n{node}").into()).collect();
+        let metrics = Arc::new(Registry::new().expect("our own buckets").metrics(&labels, Some(&"fence".into())));
+        let start = |config, first, name: &str| {
+            let part = Part { world, number, gate: &gate, env: &env, metrics: &metrics, first };
+            part.start(config, bootstrap && first == 0, name)
+        };
+        let mut parts = vec![start(world.size.cluster(number, bootstrap), 0, DEFAULT)];
+        if world.size.moves {
+            // The other servers of each name.
+            parts.push(start(world.size.second_group(number), nodes + 1, EU));
+        }
+        let links = parts.iter().flat_map(|(_, links)| links.clone()).collect();
+        let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
+        let coordinator = Groups::new(parts.into_iter().map(|(group, _)| group).collect(), Default::default());
+        if world.size.moves {
+            tokio::spawn(coordinator.clone().keep_moving());
+        }
+        let admission = admission::Gate::new(1_000, 1_000, env, metrics);
+        let sessions = Sessions::new(coordinator.clone(), admission.clone());
         tokio::spawn(keep_house(coordinator.clone(), shared.clone(), gate.clone()));
         let (open, streams) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { number, gate, still, coordinator, sessions, links, shared, quorum, open, streams })
+        Arc::new(Self { number, gate, still, coordinator, sessions, admission, links, shared, quorum, open, streams })
     }
 
     /// SIGSTOP, and SIGCONT after `span`: its clients have to wait for so much longer.
@@ -243,7 +289,8 @@ impl Proxy {
 
     /// Whether nothing is under way or waits to be sent.
     pub fn is_idle(&self) -> bool {
-        self.links.iter().all(|link| link.is_up() && link.is_idle())
+        // A session that waits for one of several names keeps those before it, and sends nothing meanwhile.
+        self.admission.is_idle() && self.links.iter().all(|link| link.is_up() && link.is_idle())
     }
 
     /// `Acquire`, from the receipt of the request to the answer. `valid_until` says when the client will think that the
@@ -259,7 +306,9 @@ impl Proxy {
         let spec = want.spec(received);
         // Who wants several locks stands in several lines, one after the other.
         let waits_for_one = !want.wait.is_zero() && spec.bundle.is_none();
-        let mut waits = waits_for_one.then(|| self.stand_in_line(want));
+        // The retry for a slot takes that of its earlier attempt, past the line.
+        let may_have_a_slot = spec.slots > 1 && spec.request.as_ref().is_some_and(|(_, attempt)| *attempt > 1);
+        let mut waits = (waits_for_one && !may_have_a_slot).then(|| self.stand_in_line(want));
         let outcome = tokio::select! {
             biased;
             outcome = self.coordinator.acquire(spec) => outcome,
@@ -269,7 +318,9 @@ impl Proxy {
             }
         };
         drop(entered);
-        waits.iter_mut().filter(|_| outcome.is_ok()).for_each(Waits::got);
+        if let (Ok(grant), Some(waits)) = (&outcome, &mut waits) {
+            waits.got(slot(&grant.lock_id()));
+        }
         drop(waits);
         let grant = match outcome {
             Ok(grant) => grant,
@@ -311,6 +362,10 @@ impl Proxy {
         if !is_superseded(&state.landed, value) {
             state.history.promises.push(Promise { lease, until, kept_until });
         }
+        if want.subtree {
+            let tops = std::iter::once(&want.name).chain(&want.more);
+            state.history.trees.extend(tops.map(|top| Tree { lease, top: top.as_str().to_owned() }));
+        }
         if want.slots > 1 {
             state.history.slots.push(Slot { lease, semaphore: want.name.as_str().to_owned(), slots: want.slots });
         }
@@ -343,12 +398,16 @@ impl Proxy {
     fn one_kept_until(&self, id: &LockId) -> At {
         let (now, key) = (self.shared.now(), format!("lock:{}", id.name.as_str()));
         let state = self.shared.state();
-        let nodes = state.behind[self.number][..self.quorum.nodes()].iter().map(|site| &state.sites[*site]);
         let first = state.lineage.first(id.value.as_str());
         let is_ours = |value: &str| state.lineage.first(value) == first || value.starts_with("blocked:");
-        let mut ends: Vec<At> = nodes.map(|site| site.keeps_until(&key, is_ours, now)).collect();
-        ends.sort_unstable_by(|a, b| b.cmp(a));
-        ends[self.quorum.size() - 1]
+        let kept = |from: usize| {
+            let nodes = state.behind[self.number][from..from + self.quorum.nodes()].iter().map(|site| &state.sites[*site]);
+            let mut ends: Vec<At> = nodes.map(|site| site.keeps_until(&key, is_ours, now)).collect();
+            ends.sort_unstable_by(|a, b| b.cmp(a));
+            ends[self.quorum.size() - 1]
+        };
+        // Where it is, or where it was.
+        if self.coordinator.iter().count() > 1 { kept(0).max(kept(self.quorum.nodes() + 1)) } else { kept(0) }
     }
 
     /// `Release`.
@@ -404,6 +463,8 @@ impl Proxy {
             line,
             client: want.client.clone(),
             shared: want.mode == Mode::Shared,
+            slots: want.slots,
+            slot: 0,
             joined: self.shared.now(),
             got: None,
             left: None,
@@ -449,9 +510,10 @@ struct Waits<'a> {
 }
 
 impl Waits<'_> {
-    fn got(&mut self) {
+    fn got(&mut self, slot: u32) {
         let now = self.shared.now();
-        self.shared.state().history.waits[self.number].got = Some(now);
+        let wait = &mut self.shared.state().history.waits[self.number];
+        (wait.got, wait.slot) = (Some(now), slot);
     }
 }
 
@@ -492,6 +554,7 @@ pub fn label(failure: &AcquireFailure) -> &'static str {
         AcquireFailure::NoToken(_) => "no token",
         AcquireFailure::TooLate { .. } => "too late",
         AcquireFailure::Deadline => "deadline",
+        AcquireFailure::Circle(_) => "circle",
         AcquireFailure::Draining => "draining",
     }
 }

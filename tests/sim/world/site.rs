@@ -44,12 +44,15 @@ impl Site {
         // Wall clocks are seconds apart, and run at rates of their own.
         let (offset_us, rate_ppm) = (rng.random_range(0..5_000_000), rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM));
         let mut server = Server::new(&run_id(number, 1));
-        if size.established && number < size.nodes {
+        let is_second = size.moves && (size.nodes + 1..=2 * size.nodes).contains(&number);
+        if (size.established && number < size.nodes) || is_second {
             let ClusterConfig { nodes, counter, max_ttl, .. } = size.cluster(0, false);
             let (run_id, max_ttl_ms) = (run_id(number, 1), max_ttl.as_millis());
             // As a proxy of format 1 left it.
             let (kind, nodes) = (counter.as_str(), nodes.join(","));
-            let record = format!("redlockd/1 run_id={run_id} max_ttl_ms={max_ttl_ms} counter={kind} listed_ms=0 nodes={nodes}");
+            let (head, group) = if is_second { ("redlockd/2", " group=eu") } else { ("redlockd/1", "") };
+            let record =
+                format!("{head} run_id={run_id} max_ttl_ms={max_ttl_ms} counter={kind} listed_ms=0{group} nodes={nodes}");
             server.put(RECORD_KEY, record.as_bytes(), None);
             if counter == CounterKind::Quorum {
                 server.put_field(COUNTERS_KEY, "base", EPOCH.as_micros().to_string().as_bytes());
@@ -250,13 +253,16 @@ fn by_whom(batch: &[Op], key: &str, stood: &str) -> String {
             // It is put back with others beside it.
             | Op::Prolong { value, .. }
             | Op::Swap { old: value, .. }
+            | Op::Half { before: value, .. }
             | Op::HandOver { old: value, .. } => Some((value.as_str().to_owned(), ())),
             _ => None,
         })
         .collect();
     // Of a share that is adopted again: what the attempt before had left.
-    let replaces =
-        |op: &Op| matches!(op, Op::Swap { new, .. } if &**op.key() == key && superseding(stood, new.as_str()) == stood);
+    let replaces = |op: &Op| match op {
+        Op::Swap { new, .. } | Op::Half { value: new, .. } => &**op.key() == key && superseding(stood, new.as_str()) == stood,
+        _ => false,
+    };
     if values.contains_key(stood) || is_taught(batch, key) || batch.iter().any(replaces) {
         return stood.to_owned();
     }
@@ -275,7 +281,8 @@ fn adopted_by<'a>(batch: &'a [Op], new: &str) -> Option<&'a str> {
         | Op::Swap { old, new: by, .. }
         | Op::Revoke { old, new: by, .. }
         | Op::Keep { value: old, keeper: by, .. }
-            if by.as_str() == new =>
+        | Op::Half { before: old, value: by, .. }
+            if by.as_str() == new && old != by =>
         {
             Some(old.as_str())
         }
@@ -290,7 +297,10 @@ fn in_place_of(batch: &[Op], key: &str, stood: &str, value: &str) -> String {
     }
     let handed = batch.iter().find_map(|op| match op {
         Op::HandOver { old, new, .. } if &**op.key() == key && new.as_str() == value => Some(old.as_str().to_owned()),
-        Op::Adopt { old, new, .. } | Op::Revoke { old, new, .. } | Op::Keep { value: old, keeper: new, .. }
+        Op::Adopt { old, new, .. }
+        | Op::Revoke { old, new, .. }
+        | Op::Keep { value: old, keeper: new, .. }
+        | Op::Half { before: old, value: new, .. }
             if &**op.key() == key && new.as_str() == value && old.as_str() == stood =>
         {
             Some(stood.to_owned())

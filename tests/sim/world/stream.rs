@@ -458,6 +458,6 @@ fn label(failure: &Failure) -> &'static str {
         Failure::Hindered(_) => "hindered",
         Failure::SharedAlready => "shared already",
         Failure::TooManyLeases | Failure::TooManyUnanswered | Failure::TooMany(_) => "exhausted",
-        Failure::Denied(_) => "denied",
+        Failure::Denied(_) | Failure::Unwritten(_) => "denied",
     }
 }

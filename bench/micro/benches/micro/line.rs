@@ -17,7 +17,7 @@ pub fn bench(criterion: &mut Criterion) {
     group.bench_function("a line of its own", |bencher| {
         let (mut lines, name) = (Lines::<usize, ()>::new(LONGEST), name(0));
         bencher.iter(|| {
-            let ticket = lines.join(&name, 7, Mode::Alone).expect("there is room");
+            let ticket = lines.join(&name, 7, Mode::Alone, 1).expect("there is room");
             lines.leave(&name, ticket)
         });
     });
@@ -28,16 +28,16 @@ pub fn bench(criterion: &mut Criterion) {
 fn turn(bencher: &mut criterion::Bencher<'_>, waiters: usize) {
     let (mut lines, name) = (Lines::<usize, ()>::new(LONGEST), name(0));
     let mut tickets: std::collections::VecDeque<_> =
-        (0..waiters).map(|waiter| lines.join(&name, waiter, Mode::Alone).expect("there is room")).collect();
+        (0..waiters).map(|waiter| lines.join(&name, waiter, Mode::Alone, 1).expect("there is room")).collect();
     let (mut now, mut number) = (Duration::ZERO, waiters);
     bencher.iter(|| {
-        let next = lines.on_release(&name, false);
+        let next = lines.on_release(&name, 0, false);
         assert!(matches!(next, Next::Heir(_)), "{next:?}");
         now += Duration::from_micros(200);
-        lines.on_grant(&name, Some(()), now);
-        tickets.push_back(lines.join(&name, number, Mode::Alone).expect("there is room"));
-        number += 1;
         let head = tickets.pop_front().expect("somebody waits");
+        lines.on_grant(&name, head, Some(()), now);
+        tickets.push_back(lines.join(&name, number, Mode::Alone, 1).expect("there is room"));
+        number += 1;
         lines.leave(&name, head)
     });
 }

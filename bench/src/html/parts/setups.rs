@@ -18,7 +18,12 @@ struct Side {
     rest: fn(Setup) -> Setup,
 }
 
-const SIDES: [Side; 4] = [
+const SIDES: [Side; 5] = [
+    Side {
+        caption: "threads",
+        number: |setup| setup.threads.into(),
+        rest: |setup| Setup { threads: setup.threads.min(1), ..setup },
+    },
     Side { caption: "nodes", number: |setup| setup.nodes.into(), rest: |setup| Setup { nodes: 0, ..setup } },
     Side { caption: "proxies", number: |setup| setup.proxies.into(), rest: |setup| Setup { proxies: 0, ..setup } },
     Side { caption: "waiters elsewhere", number: |setup| setup.waiters.into(), rest: |setup| Setup { waiters: 0, ..setup } },

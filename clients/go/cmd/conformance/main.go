@@ -21,23 +21,28 @@ type millis int64
 func (m millis) duration() time.Duration { return time.Duration(m) * time.Millisecond }
 
 type command struct {
-	Do          string `json:"do"`
-	ID          int    `json:"id"`
-	Name        string `json:"name"`
-	TTL         millis `json:"ttl"`
-	Wait        millis `json:"wait"`
-	Slots       int    `json:"slots"`
-	AtMostEvery millis `json:"at_most_every"`
-	Notice      millis `json:"notice"`
-	Owner       string `json:"owner"`
-	Failed      bool   `json:"failed"`
-	For         millis `json:"for"`
+	Do          string   `json:"do"`
+	ID          int      `json:"id"`
+	Name        string   `json:"name"`
+	TTL         millis   `json:"ttl"`
+	Wait        millis   `json:"wait"`
+	Owner       string   `json:"owner"`
+	Shared      bool     `json:"shared"`
+	And         []string `json:"and"`
+	Subtree     bool     `json:"subtree"`
+	Slots       int      `json:"slots"`
+	AtMostEvery millis   `json:"at_most_every"`
+	Notice      millis   `json:"notice"`
+	Reason      string   `json:"reason"`
+	Failed      bool     `json:"failed"`
+	For         millis   `json:"for"`
 }
 
 func (c command) options() redlockd.Options {
 	return redlockd.Options{
-		TTL: c.TTL.duration(), Wait: c.Wait.duration(), Owner: c.Owner, Slots: c.Slots,
-		AtMostEvery: c.AtMostEvery.duration(), Notice: c.Notice.duration(),
+		TTL: c.TTL.duration(), Wait: c.Wait.duration(), Owner: c.Owner,
+		Shared: c.Shared, And: c.And, Subtree: c.Subtree, Slots: c.Slots,
+		AtMostEvery: c.AtMostEvery.duration(), Notice: c.Notice.duration(), Reason: c.Reason,
 	}
 }
 

@@ -10,6 +10,7 @@ async function program(): Promise<void> {
   const held: boolean = await lock.release({ failed: !lock.isValid });
   const client = new Client({ servers: ["unix:/run/redlockd.sock"], tokenFile: "token" });
   const length: number = await client.using("a", { atMostEvery: 60_000 }, async (lease) => `${lease.slot} ${token} ${held}`.length);
+  await client.using("//a", { and: ["//b"], subtree: true, reason: "moves" }, () => redlockd.lock("c", { shared: true }));
   await redlockd.lead("a", { ttl: length }, (lease) => { lease.signal.throwIfAborted(); });
   const owner: string | null = await redlockd.leader("a");
   const coordinator: { shouldRun(key: string, ttlMs: number): boolean | Promise<boolean> } = new RedlockdCoordinator(client);
@@ -26,6 +27,8 @@ program().catch((error: unknown) => {
 redlockd.lock("a", { ttl: "10s" });
 // @ts-expect-error an option that there is not
 redlockd.lock("a", { at_most_every: 1 });
+// @ts-expect-error one name is no list
+redlockd.lock("a", { and: "b" });
 // @ts-expect-error whoever leads waits for ever
 redlockd.lead("a", { wait: 1 }, () => {});
 // @ts-expect-error it has a name for good

@@ -21,6 +21,7 @@ const INVALID_ARGUMENT: u32 = 3;
 const PERMISSION_DENIED: u32 = 7;
 pub(super) const RESOURCE_EXHAUSTED: u32 = 8;
 const FAILED_PRECONDITION: u32 = 9;
+const ABORTED: u32 = 10;
 pub(super) const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
 
@@ -286,6 +287,7 @@ impl Keeper {
             UNAVAILABLE | CANCELLED => self.ask_again(now, id, AcquireError::unavailable(message, after), after),
             RESOURCE_EXHAUSTED => self.ask_again(now, id, AcquireError::Busy { message, retry_after: after }, after),
             INVALID_ARGUMENT => self.refuse(id, AcquireError::Invalid(message)),
+            ABORTED => self.refuse(id, AcquireError::Deadlock(message)),
             code if is_denial(code) => self.refuse(id, AcquireError::NotAllowed(message)),
             code => self.refuse(id, AcquireError::Failed { code, message }),
         }

@@ -144,6 +144,10 @@ impl Keeper {
             // One that would be given up at once is of no use.
             min_validity: Some(proto_duration((wish.notice + Duration::from_millis(1)).min(wish.ttl))),
             slots: wish.slots,
+            reason: wish.reason.clone(),
+            take_over: wish.takes_over,
+            deadlock: if wish.while_holding.is_empty() { 0 } else { proto::DeadlockPolicy::Refuse.into() },
+            while_holding: wish.while_holding.clone(),
             more_names: wish.more_names.clone(),
             subtree: wish.is_subtree,
         };

@@ -68,6 +68,9 @@ impl World {
             keep: None,
             slots: 1,
             is_shared: false,
+            reason: String::new(),
+            takes_over: false,
+            while_holding: Vec::new(),
         }
     }
 

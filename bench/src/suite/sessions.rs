@@ -1,0 +1,56 @@
+//! What sessions cost a proxy in memory, with a lease each.
+
+use std::time::Duration;
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::Suite;
+use super::aims::Key;
+use super::long::{FOR_GOOD, patient};
+use super::standard::{SETTLE, megabytes};
+use crate::Error;
+use crate::call::channel;
+use crate::client::{Client, Terms};
+use crate::cpu::proxy_resident_kib;
+use crate::servers::{Servers, Shape};
+use crate::targets::stream::Streamed;
+
+/// What the aim means by many.
+const MANY: u64 = 100_000;
+
+/// So many of them share a connection: a machine has fewer ports than that.
+const ON_A_CONNECTION: u64 = 10;
+
+/// Connections that are opened at a time.
+const AT_A_TIME: usize = 64;
+
+/// Opens them, and takes a lock in each.
+pub async fn memory(suite: &mut Suite<'_>) -> Result<(), Error> {
+    let servers = Servers::start(&patient(&suite.args.servers), Shape::default())?;
+    servers.all_up().await?;
+    tokio::time::sleep(SETTLE).await;
+    let count = suite.args.sessions;
+    let (proxy, connections) = (servers.proxy(), count.div_ceil(ON_A_CONNECTION));
+    suite.bench.say(&format!("opening {count} sessions on {connections} connections, and taking a lock in each"));
+    let open = |first: u64| open_some(&proxy, first * ON_A_CONNECTION..count.min((first + 1) * ON_A_CONNECTION));
+    let sessions: Vec<Vec<Streamed>> = stream::iter(0..connections).map(open).buffer_unordered(AT_A_TIME).try_collect().await?;
+    tokio::time::sleep(SETTLE).await;
+    let memory = proxy_resident_kib(&servers.processes()).map(megabytes);
+    suite.bench.say(&format!("the proxy has {:.0} MB then", memory.unwrap_or_default()));
+    drop(sessions);
+    if count >= MANY {
+        suite.aims.set_one(Key::SessionMemory, memory);
+    }
+    Ok(())
+}
+
+async fn open_some(proxy: &str, numbers: std::ops::Range<u64>) -> Result<Vec<Streamed>, Error> {
+    let (channel, terms) = (channel(proxy).await?, Terms { ttl: FOR_GOOD, wait: Duration::ZERO });
+    let mut sessions = Vec::new();
+    for number in numbers {
+        let mut session = Streamed::open(channel.clone(), terms).await?;
+        session.take(&format!("session/{number}")).await.map_err(|failure| failure.what)?;
+        sessions.push(session);
+    }
+    Ok(sessions)
+}

@@ -1,0 +1,39 @@
+//! What is told of leases beside their locks, in answers for people.
+
+use crate::engine::lease::{LeaseId, LockName};
+use crate::proto::{self, get_response, proto_duration};
+
+use super::Api;
+
+impl Api {
+    /// With what is known of each holder.
+    pub(super) async fn describe(&self, name: &LockName, mut answer: proto::GetResponse) -> proto::GetResponse {
+        let held = if let Some(get_response::State::Held(held)) = &mut answer.state { Some(held) } else { None };
+        let tree = answer.tree.as_mut().and_then(|tree| tree.holder.as_mut());
+        let mut holders: Vec<&mut proto::Holder> = held.into_iter().chain(&mut answer.holders).chain(tree).collect();
+        let leases: Vec<_> = holders.iter().map(|holder| (name.clone(), lease(&holder.lease))).collect();
+        let told = self.coordinator.described(&leases).await;
+        for (holder, told) in holders.iter_mut().zip(told) {
+            let Some((told, held_for)) = told else { continue };
+            holder.held_for = Some(proto_duration(held_for));
+            (holder.proxy, holder.peer, holder.reason) = (told.proxy, told.peer, told.reason);
+        }
+        answer
+    }
+
+    /// The same for a list.
+    pub(super) async fn describe_all(&self, locks: &mut [proto::HeldLock]) {
+        let leases: Result<Vec<_>, _> =
+            locks.iter().map(|lock| LockName::stored(&lock.name).map(|name| (name, lease(&lock.lease)))).collect();
+        let told = self.coordinator.described(&leases.unwrap_or_default()).await;
+        for (lock, told) in locks.iter_mut().zip(told) {
+            let Some((told, held_for)) = told else { continue };
+            lock.held_for = Some(proto_duration(held_for));
+            (lock.proxy, lock.peer, lock.reason) = (told.proxy, told.peer, told.reason);
+        }
+    }
+}
+
+fn lease(text: &str) -> LeaseId {
+    LeaseId::parse(text).unwrap_or(LeaseId(0))
+}

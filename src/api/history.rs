@@ -1,0 +1,75 @@
+//! What became of locks of late.
+
+use std::pin::pin;
+
+use crate::admission::Pool;
+use crate::coordinator::history::{Recalled, Told};
+use crate::engine::fencing::Token;
+use crate::engine::history::Kind;
+use crate::engine::lease::Scope;
+use crate::metrics::{Outcome, Rpc};
+use crate::proto::{self, proto_duration};
+use crate::session::BadField;
+
+use super::convert;
+use super::failure::Failure;
+use super::{Api, Arrival};
+
+/// How many events are told, where no number is asked for, and at most.
+const EVENTS: usize = 100;
+const MAX_EVENTS: usize = 1_000;
+
+impl Api {
+    /// What was done through this proxy, as far as it is remembered.
+    pub async fn history(&self, message: proto::HistoryRequest, arrival: Arrival) -> Result<proto::HistoryResponse, Failure> {
+        let work = async {
+            let (scope, most) = asked(message)?;
+            arrival.claim.may_see(&scope)?;
+            let sight = arrival.claim.sight();
+            let Recalled { events, reaches_back } = self.coordinator.recall(&scope, sight.as_deref(), most);
+            let response = proto::HistoryResponse {
+                events: events.into_iter().map(event).collect(),
+                reaches_back: Some(proto_duration(reaches_back)),
+                restricted: sight.is_some() && matches!(scope, Scope::Prefix(_)),
+                proxy: self.coordinator.name().to_owned(),
+            };
+            Ok((response, Outcome::Ok))
+        };
+        self.serve(Rpc::History, Pool::Requests, &arrival, pin!(work)).await
+    }
+}
+
+fn asked(message: proto::HistoryRequest) -> Result<(Scope, usize), BadField> {
+    use proto::history_request::Scope as Asked;
+    let scope = match message.scope {
+        Some(Asked::Name(text)) => Scope::Name(convert::name(&text)?),
+        Some(Asked::Prefix(text)) => Scope::Prefix(convert::prefix(&text)?),
+        None => Scope::Prefix(convert::prefix("")?),
+    };
+    let most = if message.limit == 0 { EVENTS } else { MAX_EVENTS.min(message.limit as usize) };
+    Ok((scope, most))
+}
+
+fn event(told: Told) -> proto::HistoryEvent {
+    let kind = match told.kind {
+        Kind::Granted => proto::HistoryEventKind::Granted,
+        Kind::HandedOver => proto::HistoryEventKind::HandedOver,
+        Kind::Adopted => proto::HistoryEventKind::Adopted,
+        Kind::Released => proto::HistoryEventKind::Released,
+        Kind::Lost => proto::HistoryEventKind::Lost,
+        Kind::Expired => proto::HistoryEventKind::Expired,
+        Kind::Revoked => proto::HistoryEventKind::Revoked,
+        Kind::Refused => proto::HistoryEventKind::Refused,
+    };
+    proto::HistoryEvent {
+        kind: kind.into(),
+        name: told.name.as_str().to_owned(),
+        ago: Some(proto_duration(told.ago)),
+        owner: convert::label(told.owner.as_ref()),
+        lease: told.lease.map(|lease| lease.to_string()).unwrap_or_default(),
+        fencing_token: told.token.map(Token::get),
+        lasted: Some(proto_duration(told.lasted)),
+        detail: told.detail.map(|detail| detail.to_string()).unwrap_or_default(),
+        count: told.count,
+    }
+}

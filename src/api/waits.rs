@@ -1,0 +1,170 @@
+//! Who waits: for the proxy what a caller says of itself, and for people all lines.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::access::claim::Claim;
+use crate::admission::Pool;
+use crate::coordinator::acquire::spec::About;
+use crate::coordinator::lease_id::lease_id;
+use crate::coordinator::lock_id::LockId;
+use crate::engine::access::Right;
+use crate::engine::circles::{self, Circle, Member};
+use crate::engine::lease::LockName;
+use crate::engine::waits::{Holds, Report, Waiter};
+use crate::metrics::{Outcome, Rpc};
+use crate::proto::{self, proto_duration};
+use crate::session::BadField;
+
+use super::convert::{lock_id, mode_name, prefix};
+use super::failure::Failure;
+use super::problem::bad;
+use super::{Api, Arrival};
+
+/// The longest reason, in bytes.
+pub const MAX_REASON: usize = 256;
+
+/// The most leases that a waiter tells of.
+const MAX_HOLDING: usize = 64;
+
+/// Lines in an answer for which no number is asked, and at most.
+const LINES: usize = 100;
+const MAX_LINES: usize = 1_000;
+
+/// What a request says of its caller; `usual`: what is known of those that say nothing.
+pub fn about(message: &proto::AcquireRequest, usual: &Arc<About>, claim: &Claim) -> Result<Arc<About>, BadField> {
+    let proto::AcquireRequest { reason, while_holding, deadlock, .. } = message;
+    let refuses = match proto::DeadlockPolicy::try_from(*deadlock) {
+        Ok(policy) => policy == proto::DeadlockPolicy::Refuse,
+        Err(_) => return Err(bad("deadlock", format!("is {deadlock}; DEADLOCK_POLICY_WAIT (1) or _REFUSE (2) is expected"))),
+    };
+    let takes_over = takes_over(message)?;
+    if reason.is_empty() && while_holding.is_empty() && !takes_over {
+        return Ok(usual.clone());
+    }
+    if reason.len() > MAX_REASON || reason.contains(char::is_control) {
+        let problem = format!("has {} bytes; at most {MAX_REASON} without control characters are allowed", reason.len());
+        return Err(bad("reason", problem));
+    }
+    if while_holding.len() > MAX_HOLDING {
+        return Err(bad("while_holding", format!("has {} lock ids; at most {MAX_HOLDING} are allowed", while_holding.len())));
+    }
+    let ids = while_holding.iter().map(|id| lock_id(id)).collect::<Result<Vec<_>, _>>();
+    let ids = ids.map_err(|error| BadField { field: "while_holding", ..error })?;
+    let holds = ids.iter().flat_map(holds).collect();
+    Ok(Arc::new(About {
+        reason: reason.clone(),
+        holds,
+        refuses,
+        takes_over,
+        sees_all: claim.sight().is_none(),
+        ..About::clone(usual)
+    }))
+}
+
+fn takes_over(message: &proto::AcquireRequest) -> Result<bool, BadField> {
+    if !message.take_over {
+        return Ok(false);
+    }
+    if message.slots > 1 || message.subtree || !message.more_names.is_empty() || message.mode() == proto::LockMode::Shared {
+        return Err(bad(
+            "take_over",
+            "is for one name that is held alone: not with `slots`, `subtree`, `more_names` or LOCK_MODE_SHARED",
+        ));
+    }
+    if message.wait.is_none_or(|wait| wait == Default::default()) {
+        return Err(bad("take_over", "needs a `wait`: the holder has the rest of its lease to stop"));
+    }
+    Ok(true)
+}
+
+/// All keys of a lease.
+fn holds(id: &LockId) -> Vec<Holds> {
+    let one = |id: &LockId| Holds { lease: lease_id(id.value.as_str().as_bytes()), name: id.name.clone(), mode: id.mode };
+    id.parts().map_or_else(|| vec![one(id)], |parts| parts.iter().map(one).collect())
+}
+
+impl Api {
+    /// Who waits for which lock, at every proxy.
+    pub async fn list_waits(
+        &self,
+        message: proto::ListWaitsRequest,
+        arrival: Arrival,
+    ) -> Result<proto::ListWaitsResponse, Failure> {
+        let work = async {
+            let prefix = prefix(&message.prefix)?;
+            arrival.claim.may_see_below(prefix.as_str())?;
+            let limit = if message.limit == 0 { LINES } else { MAX_LINES.min(message.limit as usize) };
+            let (reports, sight) = (self.coordinator.waits().await, arrival.claim.sight());
+            let sees = |name: &LockName| {
+                let name = shown(name);
+                name.starts_with(prefix.as_str()) && sight.as_ref().is_none_or(|rights| rights.allow(Right::See, name))
+            };
+            let lines = lines(&reports, sees);
+            let waiters = lines.iter().fold(0_u32, |sum, line| sum.saturating_add(line.waiters));
+            let is_seen =
+                |Circle(members): &Circle| members.iter().all(|member| sees(&member.wants) && sees(&member.holds.name));
+            let deadlocks = circles::circles(&reports).into_iter().filter(is_seen).map(deadlock).collect();
+            let lines = lines.into_iter().take(limit).collect();
+            Ok((proto::ListWaitsResponse { lines, deadlocks, waiters, restricted: sight.is_some() }, Outcome::Ok))
+        };
+        self.serve(Rpc::ListWaits, Pool::Requests, &arrival, pin!(work)).await
+    }
+
+    /// Who waits for a name, at every proxy.
+    pub(super) async fn line(&self, name: &LockName) -> Vec<proto::Waiter> {
+        let reports = self.coordinator.waits_beside(name).await;
+        lines(&reports, |other| shown(other) == name.as_str()).pop().map(|line| line.first).unwrap_or_default()
+    }
+}
+
+/// What people call a key: they wait for the tree below a name as for the name.
+fn shown(name: &LockName) -> &str {
+    name.top().unwrap_or(name.as_str())
+}
+
+/// How many wait, and the first of them with their proxies.
+type Waiting<'a> = (u32, Vec<(&'a str, &'a Waiter)>);
+
+/// Those at all proxies together, the longest first.
+fn lines(reports: &[Report], is_wanted: impl Fn(&LockName) -> bool) -> Vec<proto::WaitingLine> {
+    let mut found: BTreeMap<&str, Waiting<'_>> = BTreeMap::new();
+    for report in reports {
+        for line in report.lines.iter().filter(|line| is_wanted(&line.name)) {
+            let (waiters, first) = found.entry(shown(&line.name)).or_default();
+            *waiters = waiters.saturating_add(line.waiters);
+            first.extend(line.first.iter().map(|waiter| (&*report.proxy, waiter)));
+        }
+    }
+    let line = |(name, (waiters, mut first)): (&str, Waiting<'_>)| {
+        first.sort_by_key(|(_, waiter)| std::cmp::Reverse(waiter.waited_ms));
+        let first = first.into_iter().map(|(proxy, waiter)| one(proxy, waiter)).collect();
+        proto::WaitingLine { name: name.to_owned(), waiters, first }
+    };
+    let mut lines: Vec<_> = found.into_iter().map(line).collect();
+    lines.sort_by_key(|line| std::cmp::Reverse(line.waiters));
+    lines
+}
+
+fn one(proxy: &str, waiter: &Waiter) -> proto::Waiter {
+    let span = |ms| Some(proto_duration(Duration::from_millis(ms)));
+    proto::Waiter {
+        owner: waiter.owner.clone(),
+        waited: span(waiter.waited_ms),
+        waits_still: span(waiter.more_ms),
+        proxy: proxy.to_owned(),
+        mode: mode_name(waiter.mode),
+        holds: waiter.holds.iter().map(|holds| shown(&holds.name).to_owned()).collect(),
+    }
+}
+
+fn deadlock(Circle(members): Circle) -> proto::Deadlock {
+    let member = |Member { proxy, waiter, wants, holds }: &Member| proto::DeadlockMember {
+        waiter: Some(one(proxy, waiter)),
+        holds: shown(&holds.name).to_owned(),
+        wants: shown(wants).to_owned(),
+    };
+    proto::Deadlock { members: members.iter().map(member).collect() }
+}

@@ -1,0 +1,53 @@
+//! `redlockd bootstrap`.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+
+use super::{UNAVAILABLE, report, runtime, told};
+use crate::args::BootstrapArgs;
+use crate::config::Config;
+use crate::groups::{Group, Groups};
+use crate::metrics::Registry;
+use crate::{out, preflight, proxy};
+
+/// Is a proxy without ports until every node votes.
+pub fn run(args: &BootstrapArgs) -> ExitCode {
+    let config = match args.layers().resolve() {
+        Ok(config) => config,
+        Err(errors) => return report(&errors),
+    };
+    match runtime(1).block_on(until_all_vote(&config, args.wait)) {
+        Ok(nodes) => told(out::lines(&format!("{nodes} of {nodes} nodes vote: locks are granted"))),
+        Err(error) => {
+            error.to_string().lines().for_each(out::note);
+            ExitCode::from(UNAVAILABLE)
+        }
+    }
+}
+
+async fn until_all_vote(config: &Config, wait: Duration) -> Result<usize, proxy::StartError> {
+    preflight::must_be_safe(config).await?;
+    let mut background = JoinSet::new();
+    let groups = proxy::start(config, &Registry::new()?, &mut background)?;
+    let began = groups.now();
+    loop {
+        let missing = missing(&groups);
+        if missing.is_empty() {
+            return Ok(groups.iter().map(Group::voting).sum());
+        }
+        if groups.now() - began >= wait {
+            let advice = "a cluster is new only if every server answers and none holds a trace of redlockd; `redlockd check` looks at each";
+            return Err(format!("{}\n{advice}", missing.join("\n")).into());
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+/// What is not yet as it should be.
+fn missing(groups: &Groups) -> Vec<String> {
+    let nodes = groups.iter().flat_map(Group::nodes).map(|node| (node.condition().1, node.address));
+    let nodes = nodes.filter(|(why, _)| !why.is_empty()).map(|(why, address)| format!("{address}: {why}"));
+    nodes.chain(groups.troubles().into_iter().flat_map(|(_, reasons)| reasons)).collect()
+}

@@ -1,0 +1,42 @@
+//! The variables of OpenTelemetry. They count wherever none of our keys is written: platforms set them for all of their programs, so what is wrong in
+//! them costs the traces, and keeps no proxy from starting.
+
+use super::collector::{ENDPOINT, RATIO, check_endpoint, ratio};
+use super::layers::{Layers, Origin};
+
+impl Layers {
+    /// Adds what the variables of OpenTelemetry say, below all other layers: to be called last.
+    pub fn add_opentelemetry(&mut self, get: impl Fn(&str) -> Option<String>) {
+        let get = |name: &'static str| get(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
+        let first = |names: [&'static str; 2]| names.into_iter().find_map(|name| Some((name, get(name)?)));
+        let is_off = get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"))
+            || get("OTEL_TRACES_EXPORTER")
+                .is_some_and(|exporters| !exporters.split(',').any(|exporter| exporter.trim() == "otlp"));
+        if let Some((name, endpoint)) =
+            first(["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).filter(|_| !is_off)
+        {
+            let protocol = first(["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
+            match (protocol.filter(|(_, protocol)| protocol != "grpc"), check_endpoint(&endpoint)) {
+                (Some((name, _)), _) => self.ignore(format!("{name}: only grpc is spoken; no traces are sent")),
+                (None, Err(why)) => self.ignore(format!("{name}: {why}; no traces are sent")),
+                (None, Ok(())) => self.set_default(ENDPOINT, endpoint, Origin::Variable(name.to_owned())),
+            }
+        }
+        if let Some(sampler) = get("OTEL_TRACES_SAMPLER") {
+            let given = get("OTEL_TRACES_SAMPLER_ARG").unwrap_or_else(|| "1".to_owned());
+            // The caller's word counts with each of them.
+            let part = match sampler.trim_start_matches("parentbased_") {
+                "always_on" => Some("1".to_owned()),
+                "always_off" => Some("0".to_owned()),
+                "traceidratio" => Some(given).filter(|given| ratio(given).is_some()),
+                _ => None,
+            };
+            match part {
+                Some(part) => self.set_default(RATIO, part, Origin::Variable("OTEL_TRACES_SAMPLER".to_owned())),
+                None => {
+                    self.ignore("OTEL_TRACES_SAMPLER, with its _ARG, names no part of all calls, and is ignored".to_owned())
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! A release that is a grant, too (protocol section 5).
+
+use std::sync::Arc;
+
+use crate::coordinator::Coordinator;
+use crate::engine::lease::{LockName, LockValue};
+use crate::engine::quorum::NodeIndex;
+use crate::engine::reply::Reply;
+use crate::engine::round::AcquireRound;
+use crate::node::link::Link;
+use crate::node::mailbox::ReplyTo;
+use crate::node::{Heard, Op};
+
+use super::ballot::{Ballot, prepare};
+use super::spec::AcquireSpec;
+
+/// A lock on its way from its holder to a waiter: one operation on each node is the end of the one
+/// lease, and a vote for the other.
+struct HandOver {
+    ballot: Arc<Ballot>,
+    release: Arc<dyn ReplyTo>,
+}
+
+impl ReplyTo for HandOver {
+    fn on_sending(&self, node: NodeIndex) -> bool {
+        self.ballot.on_sending(node)
+    }
+
+    fn is_half(&self) -> bool {
+        self.ballot.is_half()
+    }
+
+    fn for_release(&self) -> Option<Arc<dyn ReplyTo>> {
+        Some(self.release.clone())
+    }
+
+    fn on_reply(&self, node: NodeIndex, reply: Reply, heard: Option<Heard>) {
+        self.release.on_reply(node, reply.clone(), heard);
+        self.ballot.on_reply(node, reply, heard);
+    }
+}
+
+/// For a lock that is being released: posts what both ends the lease of `old` and is a vote for the waiter, the
+/// `handovers`th time in a row. The replies go to `release` too.
+pub(crate) fn hand_over(
+    coordinator: &Arc<Coordinator>,
+    spec: &AcquireSpec,
+    (name, old): (&LockName, &LockValue),
+    handovers: u32,
+    release: &Arc<impl ReplyTo + 'static>,
+) -> Arc<Ballot> {
+    let ballot = prepare(coordinator, spec, name.clone(), AcquireRound::new(coordinator.settings.quorum), handovers);
+    let (key, wake) = (coordinator.key(name), coordinator.wake_up());
+    let (old, new) = (old.clone(), ballot.value.clone());
+    let op = Arc::new(Op::HandOver { key, old, new, ttl: spec.ttl, bucket: ballot.bucket, wake });
+    let release: Arc<dyn ReplyTo> = match coordinator.present_listener(release, ballot.started) {
+        None => release.clone(),
+        Some(listener) => listener,
+    };
+    let reply_to = ballot.heard_by_follower(Arc::new(HandOver { ballot: ballot.clone(), release }));
+    let post = |link: &Arc<Link>| link.post_acquire(op.clone(), reply_to.clone(), ballot.started);
+    ballot.keep_places(coordinator.links.iter().map(post).enumerate().collect());
+    ballot
+}

@@ -1,0 +1,107 @@
+//! What is told of those who stand in the lines of this proxy, and the word to one who waits in a circle.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::engine::circles::{Circle, Member};
+use crate::engine::lease::{LockName, Owner};
+use crate::engine::line;
+use crate::engine::waits::{self, TOLD_OF};
+
+use super::ballot::whole_millis;
+use super::line::{Waiter, WaitingRoom};
+use super::spec::AcquireSpec;
+
+/// Whoever waits for less costs nobody anything.
+const LONG: Duration = Duration::from_secs(1);
+
+/// Who holds something meanwhile may be in somebody's way.
+const LONG_FOR_HOLDERS: Duration = Duration::from_millis(100);
+
+/// The most waiters that are told of one by one, of all lines together.
+const MOST: usize = 10_000;
+
+/// Of one line: whose it is, how many stand in it, and some of them.
+type InLine = (LockName, usize, Vec<Arc<Waiter>>);
+
+impl WaitingRoom {
+    /// The lines in which somebody has waited for long, and whether somebody there may be in the way of others. `wall_ms`: what the wall clock shows, in
+    /// milliseconds since 1970.
+    pub fn long_waits(&self, now: Instant, wall_ms: u64) -> (Vec<waits::Line>, bool) {
+        let (is_known, mut may_be_a_circle) = (self.holding.load(Ordering::Relaxed) > 0, false);
+        let is_in_the_way = |waiter: &Arc<Waiter>| holds(waiter) && now - waiter.spec.received >= LONG_FOR_HOLDERS;
+        let some = self.some(|first, all| {
+            let in_the_way = is_known && all.iter().any(|waiter| is_in_the_way(&waiter.wakes));
+            may_be_a_circle |= in_the_way;
+            in_the_way || now - first.spec.received >= LONG
+        });
+        (told(some, now, wall_ms), may_be_a_circle)
+    }
+
+    /// All lines.
+    pub fn all_waits(&self, now: Instant, wall_ms: u64) -> Vec<waits::Line> {
+        told(self.some(|_, _| true), now, wall_ms)
+    }
+
+    /// What is told of them is made when others can use the lines again.
+    fn some(&self, mut is_wanted: impl FnMut(&Waiter, &VecDeque<line::InLine<Arc<Waiter>>>) -> bool) -> Vec<InLine> {
+        let (lines, mut left) = (self.lines(), MOST);
+        let mut found = Vec::new();
+        for (name, waiters) in lines.all() {
+            let Some(first) = waiters.front() else { continue };
+            if left > 0 && is_wanted(&first.wakes, waiters) {
+                let all = waiters.iter().map(|waiter| &waiter.wakes).enumerate();
+                let some: Vec<_> =
+                    all.filter(|(at, waiter)| *at < TOLD_OF || holds(waiter)).map(|(_, waiter)| waiter.clone()).collect();
+                left = left.saturating_sub(some.len());
+                found.push((name.clone(), waiters.len(), some));
+            }
+        }
+        // Lines have no order of their own, and a simulation is to be repeated.
+        found.sort_unstable_by(|(one, ..), (other, ..)| one.cmp(other));
+        found
+    }
+
+    /// One who waits in a circle waits no longer.
+    pub fn refuse(&self, who: &Member, circle: &Arc<Circle>) {
+        let is_it = |waiter: &&Arc<Waiter>| waiter.spec.about.holds.contains(&who.holds) && waiter.spec.about.refuses;
+        let waiters =
+            self.some(|_, _| true).into_iter().filter(|(name, _, _)| *name == who.wants).flat_map(|(_, _, some)| some);
+        for waiter in waiters.collect::<Vec<_>>().iter().filter(is_it) {
+            // Others of it may be none of its business.
+            let seen = if waiter.spec.about.sees_all { circle.clone() } else { Arc::new(Circle(vec![who.clone()])) };
+            waiter.refuse(seen);
+        }
+    }
+}
+
+fn holds(waiter: &Waiter) -> bool {
+    !waiter.spec.about.holds.is_empty()
+}
+
+fn told(lines: Vec<InLine>, now: Instant, wall_ms: u64) -> Vec<waits::Line> {
+    let waiter = |waiter: &Arc<Waiter>| {
+        let AcquireSpec { owner, received, wait, mode, slots, about, .. } = &waiter.spec;
+        let waited = now.saturating_duration_since(*received);
+        waits::Waiter {
+            owner: owner.as_ref().map_or("", Owner::as_str).to_owned(),
+            since_ms: wall_ms.saturating_sub(whole_millis(waited)),
+            waited_ms: whole_millis(waited),
+            more_ms: whole_millis(wait.saturating_sub(waited)),
+            mode: *mode,
+            any_slot: *slots > 1,
+            refuses: about.refuses,
+            holds: about.holds.clone(),
+        }
+    };
+    let line = |(name, waiters, some): InLine| waits::Line {
+        name,
+        waiters: u32::try_from(waiters).unwrap_or(u32::MAX),
+        first: some.iter().map(waiter).collect(),
+    };
+    lines.into_iter().map(line).collect()
+}

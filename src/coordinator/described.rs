@@ -1,0 +1,88 @@
+//! Tells the nodes what people want to know of a lease, beside its lock: when it is a second old, or has a reason, and with some of its renewals.
+
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::time::Instant;
+
+use crate::engine::described::{Described, is_due};
+use crate::engine::lease::{LeaseId, LockValue, Mode, Ttl};
+use crate::engine::quorum::NodeIndex;
+use crate::engine::reply::Reply;
+use crate::node::mailbox::NoReply;
+use crate::node::{Key, Op, script};
+
+use super::Coordinator;
+use super::about::About;
+use super::ask::{ask, ask_all};
+use super::lease_id::lease_id;
+use super::lock_id::LockId;
+
+fn key(lease: LeaseId) -> Key {
+    format!("redlockd:about:{lease}").into()
+}
+
+impl Coordinator {
+    /// To be called now and then: tells of leases that are a second old.
+    pub(super) fn tell_of_leases(&self) {
+        for (id, about, ttl) in self.ledger.untold(self.env.now()) {
+            self.describe(&id, &about, ttl, None);
+        }
+    }
+
+    /// A lease has reached its holder, who says this of itself.
+    pub(super) fn on_granted(&self, id: &LockId, (started, ttl): (Instant, Ttl), handovers: u32, about: &Arc<About>) {
+        let has_reason = !about.reason.is_empty();
+        // It says of one holder that others are kept out by it.
+        if id.mode == Mode::Alone {
+            let untold = (!has_reason).then(|| about.clone());
+            self.stands(id, started, started + ttl.as_duration(), handovers, untold);
+        }
+        if has_reason {
+            self.describe(id, about, ttl.as_duration(), None);
+        }
+    }
+
+    /// A lease was renewed; `before`: the value that it had, if it has another one now.
+    pub(super) fn tell_of_renewal(&self, id: &LockId, ttl: Ttl, before: Option<&LockValue>) {
+        let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
+        if before.is_some() || is_due(age, ttl.as_duration()) {
+            self.describe(id, &About::default(), ttl.as_duration(), before);
+        }
+    }
+
+    fn describe(&self, id: &LockId, about: &About, ttl: Duration, before: Option<&LockValue>) {
+        let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let told = Described {
+            since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
+            proxy: self.name().to_owned(),
+            peer: about.peer.clone(),
+            reason: about.reason.clone(),
+        };
+        let of = |value: &LockValue| key(lease_id(value.as_str().as_bytes()));
+        let ms = u64::try_from(Described::stands(ttl).as_millis()).unwrap_or(u64::MAX);
+        let op = Op::Describe { key: of(&id.value), line: told.write().into(), ms, before: before.map(of) };
+        ask_all(&self.links, &Arc::new(NoReply), self.env.now(), op);
+    }
+
+    /// Since when each of these leases is held, in milliseconds since 1970, as far as one node knows: for very many of them.
+    pub(super) async fn held_since(&self, node: NodeIndex, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<u64>> {
+        let keys: Vec<Key> = leases.map(key).collect();
+        let Some(first) = keys.first().cloned() else { return Vec::new() };
+        let (reply, _) = ask(&self.links[node], Op::ReadNotes { key: first, keys: script::pack(&keys) }, &*self.env).await;
+        let Reply::Notes(notes) = reply else { return Vec::new() };
+        notes.iter().map(|(text, _)| Described::read(text).map(|told| told.since_ms)).collect()
+    }
+
+    /// What is told of these leases, and for how long each has been held by now.
+    pub async fn described(&self, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<(Described, Duration)>> {
+        let notes = self.notes(leases.map(key).collect()).await;
+        let now = Duration::from_millis(self.wall_ms());
+        let read = |text: &str| {
+            let told = Described::read(text)?;
+            let held_for = now.saturating_sub(Duration::from_millis(told.since_ms));
+            Some((told, held_for))
+        };
+        notes.into_iter().map(|note| read(&note?.0)).collect()
+    }
+}

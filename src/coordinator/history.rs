@@ -1,0 +1,333 @@
+//! What became of locks at this proxy, in bounded memory: `OperatorService.History` tells it, and the audit file what callers did, by the same words.
+//!
+//! Names of which there is something to tell (a wait, a loss, a long hold) are forgotten only for others like them, and never for the very many that are
+//! taken and given back a moment later.
+
+use std::hash::BuildHasher as _;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use lru::LruCache;
+use rustc_hash::FxBuildHasher;
+use tokio::time::Instant;
+
+use crate::engine::access::{Right, Rights};
+use crate::engine::fencing::Token;
+use crate::engine::history::{Event, Kind, Past, Who};
+use crate::engine::lease::{LeaseId, LockName, LockValue, Mode, Owner, Scope, Ttl};
+use crate::engine::schedule::Moment;
+use crate::engine::slots::slot_of;
+
+use super::Coordinator;
+use super::about::About;
+use super::lease_id::lease_id;
+use super::ledger::Ended;
+use super::lock_id::LockId;
+
+/// Each has a lock of its own, so that no caller waits while somebody asks.
+const PARTS: usize = 32;
+
+/// The most names of each kind in a part: 4,096 in all. With [`Past::MOST`] events each they take some 10 MB.
+const NAMES: NonZeroUsize = NonZeroUsize::new(64).expect("is not 0");
+
+/// What becomes of a lease.
+#[derive(Clone, Copy, Debug)]
+pub enum Fate<'a> {
+    /// Its holder has it.
+    Granted {
+        /// So long it lasts, if it is not renewed.
+        ttl: Ttl,
+        /// The holder's label.
+        owner: Option<&'a Owner>,
+        /// Since it was asked for.
+        waited: Duration,
+        /// It came with the release of the one before.
+        handed_over: bool,
+    },
+    /// It goes on in another place, as another lease than this one.
+    Adopted(&'a LockId),
+    /// It goes on as it is.
+    Renewed,
+    /// Its holder gave it back.
+    Released,
+    /// The same, when it had ended.
+    ReleasedTooLate,
+    /// It has ended, or can not be kept; why.
+    Lost(&'static str),
+}
+
+/// Is told of the leases of one caller.
+pub trait Witness: Send + Sync {
+    /// This became of one.
+    fn sees(&self, id: &LockId, fate: Fate<'_>);
+}
+
+type Names = LruCache<LockName, Past, FxBuildHasher>;
+
+struct Part {
+    of_note: Names,
+    usual: Names,
+    /// What was forgotten is no newer than that.
+    forgotten: Moment,
+}
+
+impl Default for Part {
+    fn default() -> Self {
+        let names = || {
+            // Bounded from the beginning they would have the memory for all at once.
+            let mut names = Names::unbounded_with_hasher(FxBuildHasher);
+            names.resize(NAMES);
+            names
+        };
+        Self { of_note: names(), usual: names(), forgotten: Moment::at(Duration::ZERO) }
+    }
+}
+
+impl Part {
+    fn add(&mut self, name: &LockName, event: Event) {
+        if let Some(past) = self.of_note.get_mut(name) {
+            return past.add(event);
+        }
+        let is_of_note = event.is_of_note();
+        if let Some(past) = self.usual.get_mut(name).filter(|_| !is_of_note) {
+            return past.add(event);
+        }
+        let mut past = self.usual.pop(name).unwrap_or_else(|| Past::since(self.forgotten));
+        past.add(event);
+        let names = if is_of_note { &mut self.of_note } else { &mut self.usual };
+        if let Some((_, gone)) = names.push(name.clone(), past) {
+            self.forgotten = self.forgotten.max(gone.newest());
+        }
+    }
+
+    fn names(&self) -> impl Iterator<Item = (&LockName, &Past)> {
+        self.of_note.iter().chain(&self.usual)
+    }
+}
+
+/// See the module.
+pub(super) struct History {
+    began: Instant,
+    parts: Vec<Mutex<Part>>,
+}
+
+impl History {
+    pub(super) fn new(began: Instant) -> Self {
+        Self { began, parts: std::iter::repeat_with(Mutex::default).take(PARTS).collect() }
+    }
+
+    fn moment(&self, at: Instant) -> Moment {
+        Moment::at(at.saturating_duration_since(self.began))
+    }
+
+    fn add(&self, name: &LockName, event: Event) {
+        // Its lowest bits, and the highest, say where in its part it is.
+        let number = (FxBuildHasher.hash_one(name) >> 32) as usize % PARTS;
+        lock(&self.parts[number]).add(name, event);
+    }
+}
+
+fn lock(part: &Mutex<Part>) -> MutexGuard<'_, Part> {
+    part.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// An event, as those may know it who may see the lock.
+#[derive(Clone, Debug)]
+pub struct Told {
+    /// What happened.
+    pub kind: Kind,
+    /// To which lock.
+    pub name: LockName,
+    /// How long ago.
+    pub ago: Duration,
+    /// The label of the holder, or of the caller that went without.
+    pub owner: Option<Owner>,
+    /// Which lease.
+    pub lease: Option<LeaseId>,
+    /// The token of a grant.
+    pub token: Option<Token>,
+    /// For how long: see [`Event::lasted`].
+    pub lasted: Duration,
+    /// Why.
+    pub detail: Option<Arc<str>>,
+    /// How often in a row.
+    pub count: u32,
+}
+
+/// What is known of some locks.
+#[derive(Clone, Debug)]
+pub struct Recalled {
+    /// The newest events, in the order of time.
+    pub events: Vec<Told>,
+    /// For so long nothing is missing among them.
+    pub reaches_back: Duration,
+}
+
+impl Coordinator {
+    /// Remembers what became of a lease, at this time, and has its holder's witness write it down.
+    pub fn tell(&self, id: &LockId, fate: Fate<'_>, at: Instant, witness: &dyn Witness) {
+        witness.sees(id, fate);
+        if matches!(fate, Fate::Renewed) && id.mode == Mode::Shared {
+            // Of those who share a lock there may be more than are remembered: each renewal would seem to be that of a lease from elsewhere.
+            return;
+        }
+        let (kind, detail) = match fate {
+            Fate::Granted { handed_over: false, .. } => (Kind::Granted, None),
+            Fate::Granted { handed_over: true, .. } => (Kind::HandedOver, None),
+            Fate::Adopted(_) | Fate::Renewed => (Kind::Adopted, None),
+            Fate::Released => (Kind::Released, None),
+            Fate::ReleasedTooLate => (Kind::Lost, Some("released too late")),
+            Fate::Lost(why) => (Kind::Lost, Some(why)),
+        };
+        let lasted = match fate {
+            Fate::Granted { waited, .. } => waited,
+            _ => self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default(),
+        };
+        let (at, detail) = (self.history.moment(at), detail.map(Arc::from));
+        for (name, value) in id.asked_for() {
+            let detail = match fate {
+                Fate::Adopted(before) => lease_before(before, name),
+                _ => detail.clone(),
+            };
+            let who = Who::Lease(value.clone());
+            self.history.add(name, Event { kind, at, who, token: id.token, lasted, detail, count: 1 });
+        }
+    }
+
+    /// A caller waited for a lock, and went without it.
+    pub(super) fn tell_refused(&self, name: &LockName, owner: Option<&Owner>, waited: Duration, why: &str) {
+        let (at, who) = (self.history.moment(self.env.now()), Who::Caller(owner.cloned()));
+        let event = Event { kind: Kind::Refused, at, who, token: None, lasted: waited, detail: Some(why.into()), count: 1 };
+        self.history.add(name, event);
+    }
+
+    /// A lease was taken away: by whom, and why. Its holder may work for so long still.
+    pub fn tell_revoked(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
+        let (at, who) = (self.history.moment(self.env.now()), Who::Lease(lease.clone()));
+        let event = Event { kind: Kind::Revoked, at, who, token: None, lasted: left, detail: Some(why.into()), count: 1 };
+        self.history.add(name, event);
+    }
+
+    /// A lease stands since `seen`, as far as the nodes have said, and until `ends`: see [`super::ledger`].
+    pub(super) fn stands(&self, id: &LockId, seen: Instant, ends: Instant, handovers: u32, about: Option<Arc<About>>) {
+        let before = self.ledger.note(id, seen, ends, handovers, about);
+        // Else it was given back elsewhere.
+        before.into_iter().filter(|before| before.at <= self.env.now()).for_each(|before| self.tell_expired(before));
+    }
+
+    /// Nobody gave it back here, or renewed it.
+    pub(super) fn tell_expired(&self, Ended { name, value, token, granted_at, at }: Ended) {
+        let since = self.env.now().saturating_duration_since(at);
+        let held = self.env.wall_clock().duration_since(granted_at).unwrap_or_default();
+        let (at, who, lasted) = (self.history.moment(at), Who::Lease(value), held.saturating_sub(since));
+        self.history.add(&name, Event { kind: Kind::Expired, at, who, token, lasted, detail: None, count: 1 });
+    }
+
+    /// What is known of the locks in `scope` that `rights` allow to see: so many events at most.
+    pub fn recall(&self, scope: &Scope, rights: Option<&Rights>, most: usize) -> Recalled {
+        // A semaphore has a lock for each of its slots.
+        let is_slot = |name: &LockName| {
+            let of = slot_of(name.as_str()).map(|(semaphore, _)| semaphore);
+            matches!(scope, Scope::Name(wanted) if of == Some(wanted.as_str()))
+        };
+        let covers = |name: &LockName| scope.covers(name) || is_slot(name);
+        let may_see = |name: &LockName| rights.is_none_or(|rights| rights.allow(Right::See, name.as_str()));
+        let (mut found, mut since, mut forgotten) = (Vec::new(), None, Moment::at(Duration::ZERO));
+        for part in &self.history.parts {
+            let part = lock(part);
+            forgotten = forgotten.max(part.forgotten);
+            for (name, past) in part.names().filter(|(name, _)| covers(name) && may_see(name)) {
+                since = since.max(Some(past.complete_since()));
+                found.extend(past.events().map(|event| (name.clone(), event.clone())));
+            }
+        }
+        let mut since = match scope {
+            // What is known of the others matters nothing.
+            Scope::Name(_) => since.unwrap_or(forgotten),
+            Scope::Prefix(_) => since.map_or(forgotten, |since| since.max(forgotten)),
+        };
+        found.sort_by_key(|(_, event)| event.at);
+        let cut = found.len().saturating_sub(most);
+        found.drain(..cut).for_each(|(_, event)| since = since.max(event.at));
+        let now = self.env.now();
+        let ago = |at: Moment| now.saturating_duration_since(self.history.began + at.since_beginning());
+        Recalled { events: found.into_iter().map(|(name, event)| told(name, event, ago)).collect(), reaches_back: ago(since) }
+    }
+}
+
+fn told(name: LockName, event: Event, ago: impl Fn(Moment) -> Duration) -> Told {
+    let Event { kind, at, who, token, lasted, detail, count } = event;
+    let (owner, lease) = match who {
+        Who::Lease(value) => {
+            let stored = value.as_str().as_bytes();
+            (LockValue::public_label(stored), Some(lease_id(stored)))
+        }
+        Who::Caller(owner) => (owner, None),
+    };
+    Told { kind, name, ago: ago(at), owner, lease, token, lasted, detail, count }
+}
+
+/// What a lease of this name was known by.
+fn lease_before(id: &LockId, name: &LockName) -> Option<Arc<str>> {
+    let (_, value) = id.asked_for().find(|(known, _)| *known == name)?;
+    Some(lease_id(value.as_str().as_bytes()).to_string().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn event(second: u64, ms: u64) -> Event {
+        let (at, who) = (Moment::at(Duration::from_secs(second)), Who::Caller(None));
+        let lasted = Duration::from_millis(ms);
+        Event { kind: Kind::Granted, at, who, token: None, lasted, detail: None, count: 1 }
+    }
+
+    fn name(number: usize) -> LockName {
+        LockName::new(&format!("orders/{number}")).unwrap()
+    }
+
+    fn knows(part: &Part, name: &LockName) -> usize {
+        part.names().filter(|(known, _)| *known == name).map(|(_, past)| past.events().count()).sum()
+    }
+
+    #[test]
+    fn neither_a_busy_name_nor_very_many_others_push_out_what_is_of_note() {
+        let (mut part, settle) = (Part::default(), LockName::new("payments/settle").unwrap());
+        part.add(&settle, event(1, 0));
+        (0..10_000).for_each(|_| part.add(&name(0), event(2, 0)));
+        assert_eq!(knows(&part, &settle), 1, "another name changes hands all the time");
+        part.add(&settle, event(3, 5_000));
+        (0..10_000).for_each(|number| part.add(&name(number), event(4, 0)));
+        assert_eq!(knows(&part, &settle), 2, "it was waited for; the others were taken at once");
+        assert_eq!(part.usual.len(), NAMES.get());
+        (0..NAMES.get()).for_each(|number| part.add(&name(number), event(5, 5_000)));
+        assert_eq!((knows(&part, &settle), part.of_note.len()), (0, NAMES.get()));
+        assert_eq!(part.forgotten, Moment::at(Duration::from_secs(4)));
+    }
+
+    proptest! {
+        /// Whatever is forgotten, no name is said to be known for longer than it is.
+        #[test]
+        fn nothing_is_missing_where_nothing_is_said_to_be(
+            events in prop::collection::vec((0_usize..200, prop::sample::select(vec![0_u64, 5_000])), 0..1_500),
+        ) {
+            let mut part = Part::default();
+            for (second, (number, ms)) in (1..).zip(&events) {
+                part.add(&name(*number), event(second, *ms));
+            }
+            prop_assert!(part.usual.len() <= NAMES.get() && part.of_note.len() <= NAMES.get());
+            for number in 0..200 {
+                let known = part.names().find(|(known, _)| **known == name(number)).map(|(_, past)| past);
+                let since = known.map_or(part.forgotten, Past::complete_since);
+                let all = (1..).zip(&events).filter(|(_, (of, _))| *of == number).map(|(second, (_, ms))| event(second, *ms));
+                let after: Vec<Event> = all.filter(|event| event.at > since).collect();
+                let kept: Vec<Event> = known.into_iter().flat_map(Past::events).cloned().collect();
+                prop_assert!(kept.ends_with(&after), "{number}");
+            }
+        }
+    }
+}

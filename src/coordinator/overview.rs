@@ -1,0 +1,51 @@
+//! What is held, read in the background: one node at a time tells all of it, and has nearly all of its time for others.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::engine::digest::Row;
+use crate::engine::lease::LockName;
+use crate::engine::listing::Listed;
+use crate::engine::validity::Spent;
+
+use super::Coordinator;
+use super::lease_id::lease_id;
+use super::listing::{BUSY, HeldName};
+
+/// So many times as long as a step keeps a node busy, it is left alone: that is a twentieth of its time.
+const REST: u32 = 19;
+
+impl Coordinator {
+    /// Has a node tell what it holds, some at a time; `asked_ms`: since `started`. Each `turn` is another node's, of those that vote: what one of them
+    /// missed is known to the next. The error says why it has not told everything.
+    pub async fn look_through(&self, turn: usize, started: Instant, mut tell: impl FnMut(Vec<Row>, u64)) -> Result<(), String> {
+        let all = || self.links.iter().enumerate();
+        let voting: Vec<usize> = all().filter(|(_, link)| link.can_serve()).map(|(node, _)| node).collect();
+        // Those that do not vote may have forgotten some. Better than nothing.
+        let up: Vec<usize> = all().filter(|(_, link)| link.is_up()).map(|(node, _)| node).collect();
+        let nodes = if voting.is_empty() { up } else { voting };
+        let node = *nodes.get(turn % nodes.len().max(1)).ok_or("no node can be reached")?;
+        let mut walk = self.walk(node, "");
+        while let Some(step) = walk.next().await.map_err(|why| format!("{}: {why}", self.links[node].address()))? {
+            let (asked_ms, told) = (step.asked_ms(started), self.env.now());
+            let scanned = (told - started).saturating_sub(Duration::from_millis(asked_ms)).min(BUSY);
+            let name = |key: &str| LockName::new(key.strip_prefix(&*self.settings.key_prefix)?).ok();
+            let locks = step.locks.into_iter().filter_map(|(key, stored)| Some((name(&key)?, stored)));
+            let mut rows: Vec<Row> = locks.map(|(name, stored)| Row { name, stored, since_ms: None }).collect();
+            let leases = rows.iter().map(|row| lease_id(row.stored.value.as_deref().unwrap_or_default()));
+            let since = self.held_since(node, leases).await;
+            rows.iter_mut().zip(since).for_each(|(row, since_ms)| row.since_ms = since_ms);
+            tell(rows, asked_ms);
+            let now = self.env.now();
+            self.env.sleep_until(now + REST * (scanned + (now - told).min(BUSY))).await;
+        }
+        Ok(())
+    }
+
+    /// Locks of a digest whose rows count from `started`, as every caller may see them.
+    pub fn as_held<'a>(&self, locks: impl Iterator<Item = &'a Listed>, started: Instant) -> Vec<HeldName> {
+        let spent = Spent { elapsed: self.env.now() - started, ..Spent::default() };
+        locks.map(|listed| self.held_name(listed.clone(), spent)).collect()
+    }
+}

@@ -1,0 +1,237 @@
+//! Callers who wait for each other: each of them holds what another one wants, and none can go on.
+//!
+//! Known from what waiters say of themselves (`AcquireRequest.while_holding`), so a circle is a suspicion until the nodes confirm every lease in it.
+
+use std::collections::HashMap;
+
+use super::lease::{LockName, Mode};
+use super::waits::{Holds, Report, Waiter};
+
+/// The most circles that are told of at a time.
+const MOST: usize = 100;
+
+/// One of a circle: it waits for what the next one holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Member {
+    /// At which proxy.
+    pub proxy: String,
+    /// Who.
+    pub waiter: Waiter,
+    /// For what.
+    pub wants: LockName,
+    /// What of it the one before it waits for.
+    pub holds: Holds,
+}
+
+/// Those who wait for each other; the last one waits for the first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Circle(pub Vec<Member>);
+
+impl Circle {
+    /// Who goes, so that the others can go on: of those who would rather be refused, the one who came last. All proxies say the same.
+    pub fn gives_way(&self) -> Option<&Member> {
+        let who = self.0.iter().filter(|member| member.waiter.refuses);
+        who.max_by_key(|member| (member.waiter.since_ms, &member.proxy, member.holds.lease.0))
+    }
+}
+
+/// All circles, each caller in one of them at most.
+pub fn circles(reports: &[Report]) -> Vec<Circle> {
+    let mut graph = Graph::new(reports);
+    let mut found = Vec::new();
+    for start in 0..graph.nodes.len() {
+        while found.len() < MOST
+            && let Some(circle) = graph.follow(start)
+        {
+            found.push(circle);
+        }
+    }
+    found
+}
+
+/// Somebody who holds something and waits.
+struct Node<'a> {
+    proxy: &'a str,
+    waiter: &'a Waiter,
+    wants: &'a LockName,
+    state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    New,
+    OnThePath,
+    /// It is in no circle, or in one that was found.
+    Done,
+}
+
+/// Who holds a name, without those at the beginning who are done.
+#[derive(Default)]
+struct Holders<'a> {
+    from: usize,
+    all: Vec<(usize, &'a Holds)>,
+}
+
+struct Graph<'a> {
+    nodes: Vec<Node<'a>>,
+    holders: HashMap<&'a LockName, Holders<'a>>,
+}
+
+/// Somebody, and what of it the one before waits for.
+type Step<'a> = (usize, Option<&'a Holds>);
+
+impl<'a> Graph<'a> {
+    fn new(reports: &'a [Report]) -> Self {
+        let lines = reports.iter().flat_map(|report| report.lines.iter().map(|line| (&*report.proxy, line)));
+        let node = |proxy, waiter, wants| Node { proxy, waiter, wants, state: State::New };
+        let nodes: Vec<Node<'a>> = lines
+            .flat_map(|(proxy, line)| line.first.iter().map(move |waiter| node(proxy, waiter, &line.name)))
+            // Any slot of a semaphore will do: whoever has one of them is in nobody's way.
+            .filter(|node| !node.waiter.holds.is_empty() && !node.waiter.any_slot)
+            .collect();
+        let mut holders: HashMap<&LockName, Holders<'_>> = HashMap::new();
+        for (at, node) in nodes.iter().enumerate() {
+            node.waiter.holds.iter().for_each(|holds| holders.entry(&holds.name).or_default().all.push((at, holds)));
+        }
+        Self { nodes, holders }
+    }
+
+    /// Who is in the way of somebody, and not done with.
+    fn in_the_way(&mut self, at: usize) -> Option<(usize, &'a Holds)> {
+        let Node { waiter, wants, .. } = self.nodes[at];
+        let is_done = |at: usize| self.nodes[at].state == State::Done;
+        let Holders { from, all } = self.holders.get_mut(wants)?;
+        while all.get(*from).is_some_and(|(holder, _)| is_done(*holder)) {
+            *from += 1;
+        }
+        let excludes = |holds: &Holds| waiter.mode == Mode::Alone || holds.mode == Mode::Alone;
+        all[*from..].iter().find(|(holder, holds)| !is_done(*holder) && excludes(holds)).copied()
+    }
+
+    /// From one to the next who is in the way, and back where there is none, to the first circle.
+    fn follow(&mut self, start: usize) -> Option<Circle> {
+        let mut path: Vec<Step<'a>> = vec![(start, None)];
+        while let Some((at, _)) = path.last().copied() {
+            if self.nodes[at].state == State::Done {
+                path.pop();
+                continue;
+            }
+            self.nodes[at].state = State::OnThePath;
+            let Some((next, holds)) = self.in_the_way(at) else {
+                self.nodes[at].state = State::Done;
+                path.pop();
+                continue;
+            };
+            if self.nodes[next].state == State::New {
+                path.push((next, Some(holds)));
+                continue;
+            }
+            // From there on they wait for each other.
+            let begin = path.iter().position(|(at, _)| *at == next).unwrap_or_default();
+            path[begin].1 = Some(holds);
+            let circle = self.circle(&path[begin..]);
+            path.iter().for_each(|(at, _)| self.nodes[*at].state = State::New);
+            path[begin..].iter().for_each(|(at, _)| self.nodes[*at].state = State::Done);
+            return Some(circle);
+        }
+        None
+    }
+
+    fn circle(&self, steps: &[Step<'a>]) -> Circle {
+        let member = |(at, holds): &Step<'a>| {
+            let Node { proxy, waiter, wants, .. } = self.nodes[*at];
+            Some(Member { proxy: proxy.to_owned(), waiter: waiter.clone(), wants: wants.clone(), holds: (*holds)?.clone() })
+        };
+        Circle(steps.iter().filter_map(member).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::lease::LeaseId;
+    use crate::engine::waits::Line;
+    use proptest::prelude::*;
+
+    fn name(number: u8) -> LockName {
+        LockName::new(&format!("n{number}")).unwrap()
+    }
+
+    /// Who holds these and waits for that.
+    fn line(number: u64, holds: &[u8], wants: u8) -> Line {
+        let holds = holds.iter().map(|held| Holds { lease: LeaseId(number), name: name(*held), mode: Mode::Alone }).collect();
+        let (owner, mode) = (number.to_string(), Mode::Alone);
+        let waiter = Waiter { owner, since_ms: number, waited_ms: 0, more_ms: 0, mode, any_slot: false, refuses: true, holds };
+        Line { name: name(wants), waiters: 1, first: vec![waiter] }
+    }
+
+    fn report(lines: Vec<Line>) -> Report {
+        Report { proxy: "p".to_owned(), lines }
+    }
+
+    fn owners(circles: &[Circle]) -> Vec<Vec<&str>> {
+        circles.iter().map(|circle| circle.0.iter().map(|member| &*member.waiter.owner).collect()).collect()
+    }
+
+    #[test]
+    fn two_who_want_what_the_other_has_are_a_circle_also_at_two_proxies() {
+        let reports = [report(vec![line(1, &[1], 2)]), report(vec![line(2, &[2], 1), line(3, &[], 1), line(4, &[4], 1)])];
+        let found = circles(&reports);
+        assert_eq!(owners(&found), [["1", "2"]]);
+        assert_eq!(found[0].gives_way().unwrap().waiter.owner, "2", "it came last");
+        for Member { holds, waiter, .. } in &found[0].0 {
+            assert_eq!(holds.name.as_str(), format!("n{}", waiter.owner), "what the other one wants");
+        }
+        assert_eq!(owners(&circles(&[report(vec![line(1, &[1], 2), line(2, &[2], 3)])])), Vec::<Vec<&str>>::new());
+        assert_eq!(owners(&circles(&[report(vec![line(1, &[1], 1)])])), [["1"]], "it waits for itself");
+    }
+
+    #[test]
+    fn those_who_share_and_those_who_take_any_slot_are_in_nobody_s_way() {
+        let mut both = vec![line(1, &[1], 2), line(2, &[2], 1)];
+        both[0].first[0].any_slot = true;
+        assert_eq!(circles(&[report(both.clone())]), []);
+        (both[0].first[0].any_slot, both[0].first[0].mode) = (false, Mode::Shared);
+        assert_eq!(circles(&[report(both.clone())]).len(), 1);
+        both[1].first[0].holds[0].mode = Mode::Shared;
+        assert_eq!(circles(&[report(both)]), []);
+    }
+
+    #[test]
+    fn a_hundred_thousand_in_a_row_are_no_circle_and_take_no_time() {
+        let name = |number: u64| LockName::new(&number.to_string()).unwrap();
+        let in_a_row = |number: u64| {
+            let mut line = line(number, &[0], 0);
+            (line.name, line.first[0].holds[0].name) = (name(number + 1), name(number));
+            line
+        };
+        let mut lines: Vec<Line> = (0..100_000).map(in_a_row).collect();
+        assert_eq!(circles(&[report(lines.clone())]), []);
+        lines[99_999].name = name(0);
+        assert_eq!(circles(&[report(lines)])[0].0.len(), 100_000);
+    }
+
+    proptest! {
+        /// There is a circle if and only if somebody can not be freed by those who are not in the way of each other.
+        #[test]
+        fn whoever_can_never_go_on_is_behind_a_circle(waits in prop::collection::vec((0_u8..6, 0_u8..6), 0..6)) {
+            // Each holds what no other one holds.
+            let waits: Vec<(u8, u8)> = waits.iter().enumerate().map(|(at, (_, wants))| (at as u8, *wants)).collect();
+            let lines = waits.iter().map(|(holds, wants)| line(u64::from(*holds) + 1, &[*holds], *wants)).collect();
+            let found = circles(&[report(lines)]);
+            let mut left = waits;
+            loop {
+                let held: Vec<u8> = left.iter().map(|(holds, _)| *holds).collect();
+                let before = left.len();
+                left.retain(|(_, wants)| held.contains(wants));
+                if left.len() == before { break; }
+            }
+            prop_assert_eq!(found.is_empty(), left.is_empty());
+            for Circle(members) in &found {
+                for (at, member) in members.iter().enumerate() {
+                    prop_assert_eq!(&member.wants, &members[(at + 1) % members.len()].holds.name);
+                }
+            }
+        }
+    }
+}

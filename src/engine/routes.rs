@@ -1,0 +1,394 @@
+//! Which group of nodes serves which names (protocol section 12): the longest prefix decides, and the rest is the default group's.
+//!
+//! Every node keeps the table in its record, so that proxies which disagree get no votes. The later table wins.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+
+use super::lease::top_of;
+use super::slot_names::slot_of;
+
+/// What the nodes are called that serve all that no prefix leads elsewhere.
+pub const DEFAULT: &str = "default";
+
+/// The most prefixes: every node tells all of them with every call.
+pub const MAX_PREFIXES: usize = 64;
+
+/// The longest prefix, in bytes.
+pub const MAX_PREFIX_BYTES: usize = 128;
+
+/// Where the locks of a name are.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Place {
+    /// In this group.
+    In(Arc<str>),
+    /// On their way from one group to another. Nobody gets one, until the new group's counter is above the old one's.
+    Leaving {
+        /// Where they were.
+        from: Arc<str>,
+        /// Where they will be.
+        to: Arc<str>,
+    },
+    /// On their way: to have one takes a quorum in both.
+    Both {
+        /// Where they were.
+        from: Arc<str>,
+        /// Where they will be.
+        to: Arc<str>,
+    },
+}
+
+impl Place {
+    /// Who has them now.
+    pub fn group(&self) -> &Arc<str> {
+        let (Self::In(group) | Self::Leaving { from: group, .. } | Self::Both { from: group, .. }) = self;
+        group
+    }
+
+    /// Who will have them.
+    pub fn goal(&self) -> &Arc<str> {
+        let (Self::In(group) | Self::Leaving { to: group, .. } | Self::Both { to: group, .. }) = self;
+        group
+    }
+
+    /// Whether this group has something to do with it.
+    pub fn has(&self, group: &str) -> bool {
+        match self {
+            Self::In(place) => **place == *group,
+            Self::Leaving { from, to } | Self::Both { from, to } => **from == *group || **to == *group,
+        }
+    }
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::In(group) => f.write_str(group),
+            Self::Leaving { from, to } => write!(f, "{from}!{to}"),
+            Self::Both { from, to } => write!(f, "{from}+{to}"),
+        }
+    }
+}
+
+/// The name that a key was made of: that of its semaphore, or the top of its tree. A semaphore may be called like a slot itself.
+fn origin(name: &str) -> &str {
+    let mut name = top_of(name);
+    while let Some((semaphore, _)) = slot_of(name) {
+        name = semaphore;
+    }
+    name
+}
+
+/// What all keys have in common that one name can need: slots, and the trees above a path.
+pub fn family(name: &str) -> &str {
+    let name = origin(name);
+    name.strip_prefix("//").and_then(|path| path.split('/').next()).unwrap_or(name)
+}
+
+/// Whether a text can name a group.
+pub fn is_group(text: &str) -> bool {
+    let is_fit = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
+    (1..=32).contains(&text.len()) && text.bytes().all(is_fit)
+}
+
+/// Why a text can not be the beginning of a group's names; `None`: it can.
+pub fn objection(prefix: &str) -> Option<&'static str> {
+    let cuts_a_path = prefix.strip_prefix("//").is_some_and(|rest| rest.trim_end_matches('/').contains('/'));
+    match prefix {
+        "" => Some("is empty: what no prefix names is the default group's"),
+        _ if prefix.len() > MAX_PREFIX_BYTES => Some("is longer than 128 bytes"),
+        _ if cuts_a_path => Some("cuts a path: one group has all that is below a first part, such as `//eu/`"),
+        _ if prefix.starts_with("//") && prefix.contains('#') => {
+            Some("has a `#` in a path, which would part a path from the trees above it")
+        }
+        _ if prefix.contains(char::is_control) => Some("has a control character"),
+        _ => None,
+    }
+}
+
+/// The table.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Routes {
+    /// Rises with each change.
+    number: u64,
+    places: BTreeMap<Arc<str>, Place>,
+}
+
+/// Why a table can not be changed so.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CanNotMove {
+    /// It is there already, or on its way there.
+    IsThere,
+    /// This prefix is on its way.
+    OnItsWay(Arc<str>),
+    /// There are too many prefixes.
+    TooMany,
+}
+
+impl Routes {
+    /// What a new cluster begins with.
+    pub fn first(places: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) -> Self {
+        let places: BTreeMap<Arc<str>, Place> = places.into_iter().map(|(prefix, group)| (prefix, Place::In(group))).collect();
+        Self { number: u64::from(!places.is_empty()), places }
+    }
+
+    /// Whether it has been said that anything is elsewhere than in the default group.
+    pub fn is_empty(&self) -> bool {
+        self.number == 0
+    }
+
+    /// Of two tables the later one counts; which one that is, is the same for all.
+    pub fn is_later_than(&self, other: &Self) -> bool {
+        (self.number, &self.places) > (other.number, &other.places)
+    }
+
+    /// The prefixes, with where the locks are whose names begin so.
+    pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Place)> {
+        self.places.iter()
+    }
+
+    /// Where the locks of a name are, or of what was made of it: the slots of a semaphore and the tree below a name are where the name is. `None`: in
+    /// the default group.
+    pub fn place(&self, name: &str) -> Option<&Place> {
+        let (_, place) = self.entry(name)?;
+        Some(place).filter(|place| !matches!(place, Place::In(group) if **group == *DEFAULT))
+    }
+
+    /// The prefix that decides for a name.
+    pub fn entry(&self, name: &str) -> Option<(&Arc<str>, &Place)> {
+        if self.places.is_empty() {
+            return None;
+        }
+        let name = origin(name);
+        // A path is below itself.
+        self.longest(|prefix| name.starts_with(prefix) || (name.starts_with("//") && prefix.strip_suffix('/') == Some(name)))
+    }
+
+    /// Where the names are that begin so, unless a longer prefix decides. A beginning is no name: `jobs#3` is no slot here, and `//eu` no path.
+    pub fn place_of_rest(&self, beginning: &str) -> Place {
+        self.longest(|prefix| beginning.starts_with(prefix))
+            .map_or_else(|| Place::In(DEFAULT.into()), |(_, place)| place.clone())
+    }
+
+    fn longest(&self, fits: impl Fn(&str) -> bool) -> Option<(&Arc<str>, &Place)> {
+        self.places.iter().filter(|(prefix, _)| fits(prefix)).max_by_key(|(prefix, _)| prefix.len())
+    }
+
+    /// Whether it says anything of this very prefix.
+    pub fn knows(&self, prefix: &str) -> bool {
+        self.places.contains_key(prefix)
+    }
+
+    /// The prefix that is on its way.
+    pub fn moving(&self) -> Option<(&Arc<str>, &Place)> {
+        self.places.iter().find(|(_, place)| !matches!(place, Place::In(_)))
+    }
+
+    /// Whether some names that begin so may have been in another group before.
+    pub fn may_have_moved(&self, prefix: &str) -> bool {
+        self.number > 1 && self.places.keys().any(|other| other.starts_with(prefix) || prefix.starts_with(&**other))
+    }
+
+    /// The groups that have names which begin so, once for each prefix.
+    pub fn groups_below(&self, beginning: &str) -> Vec<Arc<str>> {
+        let below =
+            self.places.iter().filter(|(prefix, _)| prefix.starts_with(beginning)).map(|(_, place)| place.group().clone());
+        let itself = self.entry(beginning).map_or_else(|| DEFAULT.into(), |(_, place)| place.group().clone());
+        [self.place_of_rest(beginning).group().clone(), itself].into_iter().chain(below).collect()
+    }
+
+    /// The same with a prefix on its way to another group. One moves at a time, so that a table with a move has one successor.
+    pub fn begin(&self, prefix: &str, to: &str) -> Result<Self, CanNotMove> {
+        let place = self.place_of_rest(prefix);
+        if **place.goal() == *to && (self.knows(prefix) || to == DEFAULT) {
+            return Err(CanNotMove::IsThere);
+        }
+        if let Some((other, _)) = self.moving() {
+            return Err(CanNotMove::OnItsWay(other.clone()));
+        }
+        if self.places.len() >= MAX_PREFIXES && !self.places.contains_key(prefix) {
+            return Err(CanNotMove::TooMany);
+        }
+        let (from, to) = (place.group().clone(), Arc::from(to));
+        Ok(self.with(prefix, if from == to { place } else { Place::Leaving { from, to } }))
+    }
+
+    /// The same when what was on its way has come one step further. Every proxy comes to the same table.
+    pub fn advance(&self, prefix: &str) -> Option<Self> {
+        let next = match self.places.get(prefix)? {
+            Place::In(_) => return None,
+            Place::Leaving { from, to } => Place::Both { from: from.clone(), to: to.clone() },
+            Place::Both { to, .. } => Place::In(to.clone()),
+        };
+        Some(self.with(prefix, next))
+    }
+
+    fn with(&self, prefix: &str, place: Place) -> Self {
+        let mut places = self.places.clone();
+        places.insert(prefix.into(), place);
+        Self { number: self.number + 1, places }
+    }
+
+    /// From what `Display` wrote.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.split(';');
+        let number = parts.next()?.parse().ok()?;
+        let place = |text: &str| {
+            let pair = |separator| text.split_once(separator).map(|(from, to): (&str, &str)| (Arc::from(from), Arc::from(to)));
+            Some(match (pair('!'), pair('+')) {
+                (Some((from, to)), _) => Place::Leaving { from, to },
+                (_, Some((from, to))) => Place::Both { from, to },
+                (None, None) => Place::In(text.into()),
+            })
+        };
+        let entry = |part: &str| {
+            let (prefix, at) = part.split_once('>')?;
+            Some((decoded(prefix)?.into(), place(at)?))
+        };
+        Some(Self { number, places: parts.map(entry).collect::<Option<_>>()? })
+    }
+}
+
+/// One word: `2;eu/>eu;us/>default+us`.
+impl fmt::Display for Routes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.number)?;
+        self.places.iter().try_for_each(|(prefix, place)| write!(f, ";{}>{place}", encoded(prefix)))
+    }
+}
+
+fn encoded(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'_' | b'.' | b':' | b'-' => out.push(char::from(byte)),
+            // A String takes everything.
+            _ => drop(write!(out, "%{byte:02x}")),
+        }
+    }
+    out
+}
+
+fn decoded(text: &str) -> Option<String> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut parts = text.split('%');
+    out.extend_from_slice(parts.next()?.as_bytes());
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        out.push(u8::from_str_radix(digits, 16).ok()?);
+        out.extend_from_slice(rest.as_bytes());
+    }
+    String::from_utf8(out).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn routes(places: &[(&str, &str)]) -> Routes {
+        Routes::first(places.iter().map(|(prefix, group)| (Arc::from(*prefix), Arc::from(*group))))
+    }
+
+    fn place(routes: &Routes, name: &str) -> String {
+        routes.place(name).map_or_else(|| DEFAULT.to_owned(), ToString::to_string)
+    }
+
+    #[test]
+    fn the_longest_prefix_decides_and_what_belongs_together_stays_together() {
+        let routes = routes(&[("eu/", "eu"), ("eu/pay/", "pay"), ("jobs#", "us"), ("//eu/", "eu")]);
+        for (name, group) in [
+            ("orders/42", DEFAULT),
+            ("eu", DEFAULT),
+            ("eu/1", "eu"),
+            ("eu/pay/1", "pay"),
+            ("jobs", DEFAULT),
+            ("jobs#3", DEFAULT),
+            ("//eu", "eu"),
+            ("//eu/berlin/1", "eu"),
+            ("//europe", DEFAULT),
+        ] {
+            assert_eq!(place(&routes, name), group, "{name}");
+        }
+        let tree = super::super::lease::LockName::new("//eu").unwrap().tree();
+        assert_eq!(place(&routes, tree.as_str()), "eu");
+    }
+
+    #[test]
+    fn a_prefix_moves_in_three_steps_and_one_at_a_time() {
+        let first = routes(&[("eu/", "eu")]);
+        assert_eq!(first.begin("eu/", "eu"), Err(CanNotMove::IsThere));
+        let leaving = first.begin("eu/", "us").unwrap();
+        assert_eq!(place(&leaving, "eu/1"), "eu!us");
+        assert_eq!(leaving.begin("eu/pay/", "pay"), Err(CanNotMove::OnItsWay("eu/".into())));
+        assert_eq!(leaving.begin("e", "pay"), Err(CanNotMove::OnItsWay("eu/".into())));
+        assert_eq!(leaving.begin("jobs/", "pay"), Err(CanNotMove::OnItsWay("eu/".into())));
+        assert_eq!(leaving.begin("eu/", "us"), Err(CanNotMove::IsThere), "it is safe to repeat");
+        let both = leaving.advance("eu/").unwrap();
+        assert_eq!(place(&both, "eu/1"), "eu+us");
+        let there = both.advance("eu/").unwrap();
+        assert_eq!((place(&there, "eu/1").as_str(), there.advance("eu/")), ("us", None));
+        assert!([&first, &leaving, &both, &there].is_sorted_by(|a, b| b.is_later_than(a)));
+    }
+
+    #[test]
+    fn a_list_asks_all_groups_that_may_have_such_names() {
+        let routes = routes(&[("eu/", "eu"), ("//us/", "us")]);
+        let asked = |beginning| {
+            std::collections::BTreeSet::from_iter(routes.groups_below(beginning)).into_iter().collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(["", "eu/1", "//us", "//us/a", "x"].map(asked), ["default eu us", "eu", "default us", "us", "default"]);
+    }
+
+    #[test]
+    fn the_keys_of_one_name_are_one_family() {
+        assert_eq!(
+            ["jobs", "jobs#3", "jobs#3#4", "//eu", "//eu#2", "//eu/a/b#1", "a/b"].map(family),
+            ["jobs", "jobs", "jobs", "eu", "eu", "eu", "a/b"]
+        );
+    }
+
+    #[test]
+    fn prefixes_that_can_not_be_are_named() {
+        let long = "x".repeat(MAX_PREFIX_BYTES + 1);
+        assert!(["", "//a/b", "a\nb", &long].into_iter().all(|prefix| objection(prefix).is_some()));
+        assert!(["/", "//", "//a", "//a/", "a/b/c", "ü "].into_iter().all(|prefix| objection(prefix).is_none()));
+        assert!(is_group("eu-1") && !is_group("EU") && !is_group("") && !is_group("a b"));
+    }
+
+    proptest! {
+        /// Else a lock is granted without the group in which it is held.
+        #[test]
+        fn every_name_leaves_the_group_that_has_it(
+            prefixes in prop::collection::vec("(//)?a(/|#|#1|b)?", 1..5),
+            names in prop::collection::vec("(//)?a(/|#|#1|b){0,3}", 30),
+        ) {
+            let mut table = Routes::default();
+            for (number, prefix) in prefixes.iter().filter(|prefix| objection(prefix).is_none()).enumerate() {
+                let next = table.begin(prefix, &format!("g{number}")).unwrap();
+                for name in &names {
+                    prop_assert_eq!(next.place(name).map_or(DEFAULT, |place| place.group()), place(&table, name), "{} by {}", name, next);
+                }
+                table = next.advance(prefix).unwrap().advance(prefix).unwrap();
+            }
+        }
+
+        #[test]
+        fn a_table_is_read_as_it_was_written(prefixes in prop::collection::vec("\\PC{1,9}", 0..5), steps in 0_usize..3) {
+            let mut table = Routes::first(prefixes.iter().map(|prefix| (Arc::from(prefix.as_str()), Arc::from("eu"))));
+            if let Some(prefix) = prefixes.first() {
+                table = table.begin(prefix, "us").unwrap();
+                (0..steps).for_each(|_| table = table.advance(prefix).unwrap_or_else(|| table.clone()));
+            }
+            let text = table.to_string();
+            prop_assert!(!text.contains([' ', ',', '=']));
+            prop_assert_eq!(Routes::parse(&text), Some(table));
+        }
+
+        #[test]
+        fn no_text_makes_the_parser_fail(text in "[0-9]{0,3}(;[%a-f0-9/ü]{0,9}>?[a-z+!]{0,9}){0,4}") {
+            let _ = Routes::parse(&text);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! What is asked about many locks: of every group that may have some of them, and put together.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{join_all, try_join_all};
+use tokio::time::Instant;
+
+use crate::coordinator::NoQuorum;
+use crate::coordinator::history::Recalled;
+use crate::coordinator::listing::{HeldName, Listing};
+use crate::engine::access::Rights;
+use crate::engine::described::Described;
+use crate::engine::digest::Row;
+use crate::engine::lease::{LeaseId, LockName, Scope};
+use crate::engine::listing::{Listed, PageSpec};
+use crate::engine::waits::Report;
+
+use super::{Group, Groups};
+
+impl Groups {
+    /// Each of these groups, once.
+    pub(super) fn each_of(&self, mut names: Vec<Arc<str>>) -> Result<Vec<&Group>, NoQuorum> {
+        names.sort();
+        names.dedup();
+        names.iter().map(|name| self.called(name)).collect()
+    }
+
+    /// A page of the names that are held.
+    pub async fn list(&self, spec: &PageSpec) -> Result<Listing, NoQuorum> {
+        let groups = self.each_of(self.routing.now().groups_below(spec.prefix.as_str()))?;
+        let pages = try_join_all(groups.iter().map(|group| group.first().list_for(spec, |name| group.keeper(name)))).await?;
+        // Behind the end of the shortest page something may be missing.
+        let complete_to = pages.iter().filter_map(|page| page.next_after.clone()).min();
+        let names = groups
+            .iter()
+            .zip(pages)
+            .flat_map(|(group, page)| page.held.into_iter().filter(|held| self.has(&group.name, &held.name)));
+        let mut held: Vec<HeldName> = names.filter(|held| complete_to.as_ref().is_none_or(|end| held.name <= *end)).collect();
+        held.sort_by(|a, b| a.name.cmp(&b.name));
+        let is_cut = held.len() > spec.size;
+        held.truncate(spec.size);
+        let next_after = if is_cut { held.last().map(|last| last.name.clone()) } else { complete_to };
+        Ok(Listing { held, next_after })
+    }
+
+    /// Has the nodes tell what they hold, some at a time: see [`crate::coordinator::Coordinator::look_through`].
+    pub async fn look_through(&self, turn: usize, started: Instant, mut tell: impl FnMut(Vec<Row>, u64)) -> Result<(), String> {
+        for group in &self.all {
+            let tell_ours = |mut rows: Vec<Row>, asked_ms| {
+                rows.retain(|row| self.all.len() == 1 || self.has(&group.name, &row.name));
+                tell(rows, asked_ms);
+            };
+            let read = group.first().look_through(turn, started, tell_ours).await;
+            read.map_err(|why| if self.all.len() == 1 { why } else { format!("group {}: {why}", group.name) })?;
+        }
+        Ok(())
+    }
+
+    /// Locks of a digest whose rows count from `started`, as every caller may see them.
+    pub fn as_held<'a>(&self, locks: impl Iterator<Item = &'a Listed>, started: Instant) -> Vec<HeldName> {
+        let held = |locked: &'a Listed| {
+            let coordinator = self.of(&locked.name).unwrap_or(self.home());
+            coordinator.as_held(std::iter::once(locked), started)
+        };
+        locks.flat_map(held).collect()
+    }
+
+    /// What is told of these leases, and for how long each has been held by now.
+    pub async fn described(&self, leases: &[(LockName, LeaseId)]) -> Vec<Option<(Described, Duration)>> {
+        let mut all = vec![None; leases.len()];
+        // A group that has none of them is not asked: it may be far away, or hang.
+        for group in &self.all {
+            let ours = leases.iter().enumerate().filter(|(_, (name, _))| self.has(&group.name, name));
+            let (places, ids): (Vec<usize>, Vec<LeaseId>) = ours.map(|(at, (_, lease))| (at, *lease)).unzip();
+            let told = group.first().described(ids.into_iter()).await;
+            places.into_iter().zip(told).for_each(|(at, told)| all[at] = told);
+        }
+        all
+    }
+
+    /// All who wait, at this proxy and at the others; what can not be read is left out.
+    pub async fn waits(&self) -> Arc<[Report]> {
+        if let [only] = &self.all[..] {
+            return only.first().waits().await;
+        }
+        let reports = join_all(self.all.iter().map(|group| group.first().waits())).await;
+        reports.iter().flat_map(|reports| reports.iter().cloned()).collect()
+    }
+
+    /// The same in the group that has this name.
+    pub async fn waits_beside(&self, name: &LockName) -> Arc<[Report]> {
+        self.of(name).unwrap_or(self.home()).waits().await
+    }
+
+    /// What is known of the locks in `scope` that `rights` allow to see: so many events at most.
+    pub fn recall(&self, scope: &Scope, rights: Option<&Rights>, most: usize) -> Recalled {
+        let recalled = self.coordinators().map(|coordinator| coordinator.recall(scope, rights, most));
+        let both = |mut all: Recalled, more: Recalled| {
+            all.events.extend(more.events);
+            Recalled { reaches_back: all.reaches_back.min(more.reaches_back), ..all }
+        };
+        // There is a default group.
+        let mut all = recalled.reduce(both).expect("one group at least");
+        all.events.sort_by_key(|event| std::cmp::Reverse(event.ago));
+        let cut = all.events.len().saturating_sub(most);
+        let cut = all.events.drain(..cut).map(|event| event.ago).min();
+        Recalled { reaches_back: cut.map_or(all.reaches_back, |ago| ago.min(all.reaches_back)), ..all }
+    }
+}

@@ -1,0 +1,159 @@
+//! Names that move from one group of nodes to another (protocol section 12). Whoever sees that a step is over takes the next one: all proxies come to
+//! the same table.
+
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::coordinator::{NoQuorum, NodeWord, ServerView};
+use crate::engine::routes::{CanNotMove, Place, Routes};
+use crate::node::membership::Membership;
+
+use super::{Group, Groups};
+
+/// Between two looks at what is on its way.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// For so long nodes are waited for that have yet to be told of the table before.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+/// Why names can not move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotMoved {
+    /// This proxy knows no such group.
+    Unknown(Arc<str>),
+    /// The table does not allow it.
+    Not(CanNotMove),
+    /// These nodes have to take part, and do not.
+    Missing(NoQuorum),
+    /// They have just moved: for so long, what they left behind may stand in the way of renewals.
+    TooSoon(Duration),
+}
+
+/// A table with a move, and since when a quorum of both groups has had it.
+type Step = Option<(Arc<Routes>, Instant)>;
+
+impl Groups {
+    /// The table by which this proxy works.
+    pub fn routes(&self) -> Arc<Routes> {
+        self.routing.now()
+    }
+
+    /// Lets all locks whose names begin so move to another group. It takes as long as the longest lease, and needs nobody who waits for it.
+    pub async fn begin_to_move(&self, prefix: &str, to: &str) -> Result<Arc<Routes>, NotMoved> {
+        let until = self.now() + CATCH_UP;
+        loop {
+            let changes = self.routing.changes();
+            match self.try_to_begin(prefix, to).await {
+                Err(NotMoved::Missing(_)) if self.now() < until => self.moment(changes, until).await,
+                outcome => return outcome,
+            }
+        }
+    }
+
+    async fn try_to_begin(&self, prefix: &str, to: &str) -> Result<Arc<Routes>, NotMoved> {
+        let group = |name: &str| self.called(name).map_err(|_| NotMoved::Unknown(name.into()));
+        let (to, routes) = (group(to)?, self.routes());
+        let next = Arc::new(routes.begin(prefix, &to.name).map_err(NotMoved::Not)?);
+        let from = group(routes.place_of_rest(prefix).group())?;
+        let left = to.longest_lease().saturating_sub(self.age_of_the_table());
+        if routes.may_have_moved(prefix) && !left.is_zero() && !mutant!("names-come-back-at-once") {
+            return Err(NotMoved::TooSoon(left));
+        }
+        // Each may be the only one that remembers, some day.
+        if let Some(behind) = [from, to].into_iter().find(|group| group.have(&routes) < group.quorum().nodes()) {
+            return Err(NotMoved::Missing(not_all(behind)));
+        }
+        if !mutant!("moves-begin-anywhere") && !self.all[0].decides(&routes, &next).await {
+            return Err(NotMoved::Missing(not_all(&self.all[0])));
+        }
+        info!(prefix, from = &*from.name, to = &*to.name, "locks whose names begin so move to another group of nodes");
+        self.routing.learn(&next);
+        Ok(next)
+    }
+
+    /// For so long at least it has not changed.
+    fn age_of_the_table(&self) -> Duration {
+        let (changes, now) = (self.routing.changes(), self.now());
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        if seen.0 != changes {
+            *seen = (changes, now);
+        }
+        now - seen.1
+    }
+
+    /// Goes on with what is on its way, for ever.
+    pub async fn keep_moving(self: Arc<Self>) {
+        let (mut step, mut troubled) = (None, 0_u32);
+        loop {
+            self.age_of_the_table();
+            let trouble = self.take_step(&mut step).await.err();
+            troubled = if trouble.is_some() { troubled.saturating_add(1) } else { 0 };
+            if let Some(trouble) = trouble.filter(|_| LOOK * troubled == CATCH_UP) {
+                warn!(?trouble, "locks are on their way to another group of nodes, and can not go on");
+            }
+            self.env().sleep_until(self.now() + LOOK).await;
+        }
+    }
+
+    async fn take_step(&self, step: &mut Step) -> Result<(), NoQuorum> {
+        let routes = self.routes();
+        let Some((prefix, place)) = routes.moving() else { return Ok(()) };
+        let (from, to) = (self.called(place.group())?, self.called(place.goal())?);
+        let known = step.take().filter(|(table, _)| *table == routes);
+        // Who does not know of it may still grant by the table before.
+        if let Some(behind) = [from, to].into_iter().find(|group| !group.quorum().reached(group.have(&routes))) {
+            return Err(not_all(behind));
+        }
+        let (_, since) = step.insert(known.unwrap_or_else(|| (routes.clone(), self.now())));
+        let is_over = match place {
+            Place::Leaving { .. } => {
+                if !mutant!("moved-counter-is-not-raised") {
+                    to.first().raise_all_tokens(from.first().above_all_tokens().await?).await?;
+                }
+                true
+            }
+            _ => self.now() - *since >= from.longest_lease().max(to.longest_lease()) || mutant!("move-ends-early"),
+        };
+        if let Some(next) = routes.advance(prefix).filter(|_| is_over) {
+            info!(%prefix, place = %next.place_of_rest(prefix), "locks whose names begin so are there now");
+            self.routing.learn(&Arc::new(next));
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    fn membership(&self) -> Option<&Membership> {
+        self.shards[0].membership.as_deref()
+    }
+
+    /// How many of its nodes have this table.
+    fn have(&self, routes: &Routes) -> usize {
+        self.membership().map_or(0, |membership| membership.have(routes))
+    }
+
+    /// For how long a lease may last that any proxy has granted.
+    fn longest_lease(&self) -> Duration {
+        self.membership().map(Membership::longest_lease).unwrap_or_default()
+    }
+
+    /// Whether `next` is the table that follows: of all that proxies propose, one node takes one.
+    async fn decides(&self, present: &Routes, next: &Arc<Routes>) -> bool {
+        let Some((node, change)) = self.membership().and_then(|membership| membership.proposal(present, next)) else {
+            return false;
+        };
+        self.first().change_record(node, change).await
+    }
+}
+
+fn not_all(group: &Group) -> NoQuorum {
+    let word = |node: ServerView| {
+        let said = Some(node.condition().1).filter(|why| !why.is_empty());
+        NodeWord { node: node.address, said: said.unwrap_or_else(|| "answers".to_owned()) }
+    };
+    let nodes: Vec<NodeWord> = group.nodes().into_iter().map(word).collect();
+    NoQuorum { needed: nodes.len(), nodes }
+}

@@ -1,0 +1,118 @@
+//! The caller's span, as its headers name it (W3C Trace Context, `traceparent` and `tracestate`).
+
+use http::HeaderMap;
+use opentelemetry::trace::{SpanContext, SpanId, TraceFlags, TraceId, TraceState};
+
+/// The length of what every version has: `00-<trace>-<span>-<flags>`.
+const FORM: usize = 55;
+
+/// What a caller says of its trace.
+pub(super) struct Parent<'a> {
+    headers: &'a HeaderMap,
+    /// Checked: hexadecimal digits where they belong.
+    text: &'a str,
+}
+
+impl<'a> Parent<'a> {
+    /// `None`: it has none, or says it in no known form, which counts for nothing.
+    pub fn of(headers: &'a HeaderMap) -> Option<Self> {
+        let mut values = headers.get_all("traceparent").iter();
+        let (value, None) = (values.next()?, values.next()) else { return None };
+        let text = value.to_str().ok().filter(|text| is_well_formed(text))?;
+        Some(Self { headers, text })
+    }
+
+    /// Whether the caller records its trace.
+    pub fn is_sampled(&self) -> bool {
+        u8::from_str_radix(&self.text[53..FORM], 16).is_ok_and(|flags| flags & 1 == 1)
+    }
+
+    /// All of it.
+    pub fn context(&self) -> Option<SpanContext> {
+        let (trace, span) = (TraceId::from_hex(&self.text[3..35]).ok()?, SpanId::from_hex(&self.text[36..52]).ok()?);
+        let states: Vec<&str> = self.headers.get_all("tracestate").iter().filter_map(|value| value.to_str().ok()).collect();
+        let state = states.join(",").parse::<TraceState>().unwrap_or_default();
+        Some(SpanContext::new(trace, span, TraceFlags::SAMPLED, true, state))
+    }
+}
+
+fn is_well_formed(text: &str) -> bool {
+    let (bytes, rest) = match text.as_bytes().split_at_checked(FORM) {
+        Some(parts) => parts,
+        None => return false,
+    };
+    let fits = |(at, byte): (usize, &u8)| match at {
+        2 | 35 | 52 => *byte == b'-',
+        _ => matches!(byte, b'0'..=b'9' | b'a'..=b'f'),
+    };
+    let is_zero = |part: &[u8]| part.iter().all(|byte| *byte == b'0');
+    let goes_on = match &bytes[..2] {
+        b"ff" => return false,
+        b"00" => rest.is_empty(),
+        // Later versions may have more to say.
+        _ => rest.first().is_none_or(|byte| *byte == b'-'),
+    };
+    goes_on && bytes.iter().enumerate().all(fits) && !is_zero(&bytes[3..35]) && !is_zero(&bytes[36..52])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOOD: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        pairs.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn a_callers_span_is_read_with_its_state() {
+        let headers = headers(&[("traceparent", GOOD), ("tracestate", "a=1"), ("tracestate", "b=2")]);
+        let parent = Parent::of(&headers).unwrap();
+        let context = parent.context().unwrap();
+        assert!(parent.is_sampled() && context.is_sampled() && context.is_remote());
+        assert_eq!(context.trace_id().to_string(), "0af7651916cd43dd8448eb211c80319c");
+        assert_eq!(context.span_id().to_string(), "b7ad6b7169203331");
+        assert_eq!(context.trace_state().header(), "a=1,b=2");
+    }
+
+    #[test]
+    fn flags_and_versions_that_are_unknown_are_no_fault() {
+        for (text, is_sampled) in [
+            (GOOD.to_owned(), true),
+            (format!("{}00", &GOOD[..53]), false),
+            (format!("{}03", &GOOD[..53]), true),
+            (format!("{}fe", &GOOD[..53]), false),
+            (format!("01{}", &GOOD[2..]), true),
+            (format!("cc{}-what-comes-later", &GOOD[2..]), true),
+        ] {
+            let headers = headers(&[("traceparent", &text)]);
+            assert_eq!(Parent::of(&headers).map(|parent| parent.is_sampled()), Some(is_sampled), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_is_malformed_counts_for_nothing() {
+        for text in [
+            "",
+            "00",
+            &GOOD[..54],
+            &format!("{GOOD}-more"),
+            &format!("{GOOD}0"),
+            &format!("ff{}", &GOOD[2..]),
+            &format!("cc{}.", &GOOD[2..]),
+            &GOOD.to_uppercase(),
+            &GOOD.replace('-', "_"),
+            &GOOD.replace("0af7651916cd43dd8448eb211c80319c", &"0".repeat(32)),
+            &GOOD.replace("b7ad6b7169203331", &"0".repeat(16)),
+            &GOOD.replace("b7ad", "+7ad"),
+        ] {
+            assert!(Parent::of(&headers(&[("traceparent", text)])).is_none(), "{text}");
+        }
+        let twice = headers(&[("traceparent", GOOD), ("traceparent", GOOD)]);
+        assert!(Parent::of(&twice).is_none() && Parent::of(&HeaderMap::new()).is_none());
+        // The state alone is dropped.
+        let odd = headers(&[("traceparent", GOOD), ("tracestate", "no state")]);
+        assert_eq!(Parent::of(&odd).unwrap().context().unwrap().trace_state().header(), "");
+    }
+}

@@ -1,0 +1,115 @@
+//! What became of a lock of late, as far as this proxy knows.
+
+use std::time::Duration;
+
+use crate::markup::Markup;
+use crate::people::overview::count;
+use crate::people::span::{lasts, of, span};
+use crate::proto::{HistoryEvent, HistoryEventKind, HistoryResponse};
+
+use super::front::with_code;
+use super::parts::{foreign, owner};
+
+/// So many ends of leases say how long the lock is held as a rule.
+const A_RULE: usize = 3;
+
+/// The newest event first.
+pub fn render(page: &mut Markup, history: &HistoryResponse) {
+    page.leaf("h2", &[], "What happened");
+    if history.events.is_empty() {
+        let back = lasts(history.reaches_back);
+        return page.leaf("p", &[("class", &"soft")], format!("Nothing through this proxy, in the last {back}."));
+    }
+    page.tag("table", &[], |table| {
+        table.tag("tbody", &[], |body| {
+            for event in history.events.iter().rev() {
+                body.tag("tr", &[], |row| {
+                    row.leaf("td", &[("class", &"when")], format!("{} ago", lasts(event.ago)));
+                    row.tag("td", &[], |cell| tell(cell, event));
+                });
+            }
+        });
+    });
+    page.tag("p", &[("class", &"soft")], |line| {
+        with_code(line, "Through this proxy. `redlockd history` asks all that `--server` names.");
+    });
+}
+
+fn tell(cell: &mut Markup, event: &HistoryEvent) {
+    // What is shorter is the way to the nodes and back.
+    let lasted = || of(event.lasted).filter(|lasted| *lasted >= Duration::from_millis(100)).map(span);
+    let after = |what: &str| lasted().map(|lasted| format!("{what} {lasted}")).unwrap_or_default();
+    owner(cell, &event.owner);
+    let text = match event.kind() {
+        HistoryEventKind::Granted => format!(" got the lock{}", after(", after it had waited")),
+        HistoryEventKind::HandedOver => format!(" got the lock from the one before{}", after(", after it had waited")),
+        HistoryEventKind::Adopted => " goes on with its lease here".to_owned(),
+        HistoryEventKind::Released => format!(" gave it back{}", after(" after")),
+        HistoryEventKind::Lost => format!(" lost it{}", after(" after")),
+        HistoryEventKind::Expired => {
+            format!(" has not given it back through this proxy: its lease was over{}", after(" after"))
+        }
+        HistoryEventKind::Revoked => " was told to give it back".to_owned(),
+        HistoryEventKind::Refused if event.count > 1 => {
+            format!(" went without it, the last of {} in a row", count(event.count.into(), "caller"))
+        }
+        HistoryEventKind::Refused => format!(" went without it{}", after(" after")),
+        HistoryEventKind::Unspecified => " did what this page does not know".to_owned(),
+    };
+    cell.text(text);
+    if !event.detail.is_empty() && event.kind() != HistoryEventKind::Adopted {
+        cell.tag("small", &[], |small| foreign(small, event.detail.lines().next().unwrap_or_default()));
+    }
+}
+
+/// For how long the lock is held as a rule, if enough is known of it.
+pub fn rule(history: &HistoryResponse) -> Option<Duration> {
+    let ends = history.events.iter().filter(|event| event.kind() == HistoryEventKind::Released);
+    let mut lasted: Vec<Duration> = ends.filter_map(|event| of(event.lasted)).collect();
+    lasted.sort_unstable();
+    (lasted.len() >= A_RULE).then(|| lasted[lasted.len() / 2])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::proto_duration;
+
+    fn event(kind: HistoryEventKind, seconds: u64) -> HistoryEvent {
+        HistoryEvent {
+            kind: kind.into(),
+            owner: "<b>me</b>".to_owned(),
+            ago: Some(proto_duration(Duration::from_secs(seconds))),
+            lasted: Some(proto_duration(Duration::from_secs(seconds))),
+            detail: "<i>why</i>".to_owned(),
+            count: 1,
+            ..HistoryEvent::default()
+        }
+    }
+
+    fn history(events: Vec<HistoryEvent>) -> HistoryResponse {
+        HistoryResponse { events, reaches_back: Some(proto_duration(Duration::from_secs(60))), ..HistoryResponse::default() }
+    }
+
+    #[test]
+    fn every_event_is_told_the_newest_first() {
+        let kinds = (1..=8).filter_map(|kind| HistoryEventKind::try_from(kind).ok());
+        let mut page = Markup::default();
+        render(&mut page, &history(kinds.zip((1..=8).rev()).map(|(kind, ago)| event(kind, ago)).collect()));
+        let page = page.finish();
+        assert!(!page.contains("<b>") && !page.contains("<i>") && !page.contains("does not know"), "{page}");
+        assert!(page.find("went without it") < page.find("got the lock"), "{page}");
+        assert_eq!(page.matches("<tr>").count(), 8);
+        let mut page = Markup::default();
+        render(&mut page, &history(Vec::new()));
+        assert!(page.finish().contains("Nothing through this proxy, in the last 1 min."));
+    }
+
+    #[test]
+    fn a_rule_takes_some_cases() {
+        let released = |seconds| event(HistoryEventKind::Released, seconds);
+        assert_eq!(rule(&history(vec![released(1), released(2)])), None);
+        let known = history(vec![released(100), released(1), released(2), event(HistoryEventKind::Granted, 50)]);
+        assert_eq!(rule(&known), Some(Duration::from_secs(2)));
+    }
+}

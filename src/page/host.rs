@@ -1,0 +1,123 @@
+//! By which names browsers may reach the pages. Anybody's web site can have its own name lead to an address of its reader's network (DNS rebinding):
+//! to the browser the pages there are a part of that site, which may read them.
+
+use std::net::IpAddr;
+
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, header};
+
+use crate::api::failure::{Code, Failure};
+
+/// What names end in that nobody can have on the internet.
+const LOCAL: [&str; 6] = ["localhost", "local", "internal", "lan", "home.arpa", "svc"];
+
+/// The names of a proxy, besides those that can only be local.
+pub struct Hosts(Vec<String>);
+
+impl Hosts {
+    /// What its operators call it, and its machine itself.
+    pub fn new(names: impl IntoIterator<Item = String>) -> Self {
+        Self(names.into_iter().map(|name| plain(&name)).collect())
+    }
+
+    /// Refuses a request that came by a name which may be somebody else's. Browsers always say by which one they come.
+    pub fn check(&self, request: &Parts) -> Result<(), Failure> {
+        let authority = request.uri.authority().map(|authority| authority.as_str().as_bytes());
+        let headers = request.headers.get_all(header::HOST).iter().map(HeaderValue::as_bytes);
+        match authority.into_iter().chain(headers).find(|named| !self.is_ours(named)) {
+            Some(named) => Err(refusal(&String::from_utf8_lossy(named))),
+            None => Ok(()),
+        }
+    }
+
+    fn is_ours(&self, named: &[u8]) -> bool {
+        let Ok(authority) = Authority::try_from(named) else { return named.is_empty() };
+        let name = plain(authority.host());
+        let is_local = || LOCAL.iter().any(|end| name.strip_suffix(end).is_some_and(|rest| rest.ends_with('.')));
+        let is_address = || name.starts_with('[') || name.parse::<IpAddr>().is_ok();
+        !name.contains('.') || is_address() || is_local() || self.0.contains(&name)
+    }
+}
+
+/// As names are compared.
+fn plain(name: &str) -> String {
+    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+}
+
+fn refusal(named: &str) -> Failure {
+    let message = format!(
+        "the page is not shown under the name {named:?}, which may be somebody else's\n\
+         Another web site can have its own name lead here, and would read the page through your browser.\n\
+         If the name is yours, add it to page_hosts in the proxy's configuration, and restart the proxy.\n\
+         Until then the page is there by IP address, and as localhost through `ssh -L`."
+    );
+    Failure::new(Code::PermissionDenied, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::Request;
+
+    use super::*;
+
+    fn check(uri: &str, hosts: &[&str]) -> Result<(), Failure> {
+        let ours = Hosts::new(["Locks.Example.com", "web-1.prod.example"].map(str::to_owned));
+        let request = hosts.iter().fold(Request::get(uri), |request, host| request.header(header::HOST, *host));
+        ours.check(&request.body(()).unwrap().into_parts().0)
+    }
+
+    #[test]
+    fn addresses_local_names_and_those_that_are_known_lead_here() {
+        for host in [
+            "127.0.0.1:9464",
+            "10.0.0.7",
+            "[::1]:9464",
+            "[fe80::1]",
+            "localhost:8080",
+            "LOCALHOST",
+            "page.localhost",
+            "lock-1:9464",
+            "my_project-redlockd-1",
+            "redlockd.locks.svc:9464",
+            "redlockd.locks.svc.cluster.local",
+            "ip-10-0-0-7.ec2.internal",
+            "locks.example.com",
+            "LOCKS.example.COM.:443",
+            "web-1.prod.example:9464",
+            "",
+        ] {
+            assert!(check("/", &[host]).is_ok(), "{host}");
+        }
+        assert!(check("/", &[]).is_ok(), "no browser leaves it out");
+    }
+
+    #[test]
+    fn other_names_may_be_anybodys() {
+        for host in [
+            "evil.example",
+            "EVIL.example.:9464",
+            "locks.example.com.evil.example",
+            "evil-locks.example.com",
+            "127.0.0.1.evil.example",
+            "10.0.0.7.nip.io",
+            "notlocalhost.evil",
+            "evillocal.com",
+            "1.2.3.4.in-addr.arpa",
+            "localhost@evil.example",
+            "evil.example/localhost",
+            "a b",
+        ] {
+            let refused = check("/", &[host]).expect_err(host);
+            assert!(refused.message.contains(host) && refused.message.contains("page_hosts"), "{}", refused.message);
+        }
+        assert!(check("/", &["localhost", "evil.example"]).is_err());
+    }
+
+    #[test]
+    fn http_2_says_it_in_the_address() {
+        assert!(check("http://localhost:9464/lock", &[]).is_ok());
+        assert!(check("http://evil.example:9464/lock", &[]).is_err());
+        assert!(check("http://evil.example/", &["localhost"]).is_err());
+    }
+}

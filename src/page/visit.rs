@@ -1,0 +1,45 @@
+//! Who looks at a page: by a certificate, by a token as other programs send it, or by a token as browsers send passwords.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, HeaderValue, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+use crate::access::Shown;
+use crate::access::claim::Credentials;
+
+/// What a request shows besides its connection.
+pub fn credentials(shown: &Arc<Shown>, headers: &HeaderMap) -> Credentials {
+    let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
+    let token = authorization.and_then(password).map(|token| [b"Bearer ", &*token].concat());
+    Credentials::new(shown.clone(), token.as_deref().or(authorization))
+}
+
+/// Of HTTP's own log-in, whatever the user is called.
+fn password(authorization: &[u8]) -> Option<Vec<u8>> {
+    let (scheme, rest) = authorization.split_at_checked("basic ".len())?;
+    let text = STANDARD.decode(rest.trim_ascii()).ok().filter(|_| scheme.eq_ignore_ascii_case(b"basic "))?;
+    let colon = text.iter().position(|byte| *byte == b':')?;
+    Some(text[colon + 1..].to_vec())
+}
+
+/// Whether JSON is asked for.
+pub fn wants_json(path: &str, headers: &HeaderMap) -> bool {
+    let accepts = |kind| headers.get(header::ACCEPT).is_some_and(|accept| accept.to_str().unwrap_or_default().contains(kind));
+    path.ends_with(".json") || (accepts("application/json") && !accepts("text/html"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_password_is_a_token() {
+        let header = format!("basic {}", STANDARD.encode("ann:rlt_a:b"));
+        assert_eq!(password(header.as_bytes()).as_deref(), Some(&b"rlt_a:b"[..]));
+        for other in ["Bearer rlt_a", "Basic", "Basic ?", "Basic YQ==", ""] {
+            assert_eq!(password(other.as_bytes()), None, "{other}");
+        }
+    }
+}

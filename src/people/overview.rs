@@ -1,0 +1,68 @@
+//! How much is held.
+
+use crate::proto::OverviewResponse;
+
+use super::span::{lasts, of};
+
+/// With commas between thousands.
+pub fn number(number: u64) -> String {
+    let digits = number.to_string();
+    let groups: Vec<&str> = digits.as_bytes().rchunks(3).rev().filter_map(|group| std::str::from_utf8(group).ok()).collect();
+    groups.join(",")
+}
+
+/// `1 lock`, `2 locks`.
+pub fn count(number: u64, what: &str) -> String {
+    format!("{} {what}{}", self::number(number), if number == 1 { "" } else { "s" })
+}
+
+/// How many there are, and how old that is.
+pub fn extent(overview: &OverviewResponse) -> String {
+    let (locks, age) = (count(overview.locks, "lock"), lasts(overview.age));
+    let may_see = if overview.restricted { " that you may see" } else { "" };
+    match (overview.unfinished, overview.locks) {
+        (true, 0) => "The locks are being read.".to_owned(),
+        (true, _) => format!("{locks}{may_see} so far: they have been read for {age}."),
+        (false, 0) => format!("No lock{may_see} is held."),
+        // Old enough to matter.
+        (false, _) if of(overview.age).is_some_and(|age| age.as_secs() >= 5) => {
+            format!("{locks}{may_see}, as of {age} ago.")
+        }
+        (false, _) => format!("{locks}{may_see}."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::proto::proto_duration;
+
+    #[test]
+    fn numbers_are_read_at_a_glance() {
+        assert_eq!([0, 999, 1_000, 1_234_567].map(number), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!((count(1, "lock"), count(2_000, "lock")), ("1 lock".to_owned(), "2,000 locks".to_owned()));
+    }
+
+    #[test]
+    fn it_says_how_old_it_is_and_what_is_missing() {
+        let overview = |locks, seconds, unfinished, restricted| OverviewResponse {
+            locks,
+            age: Some(proto_duration(Duration::from_secs(seconds))),
+            unfinished,
+            restricted,
+            ..OverviewResponse::default()
+        };
+        for (overview, text) in [
+            (overview(0, 1, false, false), "No lock is held."),
+            (overview(0, 1, false, true), "No lock that you may see is held."),
+            (overview(1, 1, false, false), "1 lock."),
+            (overview(1_000_000, 50, false, false), "1,000,000 locks, as of 50 s ago."),
+            (overview(0, 1, true, false), "The locks are being read."),
+            (overview(5_000, 7, true, true), "5,000 locks that you may see so far: they have been read for 7 s."),
+        ] {
+            assert_eq!(extent(&overview), text);
+        }
+    }
+}

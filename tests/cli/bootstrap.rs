@@ -1,0 +1,32 @@
+//! `redlockd bootstrap`.
+
+use crate::support::*;
+
+const COUNTER: [&str; 2] = ["--fencing-counter", "quorum"];
+
+fn bootstrap(urls: &[String], wait: &str) -> Ran {
+    let nodes = ["--nodes-urls", &urls.join(","), "--nodes-names", &node_names(urls.len()), "--nodes-timeout", "1s"];
+    redlockd().args(["bootstrap", "--wait", wait]).args(nodes).args(COUNTER).output().unwrap().into()
+}
+
+#[tokio::test]
+async fn new_nodes_vote_for_the_proxies_that_wait_and_nodes_that_forgot_do_not() {
+    let mut nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&[])).collect();
+    let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
+    let proxy = Proxy::start_without_fence(&urls, &[COUNTER, ["--nodes-bootstrap", "wait"]].concat()).await;
+    until("the nodes to be marked", || async {
+        nodes.iter().all(|node| node.cli(&["GET", "redlockd:member"]).contains("joining")).then_some(())
+    })
+    .await;
+    for _safe_to_repeat in 0..2 {
+        let ran = bootstrap(&urls, "1m");
+        assert_eq!((ran.code, ran.stdout.trim()), (0, "3 of 3 nodes vote: locks are granted"), "{}", ran.stderr);
+    }
+    proxy.ready().await;
+    granted(&mut proxy.client().await, want("a")).await;
+
+    nodes[..2].iter_mut().for_each(Redis::start_again_empty);
+    let ran = bootstrap(&urls, "2s");
+    assert_eq!(ran.code, 69);
+    says(&ran.stderr, &[&nodes[0].address(), "trace of redlockd"]);
+}

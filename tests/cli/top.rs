@@ -1,0 +1,74 @@
+//! `redlockd top`, for a pipe and in a terminal.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use nix::pty::openpty;
+use nix::sys::termios::{LocalFlags, tcgetattr};
+use redlockd::proto::AcquireRequest;
+
+use super::DONE;
+use crate::support::*;
+
+async fn held(proxy: &Proxy) {
+    let request = AcquireRequest { owner: "app@web-3:4711".to_owned(), ttl: seconds(60), ..want("orders/\u{202e}42") };
+    granted(&mut proxy.client().await, request).await;
+}
+
+#[tokio::test]
+async fn without_a_terminal_it_prints_once_and_plainly() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    held(&proxy).await;
+    let ran: Ran = redlockd().args(["top", "--server", &proxy.url()]).output().unwrap().into();
+    assert_eq!(ran.code, DONE, "{}", ran.stderr);
+    says(
+        &ran.stdout,
+        &["Locks are granted. 3 of 3 nodes vote, 2 are needed.\n", "1 lock.", r"orders/\u{202e}42", "app@web-3:4711"],
+    );
+    assert!(!ran.stdout.contains('\x1b') && ran.stdout.lines().all(|line| line.chars().count() <= 80), "{}", ran.stdout);
+    let twice: Ran = redlockd().args(["top", "-n", "2", "-d", "10ms", "--server", &proxy.url()]).output().unwrap().into();
+    assert_eq!(twice.stdout.matches("Locks are granted").count(), 2);
+}
+
+#[tokio::test]
+async fn a_terminal_is_shown_it_again_and_again_until_a_key_and_given_back_as_it_was() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start(&cluster, &[]).await;
+    held(&proxy).await;
+    for key in [b"q", b"\x03"] {
+        let terminal = openpty(None, None).unwrap();
+        let is_cooked = || tcgetattr(&terminal.slave).unwrap().local_flags.contains(LocalFlags::ICANON | LocalFlags::ECHO);
+        let [input, output] = [(); 2].map(|()| Stdio::from(terminal.slave.try_clone().unwrap()));
+        let mut top = Command::new(env!("CARGO_BIN_EXE_redlockd"));
+        top.args(["top", "-d", "50ms", "--server", &proxy.url()]).env("NO_COLOR", "1").stdin(input).stdout(output);
+        let mut process = Process::spawn(&mut top);
+        let (mut screen, shown) = (File::from(terminal.master.try_clone().unwrap()), Arc::new(Mutex::new(String::new())));
+        std::thread::spawn({
+            let shown = shown.clone();
+            move || {
+                let mut part = [0; 4096];
+                while let Ok(read) = screen.read(&mut part) {
+                    shown.lock().unwrap().push_str(&String::from_utf8_lossy(&part[..read]));
+                }
+            }
+        });
+        let shown = until("the third look", || async {
+            let shown = shown.lock().unwrap().clone();
+            (shown.matches("Locks are granted").count() > 2).then_some(shown)
+        })
+        .await;
+        assert!(shown.contains("app@web-3:4711") && !shown.contains("\x1b[1;32m"), "{shown:?}");
+        assert!(!is_cooked());
+        File::from(terminal.master.try_clone().unwrap()).write_all(key).unwrap();
+        let pressed = Instant::now();
+        while process.has_ended().is_none() {
+            assert!(pressed.elapsed() < PATIENCE, "it does not end");
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        assert!(is_cooked());
+    }
+}

@@ -1,0 +1,91 @@
+//! How a client calls a proxy: patiently or not, and every call is in the history.
+
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+use rand::seq::IteratorRandom;
+use redlockd::proto::lock_service_client::LockServiceClient;
+use tokio::time::timeout;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+use super::clients::Client;
+use crate::oracle::history::Call;
+
+/// Nothing here has to be fast: an answer that takes this much longer than was asked for hangs.
+const SLACK: Duration = Duration::from_secs(30);
+
+/// How long a client waits for an answer.
+#[derive(Clone, Copy)]
+pub enum Patience {
+    /// For as long as it takes.
+    Endless,
+    /// Then it drops the call.
+    Drops(Duration),
+    /// Then its deadline has passed, of which the proxy knows.
+    Deadline(Duration),
+}
+
+impl Client {
+    /// One of the proxies, another than `but`.
+    pub fn a_proxy(&mut self, but: Option<usize>) -> (usize, LockServiceClient<Channel>) {
+        let proxies = self.proxies.lock().unwrap();
+        let index = (0..proxies.len()).filter(|index| Some(*index) != but).choose(&mut self.rng).expect("another proxy");
+        (index, proxies[index].clone())
+    }
+
+    pub fn patience(&mut self) -> Patience {
+        let patience = Duration::from_millis(self.rng.random_range(20..4_000));
+        match self.rng.random_range(0..4) {
+            0 => Patience::Drops(patience),
+            1 => Patience::Deadline(patience),
+            _ => Patience::Endless,
+        }
+    }
+
+    /// A call, and what came of it. It has to be answered within `wait`, or given up when the client's patience ends.
+    pub async fn call<M, T>(
+        &self,
+        what: String,
+        wait: Duration,
+        patience: Patience,
+        mut message: Request<M>,
+        call: impl AsyncFnOnce(Request<M>) -> Result<Response<T>, Status>,
+    ) -> Result<T, &'static str> {
+        let sent = Instant::now();
+        let (limit, due) = match patience {
+            Patience::Endless => (wait + SLACK, wait + SLACK),
+            Patience::Drops(patience) => (patience, patience + SLACK),
+            Patience::Deadline(deadline) => {
+                message.set_timeout(deadline);
+                (deadline + SLACK, deadline + SLACK)
+            }
+        };
+        let outcome = timeout(limit, call(message)).await;
+        let hangs = outcome.is_err() && !matches!(patience, Patience::Drops(_));
+        let answered = (!hangs).then(|| self.record.now());
+        self.record.call(Call {
+            what: format!("{}: {what}", self.name),
+            sent: self.record.at(sent),
+            answered,
+            due: self.record.at(sent + due),
+        });
+        match outcome {
+            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Err(status)) => Err(word(&status)),
+            Err(_) => Err("given up by the client"),
+        }
+    }
+}
+
+/// What a status counts as.
+fn word(status: &Status) -> &'static str {
+    match status.code() {
+        Code::Unavailable if status.message().is_empty() || status.details().is_empty() => "connection lost",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown | Code::Internal => "connection lost",
+        _ => panic!("no client asks for this: {status:?}"),
+    }
+}

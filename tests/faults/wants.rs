@@ -1,0 +1,120 @@
+//! What clients ask for: every kind of lock, on names that are so few that the kinds meet.
+
+use rand::Rng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use redlockd::engine::bundle;
+use redlockd::engine::lease::{LockName, Mode};
+use redlockd::proto::{AcquireRequest, LockMode};
+
+pub const NAMES: [&str; 6] = ["orders/1", "orders/2", "orders/3", "mail", "cron", "ledger"];
+
+/// Names that can be locked with all that is below them; the first is above all others.
+pub const PATHS: [&str; 4] = ["//depot", "//depot/eu", "//depot/eu/1", "//depot/us"];
+
+/// Semaphores are wanted here only, so that all their slots are taken at times.
+const OF_SLOTS: [&str; 2] = [NAMES[0], PATHS[1]];
+
+const MOST_SLOTS: u32 = 3;
+const MOST_NAMES: usize = 3;
+
+/// One of the kinds of locks that clients ask for.
+#[derive(Debug)]
+pub struct Kind {
+    pub name: &'static str,
+    /// Less than this in a minute, and the run proves nothing of it. A tenth of what a machine with two busy cores does.
+    pub grants: f64,
+    /// The same of those who find that others have it.
+    pub refusals: f64,
+}
+
+const fn kind(name: &'static str, grants: f64, refusals: f64) -> Kind {
+    Kind { name, grants, refusals }
+}
+
+const ALONE: &str = "alone";
+const SLOTS: &str = "slots";
+const SHARED: &str = "shared";
+const SEVERAL: &str = "several";
+const SUBTREE: &str = "subtree";
+
+pub const KINDS: [Kind; 5] = [
+    kind(ALONE, 9.0, 7.0),
+    kind(SLOTS, 12.0, 2.5),
+    kind(SHARED, 11.0, 5.0),
+    kind(SEVERAL, 4.0, 10.0),
+    kind(SUBTREE, 1.0, 13.0),
+];
+
+/// The names of [`KINDS`].
+pub fn kind_of(request: &AcquireRequest) -> &'static str {
+    match request {
+        AcquireRequest { subtree: true, .. } => SUBTREE,
+        AcquireRequest { more_names, .. } if !more_names.is_empty() => SEVERAL,
+        AcquireRequest { slots: 2.., .. } => SLOTS,
+        request if shares(request) => SHARED,
+        _ => ALONE,
+    }
+}
+
+/// Which lock, and how.
+pub fn any_lock(rng: &mut StdRng) -> AcquireRequest {
+    let all = [&NAMES[..], &PATHS[..]].concat();
+    let mut names = all.choose_multiple(rng, MOST_NAMES).map(|name| (*name).to_owned());
+    let mut request = AcquireRequest { name: names.next().expect("there are names"), ..Default::default() };
+    match rng.random_range(0..10) {
+        0 | 1 => {
+            request.name = (*OF_SLOTS.choose(rng).expect("there are some")).to_owned();
+            request.slots = rng.random_range(2..=MOST_SLOTS);
+        }
+        2 | 3 => request.mode = LockMode::Shared.into(),
+        4 | 5 => {
+            request.more_names = names.take(rng.random_range(1..MOST_NAMES)).collect();
+            request.mode = if rng.random_bool(0.3) { LockMode::Shared } else { LockMode::All }.into();
+        }
+        6 | 7 => {
+            request.name = (*PATHS.choose(rng).expect("there are paths")).to_owned();
+            request.subtree = true;
+            request.mode = LockMode::All.into();
+        }
+        _ => {}
+    }
+    request
+}
+
+/// All that clients ask for: a name with its slots, or a tree with those of its top.
+pub fn everything() -> impl Iterator<Item = AcquireRequest> {
+    NAMES.into_iter().chain([PATHS[0]]).map(|name| AcquireRequest {
+        name: name.to_owned(),
+        more_names: (1..MOST_SLOTS).map(|slot| slot_name(name, slot)).collect(),
+        subtree: PATHS.contains(&name),
+        mode: LockMode::All.into(),
+        ..Default::default()
+    })
+}
+
+pub fn shares(request: &AcquireRequest) -> bool {
+    request.mode() == LockMode::Shared
+}
+
+/// A slot is a lock of its own.
+pub fn slot_name(name: &str, slot: u32) -> String {
+    if slot == 0 { name.to_owned() } else { format!("{name}#{slot}") }
+}
+
+/// What the holder may change, or read if it shares the lock: all that it named, and what is below a tree.
+pub fn protected(request: &AcquireRequest, slot: u32) -> Vec<String> {
+    let below = PATHS.iter().filter(|path| request.subtree && path.starts_with(&format!("{}/", request.name)));
+    let named = std::iter::once(slot_name(&request.name, slot)).chain(request.more_names.iter().cloned());
+    named.chain(below.map(|path| (*path).to_owned())).collect()
+}
+
+/// What is locked beside the name that was asked for first, and whether it is shared.
+pub fn besides(request: &AcquireRequest) -> Vec<(String, bool)> {
+    let names = std::iter::once(&request.name).chain(&request.more_names);
+    let names: Vec<LockName> = names.map(|name| LockName::new(name).expect("a good name")).collect();
+    let mode = if shares(request) { Mode::Shared } else { Mode::Alone };
+    let keys = bundle::keys(&names, mode, request.slots.max(1), request.subtree);
+    let others = keys.into_iter().filter(|key| key.name != names[0]);
+    others.map(|key| (key.name.as_str().to_owned(), key.mode == Mode::Shared)).collect()
+}

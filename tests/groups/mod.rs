@@ -1,0 +1,186 @@
+//! Several groups of nodes behind one proxy.
+
+use redlockd::proto::operator_service_client::OperatorServiceClient;
+use redlockd::proto::{self, GetRequest, ListRequest, MoveNamesRequest, ReleaseOutcome};
+use tonic::Code;
+
+use crate::support::*;
+
+mod moves;
+mod regions;
+mod shards;
+
+/// Two clusters, and what their proxies are told of the second one.
+struct World {
+    home: Cluster,
+    eu: Cluster,
+    file: tempfile::NamedTempFile,
+}
+
+/// Nodes that hold nothing: a new cluster.
+fn new_cluster() -> Cluster {
+    Cluster { nodes: (0..3).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&DURABLE) }
+}
+
+/// A configuration with the group `eu`.
+pub fn group_file(prefixes: &str, urls: &[String], counter: &str) -> tempfile::NamedTempFile {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), format!("[groups.eu]\nprefixes = [{prefixes}]\nnodes.urls = {urls:?}\n{counter}\n")).unwrap();
+    file
+}
+
+impl World {
+    fn new(prefixes: &str) -> Self {
+        Self::over(new_cluster(), prefixes)
+    }
+
+    fn over(home: Cluster, prefixes: &str) -> Self {
+        let eu = new_cluster();
+        let file = group_file(prefixes, &eu.urls(), &format!("fencing.url = {:?}", eu.fence.url()));
+        Self { home, eu, file }
+    }
+
+    async fn proxy(&self, flags: &[&str]) -> Proxy {
+        let flags = [&["--config", self.file.path().to_str().unwrap()], flags].concat();
+        let proxy = Proxy::start(&self.home, &flags).await;
+        until("all groups to grant", || async {
+            proxy
+                .nodes()
+                .await
+                .groups
+                .iter()
+                .all(|group| group.not_ready.is_empty() && group.voting == group.nodes)
+                .then_some(())
+        })
+        .await;
+        proxy
+    }
+}
+
+fn names_on(cluster: &Cluster) -> Vec<String> {
+    let mut names: Vec<String> = cluster.nodes.iter().flat_map(Redis::keys).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+#[tokio::test]
+async fn the_longest_prefix_decides_which_nodes_have_a_lock() {
+    let world = World::new("\"eu/\", \"//eu/\"");
+    let proxy = world.proxy(&[]).await;
+    let mut client = proxy.client().await;
+    let mut leases = Vec::new();
+    for name in ["orders/1", "eu/1", "//eu/berlin/1", "eu"] {
+        leases.push(granted(&mut client, want(name)).await.lock_id);
+    }
+    proxy.idle().await;
+    assert_eq!(names_on(&world.home), ["lock:eu", "lock:orders/1"]);
+    assert!(names_on(&world.eu).contains(&"lock:eu/1".to_owned()));
+    assert!(names_on(&world.eu).contains(&"lock://eu/berlin/1".to_owned()));
+
+    let all = client.list(ListRequest::default()).await.unwrap().into_inner();
+    let names: Vec<&str> = all.locks.iter().map(|lock| &*lock.name).collect();
+    assert_eq!(names, ["//eu/berlin/1", "eu", "eu/1", "orders/1"]);
+    let first = client.list(ListRequest { page_size: 2, ..Default::default() }).await.unwrap().into_inner();
+    let rest = ListRequest { page_size: 2, page_token: first.next_page_token, ..Default::default() };
+    let rest = client.list(rest).await.unwrap().into_inner();
+    assert_eq!(rest.locks.iter().map(|lock| &*lock.name).collect::<Vec<_>>(), ["eu/1", "orders/1"]);
+    let held = client.get(GetRequest { name: "eu/1".to_owned(), ..Default::default() }).await.unwrap().into_inner();
+    assert!(matches!(held.state, Some(proto::get_response::State::Held(_))) && held.votes.len() == 3, "{held:?}");
+
+    let mode = proto::LockMode::All.into();
+    let two = proto::AcquireRequest { more_names: vec!["eu/2".to_owned()], mode, ..want("orders/2") };
+    let refused = client.acquire(two).await.unwrap_err();
+    assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
+    assert!(refused.message().contains("group eu"), "{refused:?}");
+
+    for lease in leases {
+        assert_eq!(release(&mut client, &lease).await, ReleaseOutcome::Released);
+    }
+    world.home.no_key_left().await;
+    world.eu.no_key_left().await;
+}
+
+#[tokio::test]
+async fn a_group_that_loses_its_quorum_costs_others_nothing() {
+    let mut world = World::new("\"eu/\"");
+    let proxy = world.proxy(&[]).await;
+    let mut client = proxy.client().await;
+    world.eu.nodes[..2].iter_mut().for_each(Redis::kill);
+    until("the group to be missed", || async {
+        let troubled: Vec<_> = proxy.nodes().await.groups.into_iter().filter(|group| !group.not_ready.is_empty()).collect();
+        matches!(&troubled[..], [group] if group.name == "eu").then_some(())
+    })
+    .await;
+    let lease = granted(&mut client, want("orders/1")).await.lock_id;
+    assert_eq!(release(&mut client, &lease).await, ReleaseOutcome::Released);
+    let refused = client.acquire(want("eu/1")).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
+    let (status, text) = proxy.http_get("/readyz?verbose").await;
+    assert!(status == 200 && text.contains("group eu: not ready") && text.contains("group default: ready"), "{text}");
+    says(&run(&proxy, &["nodes"]).stdout, &["GROUP default", "3 of 3 nodes can vote", "GROUP eu", "1 of 3 nodes can vote"]);
+    assert_eq!(proxy.metric("redlock_quorum_margin").await, -1.0);
+    assert_eq!(proxy.metric("redlock_group_quorum_margin{group=\"default\"}").await, 1.0);
+}
+
+/// One that does not know of the groups, and one that takes the second cluster for its only one.
+#[tokio::test]
+async fn proxies_that_disagree_grant_nothing_there() {
+    let world = World::new("\"eu/\"");
+    let proxy = world.proxy(&[]).await;
+    let alone = Proxy::start(&world.home, &[]).await;
+    let refused = alone.client().await.acquire(want("eu/1")).await.unwrap_err();
+    assert!(refused.code() == Code::Unavailable && refused.message().contains("group eu"), "{refused:?}");
+    granted(&mut alone.client().await, want("orders/1")).await;
+
+    // It does not even start, unless it is told to.
+    let names = world.eu.urls().join(",").replace("redis://", "");
+    let flags = ["--nodes-names", &names, "--allow-unsafe", "same-server,foreign"];
+    let other = Proxy::start_unready(&world.eu.urls(), &world.eu.fence.url(), &flags).await;
+    let refused = until("it to look at the nodes", || async {
+        let refused = other.client().await.acquire(want("eu/1")).await.unwrap_err();
+        refused.message().contains("belongs to the group eu").then_some(refused)
+    })
+    .await;
+    assert_eq!(refused.code(), Code::Unavailable);
+    // What the other one has set may not be cleaned up yet.
+    granted(&mut proxy.client().await, patiently("eu/1")).await;
+}
+
+/// The nodes of the new group are new, and those that have had its names are not.
+#[tokio::test]
+async fn a_prefix_in_the_file_takes_no_names_from_a_cluster_in_use() {
+    let world = World::over(Cluster::start(3), "\"eu/\"");
+    let before = Proxy::start_whole(&world.home, &[]).await;
+    let held = granted(&mut before.client().await, proto::AcquireRequest { ttl: seconds(280), ..want("eu/1") }).await;
+    let proxy = Proxy::start_whole(&world.home, &["--config", world.file.path().to_str().unwrap()]).await;
+    let mut client = proxy.client().await;
+    unavailable(&acquire_error(&mut client, want("eu/1")).await, &["redlockd groups move \"eu/\" eu"]);
+    says(&run(&proxy, &["groups"]).stdout, &["not granted", "this proxy's file"]);
+    assert!(is_held(&mut client, &held.lock_id).await);
+    granted(&mut client, want("orders/1")).await;
+
+    for _safe_to_repeat in 0..2 {
+        says(&run(&proxy, &["groups", "move", "eu/", "eu", "--no-wait"]).stdout, &["on their way from default to eu"]);
+    }
+    granted(&mut client, patiently("eu/2")).await;
+    contended(&mut client, want("eu/1")).await;
+}
+
+/// Were the other group asked, the answers would come after its time-out.
+#[tokio::test]
+async fn nobody_waits_for_a_group_that_hangs_but_its_own_callers() {
+    let world = World::new("\"eu/\"");
+    let proxy = world.proxy(&["--nodes-timeout", "30s"]).await;
+    let mut client = proxy.client().await;
+    world.eu.nodes.iter().for_each(Redis::stop);
+    let lease = granted(&mut client, want("orders/1")).await.lock_id;
+    get(&mut client, "orders/1").await;
+    client.list(ListRequest { prefix: "orders/".to_owned(), ..Default::default() }).await.unwrap();
+    assert_eq!(release(&mut client, &lease).await, ReleaseOutcome::Released);
+    assert_eq!(proxy.metric_sum("redlock_node_errors_total", "timeout").await, 0.0);
+}
+
+fn patiently(name: &str) -> proto::AcquireRequest {
+    proto::AcquireRequest { wait: seconds(120), ..want(name) }
+}

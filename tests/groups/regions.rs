@@ -1,0 +1,105 @@
+//! Nodes in one, two and three regions: what a lock costs, and what is left when a region is cut off. `make prove-regions` prints the table of
+//! `docs/regions.md`.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::*;
+use crate::support::gate::{self, Gate, Hold};
+
+/// In which region each node is.
+const LAYOUTS: [&str; 3] = ["AAAAA", "AAABB", "AABBC"];
+
+/// A is near B, and C is far from both.
+fn round_trip(one: char, other: char) -> Duration {
+    Duration::from_millis(match (one, other) {
+        _ if one == other => 2,
+        ('C', _) | (_, 'C') => 80,
+        _ => 30,
+    })
+}
+
+/// A proxy in one region, and its ways to all servers; a designated counter is in A.
+struct Site {
+    proxy: Proxy,
+    here: char,
+    regions: Vec<char>,
+    gates: Arc<Vec<Gate>>,
+    _cluster: Cluster,
+}
+
+impl Site {
+    async fn start(layout: &str, here: char, counter: &str) -> Self {
+        let cluster = Cluster { nodes: layout.chars().map(|_| Redis::start(&[])).collect(), fence: Redis::start(&[]) };
+        let gates = gate::before_all(cluster.nodes.iter().chain([&cluster.fence]).map(|server| server.port)).await;
+        let mut urls: Vec<String> = gates.iter().map(Gate::url).collect();
+        let fence = urls.pop().unwrap();
+        let flags = if counter == "quorum" { ["--fencing-counter", "quorum"] } else { ["--fencing-url", &fence] };
+        let proxy = Proxy::start_without_fence(&urls, &flags).await;
+        let site = Self { proxy, here, regions: layout.chars().chain(['A']).collect(), gates, _cluster: cluster };
+        site.cut_off(None).await;
+        site
+    }
+
+    /// Nothing passes between this region and the others, and nobody is told so.
+    async fn cut_off(&self, region: Option<char>) {
+        let is_cut = |there: char| there != self.here && [Some(there), Some(self.here)].contains(&region);
+        for (gate, there) in self.gates.iter().zip(&self.regions) {
+            gate.set(Hold { requests: is_cut(*there), delay: round_trip(self.here, *there) / 2, ..Hold::default() });
+        }
+        until("the proxy to know", || async {
+            let nodes = self.proxy.nodes().await.nodes;
+            nodes
+                .iter()
+                .zip(&self.regions)
+                .all(|(node, there)| (node.state() == proto::NodeState::Up) != is_cut(*there))
+                .then_some(())
+        })
+        .await;
+    }
+
+    /// The medians of so many acquires and releases; `None`: nothing is granted.
+    async fn cost(&self, pairs: usize) -> Option<[Duration; 2]> {
+        let (mut client, mut times) = (self.proxy.client().await, [Vec::new(), Vec::new()]);
+        if self.proxy.http_get("/readyz").await.0 != 200 {
+            unavailable(&acquire_error(&mut client, want("cut")).await, &[]);
+            return None;
+        }
+        for _ in 0..pairs {
+            let began = Instant::now();
+            let lease = granted(&mut client, patiently(&format!("job/{}", rand::random::<u64>()))).await;
+            let got = Instant::now();
+            assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
+            times[0].push(got - began);
+            times[1].push(got.elapsed());
+        }
+        Some(times.map(|mut times| *times.select_nth_unstable(pairs / 2).1))
+    }
+}
+
+#[tokio::test]
+async fn three_regions_outlast_any_one_of_them_and_the_one_that_is_cut_off_grants_nothing() {
+    let site = Site::start("AABBC", 'B', "quorum").await;
+    for (region, least) in [(None, Some(30)), (Some('A'), Some(80)), (Some('B'), None)] {
+        site.cut_off(region).await;
+        let acquire = site.cost(3).await.map(|[acquire, _]| acquire.as_millis());
+        assert!(acquire >= least && acquire.is_some() == least.is_some(), "without {region:?}: {acquire:?} ms");
+    }
+}
+
+#[tokio::test]
+#[ignore = "make prove-regions runs it"]
+async fn what_a_lock_costs_where() {
+    println!("| nodes | proxy in | counter | all is well | A cut off | B cut off | C cut off |\n|{}", " --- |".repeat(7));
+    for layout in LAYOUTS {
+        for (here, counter) in "ABC".chars().flat_map(|here| [(here, "designated"), (here, "quorum")]) {
+            let (site, mut cells) = (Site::start(layout, here, counter).await, Vec::new());
+            for region in [None, Some('A'), Some('B'), Some('C')] {
+                site.cut_off(region).await;
+                let cell = |[acquire, release]: [Duration; 2]| format!("{} / {}", acquire.as_millis(), release.as_millis());
+                cells.push(site.cost(15).await.map_or("none".to_owned(), cell));
+            }
+            println!("| {layout} | {here} | {counter} | {} |", cells.join(" | "));
+        }
+    }
+}

@@ -1,0 +1,42 @@
+//! A proxy with several threads is one proxy, whichever of them a connection comes to.
+
+use super::*;
+
+const THREADS: [&str; 2] = ["--threads", "3"];
+
+#[tokio::test]
+async fn each_shard_has_its_own_connections_and_all_names_are_known_to_all() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &THREADS).await;
+    // And the one that asks.
+    until("a connection for each", || async { (cluster.nodes[0].info("connected_clients") == "4").then_some(()) }).await;
+    let mut tokens = Vec::new();
+    for number in 10..30 {
+        let request = proto::AcquireRequest { ttl: seconds(280), ..want(&format!("job/{number}")) };
+        tokens.push(Some(token(&granted(&mut proxy.client().await, request).await)));
+    }
+    let listed = proxy.client().await.list(ListRequest::default()).await.unwrap().into_inner().locks;
+    assert_eq!(listed.iter().map(|lock| lock.fencing_token).collect::<Vec<_>>(), tokens);
+    assert_eq!(run(&proxy, &["history", "--prefix", "job/", "-o", "json"]).stdout.matches("granted").count(), 20);
+    assert_eq!(proxy.nodes().await.nodes.len(), 4);
+}
+
+#[tokio::test]
+async fn there_is_one_line_with_one_bound() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[&THREADS[..], &["--limits-max-waiters-per-name", "6"]].concat()).await;
+    let mut held = granted(&mut proxy.client().await, proto::AcquireRequest { ttl: seconds(280), ..want("a") }).await;
+    let mut waiters = Vec::new();
+    for count in 1..=6 {
+        let mut client = proxy.client().await;
+        waiters.push(tokio::spawn(async move { granted(&mut client, patiently("a")).await }));
+        until("it to wait", || async { (proxy.metric("redlock_waiters").await == f64::from(count)).then_some(()) }).await;
+    }
+    assert_eq!(acquire_error(&mut proxy.client().await, patiently("a")).await.code(), Code::ResourceExhausted);
+    for waiter in waiters {
+        release(&mut proxy.client().await, &held.lock_id).await;
+        let next = waiter.await.unwrap();
+        assert!(token(&next) > token(&held), "in the order in which they came");
+        held = next;
+    }
+}

@@ -1,0 +1,136 @@
+//! The page where very many locks are held and very many callers wait. `make prove-page` does it with a million locks and 10,000 callers, and prints how soon
+//! the page answers and what that costs the nodes.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use redlockd::people::overview::count;
+use redlockd::proto::operator_service_client::OperatorServiceClient;
+use redlockd::proto::{AcquireRequest, ListWaitsRequest};
+use tokio::task::JoinSet;
+
+use crate::support::*;
+
+/// In line for each lock that is waited for.
+const IN_LINE: usize = 10;
+
+/// A connection has room for some thousand calls that have just begun.
+const ON_A_CONNECTION: usize = 500;
+
+/// Planted at a time: a node that answers nobody for long is taken for dead.
+const AT_A_TIME: usize = 2_000;
+
+/// To plant a million locks takes a while, and to read them some minutes: the page does not wait for that.
+const PATIENT: Duration = Duration::from_secs(1_800);
+const LOOKS: usize = 100;
+
+fn number(variable: &str, usual: usize) -> usize {
+    std::env::var(variable).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
+}
+
+/// Locks as a proxy takes them for an hour, each with the note that says since when it is held.
+fn plant(node: &Redis, locks: usize) {
+    let script = "for i = ARGV[1], ARGV[2] do
+        local value = string.format('%032x;app@web-%d:%d', 4096 + i, i % 500, i)
+        redis.call('SET', 'lock:held/' .. i, value, 'PX', 3600000)
+        redis.call('SET', 'redlockd:about:' .. redis.sha1hex(value):sub(1, 16), ARGV[3] .. '\\tweb-1:50051', 'PX', 3600000)
+    end";
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis().to_string();
+    for first in (0..locks).step_by(AT_A_TIME) {
+        let last = locks.min(first + AT_A_TIME) - 1;
+        node.cli(&["EVAL", script, "0", &first.to_string(), &last.to_string(), &now]);
+    }
+}
+
+/// They wait until they are dropped.
+async fn stand_in_line(proxy: &Proxy, waiters: std::ops::Range<usize>, all: &mut JoinSet<()>) {
+    for some in waiters.collect::<Vec<_>>().chunks(ON_A_CONNECTION) {
+        let client = proxy.client().await;
+        for waiter in some {
+            let (mut client, name) = (client.clone(), format!("held/{}", waiter / IN_LINE));
+            let wait = AcquireRequest { wait: seconds(3_000), owner: format!("app@web-7:{waiter}"), ..want(&name) };
+            all.spawn(async move {
+                // A machine that is too busy breaks connections.
+                while client.acquire(wait.clone()).await.is_err() {
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
+            });
+        }
+    }
+}
+
+/// For how long each node has been at work since it was started.
+fn at_work(nodes: &[Redis]) -> Vec<f64> {
+    let parts = ["used_cpu_user_main_thread", "used_cpu_sys_main_thread"];
+    nodes.iter().map(|node| parts.map(|part| node.info(part).parse::<f64>().unwrap()).iter().sum()).collect()
+}
+
+/// Which part of this time each is at work.
+async fn shares(nodes: &[Redis], span: Duration) -> Vec<f64> {
+    let (before, began) = (at_work(nodes), Instant::now());
+    tokio::time::sleep(span).await;
+    let passed = began.elapsed().as_secs_f64();
+    at_work(nodes).iter().zip(before).map(|(now, before)| (now - before) / passed).collect()
+}
+
+/// The page as a browser gets it.
+struct Look {
+    took: Duration,
+    /// It has all locks.
+    is_whole: bool,
+    /// It has all who wait.
+    has_all_lines: bool,
+}
+
+/// The page says how old its list is, unless that is a few seconds.
+async fn look(proxy: &Proxy, locks: &str, waiters: &str) -> Look {
+    let asked = Instant::now();
+    let (status, page) = proxy.http_get("/").await;
+    let took = asked.elapsed();
+    assert_eq!(status, 200, "{page}");
+    let is_whole = page.contains(&format!("{locks}.")) || page.contains(&format!("{locks}, as of "));
+    let says_so = page.contains("so far: they have been read for ") || page.contains("The locks are being read.");
+    assert!(is_whole || says_so, "{page}");
+    Look { took, is_whole, has_all_lines: page.contains(&format!("{waiters} in all.")) }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_answers_while_very_many_locks_are_held_and_waited_for() {
+    let (locks, waiters) = (number("PAGE_LOCKS", 2_000), number("PAGE_WAITERS", 200));
+    let span = Duration::from_millis(number("PAGE_MS", 10) as u64);
+    let (cluster, program) = (Cluster::start(3), std::env::var_os("PAGE_AT").map(PathBuf::from));
+    let proxy = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
+    let other = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
+    std::thread::scope(|scope| cluster.nodes.iter().for_each(|node| drop(scope.spawn(|| plant(node, locks)))));
+    let mut all = JoinSet::new();
+    stand_in_line(&proxy, 0..waiters / 2, &mut all).await;
+    stand_in_line(&other, waiters / 2..waiters, &mut all).await;
+    let operator = OperatorServiceClient::new(proxy.channel().await);
+    until_within(PATIENT, "all to be in line", || async {
+        let told = operator.clone().list_waits(ListWaitsRequest::default()).await.unwrap().into_inner();
+        (told.waiters as usize == waiters).then_some(())
+    })
+    .await;
+
+    let (held, in_line) = (count(locks as u64, "lock"), count(waiters as u64, "caller"));
+    let alone = shares(&cluster.nodes, span).await;
+    let mut looks = vec![look(&proxy, &held, &in_line).await];
+    // The reading goes on while nobody asks for the page.
+    let read = shares(&cluster.nodes, span).await;
+    let before = proxy.cpu();
+    while looks.len() < LOOKS && !looks.iter().any(|look| look.is_whole) {
+        // What was heard of those who wait is good for a moment.
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        looks.push(look(&proxy, &held, &in_line).await);
+    }
+    let each = (proxy.cpu() - before) / looks.len() as u32;
+    let (first, complete) = (looks[0].took, looks.iter().filter(|look| look.has_all_lines).count());
+    looks.sort_by_key(|look| look.took);
+    let (middle, longest) = (looks[looks.len() / 2].took, looks[looks.len() - 1].took);
+    let more = read.iter().zip(&alone).map(|(read, alone)| read - alone).fold(0.0, f64::max);
+    println!("{held} are held, and {in_line} wait: {complete} of {} looks at the page told of all of them", looks.len());
+    println!(
+        "it answered within {middle:.0?} (median), {longest:.0?} (longest), {first:.0?} (first); each took {each:.0?} of the proxy's own time"
+    );
+    println!("to read the locks in the background takes {:.1} % of the time of a node", 100.0 * more);
+}

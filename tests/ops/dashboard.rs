@@ -1,0 +1,61 @@
+//! The dashboard: a real Prometheus that scraped a real proxy has an answer to each of its queries.
+
+use std::process::{Command, Stdio};
+
+use serde_json::Value;
+
+use super::use_it;
+use crate::support::*;
+
+/// The queries of all panels, each with its panel's title.
+fn queries() -> Vec<(String, String)> {
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/grafana/redlockd.json");
+    let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
+    let panels = dashboard["panels"].as_array().unwrap();
+    let of_panel = |panel: &Value| {
+        let (title, targets) = (panel["title"].clone(), panel["targets"].as_array().cloned().unwrap_or_default());
+        targets.into_iter().map(move |target| [&title, &target["expr"]].map(|text| text.as_str().unwrap().to_owned()).into())
+    };
+    panels.iter().flat_map(of_panel).collect()
+}
+
+#[tokio::test]
+async fn every_panel_of_the_dashboard_has_something_to_show() {
+    let cluster = Cluster::start(3);
+    let (proxy, folder) = (Proxy::start(&cluster, &[]).await, tempfile::tempdir().unwrap());
+    let (config, port) = (folder.path().join("prometheus.yml"), free_port());
+    let job = format!("{{job_name: redlockd, static_configs: [{{targets: ['{}']}}]}}", proxy.http);
+    std::fs::write(&config, format!("{{global: {{scrape_interval: 500ms, scrape_timeout: 500ms}}, scrape_configs: [{job}]}}"))
+        .unwrap();
+    let mut prometheus = Command::new("prometheus");
+    prometheus.arg(format!("--config.file={}", config.display()));
+    prometheus.arg(format!("--storage.tsdb.path={}", folder.path().join("data").display()));
+    prometheus.arg(format!("--web.listen-address=127.0.0.1:{port}"));
+    let _prometheus = Process::spawn(prometheus.stdout(Stdio::null()).stderr(Stdio::null()));
+
+    let ask = |query: &str| -> Vec<f64> {
+        let url = format!("http://127.0.0.1:{port}/api/v1/query");
+        let query = format!("query={}", query.replace("$__rate_interval", "10s").replace("$proxy", ".*"));
+        let ran: Ran =
+            Command::new("curl").args(["-sG", "--noproxy", "*", &url, "--data-urlencode", &query]).output().unwrap().into();
+        let answer: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
+        assert!(answer["status"] != "error", "{query}: {answer}");
+        let series = answer["data"]["result"].as_array().cloned().unwrap_or_default();
+        series.iter().filter_map(|one| one["value"][1].as_str()?.parse().ok()).collect()
+    };
+    let (queries, mut turn) = (queries(), 0);
+    assert!(queries.len() > 30, "the test sees nothing: {queries:?}");
+    for (title, query) in queries {
+        until(&format!("an answer to {title}: {query}"), || {
+            turn += 1;
+            let name = format!("orders/{turn}");
+            let (proxy, ask, query) = (&proxy, &ask, &query);
+            async move {
+                // Some load all the while.
+                use_it(proxy, &name).await;
+                ask(query).iter().any(|value| !value.is_nan()).then_some(())
+            }
+        })
+        .await;
+    }
+}

@@ -1,0 +1,178 @@
+//! The night of docs/incident.md, played: a worker hangs with a lock that forty others want, and one node can not write. What the manual shows is what the
+//! commands say here; `WRITE=1` writes it anew.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use nix::sys::signal::kill;
+use nix::unistd::Pid;
+use redlockd::proto::AcquireRequest;
+
+use crate::support::*;
+
+const NAME: &str = "payments/settle";
+
+const WAITERS: usize = 40;
+
+/// What the manual shows, command by command.
+struct Manual {
+    path: PathBuf,
+    text: String,
+    /// Where the next command is looked for.
+    at: usize,
+    /// What a command says here, and how the manual calls it.
+    names: Vec<(String, String)>,
+    servers: String,
+}
+
+impl Manual {
+    fn open(cluster: &Cluster, proxies: &[&Proxy]) -> Self {
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/incident.md");
+        let text = std::fs::read_to_string(&path).unwrap();
+        let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
+        let port = |url: String| url.rsplit(':').next().unwrap().to_owned();
+        let nodes = cluster.nodes.iter().enumerate().map(|(at, node)| (node.address(), format!("redis-{}:6379", at + 1)));
+        let proxies_names = proxies
+            .iter()
+            .enumerate()
+            .map(|(at, proxy)| (format!("{host}:{}", port(proxy.url())), format!("lock-{}:50051", at + 1)));
+        let fence = (cluster.fence.address(), "redis-f:6379".to_owned());
+        let servers = proxies.iter().map(|proxy| proxy.url()).collect::<Vec<_>>().join(",");
+        Self { path, text, at: 0, names: proxies_names.chain(nodes).chain([fence]).collect(), servers }
+    }
+
+    /// Runs the next command of the manual, which has to be this one, and compares what it says.
+    async fn command(&mut self, line: &str) {
+        let args = shlex(line);
+        let mut command = redlockd();
+        command.args(&args).env("REDLOCKD_SERVER", &self.servers);
+        let ran: Ran = tokio::task::spawn_blocking(move || command.output().unwrap().into()).await.unwrap();
+        // Columns stay where they are.
+        let said = self.names.iter().fold(ran.stdout, |said, (here, there)| {
+            let padded = format!("{there:<width$}", width = here.len());
+            said.replace(&format!("{here} "), &format!("{padded} ")).replace(here, there)
+        });
+        let begin = self.text[self.at..]
+            .find(&format!("$ redlockd {line}\n"))
+            .unwrap_or_else(|| panic!("docs/incident.md does not have: {line}"));
+        let from = self.at + begin + line.len() + "$ redlockd \n".len();
+        let to = from + self.text[from..].find("```").unwrap();
+        if std::env::var_os("WRITE").is_some() {
+            self.text.replace_range(from..to, &said);
+            std::fs::write(&self.path, &self.text).unwrap();
+            self.at = from + said.len();
+            return;
+        }
+        assert_eq!(
+            shape(&said),
+            shape(&self.text[from..to]),
+            "`redlockd {line}` says something else now; WRITE=1 writes the manual anew:\n{said}"
+        );
+        self.at = to;
+    }
+}
+
+/// The words of a command, as a shell takes them.
+fn shlex(line: &str) -> Vec<String> {
+    line.split('"')
+        .enumerate()
+        .flat_map(
+            |(at, part)| if at % 2 == 1 { vec![part.to_owned()] } else { part.split_whitespace().map(str::to_owned).collect() },
+        )
+        .collect()
+}
+
+/// Without what differs each time: numbers, and how far columns are apart.
+fn shape(text: &str) -> Vec<String> {
+    let word = |word: &str| {
+        let is_lease = word.len() == 16 && word.chars().all(|character| character.is_ascii_hexdigit());
+        if is_lease || word.starts_with(|first: char| first.is_ascii_digit() || "+-".contains(first)) {
+            return "#".to_owned();
+        }
+        let mut letters: Vec<char> =
+            word.chars().map(|character| if character.is_ascii_digit() { '0' } else { character }).collect();
+        letters.dedup_by(|one, other| (*one, *other) == ('0', '0'));
+        letters.into_iter().collect()
+    };
+    // On a busy machine the worker has waited for a moment.
+    let line =
+        |line: &str| line.split_whitespace().map(word).collect::<Vec<_>>().join(" ").replace(" after # token", ", token");
+    text.lines().map(line).collect()
+}
+
+#[tokio::test]
+async fn a_lock_whose_holder_hangs_is_found_and_freed_as_the_manual_says() {
+    let cluster = Cluster::start(5);
+    let [proxy, other] = [Proxy::start_whole(&cluster, &[]).await, Proxy::start_whole(&cluster, &[]).await];
+    let mut manual = Manual::open(&cluster, &[&proxy, &other]);
+    let folder = tempfile::tempdir().unwrap();
+
+    // It does nothing, for ever, and its `run` renews its lease.
+    let mut worker = redlockd();
+    worker.args(["run", NAME, "--owner", "settle@worker-7", "--reason", "settles the day", "--ttl", "4s"]);
+    worker.args(["--", "sh", "-c", "echo $$ > pid; exec sleep 100000"]).current_dir(folder.path());
+    let mut worker = Process::spawn(worker.env("REDLOCKD_SERVER", other.url()));
+    let pid =
+        until("the worker to begin", async || std::fs::read_to_string(folder.path().join("pid")).ok()?.trim().parse().ok())
+            .await;
+    let is_at_work = move || kill(Pid::from_raw(pid), None).is_ok();
+
+    let holders = Arc::new(AtomicUsize::new(0));
+    let mut waiting = Vec::new();
+    for number in 1..=WAITERS {
+        let mut client = [&proxy, &other][number % 2].client().await;
+        let request =
+            AcquireRequest { owner: format!("shop@web-{number}"), ttl: seconds(60), wait: seconds(600), ..want(NAME) };
+        let holders = holders.clone();
+        waiting.push(tokio::spawn(async move {
+            let got = granted(&mut client, request).await;
+            assert!(!is_at_work(), "the one before is still at work");
+            assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            holders.fetch_sub(1, Ordering::SeqCst);
+            release(&mut client, &got.lock_id).await;
+        }));
+        // In this order in line, as the manual shows them.
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+
+    // As with a full disk, it can not save, and takes no writes: something else has the name of its file.
+    let full = &cluster.nodes[2];
+    let in_the_way = full.directory().join("dump.rdb");
+    std::fs::create_dir_all(in_the_way.join("x")).unwrap();
+    full.cli(&["config", "set", "save", "1 1"]);
+    until("the node to refuse writes", async || {
+        full.cli(&["bgsave"]);
+        (proxy.nodes().await.nodes[2].detail.contains("MISCONF") && other.nodes().await.nodes[2].detail.contains("MISCONF"))
+            .then_some(())
+    })
+    .await;
+    until("all to be known everywhere", async || {
+        run(&other, &["waits"]).stdout.contains(&format!("{WAITERS} wait")).then_some(())
+    })
+    .await;
+
+    manual.command("nodes").await;
+    manual.command("waits").await;
+    manual.command(&format!("get {NAME}")).await;
+    manual.command(&format!("history {NAME}")).await;
+    manual.command(&format!("revoke {NAME} --reason \"hangs since 02:00\"")).await;
+    for waiter in waiting {
+        waiter.await.unwrap();
+    }
+    assert_eq!(worker.ended().await.code(), Some(75), "it lost its lease");
+    for proxy in [&proxy, &other] {
+        until("nobody to wait any more", async || run(proxy, &["waits"]).stdout.starts_with("nobody").then_some(())).await;
+    }
+    manual.command("waits").await;
+
+    std::fs::remove_dir_all(&in_the_way).unwrap();
+    until("the node to take writes again", async || {
+        full.cli(&["bgsave"]);
+        (proxy.nodes().await.voting == 5).then_some(())
+    })
+    .await;
+    manual.command("nodes").await;
+}

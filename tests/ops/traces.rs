@@ -1,0 +1,306 @@
+//! Traces, as a collector gets them that the test starts.
+
+use std::collections::BTreeSet;
+use std::process::Stdio;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
+use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::common::v1::KeyValue;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::trace::v1::Span;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use redlockd::proto;
+use tokio::net::TcpListener;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status};
+
+use crate::session::client::Session;
+use crate::support::*;
+
+/// A collector that keeps what it gets, and by whose word.
+#[derive(Clone, Default)]
+struct Kept(Arc<Mutex<Vec<(String, ExportTraceServiceRequest)>>>);
+
+#[tonic::async_trait]
+impl TraceService for Kept {
+    async fn export(
+        &self,
+        request: Request<ExportTraceServiceRequest>,
+    ) -> Result<Response<ExportTraceServiceResponse>, Status> {
+        let shown = request.metadata().get("authorization").map_or("", |shown| shown.to_str().unwrap()).to_owned();
+        self.0.lock().unwrap().push((shown, request.into_inner()));
+        Ok(Response::new(ExportTraceServiceResponse::default()))
+    }
+}
+
+pub struct Collector {
+    pub url: String,
+    kept: Kept,
+}
+
+impl Collector {
+    pub async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (url, kept) = (format!("http://{}", listener.local_addr().unwrap()), Kept::default());
+        let service = TraceServiceServer::new(kept.clone());
+        tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)));
+        Self { url, kept }
+    }
+
+    /// A proxy that sends to it; `ratio`: how many of the calls whose callers do not say.
+    async fn proxy(&self, cluster: &Cluster, ratio: &str) -> Proxy {
+        Proxy::start_whole(cluster, &["--tracing-otlp-endpoint", &self.url, "--tracing-sample-ratio", ratio]).await
+    }
+
+    fn spans(&self) -> Vec<Span> {
+        let kept = self.kept.0.lock().unwrap();
+        let scopes = kept.iter().flat_map(|(_, request)| &request.resource_spans).flat_map(|resource| &resource.scope_spans);
+        scopes.flat_map(|scope| &scope.spans).cloned().collect()
+    }
+
+    /// The span of a call, and all below it, once so many are there.
+    async fn tree(&self, name: &str, size: usize) -> Tree {
+        let whole = || async {
+            let spans = self.spans();
+            let root = spans.iter().find(|span| span.name.ends_with(name))?.clone();
+            let all: Vec<Span> = spans.into_iter().filter(|span| span.trace_id == root.trace_id).collect();
+            (all.len() >= size).then_some(Tree { root, all })
+        };
+        until(&format!("{size} spans of {name}"), whole).await
+    }
+}
+
+struct Tree {
+    root: Span,
+    all: Vec<Span>,
+}
+
+impl Tree {
+    fn below(&self, parent: &Span, name: &str) -> Vec<&Span> {
+        self.all.iter().filter(|span| span.parent_span_id == parent.span_id && span.name == name).collect()
+    }
+}
+
+/// What an attribute says; empty if there is none.
+fn said(attributes: &[KeyValue], key: &str) -> String {
+    let value = attributes.iter().find(|pair| pair.key == key).and_then(|pair| pair.value.as_ref()?.value.as_ref());
+    match value {
+        Some(Value::StringValue(text)) => text.clone(),
+        Some(Value::DoubleValue(number)) => number.to_string(),
+        Some(other) => panic!("{key} is {other:?}"),
+        None => String::new(),
+    }
+}
+
+const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+const PARENT: &str = "b7ad6b7169203331";
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A call in a trace of its caller's.
+fn followed<M>(message: M, flags: &str) -> Request<M> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("traceparent", format!("00-{TRACE}-{PARENT}-{flags}").parse().unwrap());
+    request.metadata_mut().insert("tracestate", "shop=7".parse().unwrap());
+    request
+}
+
+#[tokio::test]
+async fn an_acquire_is_told_within_its_callers_trace_with_the_vote_of_every_node() {
+    let (mut cluster, collector) = (Cluster::start(5), Collector::start().await);
+    let proxy = collector.proxy(&cluster, "0").await;
+    let dead = cluster.nodes[3].address();
+    cluster.nodes[3].kill();
+    until("the node to be down", || async { (proxy.nodes().await.voting == 4).then_some(()) }).await;
+    let request_id: &[u8] = b"a planted request id";
+    let wanted = proto::AcquireRequest { wait: seconds(5), request_id: request_id.to_vec().into(), ..want("orders/42") };
+    let answer = proxy.client().await.acquire(followed(wanted, "01")).await.unwrap().into_inner();
+    let Some(proto::acquire_response::Outcome::Granted(lock)) = answer.outcome else { panic!("{answer:?}") };
+
+    let tree = collector.tree("LockService/Acquire", 9).await;
+    let root = &tree.root;
+    assert_eq!((hex(&root.trace_id), hex(&root.parent_span_id), &*root.trace_state), (TRACE.into(), PARENT.into(), "shop=7"));
+    assert_eq!((&*root.name, root.kind()), ("redlock.v1.LockService/Acquire", SpanKind::Server));
+    for (key, value) in [
+        ("rpc.system.name", "grpc"),
+        ("rpc.method", "redlock.v1.LockService/Acquire"),
+        ("rpc.response.status_code", "OK"),
+        ("redlock.outcome", "granted"),
+    ] {
+        assert_eq!(said(&root.attributes, key), value);
+    }
+    let [line, votes, token] = ["line", "votes", "token"].map(|name| {
+        let found = tree.below(root, name);
+        assert_eq!(found.len(), 1, "{name} in {:#?}", tree.all);
+        found[0]
+    });
+    let time = |span: &Span| (span.start_time_unix_nano, span.end_time_unix_nano);
+    assert!(time(root).0 <= time(line).0 && time(line).1 <= time(votes).0, "first it stands in line");
+    assert!(time(votes).0 < time(votes).1 && time(votes).1 == time(token).0, "the token is asked for when a quorum is there");
+    assert!(time(token).0 < time(token).1 && time(token).1 <= time(root).1);
+
+    let given = tree.below(votes, "vote");
+    let nodes: BTreeSet<String> = given.iter().map(|vote| said(&vote.attributes, "redlock.node")).collect();
+    assert_eq!((given.len(), nodes), (5, cluster.nodes.iter().map(Redis::address).collect()));
+    for vote in given {
+        let [node, answer, round_trip] =
+            ["redlock.node", "redlock.answer", "redlock.round_trip_ms"].map(|key| said(&vote.attributes, key));
+        let is_fault = vote.status.as_ref().is_some_and(|status| status.code == 2);
+        assert_eq!((answer == "yes", is_fault), (node != dead, node == dead), "{vote:?}");
+        assert!(node == dead || round_trip.parse::<f64>().unwrap() > 0.0, "{vote:?}");
+    }
+
+    let everything = format!("{:?}", collector.kept.0.lock().unwrap());
+    assert!(everything.contains("redlockd") && everything.contains("service.instance.id"), "who sends it");
+    for planted in ["orders/42", "\"test\"", "planted", &*lock.lock_id] {
+        assert!(!everything.contains(planted), "{planted} is in {everything}");
+    }
+}
+
+#[tokio::test]
+async fn who_is_followed_says_the_caller_and_else_chance() {
+    let (cluster, collector) = (Cluster::start(3), Collector::start().await);
+    let (mut never, mut always) = (collector.proxy(&cluster, "0").await, collector.proxy(&cluster, "1").await);
+    let get = |name: &str| proto::GetRequest { name: name.to_owned(), ..Default::default() };
+    let mut malformed = followed(get("a"), "01");
+    malformed.metadata_mut().insert("traceparent", format!("00-{TRACE}-{PARENT}-1").parse().unwrap());
+    let mut client = never.client().await;
+    client.get(get("a")).await.unwrap();
+    client.get(followed(get("a"), "00")).await.unwrap();
+    client.get(malformed).await.unwrap();
+    let mut client = always.client().await;
+    client.get(followed(get("a"), "00")).await.unwrap();
+    granted(&mut client, want("a")).await;
+    let refused = client.acquire(followed(want("a"), "01")).await.unwrap().into_inner();
+    assert!(matches!(refused.outcome, Some(proto::acquire_response::Outcome::Contended(_))));
+    drop(client);
+    // Then all is there that will ever come.
+    for proxy in [&mut never, &mut always] {
+        proxy.process.signal(Signal::SIGTERM);
+        proxy.process.ended().await;
+    }
+
+    let spans = collector.spans();
+    let root = spans.iter().find(|span| hex(&span.parent_span_id) == PARENT).expect("the refused one");
+    assert_eq!(said(&root.attributes, "redlock.outcome"), "contended");
+    assert_eq!(said(&root.attributes, "rpc.response.status_code"), "OK", "it is an answer");
+    assert!(spans.iter().all(|span| !span.name.ends_with("/Get")), "{spans:#?}");
+    let chosen = spans.iter().find(|span| span.name.ends_with("/Acquire") && hex(&span.trace_id) != TRACE);
+    assert!(chosen.unwrap().parent_span_id.is_empty(), "it begins a trace");
+    let tokens = spans.iter().filter(|span| span.name == "token").count();
+    assert_eq!(tokens, 1, "who is refused asks for none");
+}
+
+#[tokio::test]
+async fn every_call_shows_what_the_nodes_said_to_it() {
+    let (cluster, collector) = (Cluster::start(3), Collector::start().await);
+    let proxy = collector.proxy(&cluster, "1").await;
+    let mut client = proxy.client().await;
+    let lock_id = granted(&mut client, want("a")).await.lock_id;
+    check(&mut client, &lock_id).await;
+    renew(&mut client, &lock_id, seconds(10)).await;
+    get(&mut client, "a").await;
+    client.list(proto::ListRequest::default()).await.unwrap();
+    release(&mut client, &lock_id).await;
+    for name in ["Check", "Renew", "Get", "List", "Release"] {
+        let tree = collector.tree(&format!("LockService/{name}"), 4).await;
+        let votes = tree.below(&tree.root, "vote");
+        assert_eq!(votes.len(), 3, "{name}: {:#?}", tree.all);
+        assert!(votes.iter().all(|vote| !said(&vote.attributes, "redlock.answer").is_empty()));
+    }
+    let mut session = Session::open(&proxy).await;
+    let lease = session.acquire(want("b"));
+    session.granted(lease).await;
+    let tree = collector.tree("LockService/Session Acquire", 6).await;
+    assert_eq!(tree.below(tree.below(&tree.root, "votes")[0], "vote").len(), 3);
+    assert_eq!(said(&tree.root.attributes, "rpc.method"), "redlock.v1.LockService/Session");
+}
+
+/// Platforms set them for all of their programs.
+#[tokio::test]
+async fn the_variables_of_opentelemetry_reach_the_collector_and_no_log() {
+    let (cluster, collector) = (Cluster::start(3), Collector::start().await);
+    let (listen, urls, fence) = (format!("127.0.0.1:{}", free_port()), cluster.urls().join(","), cluster.fence.url());
+    let (log, server) = (tempfile::NamedTempFile::new().unwrap(), format!("http://{listen}"));
+    let mut proxy = redlockd();
+    proxy.args(["serve", "--listen", &listen, "--metrics-listen", "127.0.0.1:0", "--log-level", "trace"]);
+    proxy.args(["--nodes-urls", &urls, "--nodes-names", &node_names(3), "--fencing-url", &fence, "--nodes-bootstrap", "now"]);
+    proxy.args(["--allow-unsafe", "same-server"]);
+    for (name, value) in [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.url),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "authorization=Bearer%20planted"),
+        ("OTEL_TRACES_SAMPLER", "parentbased_always_on"),
+        ("OTEL_SERVICE_NAME", "locks"),
+    ] {
+        proxy.env(name, value);
+    }
+    let _proxy = Process::spawn(proxy.stdout(Stdio::null()).stderr(log.reopen().unwrap()));
+    let take =
+        || async { redlockd().args(["acquire", "a", "--server", &server]).output().unwrap().status.success().then_some(()) };
+    until("a lock", take).await;
+    collector.tree("/Acquire", 5).await;
+    let kept = collector.kept.0.lock().unwrap();
+    let resource = kept[0].1.resource_spans[0].resource.as_ref().unwrap();
+    assert_eq!((&*kept[0].0, &*said(&resource.attributes, "service.name")), ("Bearer planted", "locks"));
+    let log = std::fs::read_to_string(log.path()).unwrap();
+    assert!(log.len() > 1_000 && !log.contains("planted"), "{log}");
+}
+
+/// The last spans are on their way when it is told to end.
+#[tokio::test]
+async fn a_proxy_that_ends_sends_what_it_has() {
+    let (cluster, collector) = (Cluster::start(3), Collector::start().await);
+    let flags = ["--tracing-otlp-endpoint", &collector.url, "--tracing-sample-ratio", "1", "--drain-delay", "0s"];
+    let mut proxy = Proxy::start_whole(&cluster, &flags).await;
+    let mut client = proxy.client().await;
+    for number in 0..20 {
+        granted(&mut client, want(&number.to_string())).await;
+    }
+    drop(client);
+    proxy.process.signal(Signal::SIGTERM);
+    proxy.process.ended().await;
+    let acquires = collector.spans().iter().filter(|span| span.name.ends_with("/Acquire")).count();
+    assert_eq!(acquires, 20);
+}
+
+/// One takes connections and never answers, at the other one's port is nobody.
+#[tokio::test]
+async fn a_collector_that_hangs_or_is_gone_costs_spans_and_nothing_else() {
+    let cluster = Cluster::start(3);
+    let hangs = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for address in [hangs.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", free_port())] {
+        let url = format!("http://{address}");
+        let flags = ["--tracing-otlp-endpoint", &url, "--tracing-sample-ratio", "1", "--drain-delay", "0s"];
+        let mut proxy = Proxy::start_whole(&cluster, &flags).await;
+        let mut client = proxy.client().await;
+        let before = proxy.resident_kib();
+        // Twice as many spans as are kept.
+        let callers = (0..64).map(|caller| {
+            let mut client = client.clone();
+            async move {
+                for _ in 0..25 {
+                    let lock_id = granted(&mut client, want(&caller.to_string())).await.lock_id;
+                    assert_eq!(release(&mut client, &lock_id).await, proto::ReleaseOutcome::Released);
+                }
+            }
+        });
+        futures::future::join_all(callers).await;
+        let dropped = proxy.metric("redlock_spans_dropped_total").await;
+        assert!(dropped > 2_000.0, "{dropped} spans were dropped");
+        let more = proxy.resident_kib().saturating_sub(before);
+        assert!(more < 64 * 1024, "{more} KiB more");
+        granted(&mut client, want(&address)).await;
+        drop(client);
+        let ends = Instant::now();
+        proxy.process.signal(Signal::SIGTERM);
+        proxy.process.ended().await;
+        assert!(ends.elapsed() < Duration::from_secs(8), "it waited {:?} for a collector that takes nothing", ends.elapsed());
+        assert!(!proxy.log().contains("not everything ended in time"), "{}", proxy.log());
+    }
+}

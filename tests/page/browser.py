@@ -1,0 +1,143 @@
+"""Chromium without a window, steered by its DevTools protocol over two pipes: needs no package."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import select
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+Event = dict[str, Any]
+
+# For one word of the browser, on a machine that has much else to do.
+PATIENCE = 120
+
+# What a page wants to do later it does when the test says so: a slow machine changes nothing.
+CLOCK = "window.later = []; window.setTimeout = (act, ms) => later.push([act, ms]);"
+
+# A web site whose name leads to this machine.
+ELSEWHERE = "elsewhere.example"
+
+
+class Browser:
+    """One tab."""
+
+    def __init__(self, program: str, profile: Path) -> None:
+        """Starts it with a profile of its own."""
+        to_browser, self._out = os.pipe()
+        self._in, from_browser = os.pipe()
+
+        flags = ["--headless=new", "--no-sandbox", "--remote-debugging-pipe", "--disable-gpu", "--no-first-run",
+                 "--disable-background-networking", "--disable-component-update", "--disable-sync", "--hide-scrollbars",
+                 "--force-color-profile=srgb", f"--host-resolver-rules=MAP {ELSEWHERE} 127.0.0.1", f"--user-data-dir={profile}", "about:blank"]
+        # It reads from 3 and writes to 4.
+        begin = f'exec "$@" 3<&{to_browser} 4>&{from_browser}'
+        self._process = subprocess.Popen(["bash", "-c", begin, "bash", program, *flags], pass_fds=(to_browser, from_browser),
+                                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        os.close(to_browser)
+        os.close(from_browser)
+        self._number, self._session, self._rest = 0, "", b""
+        self.events: list[Event] = []
+        self.password = ""
+        tab = next(tab for tab in self.ask("Target.getTargets")["targetInfos"] if tab["type"] == "page")
+        self._session = self.ask("Target.attachToTarget", targetId=tab["targetId"], flatten=True)["sessionId"]
+        for domain in ("Page", "Runtime", "Log", "Network"):
+            self.ask(f"{domain}.enable")
+        self.ask("Page.addScriptToEvaluateOnNewDocument", source=CLOCK)
+
+    def _message(self) -> Event:
+        while b"\0" not in self._rest:
+            if not select.select([self._in], [], [], PATIENCE)[0]:
+                raise RuntimeError(f"the browser has said nothing for {PATIENCE} s")
+            part = os.read(self._in, 1 << 16)
+            if not part:
+                raise RuntimeError("the browser has ended")
+            self._rest += part
+        text, self._rest = self._rest.split(b"\0", 1)
+        message: Event = json.loads(text)
+        return message
+
+    def _send(self, method: str, **params: Any) -> int:
+        self._number += 1
+        message = {"id": self._number, "method": method, "params": params}
+        if self._session:
+            message["sessionId"] = self._session
+        os.write(self._out, json.dumps(message).encode() + b"\0")
+        return self._number
+
+    def _take(self, event: Event) -> None:
+        """Logs in where it is asked to, as a person would."""
+        self.events.append(event)
+        request = event.get("params", {}).get("requestId")
+        if event.get("method") == "Fetch.requestPaused":
+            self._send("Fetch.continueRequest", requestId=request)
+        elif event.get("method") == "Fetch.authRequired":
+            answer = {"response": "ProvideCredentials", "username": "me", "password": self.password}
+            self._send("Fetch.continueWithAuth", requestId=request, authChallengeResponse=answer)
+
+    def ask(self, method: str, **params: Any) -> Event:
+        """What it answers."""
+        number = self._send(method, **params)
+        while (message := self._message()).get("id") != number:
+            self._take(message)
+        if "error" in message:
+            raise RuntimeError(f"{method}: {message['error']}")
+        result: Event = message["result"]
+        return result
+
+    def loads(self, act: Callable[[], object]) -> None:
+        """Does something that leads to another page, and waits for it."""
+        self.events.clear()
+        act()
+        while not any(event.get("method") == "Page.loadEventFired" for event in self.events):
+            self._take(self._message())
+
+    def open(self, url: str) -> None:
+        """A page."""
+        self.loads(lambda: self.ask("Page.navigate", url=url))
+
+    def status(self) -> int:
+        """Of the newest page."""
+        answers = [event["params"] for event in self.events if event.get("method") == "Network.responseReceived"]
+        pages = [answer["response"]["status"] for answer in answers if answer["type"] == "Document"]
+        return int(pages[-1]) if pages else 0
+
+    def run(self, script: str) -> Any:
+        """What a script on the page says."""
+        result = self.ask("Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True)
+        if "exceptionDetails" in result:
+            raise RuntimeError(f"{script}: {result['exceptionDetails']}")
+        return result["result"].get("value")
+
+    def time_passes(self, ms: int) -> None:
+        """What the page wanted to do after that time, it does now."""
+        self.run(f"later.splice(0).forEach(([act, ms]) => ms === {ms} ? act() : later.push([act, ms]))")
+
+    def complaints(self) -> list[str]:
+        """What it did not like about the newest page."""
+        logged = [event["params"]["entry"]["text"] for event in self.events if event.get("method") == "Log.entryAdded"]
+        return logged + [str(event["params"]) for event in self.events if event.get("method") == "Runtime.exceptionThrown"]
+
+    def look(self, width: int, scheme: str) -> None:
+        """How wide the window is, and whether it is dark."""
+        self.ask("Emulation.setDeviceMetricsOverride", width=width, height=844, deviceScaleFactor=1, mobile=width < 500)
+        self.ask("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
+
+    def picture(self, file: Path) -> None:
+        """All of the page."""
+        shot = self.ask("Page.captureScreenshot", captureBeyondViewport=True)
+        file.write_bytes(base64.b64decode(shot["data"]))
+
+    def log_in(self, password: str) -> None:
+        """From now on."""
+        self.password = password
+        self.ask("Fetch.enable", handleAuthRequests=True)
+
+    def close(self) -> None:
+        """Ends it."""
+        self._process.kill()
+        self._process.wait()

@@ -1,0 +1,49 @@
+//! When a move may begin: protocol section 12.
+
+use redlockd::engine::lease::Ttl;
+use redlockd::engine::routes::DEFAULT;
+
+use crate::oracle::history::Recovery;
+use crate::stage::{SIZE, Stage, Story, boxed};
+use crate::world::{EU, Size};
+
+const LONGEST_MS: u64 = 3_000;
+
+pub fn stories() -> Vec<Story> {
+    let size = Size { moves: true, max_ttl: Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap(), ..SIZE };
+    vec![
+        Story { name: "two moves at once", size, tell: |stage| boxed(two_moves_at_once(stage)) },
+        Story { name: "there and back", size, tell: |stage| boxed(there_and_back(stage)) },
+    ]
+}
+
+impl Stage {
+    async fn begins(&self, proxy: usize, prefix: &str, to: &str) -> bool {
+        self.world.proxy(proxy).coordinator.begin_to_move(prefix, to).await.is_ok()
+    }
+
+    fn expects(&self, what: &str, is_so: bool) {
+        let now = self.world.shared.now();
+        let recovery = Recovery { name: what.to_owned(), asked: now, granted: is_so.then_some(now), due: now };
+        self.world.shared.state().history.recoveries.push(recovery);
+    }
+}
+
+/// Two operators at two proxies: else there are two tables, and what was done by one of them is forgotten.
+async fn two_moves_at_once(stage: Stage) {
+    stage.votes(0, 3).await;
+    let (one, other) = tokio::join!(biased; stage.begins(0, "orders/", EU), stage.begins(1, "jobs/", EU));
+    stage.expects("one of two moves", one != other);
+}
+
+/// Ann's lease stands in both groups, and is given back in the new one only. Then the names are to go back.
+async fn there_and_back(stage: Stage) {
+    stage.votes(0, 3).await;
+    stage.expects("the move", stage.begins(0, "orders/", EU).await);
+    stage.wait(LONGEST_MS).await;
+    let Some((ann, held)) = stage.takes("ann", 0, LONGEST_MS).await else { return stage.expects("ann's lock", false) };
+    stage.wait(1_000).await;
+    ann.release(&held).await;
+    stage.begins(0, "orders/", DEFAULT).await;
+    stage.expects("bob's lock", stage.takes("bob", 0, LONGEST_MS).await.is_some());
+}

@@ -1,0 +1,183 @@
+//! Who has a lock and why, who waits for it, and who waits for each other: told by every proxy.
+
+use std::time::{Duration, Instant};
+
+use redlockd::proto::acquire_response::Outcome;
+use redlockd::proto::get_response::State;
+use redlockd::proto::operator_service_client::OperatorServiceClient;
+use redlockd::proto::{AcquireRequest, DeadlockPolicy, GetRequest, ListRequest, ListWaitsRequest, ListWaitsResponse};
+use tonic::Code;
+
+use crate::support::*;
+
+async fn waits(proxy: &Proxy) -> ListWaitsResponse {
+    let mut client = OperatorServiceClient::new(proxy.channel().await);
+    client.list_waits(ListWaitsRequest::default()).await.unwrap().into_inner()
+}
+
+fn owned(name: &str, owner: &str) -> AcquireRequest {
+    AcquireRequest { owner: owner.to_owned(), ttl: seconds(200), ..want(name) }
+}
+
+#[tokio::test]
+async fn every_proxy_tells_who_waits_anywhere_and_forgets_those_who_have_gone() {
+    let cluster = Cluster::start(3);
+    let [proxy, other] = [Proxy::start_whole(&cluster, &[]).await, Proxy::start_whole(&cluster, &[]).await];
+    let mut client = proxy.client().await;
+    let held = granted(&mut client, owned("orders/1", "ann")).await;
+    let waiting: Vec<_> = ["bob", "eve"]
+        .into_iter()
+        .map(|owner| {
+            let (mut client, request) = (client.clone(), AcquireRequest { wait: seconds(600), ..owned("orders/1", owner) });
+            tokio::spawn(async move { client.acquire(request).await })
+        })
+        .collect();
+    let told = until("the other proxy to know both", async || Some(waits(&other).await).filter(|told| told.waiters == 2)).await;
+    let line = &told.lines[0];
+    assert_eq!((&*line.name, line.waiters, line.first.len()), ("orders/1", 2, 2));
+    let mut owners: Vec<&str> = line.first.iter().map(|waiter| &*waiter.owner).collect();
+    owners.sort_unstable();
+    assert_eq!(owners, ["bob", "eve"]);
+    let port = proxy.url().rsplit(':').next().unwrap().to_owned();
+    for waiter in &line.first {
+        assert!(waiter.proxy.ends_with(&port), "{} is at {}", waiter.proxy, proxy.url());
+        assert!(
+            std_duration(waiter.waited) >= Duration::from_secs(1)
+                && std_duration(waiter.waits_still) > Duration::from_secs(300)
+        );
+    }
+    let elsewhere = get(&mut other.client().await, "orders/1").await;
+    assert_eq!((elsewhere.line.len(), elsewhere.waiters), (2, 0), "its own line has nobody");
+
+    let shown = run(&other, &["waits"]);
+    says(&shown.stdout, &["orders/1: 2 in line", "bob for ", "2 wait for 1 lock"]);
+    assert_eq!(run(&other, &["waits", "customers/"]).stdout, "nobody waits\n");
+    says(&run(&other, &["get", "orders/1"]).stdout, &["waits: bob for ", "waits: eve for "]);
+
+    waiting.iter().for_each(tokio::task::JoinHandle::abort);
+    until("them to be gone", async || (waits(&other).await.waiters == 0).then_some(())).await;
+    release(&mut client, &held.lock_id).await;
+    until("no note to be left", async || cluster.keys_on(&[0, 1, 2]).iter().all(|key| !key.contains("waits")).then_some(()))
+        .await;
+}
+
+#[tokio::test]
+async fn every_proxy_tells_since_when_and_why_a_lock_is_held() {
+    let cluster = Cluster::start(3);
+    let [proxy, other] = [Proxy::start_whole(&cluster, &[]).await, Proxy::start_whole(&cluster, &[]).await];
+    let (mut client, mut elsewhere) = (proxy.client().await, other.client().await);
+    let reason = "closes the day".to_owned();
+    granted(&mut client, AcquireRequest { reason: reason.clone(), ..owned("books", "ann") }).await;
+    let silent = granted(&mut client, owned("old", "ann")).await;
+    let told = async |name: &'static str| {
+        let answer = other.client().await.get(GetRequest { name: name.to_owned(), slots: 0 }).await.unwrap().into_inner();
+        let Some(State::Held(holder)) = answer.state else { panic!("{answer:?}") };
+        holder.held_for.is_some().then_some(holder)
+    };
+    let holder = until("a reason to be told", || told("books")).await;
+    assert_eq!((&*holder.reason, &*holder.peer), (&*reason, "127.0.0.1"));
+    let port = proxy.url().rsplit(':').next().unwrap().to_owned();
+    let holder = until("an old lease to be told of", || told("old")).await;
+    assert!(holder.proxy.ends_with(&port) && holder.reason.is_empty(), "{holder:?}");
+    says(&run(&other, &["get", "books"]).stdout, &["reason: closes the day", "asked for from 127.0.0.1"]);
+
+    let list = elsewhere.list(ListRequest::default()).await.unwrap().into_inner();
+    let reasons: Vec<&str> = list.locks.iter().map(|lock| &*lock.reason).collect();
+    assert_eq!(reasons, [&*reason, ""]);
+    assert!(list.locks.iter().all(|lock| lock.held_for.is_some()));
+
+    // Who renews it says so, and keeps what only the first one knew.
+    renew(&mut elsewhere, &silent.lock_id, seconds(200)).await;
+    let holder =
+        until("the other proxy to be told of", async || told("old").await.filter(|holder| !holder.proxy.ends_with(&port)))
+            .await;
+    assert_eq!(&*holder.peer, "127.0.0.1");
+
+    for (request, field) in [
+        (AcquireRequest { reason: "x".repeat(257), ..want("a") }, "reason"),
+        (AcquireRequest { reason: "a\nb".to_owned(), ..want("a") }, "reason"),
+        (AcquireRequest { while_holding: vec!["x".to_owned()], ..want("a") }, "while_holding"),
+        (AcquireRequest { while_holding: vec![silent.lock_id.clone(); 65], ..want("a") }, "while_holding"),
+        (AcquireRequest { deadlock: 9, ..want("a") }, "deadlock"),
+    ] {
+        let status = acquire_error(&mut client, request).await;
+        assert_eq!(status.code(), Code::InvalidArgument);
+        says(status.message(), &[field]);
+    }
+}
+
+/// At two proxies, one that goes and one that stays.
+#[tokio::test]
+async fn of_two_who_wait_for_each_other_the_one_who_came_last_is_refused() {
+    let cluster = Cluster::start(3);
+    let [proxy, other] = [Proxy::start_whole(&cluster, &[]).await, Proxy::start_whole(&cluster, &[]).await];
+    let (mut client, mut elsewhere) = (proxy.client().await, other.client().await);
+    let [a, b] = [granted(&mut client, owned("a", "ann")).await, granted(&mut elsewhere, owned("b", "bob")).await];
+    let wants = |name, owner, holds: &str| AcquireRequest {
+        wait: seconds(600),
+        while_holding: vec![holds.to_owned()],
+        deadlock: DeadlockPolicy::Refuse.into(),
+        ..owned(name, owner)
+    };
+    let ann = tokio::spawn({
+        let (mut client, request) = (client.clone(), wants("b", "ann", &a.lock_id));
+        async move { client.acquire(request).await }
+    });
+    until("ann to wait", async || (waits(&proxy).await.waiters == 1).then_some(())).await;
+    let status = elsewhere.acquire(wants("a", "bob", &b.lock_id)).await.unwrap_err();
+    assert_eq!(status.code(), Code::Aborted, "{status:?}");
+    says(status.message(), &["holds a and waits for b", "holds b and waits for a", "ann at ", "bob at "]);
+    release(&mut elsewhere, &b.lock_id).await;
+    assert!(matches!(ann.await.unwrap().unwrap().into_inner().outcome, Some(Outcome::Granted(_))));
+}
+
+/// Who does not ask to be refused waits on, and the circle is shown. One who waits for what it has itself is alone in one.
+#[tokio::test]
+async fn those_who_wait_for_each_other_are_shown() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let mut client = proxy.client().await;
+    let a = granted(&mut client, owned("a", "ann")).await;
+    let request = AcquireRequest { wait: seconds(600), while_holding: vec![a.lock_id.clone()], ..owned("a", "ann") };
+    let waiting = tokio::spawn({
+        let mut client = client.clone();
+        async move { client.acquire(request).await }
+    });
+    let told =
+        until("the circle to be known", async || Some(waits(&proxy).await).filter(|told| !told.deadlocks.is_empty())).await;
+    let member = &told.deadlocks[0].members[0];
+    assert_eq!((&*member.holds, &*member.wants), ("a", "a"));
+    until("it to be counted", async || (proxy.metric("redlock_deadlocks").await == 1.0).then_some(())).await;
+    says(&run(&proxy, &["waits"]).stdout, &["DEADLOCK", "holds a, waits for a: ann"]);
+    // A lease that has gone is in nobody's way, whatever its holder says.
+    release(&mut client, &a.lock_id).await;
+    assert!(waiting.await.unwrap().is_ok());
+    until("it to be over", async || (proxy.metric("redlock_deadlocks").await == 0.0).then_some(())).await;
+}
+
+/// `run` within `run`, the other way round at the same time.
+#[tokio::test]
+async fn two_commands_that_wait_for_each_other_are_told_and_one_of_them_goes_on() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &[]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let begun = Instant::now();
+    let runs = [("x", "y"), ("y", "x")].map(|(outer, inner)| {
+        // Each waits until the other one has its first lock.
+        let script = format!(
+            "touch {outer}; while [ ! -e {inner} ]; do sleep 0.01; done; \"$REDLOCKD\" run {inner} -- sh -c 'echo got {inner}'"
+        );
+        let mut command = redlockd();
+        let program = command.get_program().to_owned();
+        command.args(["run", outer, "--", "sh", "-c", &script]).current_dir(folder.path());
+        command.env("REDLOCKD", program).env("REDLOCKD_SERVER", proxy.url());
+        tokio::task::spawn_blocking(move || Ran::from(command.output().unwrap()))
+    });
+    let ended = futures::future::join_all(runs).await;
+    let mut codes: Vec<(i32, Ran)> = ended.into_iter().map(|ran| ran.unwrap()).map(|ran| (ran.code, ran)).collect();
+    codes.sort_by_key(|(code, _)| *code);
+    assert_eq!([codes[0].0, codes[1].0], [0, 75], "{} {}", codes[0].1.stderr, codes[1].1.stderr);
+    says(&codes[0].1.stdout, &["got "]);
+    says(&codes[1].1.stderr, &["wait for each other", "holds x and waits for y", "holds y and waits for x"]);
+    println!("told after {:?}", begun.elapsed());
+}
