@@ -28,6 +28,7 @@ use crate::engine::preflight::PLAINTEXT_TOKENS;
 use crate::engine::routes::DEFAULT;
 use crate::files;
 use crate::groups::{Group, Groups, Shard};
+use crate::grpc::cors::Origins;
 use crate::grpc::routes::Services;
 use crate::grpc::server::{self, Ports};
 use crate::grpc::service::Service;
@@ -115,7 +116,8 @@ pub async fn serve(
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?);
     let ended = CancellationToken::new();
-    let mut server = tokio::spawn(server::serve(ports, Services::new(service, others), threads.all().to_vec(), ended.clone()));
+    let services = Services::new(service, others).open_to(Origins::new(&faces.cors_origins));
+    let mut server = tokio::spawn(server::serve(ports, services, threads.all().to_vec(), ended.clone()));
     tokio::select! {
         result = &mut server => return Ok(result?),
         () = shutdown.cancelled() => {}

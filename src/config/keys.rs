@@ -67,6 +67,12 @@ pub const KEYS: &[Key] = &[
         Shape::List,
         "Names by which browsers reach the page, such as that of a reverse proxy. IP addresses, local names and the machine's own need not be listed",
     ),
+    key(
+        "cors_origins",
+        "",
+        Shape::List,
+        "Origins whose web pages may call by JSON, such as https://app.example.com. All others are refused",
+    ),
     key("socket", "", Shape::Text, "Unix socket on which the same is served, for callers of this machine: mode 0660"),
     key(
         "threads",

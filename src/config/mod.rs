@@ -84,6 +84,8 @@ pub struct Faces {
     pub page: bool,
     /// Names by which browsers reach it.
     pub page_hosts: Vec<String>,
+    /// Whose web pages may call by JSON, as browsers write it.
+    pub cors_origins: Vec<String>,
 }
 
 /// Who may do what.

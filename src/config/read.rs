@@ -40,6 +40,13 @@ fn config(layers: &Layers, errors: Vec<ConfigError>) -> Result<Config, Vec<Confi
     }
 }
 
+/// As browsers write it: in small letters and Punycode, without the usual port and the last slash.
+fn web_origin(text: &str) -> Option<String> {
+    let url = url::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"))?;
+    let origin = url.origin().ascii_serialization();
+    (url.as_str().strip_suffix('/') == Some(&origin) && !origin.contains('*')).then_some(origin)
+}
+
 /// Reads typed values, and goes on after an error.
 pub(super) struct Reader<'a> {
     pub(super) layers: &'a Layers,
@@ -97,8 +104,8 @@ impl Reader<'_> {
             }
         };
         let socket = (!socket.is_empty()).then(|| PathBuf::from(socket));
-        let page_hosts = self.page_hosts()?;
-        Some(Faces { socket, tls, plaintext: plaintext?, metrics_tls: metrics_tls?, page: page?, page_hosts })
+        let (page_hosts, cors_origins) = self.page_hosts().zip(self.cors_origins())?;
+        Some(Faces { socket, tls, plaintext: plaintext?, metrics_tls: metrics_tls?, page: page?, page_hosts, cors_origins })
     }
 
     fn page_hosts(&mut self) -> Option<Vec<String>> {
@@ -110,6 +117,14 @@ impl Reader<'_> {
             }
             None => Some(names),
         }
+    }
+
+    fn cors_origins(&mut self) -> Option<Vec<String>> {
+        let origins = self.list("cors_origins").into_iter().zip(1..).map(|(text, number)| web_origin(&text).ok_or(number));
+        origins.collect::<Result<_, usize>>().map(Some).unwrap_or_else(|number| {
+            let wanted = "such as https://app.example.com or http://localhost:3000, without a user, a path or `*`";
+            self.wrong("cors_origins", &format!("entry {number} is no origin {wanted}"))
+        })
     }
 
     fn access(&mut self) -> Option<AccessRules> {

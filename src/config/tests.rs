@@ -101,6 +101,24 @@ fn a_certificate_and_its_key_go_together() {
 }
 
 #[test]
+fn an_origin_names_one_site_and_nothing_else() {
+    assert_eq!(errors(&[("cors_origins", "https://app.example.com/, http://[::1]:3000")]), Vec::<String>::new());
+    for origin in [
+        "*",
+        "null",
+        "app.example.com",
+        "localhost:3000",
+        "https://*.example.com",
+        "https://a.example/app",
+        "https://me:hunter2@a.example",
+    ] {
+        let found = errors(&[("cors_origins", &format!("https://a.example,{origin}"))]);
+        assert!(found.len() == 1 && found[0].contains("--cors-origins") && found[0].contains("entry 2"), "{found:?}");
+        assert!(!found[0].contains("hunter2"), "{found:?}");
+    }
+}
+
+#[test]
 fn a_name_for_browsers_is_no_url() {
     assert_eq!(errors(&[("page_hosts", "locks.example.com, lock-1")]), Vec::<String>::new());
     for name in ["https://locks.example.com", "locks.example.com:9464", "*.example.com", "größe.example"] {

@@ -7,7 +7,7 @@ use std::pin::Pin;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
-use http::header::{ACCEPT, ALLOW, CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, ALLOW, CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body::{Body as HttpBody, Frame};
 use prost::Message;
@@ -52,10 +52,6 @@ impl From<Refusal> for Response<Content> {
 pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, Refusal> {
     let refused = |http, header, why| Err(Refusal { status: Status::unimplemented(why), http, header });
     let (path, headers) = (request.uri().path(), request.headers());
-    if headers.contains_key(ORIGIN) {
-        // So browsers name the page that asks: it may be anybody's, and reach what only this machine should.
-        return Err(Status::permission_denied("web pages may not call this service (header origin)").into());
-    }
     let Some(method) = json::method(path) else {
         let why = format!("{:?} is no call: POST /redlock.v1.LockService/Acquire is one", shown(path));
         return refused(StatusCode::NOT_FOUND, None, why);

@@ -27,6 +27,7 @@ use crate::transport::Stream;
 
 use super::arrival::{in_conversation, in_time, text_in_time};
 use super::connect::{self, Refusal};
+use super::cors::Origins;
 use super::delivery::{Carrier, carry};
 use super::ending;
 use super::pieces::InPieces;
@@ -42,6 +43,7 @@ struct All {
     service: Service,
     locks: LockServiceServer<Service>,
     others: Routes,
+    origins: Origins,
     room: Arc<Room>,
     /// What the connection shows, where that matters.
     shown: OnceLock<Arc<Shown>>,
@@ -50,17 +52,22 @@ struct All {
 impl Services {
     /// The lock service, and what is served beside it.
     pub fn new(service: Service, others: Routes) -> Self {
-        Self::with(service, others.prepare())
+        Self::with(service, others.prepare(), Origins::default())
     }
 
-    fn with(service: Service, others: Routes) -> Self {
+    /// The same, which the web pages of these origins may call too.
+    pub fn open_to(&self, origins: Origins) -> Self {
+        Self::with(self.0.service.clone(), self.0.others.clone(), origins)
+    }
+
+    fn with(service: Service, others: Routes, origins: Origins) -> Self {
         let locks = LockServiceServer::new(service.clone()).max_decoding_message_size(plain::LONGEST);
-        Self(Arc::new(All { service, locks, others, room: Arc::default(), shown: OnceLock::new() }))
+        Self(Arc::new(All { service, locks, others, origins, room: Arc::default(), shown: OnceLock::new() }))
     }
 
     /// The same for a connection from there.
     pub fn to(&self, peer: Peer) -> Self {
-        Self::with(self.0.service.to(peer), self.0.others.clone())
+        Self::with(self.0.service.to(peer), self.0.others.clone(), self.0.origins.clone())
     }
 
     /// A place for the connection.
@@ -102,8 +109,7 @@ impl hyper::service::Service<Request<Incoming>> for Services {
             request.extensions_mut().insert(credentials);
         }
         if !is_grpc(&request) {
-            let method = connect::accept(&mut request);
-            return Box::pin(async move { Ok(all.serve_connect(method, request).await) });
+            return Box::pin(async move { Ok(all.serve_http(request).await) });
         }
         match all.admit(&request) {
             Admission::Refused(refusal) => Box::pin(std::future::ready(Ok(all.answer(refusal, None)))),
@@ -155,6 +161,22 @@ impl All {
             Ok(place) => Admission::ForOthers(place),
             Err(full) => Admission::Refused(Status::from(Failure::from(full)).into_http()),
         }
+    }
+
+    /// All that is no gRPC: it may come from a browser.
+    async fn serve_http(&self, mut request: Request<Incoming>) -> Response<Carrier<Content>> {
+        let (origin, method) = match self.origins.admit(request.headers()) {
+            Ok(origin) => (origin, connect::accept(&mut request)),
+            Err(refused) => (None, Err(refused.into())),
+        };
+        if let Some(allowed) = origin.as_ref().and_then(|origin| origin.preflight(&request)) {
+            return self.answer(allowed, None);
+        }
+        let mut response = self.serve_connect(method, request).await;
+        if let Some(origin) = origin {
+            origin.may_read(response.headers_mut());
+        }
+        response
     }
 
     /// Carries out the call of gRPC that a request stands for, if it is for a method.

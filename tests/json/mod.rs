@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::support::*;
 
 mod connections;
+mod cors;
 mod failures;
 mod ways;
 

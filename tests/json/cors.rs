@@ -1,0 +1,44 @@
+//! Web pages, as their browsers ask for them. `make test-page` has a real one do it.
+
+use super::*;
+
+const ACQUIRE: &str = "LockService/Acquire";
+
+/// The head of the answer to a browser that asks whether it may call.
+fn preflight(url: &str, version: &str, origin: &str) -> String {
+    let (method, headers) =
+        ("access-control-request-method: POST", "access-control-request-headers: authorization,content-type");
+    let way = [version, "-X", "OPTIONS", "-H", origin, "-H", method, "-H", headers, url];
+    Ran::from(curl(&way, ACQUIRE, "").output().expect("curl")).stdout.to_lowercase()
+}
+
+#[tokio::test]
+async fn pages_that_are_listed_call_and_no_others() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start(&cluster, &["--cors-origins", "http://localhost:3000, HTTPS://App.Example.com:443/"]).await;
+    let url = proxy.url();
+    let (ours, readable) = ("origin: https://app.example.com", "access-control-allow-origin: https://app.example.com\r");
+    for version in ["--http1.1", "--http2-prior-knowledge"] {
+        says(
+            &preflight(&url, version, ours),
+            &[" 204", readable, "allow-methods: post", "allow-headers: authorization,content-type"],
+        );
+        let way = [version, "-H", ours, &url];
+        let released = lease(&way, "LockService/Release", &take(&way, "a"));
+        says(&released.head, &[" 200", readable, "vary: origin"]);
+        let wrong = call(&way, ACQUIRE, "{}");
+        wrong.is_refused(400, "invalid_argument", &["name"]);
+        says(&wrong.head, &[readable, "expose-headers: retry-after"]);
+        assert!(!call(&[version, &url], ACQUIRE, "{}").head.contains("access-control"), "it is no page");
+
+        for other in ["http://app.example.com", "https://app.example.com:8443", "https://app.example.com.other.example", "null"]
+        {
+            let origin = format!("origin: {other}");
+            let (asked, called) =
+                (preflight(&url, version, &origin), call(&[version, "-H", &origin, &url], ACQUIRE, r#"{"name": "a"}"#));
+            called.is_refused(403, "permission_denied", &[other, "cors_origins"]);
+            assert!(asked.contains(" 403") && !(asked + &called.head).contains("access-control"), "{other}");
+        }
+    }
+    cluster.no_key_left().await;
+}
