@@ -33,6 +33,8 @@ mod chosen {
         ("names-come-back-at-once", "names move back while what they left behind still stands"),
         ("move-ends-early", "the group that had the names is not asked any more while leases of before are valid"),
         ("moving-lease-stays-behind", "a renewal does not take the lease to the group that gets its name"),
+        ("second-look-denies", "a release that is made again by a new table takes its own work for a loss"),
+        ("who-forgot-denies", "a node that is about to be taught a lease counts against it"),
         ("error-is-yes", "a time-out or an error counts as a yes"),
         ("error-is-refusal", "an error of a whole call is read as a refusal, and not cleaned up"),
         ("clean-up-only-where-granted", "silent nodes are not released"),

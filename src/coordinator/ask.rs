@@ -55,7 +55,10 @@ pub(super) trait Round: Send {
 
 impl Round for LeaseRound {
     type Answer = Verdict;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, _: Option<Heard>) -> Option<Verdict> {
+    fn on_reply(&mut self, node: NodeIndex, reply: Reply, heard: Option<Heard>) -> Option<Verdict> {
+        if heard.is_some_and(|heard| heard.vote.is_none()) {
+            self.has_no_vote(node);
+        }
         Self::on_reply(self, node, reply)
     }
 }

@@ -126,7 +126,7 @@ pub(super) async fn confirm(
 /// A lease was given back. It may not have stood yet where it will be, or not any more where it was.
 pub(super) fn either(first: Result<Released, NoQuorum>, second: Result<Released, NoQuorum>) -> Result<Released, NoQuorum> {
     match (first, second) {
-        (Ok(Released::NotHeld), Ok(second)) => Ok(second),
+        (Ok(Released::NotHeld), second) => second,
         (first, _) => first,
     }
 }

@@ -37,6 +37,11 @@ enum Where<'a> {
 trait Finds {
     /// Whether it says that something is there.
     fn is_found(&self) -> bool;
+
+    /// Whether to ask takes away what is there: then a second look may find what the first one did.
+    fn takes_away(&self) -> bool {
+        false
+    }
 }
 
 impl Finds for Lease {
@@ -49,11 +54,19 @@ impl Finds for Released {
     fn is_found(&self) -> bool {
         *self == Self::Released
     }
+
+    fn takes_away(&self) -> bool {
+        !mutant!("second-look-denies")
+    }
 }
 
 impl Finds for Revoked {
     fn is_found(&self) -> bool {
         !matches!(self, Self::Free)
+    }
+
+    fn takes_away(&self) -> bool {
+        true
     }
 }
 
@@ -66,8 +79,8 @@ impl Finds for Holding {
 /// Does it once more where its lock has gone meanwhile: no caller is told of that.
 macro_rules! wherever {
     ($groups:expr, $name:expr, $place:ident => $work:expr) => {{
-        let mut until = None;
-        loop {
+        let (mut until, mut doubt) = (None, None);
+        let outcome = loop {
             let changes = $groups.routing.changes();
             let outcome = match $groups.place($name) {
                 Ok($place) => $work,
@@ -83,7 +96,12 @@ macro_rules! wherever {
             if $groups.now() >= until {
                 break outcome;
             }
+            doubt = doubt.or(outcome.err());
             Box::pin($groups.moment(changes, until)).await;
+        };
+        match (outcome, doubt) {
+            (Ok(answer), Some(doubt)) if !answer.is_found() && answer.takes_away() => Err(doubt),
+            (outcome, _) => outcome,
         }
     }};
 }

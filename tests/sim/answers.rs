@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd::engine::lease::{LockName, Mode};
+use redlockd::engine::lease::{LockName, Mode, Ttl};
 
 use crate::oracle::history::{At, Recovery};
 use crate::stage::{LONG, SIZE, Stage, Story, boxed};
@@ -19,6 +19,7 @@ pub fn stories() -> Vec<Story> {
         Story { name: "beside those who share it", size: SIZE, tell: |stage| boxed(beside_those_who_share_it(stage)) },
         Story { name: "until it has all", size: SIZE, tell: |stage| boxed(until_it_has_all(stage)) },
         Story { name: "lost once", size: SIZE, tell: |stage| boxed(lost_once(stage)) },
+        Story { name: "barely held", size: SIZE, tell: |stage| boxed(barely_held(stage)) },
         Story { name: "behind a hung call", size: hurried, tell: |stage| boxed(behind_a_hung_call(stage)) },
     ]
 }
@@ -126,4 +127,16 @@ async fn behind_a_hung_call(stage: Stage) {
     stage.wait(10).await;
     alice.release(&held).await;
     let _ = bob.await;
+}
+
+/// Ann's lease stands on a bare quorum, and one of these nodes restarts. It is taught the lease: she must not hear before that it is lost.
+async fn barely_held(stage: Stage) {
+    let Some((_ann, held)) = stage.barely_takes("ann", LONG).await else { return };
+    let (proxy, ttl) = (stage.world.proxy(0), Ttl::from_millis(LONG, Ttl::LONGEST).unwrap());
+    let is_held = async || proxy.renew(&held.granted.id, ttl).await.ok().map(|lease| lease.held);
+    stage.forgets(0).await;
+    stage.wait(500).await;
+    stage.expects("no denial of ann's lease", is_held().await != Some(false));
+    stage.votes(0, 3).await;
+    stage.expects("ann's renewal", is_held().await == Some(true));
 }

@@ -1,9 +1,9 @@
-//! When a move may begin: protocol section 12.
+//! When a move may begin, and what holders hear meanwhile: protocol section 12.
 
+use redlockd::coordinator::lease::Released;
 use redlockd::engine::lease::Ttl;
 use redlockd::engine::routes::DEFAULT;
 
-use crate::oracle::history::Recovery;
 use crate::stage::{SIZE, Stage, Story, boxed};
 use crate::world::{EU, Size};
 
@@ -14,18 +14,13 @@ pub fn stories() -> Vec<Story> {
     vec![
         Story { name: "two moves at once", size, tell: |stage| boxed(two_moves_at_once(stage)) },
         Story { name: "there and back", size, tell: |stage| boxed(there_and_back(stage)) },
+        Story { name: "released by two tables", size, tell: |stage| boxed(released_by_two_tables(stage)) },
     ]
 }
 
 impl Stage {
     async fn begins(&self, proxy: usize, prefix: &str, to: &str) -> bool {
         self.world.proxy(proxy).coordinator.begin_to_move(prefix, to).await.is_ok()
-    }
-
-    fn expects(&self, what: &str, is_so: bool) {
-        let now = self.world.shared.now();
-        let recovery = Recovery { name: what.to_owned(), asked: now, granted: is_so.then_some(now), due: now };
-        self.world.shared.state().history.recoveries.push(recovery);
     }
 }
 
@@ -46,4 +41,21 @@ async fn there_and_back(stage: Stage) {
     ann.release(&held).await;
     stage.begins(0, "orders/", DEFAULT).await;
     stage.expects("bob's lock", stage.takes("bob", 0, LONGEST_MS).await.is_some());
+}
+
+/// One of the two nodes with Ann's lease goes away under her release, whose other replies tell of a new table. A second look finds nothing.
+async fn released_by_two_tables(stage: Stage) {
+    stage.votes(0, 3).await;
+    let Some((ann, held)) = stage.barely_takes("ann", LONGEST_MS).await else { return };
+    stage.holds(0, &[0], 500);
+    let meanwhile = async {
+        stage.expects("the move", stage.begins(1, "jobs/", EU).await);
+        stage.wait(100).await;
+        // By its replies her proxy hears of it.
+        drop(stage.asks_for("other", "bob", 0, LONGEST_MS));
+        stage.wait(100).await;
+        stage.forgets(0).await;
+    };
+    let (released, ()) = tokio::join!(biased; ann.release(&held), meanwhile);
+    stage.expects("no denial of ann's lease", released != Some(Released::NotHeld));
 }

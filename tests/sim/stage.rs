@@ -159,6 +159,23 @@ impl Stage {
         self.asks(who, proxy, ttl_ms).await.ok().flatten()
     }
 
+    /// Else the story ends badly.
+    pub fn expects(&self, what: &str, is_so: bool) {
+        let now = self.world.shared.now();
+        let recovery = Recovery { name: what.to_owned(), asked: now, granted: is_so.then_some(now), due: now };
+        self.world.shared.state().history.recoveries.push(recovery);
+    }
+
+    /// Takes it with the votes of nodes 0 and 1 alone, as after a split vote.
+    pub async fn barely_takes(&self, who: &str, ttl_ms: u64) -> Option<(Arc<Client>, InHand)> {
+        self.is_full(2, true);
+        let taken = self.takes(who, 0, ttl_ms).await;
+        self.wait(20).await;
+        self.is_full(2, false);
+        self.expects("a lock on two nodes", taken.is_some());
+        taken
+    }
+
     /// Takes it again and again until it is had, and gives it back.
     pub async fn has_a_turn(&self, who: &str, proxy: usize) {
         for _ in 0..2_000 {

@@ -24,6 +24,8 @@ pub struct LeaseRound {
     replies: Vec<Option<Reply>>,
     /// Who the members are to each node: to prolong a lease takes a quorum of members that name each other.
     names: Vec<Names>,
+    /// A bit for each node that had no vote when it replied.
+    voteless: u32,
     decided: bool,
     /// A release whose fate is unknown is sent again, and may find what it did itself.
     is_release: bool,
@@ -33,7 +35,7 @@ impl LeaseRound {
     /// A question to all nodes of `quorum`.
     pub fn new(quorum: Quorum) -> Self {
         let replies = std::iter::repeat_with(|| None).take(quorum.nodes()).collect();
-        Self { quorum, replies, names: vec![Names::default(); quorum.nodes()], decided: false, is_release: false }
+        Self { quorum, replies, names: vec![Names::default(); quorum.nodes()], voteless: 0, decided: false, is_release: false }
     }
 
     /// A release.
@@ -46,6 +48,13 @@ impl LeaseRound {
     pub fn names(&mut self, node: NodeIndex, names: Names) {
         if !self.is_release && !mutant!("renewals-need-not-agree") {
             self.names[node] = names;
+        }
+    }
+
+    /// The node whose reply is taken in next has no vote. It may have forgotten the lease, and be about to be taught it.
+    pub fn has_no_vote(&mut self, node: NodeIndex) {
+        if !mutant!("who-forgot-denies") {
+            self.voteless |= 1 << node;
         }
     }
 
@@ -81,7 +90,7 @@ impl LeaseRound {
 
     /// How many hold it, do not hold it, and have not replied. Counted at every reply.
     fn tally(&self) -> (usize, usize, usize) {
-        let (mut against, mut pending) = (0, 0);
+        let (mut against, mut forgetful, mut pending) = (0, 0, 0);
         let holds = |(node, reply): (NodeIndex, &Option<Reply>)| match reply {
             Some(Reply::Yes | Reply::Held { .. } | Reply::Released { .. } | Reply::HandedOver { released: true, .. }) => {
                 Some((node, &self.names[node]))
@@ -89,14 +98,19 @@ impl LeaseRound {
             _ => None,
         };
         let held = agreeing(self.replies.iter().enumerate().filter_map(holds)).count();
-        for reply in &self.replies {
+        for (node, reply) in self.replies.iter().enumerate() {
             match reply {
                 None => pending += 1,
-                Some(Reply::Absent | Reply::Other(_) | Reply::HandedOver { released: false, .. }) => against += 1,
-                Some(_) => {}
+                Some(_) if self.may_have_forgotten(node) => forgetful += 1,
+                Some(reply) => against += usize::from(denies(reply)),
             }
         }
-        (held, against, pending)
+        // Where these alone leave no quorum, nobody can teach them.
+        (held, against.max(forgetful), pending)
+    }
+
+    fn may_have_forgotten(&self, node: NodeIndex) -> bool {
+        self.voteless & (1 << node) != 0 && self.replies[node].as_ref().is_some_and(denies)
     }
 
     /// Milliseconds for which a quorum keeps the lease: the quorum-th largest time left among the nodes that hold it, or
@@ -129,8 +143,16 @@ impl LeaseRound {
 
     /// What each node said, for people.
     pub fn report(&self) -> Vec<String> {
-        self.replies.iter().map(describe_reply).collect()
+        let said = |(node, reply)| match self.may_have_forgotten(node) {
+            true => format!("{}, but has no vote and may have forgotten the lease", describe_reply(reply)),
+            false => describe_reply(reply),
+        };
+        self.replies.iter().enumerate().map(said).collect()
     }
+}
+
+fn denies(reply: &Reply) -> bool {
+    matches!(reply, Reply::Absent | Reply::Other(_) | Reply::HandedOver { released: false, .. })
 }
 
 pub(super) fn describe_reply(reply: &Option<Reply>) -> String {

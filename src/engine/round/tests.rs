@@ -277,6 +277,26 @@ fn two_deleted_and_two_not_ours_prove_nothing_while_one_is_silent() {
     assert_eq!(round.on_reply(4, unknown(true)), Some(Verdict::Unknown));
 }
 
+#[test]
+fn nodes_without_a_vote_deny_a_lease_only_if_nobody_can_teach_them() {
+    // It holds it, denies it, has forgotten, or is silent.
+    let verdict = |nodes: &str| {
+        let mut round = LeaseRound::new(quorum(nodes.len()));
+        nodes.char_indices().find_map(|(node, kind)| match kind {
+            'h' => round.on_reply(node, Reply::Yes),
+            'd' => round.on_reply(node, Reply::Absent),
+            'f' => {
+                round.has_no_vote(node);
+                round.on_reply(node, Reply::Absent)
+            }
+            _ => round.on_reply(node, unknown(false)),
+        })
+    };
+    assert_eq!(["fddhh", "hhddf", "ffddh", "fds"].map(verdict), [Some(Verdict::Unknown); 4]);
+    assert_eq!(["fdddh", "ffddd", "hhfff", "ddfff", "hf", "f"].map(verdict), [Some(Verdict::NotHeld); 6]);
+    assert_eq!(["ffhhh", "fdhhh"].map(verdict), [Some(Verdict::Held); 2]);
+}
+
 /// Its reply was lost, it was sent again, and found nothing any more: the holder must not be told that the lease had been lost.
 #[test]
 fn a_release_does_not_take_its_own_work_for_a_loss() {
