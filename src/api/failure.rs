@@ -256,6 +256,13 @@ impl From<AcquireFailure> for Failure {
                 );
                 Self { retry_after: Some(expected.unwrap_or_default().max(RETRY_AFTER)), ..Self::exhausted(message) }
             }
+            AcquireFailure::Overloaded { expected } => {
+                let message = format!(
+                    "this proxy is {} ms behind with its callers, too much for the call's deadline; nothing was done. Ask another one, or later",
+                    expected.as_millis()
+                );
+                Self { retry_after: Some(expected.max(RETRY_AFTER)), ..Self::exhausted(message) }
+            }
             // An answer, which is given before it comes here.
             AcquireFailure::Contended { .. } => Self::unavailable("CONTENDED", "held by another caller", Vec::new()),
         }

@@ -23,6 +23,7 @@
 //!     validity ends ([`schedule`]).
 
 pub mod access;
+pub mod backlog;
 pub mod backoff;
 pub mod bundle;
 pub mod circles;

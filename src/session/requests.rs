@@ -371,7 +371,7 @@ fn no_longer_than(ttl: Ttl, max_hold: Option<Duration>) -> Ttl {
 fn outcome_of(failure: &AcquireFailure) -> Outcome {
     match failure {
         AcquireFailure::Contended { .. } => Outcome::Contended,
-        AcquireFailure::LineFull(_) => Outcome::ResourceExhausted,
+        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => Outcome::ResourceExhausted,
         AcquireFailure::Deadline => Outcome::DeadlineExceeded,
         AcquireFailure::Circle(_) => Outcome::Deadlock,
         AcquireFailure::NoQuorum(_)

@@ -1,6 +1,7 @@
 //! The coordinator's own rules (sections 2 to 4 of the protocol) on a paused clock: what is measured when, what is asked in
 //! which order, and what is cleaned up. The nodes are simulated.
 mod listing;
+mod overload;
 mod sessions;
 
 use std::sync::{Arc, Mutex};
@@ -441,6 +442,8 @@ async fn a_block_is_read_from_a_quorum_and_stored_on_one() {
     };
     let why = take().await.unwrap_err().to_string();
     assert!(why.contains("could be taken: 2 of 3 lock nodes have to take part"), "{why}");
+    let why = world.blocks.raise(2_000_000_000, &owner).await.unwrap_err().to_string();
+    assert!(why.contains("could be raised: 2 of 3"), "{why}");
     full(false);
     // What one node has stored in the meantime is no obstacle.
     let end = take().await.unwrap().unwrap();

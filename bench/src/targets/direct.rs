@@ -150,7 +150,7 @@ fn spec(name: &str, terms: Terms, received: tokio::time::Instant) -> Result<Acqu
 fn failure(failure: AcquireFailure) -> Failure {
     let kind = match &failure {
         AcquireFailure::Contended { .. } => "acquire: contended",
-        AcquireFailure::LineFull(_) => "acquire: resource exhausted",
+        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => "acquire: resource exhausted",
         AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_) | AcquireFailure::Draining => "acquire: unavailable",
         AcquireFailure::TooLate { .. } => "acquire: too late",
         AcquireFailure::Deadline => "acquire: deadline exceeded",

@@ -69,7 +69,11 @@ pub(crate) async fn finish(
         Tried::Failed(AcquireFailure::TooLate { .. }) => AttemptOutcome::TooLate,
         // A caller that found the line full tries nothing.
         Tried::Failed(
-            AcquireFailure::Deadline | AcquireFailure::Draining | AcquireFailure::LineFull(_) | AcquireFailure::Circle(_),
+            AcquireFailure::Deadline
+            | AcquireFailure::Draining
+            | AcquireFailure::LineFull(_)
+            | AcquireFailure::Overloaded { .. }
+            | AcquireFailure::Circle(_),
         )
         | Tried::Abandoned => AttemptOutcome::Abandoned,
     };

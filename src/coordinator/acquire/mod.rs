@@ -13,6 +13,7 @@ use grant::Grant;
 use spec::{AcquireFailure, AcquireSpec, LineView, request_hash};
 
 pub mod attempt;
+pub(super) mod backlog;
 pub mod ballot;
 pub mod bundle;
 pub mod grant;
@@ -40,11 +41,7 @@ pub(crate) async fn run(
     } else if spec.wait.is_zero() {
         let mut outcome = match hint(&coordinator, &spec) {
             Some(held) => Some(Err(held)),
-            None => {
-                let slot = slots::first_slot(&coordinator, &spec, None);
-                let ballot = open(&coordinator, &spec, slot, Manner::AllAtOnce);
-                slots::finish(&coordinator, &spec, ballot, &mut answer).await.outcome()
-            }
+            None => try_once(&coordinator, &spec, &mut answer).await,
         };
         if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
             *line = coordinator.waiting.view(&spec.name);
@@ -58,6 +55,21 @@ pub(crate) async fn run(
         // A grant that comes back because its caller is gone is dropped here, and so released.
         drop(answer.send(outcome));
     }
+}
+
+/// `None`: the caller is gone.
+async fn try_once(
+    coordinator: &Arc<Coordinator>,
+    spec: &AcquireSpec,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> Option<Result<Grant, AcquireFailure>> {
+    let _room = match backlog::room(coordinator, spec, answer).await? {
+        Ok(room) => room,
+        Err(failure) => return Some(Err(failure)),
+    };
+    let slot = slots::first_slot(coordinator, spec, None);
+    let ballot = open(coordinator, spec, slot, Manner::AllAtOnce);
+    slots::finish(coordinator, spec, ballot, answer).await.outcome()
 }
 
 /// What a try is told without asking the nodes, which were asked a moment ago.

@@ -115,6 +115,11 @@ pub enum AcquireFailure {
     },
     /// Too many wait already.
     LineFull(Full),
+    /// So many want other locks that it could not be served before its deadline.
+    Overloaded {
+        /// How long it would have waited for its attempt to begin.
+        expected: Duration,
+    },
     /// Too few nodes replied.
     NoQuorum(NoQuorum),
     /// The fencing counter did not answer.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::oneshot;
+use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use crate::coordinator::Coordinator;
@@ -15,6 +15,7 @@ use crate::metrics::WakeCause;
 use crate::trace::Part;
 
 use super::attempt::{self, Manner, Tried};
+use super::backlog;
 use super::ballot::Ballot;
 use super::grant::Grant;
 use super::line::{InLine, WakeReason};
@@ -45,7 +46,7 @@ pub(crate) async fn wait(
         Err(full) => return Some(Err(AcquireFailure::LineFull(full))),
     };
     coordinator.metrics.wait_begins();
-    let mut outcome = stand_in_line(coordinator, spec, &line, answer).await;
+    let mut outcome = begin(coordinator, spec, &line, answer).await;
     if let Some(Err(AcquireFailure::Contended { line: view, .. })) = &mut outcome {
         *view = line.view();
     }
@@ -72,6 +73,7 @@ fn in_short(failure: &AcquireFailure) -> String {
         AcquireFailure::Contended { owner: Some(owner), .. } => return format!("{} had it", owner.as_str()),
         AcquireFailure::Contended { .. } => "another caller had it",
         AcquireFailure::LineFull(_) => "too many waited already",
+        AcquireFailure::Overloaded { .. } => "this proxy had too much to do",
         AcquireFailure::NoQuorum(_) => "too few nodes answered",
         AcquireFailure::NoToken(_) => "there was no fencing token",
         AcquireFailure::TooLate { .. } => "the nodes answered too late",
@@ -82,11 +84,34 @@ fn in_short(failure: &AcquireFailure) -> String {
     .to_owned()
 }
 
+/// Who begins a line needs room for its first attempt, as every caller. Later ones come no faster than locks are given back.
+async fn begin(
+    coordinator: &Arc<Coordinator>,
+    spec: &AcquireSpec,
+    line: &InLine,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> Option<Result<Grant, AcquireFailure>> {
+    let room = match line.has_turn() {
+        true => tokio::select! {
+            biased;
+            room = backlog::room(coordinator, spec, answer) => room?.map(Some),
+            // The lock may have been handed to it.
+            () = line.woken() => Ok(None),
+        },
+        false => Ok(None),
+    };
+    match room {
+        Ok(room) => stand_in_line(coordinator, spec, line, room, answer).await,
+        Err(failure) => Some(Err(failure)),
+    }
+}
+
 /// Waits for its turn, and then tries whenever the lock may be free.
 async fn stand_in_line(
     coordinator: &Arc<Coordinator>,
     spec: &AcquireSpec,
     line: &InLine,
+    mut room: Option<SemaphorePermit<'_>>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
     let useful = validity::longest_wait(spec.ttl, spec.min_validity_ms, coordinator.settings.drift);
@@ -132,6 +157,7 @@ async fn stand_in_line(
                 continue;
             }
         };
+        drop(room.take());
         let deadline = spec.deadline.filter(|at| until.is_none_or(|until| *at <= until));
         tokio::select! {
             biased;

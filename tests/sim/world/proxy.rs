@@ -550,6 +550,7 @@ pub fn label(failure: &AcquireFailure) -> &'static str {
     match failure {
         AcquireFailure::Contended { .. } => "contended",
         AcquireFailure::LineFull(_) => "line full",
+        AcquireFailure::Overloaded { .. } => "overloaded",
         AcquireFailure::NoQuorum(_) => "no quorum",
         AcquireFailure::NoToken(_) => "no token",
         AcquireFailure::TooLate { .. } => "too late",

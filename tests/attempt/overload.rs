@@ -1,0 +1,74 @@
+//! More callers than the nodes can serve in the time that votes have.
+
+use futures::future::join_all;
+use redlockd::api::failure::{Code, Failure};
+use tokio::task::JoinHandle;
+
+use super::*;
+
+/// A node takes 512 of them in a call of 40 ms, and the votes of each have 100 ms.
+const CROWD: usize = 2_500;
+
+async fn slow_world() -> World {
+    let world = world(3).await;
+    world.set_delays(&[40; 3]);
+    world
+}
+
+/// Each wants a lock of its own.
+fn crowd(world: &World, wait: Duration) -> Vec<JoinHandle<Result<Grant, AcquireFailure>>> {
+    let caller = |number| {
+        let (coordinator, name) = (world.coordinator.clone(), LockName::new(&format!("crowd/{number}")).unwrap());
+        tokio::spawn(async move { coordinator.acquire(AcquireSpec { name, wait, ..spec(1_000) }).await })
+    };
+    (0..CROWD).map(caller).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_of_a_crowd_gets_its_lock_by_one_attempt() {
+    for wait in [Duration::ZERO, Duration::from_millis(1), Duration::from_secs(10)] {
+        let world = slow_world().await;
+        let grants: Vec<Grant> = join_all(crowd(&world, wait)).await.into_iter().map(|got| got.unwrap().unwrap()).collect();
+        assert!(validity_ms(grants.last().unwrap()) > Some(880), "the lease does not pay for the wait");
+        assert_eq!(world.nodes[0].with(|state| state.sets), CROWD);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_could_not_be_served_in_time_is_told_at_once_and_holders_do_not_wait() {
+    let world = slow_world().await;
+    let held = world.acquire(spec(1_000)).await.unwrap();
+    let _crowd = crowd(&world, Duration::ZERO);
+    sleep(Duration::from_millis(100)).await;
+    let within = |ms| AcquireSpec {
+        name: LockName::new("b").unwrap(),
+        deadline: Some(Instant::now() + Duration::from_millis(ms)),
+        ..spec(1_000)
+    };
+    let began = Instant::now();
+    let refusal = Failure::from(world.acquire(within(150)).await.err().unwrap());
+    assert_eq!((refusal.code, ms_since(began)), (Code::ResourceExhausted, 0), "{refusal:?}");
+    assert!(refusal.retry_after > Some(Duration::from_millis(150)), "{refusal:?}");
+
+    assert!(world.coordinator.renew(&held.lock_id(), spec(1_000).ttl, began).await.unwrap().held);
+    assert!(ms_since(began) < 90, "behind one call at most");
+    world.acquire(within(5_000)).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_goes_away_or_waits_for_a_holder_takes_no_room() {
+    let world = slow_world().await;
+    let gone = crowd(&world, Duration::ZERO);
+    sleep(Duration::from_millis(10)).await;
+    gone.iter().for_each(JoinHandle::abort);
+    assert!(world.leftovers().await.is_empty());
+    assert!(world.nodes[0].with(|state| state.sets) < CROWD / 2, "most of them never began");
+
+    let _held = join_all(crowd(&world, Duration::ZERO)).await;
+    world.set_delays(&[0; 3]);
+    let _waiters = crowd(&world, Duration::from_secs(10));
+    sleep(Duration::from_millis(20)).await;
+    let began = Instant::now();
+    world.acquire(spec(1_000)).await.unwrap();
+    assert!(ms_since(began) < 100);
+}
