@@ -33,6 +33,7 @@ mod chosen {
         ("names-come-back-at-once", "names move back while what they left behind still stands"),
         ("move-ends-early", "the group that had the names is not asked any more while leases of before are valid"),
         ("moving-lease-stays-behind", "a renewal does not take the lease to the group that gets its name"),
+        ("checked-lease-stays-behind", "a check tells of time that a lease has only where its name was"),
         ("second-look-denies", "a release that is made again by a new table takes its own work for a loss"),
         ("who-forgot-denies", "a node that is about to be taught a lease counts against it"),
         ("error-is-yes", "a time-out or an error counts as a yes"),

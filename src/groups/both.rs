@@ -118,7 +118,9 @@ pub(super) async fn confirm(
     id: &LockId,
     received: Instant,
 ) -> Result<Lease, NoQuorum> {
-    let Some(ms) = lease.validity.map(Validity::as_millis) else { return Ok(lease) };
+    let Some(ms) = lease.validity.map(Validity::as_millis).filter(|_| !mutant!("checked-lease-stays-behind")) else {
+        return Ok(lease);
+    };
     let ttl = Ttl::from_millis((ms + from.drift().drift_ms(ms)).max(Ttl::SHORTEST_MS), Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
     follow(lease, from, to, id, id, ttl, received).await
 }

@@ -15,6 +15,7 @@ pub fn stories() -> Vec<Story> {
         Story { name: "two moves at once", size, tell: |stage| boxed(two_moves_at_once(stage)) },
         Story { name: "there and back", size, tell: |stage| boxed(there_and_back(stage)) },
         Story { name: "released by two tables", size, tell: |stage| boxed(released_by_two_tables(stage)) },
+        Story { name: "checked on its way", size, tell: |stage| boxed(checked_on_its_way(stage)) },
     ]
 }
 
@@ -58,4 +59,21 @@ async fn released_by_two_tables(stage: Stage) {
     };
     let (released, ()) = tokio::join!(biased; ann.release(&held), meanwhile);
     stage.expects("no denial of ann's lease", released != Some(Released::NotHeld));
+}
+
+/// Ann's renewal reaches the old group only, and a check tells her how long her lease lasts there: beyond the end of the move.
+async fn checked_on_its_way(stage: Stage) {
+    stage.votes(0, 3).await;
+    let Some((_ann, held)) = stage.takes("ann", 0, LONGEST_MS).await else { return stage.expects("ann's lock", false) };
+    let (proxy, ttl) = (stage.world.proxy(0), Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap());
+    stage.expects("the move", stage.begins(0, "orders/", EU).await);
+    stage.wait(2_500).await;
+    (4..7).for_each(|site| stage.is_full(site, true));
+    stage.expects("half a renewal", proxy.renew(&held.granted.id, ttl).await.is_err());
+    stage.wait(20).await;
+    (4..7).for_each(|site| stage.is_full(site, false));
+    let left = proxy.check(&held.granted.id).await.ok().and_then(|lease| lease.validity);
+    stage.expects("time for ann", left.is_some_and(|left| left.as_millis() > 2_500));
+    stage.wait(2_000).await;
+    stage.expects("no lock for bob", stage.takes("bob", 1, LONGEST_MS).await.is_none());
 }
