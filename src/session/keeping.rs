@@ -13,9 +13,10 @@ use crate::engine::schedule::{Due, Hindrance, Moment, Schedule};
 use crate::engine::validity::Validity;
 use crate::metrics::LossReason;
 use crate::node::link::STALL_GRACE;
+use crate::node::script::MAX_BATCH;
 
 use super::desk::{Kept, Note};
-use super::{Failure, LeaseNumber, Phase, Seq, Session, UNANSWERED};
+use super::{Failure, LeaseNumber, Phase, Seq, Session};
 
 impl Session {
     /// Of a lease that was asked for at `received`.
@@ -204,15 +205,15 @@ impl Session {
 
     pub(super) fn release_all(&mut self) {
         self.due.clear();
-        let leases = std::mem::take(&mut self.desk.state().leases);
+        let mut leases = std::mem::take(&mut self.desk.state().leases);
         self.coordinator.metrics().session_leases(-(leases.len() as i64));
-        self.leaving.extend(leases);
+        self.leaving.append(&mut leases);
         self.release_more();
     }
 
-    /// Of those that are to be released, as many as a client may have under way: each takes memory.
+    /// Of those that are to be released, as many as can have a turn: each takes memory.
     pub(super) fn release_more(&mut self) {
-        while self.work.len() < UNANSWERED
+        while self.work.len() < MAX_BATCH
             && let Some((lease, kept)) = self.leaving.pop_first()
         {
             self.post_release(lease, kept, None);

@@ -142,10 +142,7 @@ impl Session {
         self.work.push(Box::pin(async move {
             let answer = match keep_for {
                 Some(keep_for) => coordinator.release_and_keep(&kept.id, keep_for).await,
-                None => {
-                    let _turn = sessions.turns.release().await;
-                    coordinator.release_what_stands(&kept.id).await
-                }
+                None => sessions.turns.release(&**coordinator.env(), Box::pin(coordinator.release_what_stands(&kept.id))).await,
             };
             if let Ok(released) = &answer {
                 coordinator.tell(&kept.id, released.fate(), at, &claim);
