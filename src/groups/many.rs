@@ -52,6 +52,10 @@ impl Groups {
                 tell(rows, asked_ms);
             };
             let read = group.first().look_through(turn, started, tell_ours).await;
+            // It is told of as not ready. What the others hold would else stay as it was last read, for as long as it is away.
+            if self.ready().is_ok() && group.first().ready().is_err() {
+                continue;
+            }
             read.map_err(|why| if self.all.len() == 1 { why } else { format!("group {}: {why}", group.name) })?;
         }
         Ok(())

@@ -123,6 +123,22 @@ async fn a_group_that_loses_its_quorum_costs_others_nothing() {
     assert_eq!(proxy.metric("redlock_group_quorum_margin{group=\"default\"}").await, 1.0);
 }
 
+#[tokio::test]
+async fn the_overview_goes_on_without_a_group_that_is_away() {
+    let mut world = World::new("\"eu/\"");
+    let proxy = world.proxy(&[]).await;
+    world.eu.nodes.iter_mut().for_each(Redis::kill);
+    let (client, operator) =
+        (proxy.client().await, proto::operator_service_client::OperatorServiceClient::new(proxy.channel().await));
+    until("a whole overview", || async {
+        // Once more, if it has ended.
+        client.clone().acquire(want("orders/1")).await.ok()?;
+        let told = operator.clone().overview(proto::OverviewRequest::default()).await.ok()?.into_inner();
+        (!told.unfinished && told.locks == 1 && told.groups_not_ready.len() == 1).then_some(())
+    })
+    .await;
+}
+
 /// One that does not know of the groups, and one that takes the second cluster for its only one.
 #[tokio::test]
 async fn proxies_that_disagree_grant_nothing_there() {
