@@ -121,7 +121,11 @@ impl Coordinator {
         let here = Report { proxy: self.name().to_owned(), lines: self.waiting.long_waits(self.env.now(), self.wall_ms()).0 };
         let reports: Vec<Report> = std::iter::once(here).chain(self.others().await).collect();
         let found = circles(&reports);
-        self.metrics.deadlocks(found.len());
+        // Each shard sees all of them: one counts it, that with the first name for which a caller of this proxy waits.
+        let firsts = found.iter().filter_map(|circle| {
+            circle.0.iter().filter(|member| member.proxy == self.name()).map(|member| &member.wants).min()
+        });
+        self.metrics.deadlocks(firsts.filter(|name| self.waiters(name) > 0).count());
         for circle in found {
             let Some(who) = circle.gives_way().filter(|member| member.proxy == self.name()).cloned() else { continue };
             // Its members say what they hold: the nodes know.

@@ -155,6 +155,25 @@ async fn those_who_wait_for_each_other_are_shown() {
     until("it to be over", async || (proxy.metric("redlock_deadlocks").await == 0.0).then_some(())).await;
 }
 
+#[tokio::test]
+async fn a_circle_through_several_shards_is_counted_once() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_whole(&cluster, &["--threads", "4"]).await;
+    let (mut client, mut held, mut waiting) = (proxy.client().await, Vec::new(), tokio::task::JoinSet::new());
+    for name in ["a", "b", "c", "d"] {
+        held.push(granted(&mut client, owned(name, "ann")).await.lock_id);
+    }
+    for (held, next) in held.into_iter().zip(["b", "c", "d", "a"]) {
+        let (mut client, request) =
+            (client.clone(), AcquireRequest { wait: seconds(600), while_holding: vec![held], ..owned(next, "ann") });
+        waiting.spawn(async move { client.acquire(request).await });
+    }
+    until("it to be counted", async || (proxy.metric("redlock_deadlocks").await > 0.0).then_some(())).await;
+    // The others have looked by then, unless the machine is very slow.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(proxy.metric("redlock_deadlocks").await <= 1.0);
+}
+
 /// `run` within `run`, the other way round at the same time.
 #[tokio::test]
 async fn two_commands_that_wait_for_each_other_are_told_and_one_of_them_goes_on() {
