@@ -174,6 +174,9 @@ pub struct Setup {
     /// Of a proxy, where they are compared; else 0.
     #[serde(default)]
     pub threads: u32,
+    /// With an access file, the audit of leases and traces.
+    #[serde(default)]
+    pub all_on: bool,
 }
 
 /// One target with one number of clients; every client takes and releases a lock, again and again.

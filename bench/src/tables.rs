@@ -144,6 +144,9 @@ pub fn setup(setup: &Setup) -> String {
     if setup.proxies > 1 {
         words.push(format!("{} proxies", setup.proxies));
     }
+    if setup.all_on {
+        words.push("access, audit, traces".to_owned());
+    }
     if setup.threads > 0 {
         words.push(format!("threads = {}", setup.threads));
     }

@@ -185,6 +185,13 @@ fn the_suite_tells_its_ratios_first_and_says_which_it_has_not_measured() {
     assert_eq!((held, results.faults.len()), (vec![10, 20, 10, 20], 2));
 }
 
+#[test]
+fn another_caller_is_timed_while_leases_and_sessions_end() {
+    let run = run("suite", &["--parts", "leases,sessions", "--session-leases", "100", "--sessions", "50", "--window", "200ms"]);
+    let said = run.said();
+    assert!(said.contains("200 leases were gone") && said.contains("50 leases were gone"), "{said}");
+}
+
 /// Servers of somebody else, as far as the load generator knows.
 struct Foreign(Cluster);
 

@@ -103,6 +103,11 @@ impl Link {
             .ok_or_else(|| format!("{}: no version in its INFO", self.url).into())
     }
 
+    /// How many keys it has.
+    pub async fn size(&mut self) -> Result<u64, Error> {
+        self.ask(&redis::cmd("DBSIZE")).await
+    }
+
     /// How many keys it has whose names match.
     pub async fn count_keys(&mut self, pattern: &str) -> Result<u64, Error> {
         let (mut cursor, mut found) = (0, HashSet::new());

@@ -17,6 +17,7 @@ pub enum Key {
     DirectBare64,
     ThreadsUnary,
     ThreadsStream,
+    AllOn,
     UnaryEtcd64,
     StreamEtcd64,
     HungRate,
@@ -28,6 +29,8 @@ pub enum Key {
     HeldMemory,
     LeaseMemory,
     SessionMemory,
+    LeasesEnd,
+    SessionsEnd,
     IdleMemory,
     HungMemory,
     NodesUnary,
@@ -47,7 +50,7 @@ use Key::*;
 /// What it is, its unit, which side is the good one, the floor and the aim.
 type Line = (Key, &'static str, &'static str, Better, Option<f64>, Option<f64>);
 
-const LINES: [Line; 33] = [
+const LINES: [Line; 36] = [
     (StreamRslock64, "stream over rslock, 64 in flight: pairs/s", "", Higher, Some(2.0), Some(2.5)),
     (StreamRslock256, "stream over rslock, 256 in flight: pairs/s", "", Higher, Some(3.0), Some(3.5)),
     (StreamRslockCpu64, "stream over rslock, 64 in flight: CPU per pair", "", Lower, Some(0.45), Some(0.4)),
@@ -59,6 +62,7 @@ const LINES: [Line; 33] = [
     (DirectBare64, "the coordinator over the bare commands, 64 in flight: pairs/s", "", Higher, Some(0.75), Some(0.9)),
     (ThreadsUnary, "two threads over one, unary, 256 clients: CPU of the proxy per pair", "", Lower, Some(1.33), None),
     (ThreadsStream, "two threads over one, two streams, 256 in flight: CPU of the proxy per pair", "", Lower, Some(1.33), None),
+    (AllOn, "access file, audit of leases and traces at 1 % over none, stream: pairs/s", "", Higher, Some(0.9), Some(0.95)),
     (UnaryEtcd64, "unary over etcd, 64 clients: pairs/s", "", Higher, Some(2.0), Some(2.5)),
     (StreamEtcd64, "stream over etcd, 64 in flight: pairs/s", "", Higher, Some(5.0), Some(6.0)),
     (HungRate, "one hung node of five, unary, 64 clients: pairs/s", "", Higher, Some(0.9), Some(0.95)),
@@ -70,6 +74,8 @@ const LINES: [Line; 33] = [
     (HeldMemory, "memory of the proxy with a million unary locks held, beyond that with ten", "MB", Lower, None, Some(1.0)),
     (LeaseMemory, "memory of the proxy for a lease of a session, with 50,000 in 4 of them", "bytes", Lower, Some(400.0), None),
     (SessionMemory, "memory of the proxy with 100,000 sessions that have a lease each", "MB", Lower, Some(2000.0), None),
+    (LeasesEnd, "another caller's median pair while 100,000 leases of 4 sessions end, over before", "", Lower, Some(1.0), None),
+    (SessionsEnd, "another caller's median pair while 100,000 sessions end, over before", "", Lower, Some(1.0), None),
     (IdleMemory, "memory of the idle proxy", "MB", Lower, Some(25.0), None),
     (HungMemory, "growth of the proxy under load with a hung node, from its second minute on", "MB", Lower, None, Some(1.0)),
     (

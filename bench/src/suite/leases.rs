@@ -1,4 +1,4 @@
-//! What a lease that a session keeps costs the proxy in memory.
+//! What a lease that a session keeps costs the proxy in memory, and other callers when many end at once.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use tokio::task::JoinSet;
 
 use super::Suite;
 use super::aims::Key;
+use super::bystander::beside_the_end;
 use super::long::{FOR_GOOD, TAKERS, patient};
 use super::standard::SETTLE;
 use crate::Error;
@@ -21,7 +22,7 @@ const SESSIONS: u64 = 4;
 const MANY: u64 = 50_000;
 
 /// Takes locks in sessions once to give each back, after which the proxy has what it needs to serve so many at a time, and once
-/// to keep them: what it then has beyond that is what they cost.
+/// to keep them: what it then has beyond that is what they cost. Then as many again, and all sessions end.
 pub async fn memory(suite: &mut Suite<'_>) -> Result<(), Error> {
     let servers = Servers::start(&patient(&suite.args.servers), Shape::default())?;
     servers.all_up().await?;
@@ -30,12 +31,15 @@ pub async fn memory(suite: &mut Suite<'_>) -> Result<(), Error> {
     let takers = TAKERS.min(count);
     let sessions = vec![servers.proxy(); SESSIONS as usize];
     let clients = stream::clients(&sessions, takers as usize, Terms { ttl: FOR_GOOD, wait: Duration::ZERO }).await?;
-    let clients = take_all(clients, count, Then::GiveBack).await?;
+    let clients = take_all(clients, 0..count, Then::GiveBack).await?;
     let before = settled(&servers).await;
     // Their sessions stand until the memory has been read.
-    let clients = take_all(clients, count, Then::Keep).await?;
+    let clients = take_all(clients, 0..count, Then::Keep).await?;
     let after = settled(&servers).await;
-    drop(clients);
+    let clients = take_all(clients, count..2 * count, Then::Keep).await?;
+    tokio::time::sleep(SETTLE).await;
+    let slower = beside_the_end(suite, &servers, clients, 2 * count).await?;
+    suite.aims.set_one(Key::LeasesEnd, (count >= MANY).then_some(slower));
     if count >= MANY
         && let (Some(before), Some(after)) = (before, after)
     {
@@ -51,13 +55,13 @@ enum Then {
     Keep,
 }
 
-/// Divides so many locks among the clients, which come back when all have been taken.
-async fn take_all(clients: Vec<Streamed>, count: u64, then: Then) -> Result<Vec<Streamed>, Error> {
+/// Divides these locks among the clients, which come back when all have been taken.
+async fn take_all(clients: Vec<Streamed>, numbers: std::ops::Range<u64>, then: Then) -> Result<Vec<Streamed>, Error> {
     let takers = clients.len();
     let mut at_work = JoinSet::new();
-    for (first, mut client) in (0..).zip(clients) {
+    for (first, mut client) in (numbers.start..).zip(clients) {
         at_work.spawn(async move {
-            for number in (first..count).step_by(takers) {
+            for number in (first..numbers.end).step_by(takers) {
                 let (lease, _) = client.take(&format!("held/{number}")).await?;
                 match then {
                     Then::GiveBack => client.give_back(lease).await?,

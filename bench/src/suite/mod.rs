@@ -3,6 +3,8 @@
 //! - [`standard`]: what takes less than ten minutes. [`long`], [`leases`] and [`sessions`]: what does not. [`overload`]: more than can be carried. [`aims`]: the ratios.
 
 mod aims;
+mod all_on;
+mod bystander;
 mod leases;
 mod long;
 mod overload;
@@ -43,11 +45,13 @@ enum Part {
     Rates,
     /// A proxy with two threads against one with one
     Threads,
+    /// A session with an access file, the audit of leases and traces, against one without
+    AllOn,
     /// A million held locks against ten
     Held,
-    /// 50,000 leases in sessions, and the proxy's memory
+    /// 50,000 leases in sessions, and the proxy's memory; another caller while twice as many end
     Leases,
-    /// 100,000 sessions with a lease each, and the proxy's memory
+    /// 100,000 sessions with a lease each, and the proxy's memory; another caller while they end
     Sessions,
     /// 1 to 7 nodes
     Nodes,
@@ -63,7 +67,7 @@ enum Part {
 /// or anything failed while all nodes were well. A ratio that is missed is told, and fails nothing.
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
-    /// What takes longer: held, leases, sessions, nodes, proxies, long-hung, instead of compare, hung, rates, threads
+    /// What takes longer: held, leases, sessions, nodes, proxies, long-hung, instead of compare, hung, rates, threads, all-on
     #[arg(long)]
     long: bool,
     /// These parts only
@@ -121,7 +125,7 @@ impl SuiteArgs {
     fn parts(&self) -> Vec<Part> {
         match (self.parts.is_empty(), self.long) {
             (false, _) => self.parts.clone(),
-            (true, false) => vec![Part::Compare, Part::Hung, Part::Rates, Part::Threads],
+            (true, false) => vec![Part::Compare, Part::Hung, Part::Rates, Part::Threads, Part::AllOn],
             (true, true) => vec![Part::Held, Part::Leases, Part::Sessions, Part::Nodes, Part::Proxies, Part::LongHung],
         }
     }
@@ -163,6 +167,9 @@ impl Suite<'_> {
         }
         if parts.contains(&Part::Threads) {
             threads::two_against_one(self).await?;
+        }
+        if parts.contains(&Part::AllOn) {
+            all_on::against_none(self).await?;
         }
         if parts.contains(&Part::Held) {
             long::held(self).await?;

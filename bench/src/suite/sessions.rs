@@ -1,4 +1,4 @@
-//! What sessions cost a proxy in memory, with a lease each.
+//! What sessions cost a proxy in memory, with a lease each; and other callers when they end.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::Suite;
 use super::aims::Key;
+use super::bystander::beside_the_end;
 use super::long::{FOR_GOOD, patient};
 use super::standard::{SETTLE, megabytes};
 use crate::Error;
@@ -37,8 +38,9 @@ pub async fn memory(suite: &mut Suite<'_>) -> Result<(), Error> {
     tokio::time::sleep(SETTLE).await;
     let memory = proxy_resident_kib(&servers.processes()).map(megabytes);
     suite.bench.say(&format!("the proxy has {:.0} MB then", memory.unwrap_or_default()));
-    drop(sessions);
+    let slower = beside_the_end(suite, &servers, sessions, count).await?;
     if count >= MANY {
+        suite.aims.set_one(Key::SessionsEnd, Some(slower));
         suite.aims.set_one(Key::SessionMemory, memory);
     }
     Ok(())

@@ -49,7 +49,8 @@ impl Report<'_> {
 /// Whether a row with this setup stands beside those of `standard`: its target may do without nodes or proxies.
 fn fits(setup: &Setup, standard: &Setup) -> bool {
     let alike = |own: u32, standard: u32| own == standard || own == 0;
-    let beside = (setup.held, setup.waiters, setup.threads) == (standard.held, standard.waiters, standard.threads);
+    let beside =
+        (setup.held, setup.waiters, setup.threads) == (standard.held, standard.waiters, standard.threads) && !setup.all_on;
     beside && alike(setup.nodes, standard.nodes) && alike(setup.proxies, standard.proxies)
 }
 
@@ -73,6 +74,7 @@ pub(super) fn setup_text(setup: &Setup) -> String {
         many(setup.nodes.into(), "node", "nodes"),
         many(setup.proxies.into(), "proxy", "proxies"),
         many(setup.threads.into(), "thread", "threads"),
+        setup.all_on.then(|| "access, audit and traces".to_owned()),
         many(setup.held, "other lock held", "other locks held"),
         many(setup.waiters.into(), "waiter at each of the other proxies", "waiters at each of the other proxies"),
     ];

@@ -1,0 +1,78 @@
+//! What it costs a session that a proxy asks who may do what, writes each lease down, and follows some calls.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::aims::Key;
+use super::{CLIENTS, Suite};
+use crate::Error;
+use crate::row::ratio;
+use crate::servers::{Servers, Shape};
+use crate::targets::Target;
+
+/// For the first traces.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// With an access file, the audit of leases and traces at 1 %, against none of them.
+pub async fn against_none(suite: &mut Suite<'_>) -> Result<(), Error> {
+    let (folder, listener) = (tempfile::tempdir()?, TcpListener::bind("127.0.0.1:0").await?);
+    let (access, audit) = (folder.path().join("access.toml"), folder.path().join("audit.log"));
+    std::fs::write(&access, "[anybody]\nlock = [\"*\"]\noperate = true\n")?;
+    let mut all_on = suite.args.servers.clone();
+    all_on.serve.extend([
+        format!("--access-file={}", access.display()),
+        format!("--audit-file={}", audit.display()),
+        "--audit-leases=true".to_owned(),
+        format!("--tracing-otlp-endpoint=http://{}", listener.local_addr()?),
+        "--tracing-sample-ratio=0.01".to_owned(),
+    ]);
+    let ((collected, mut has_traces), mut collector) = (watch::channel(()), JoinSet::new());
+    collector.spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            // The proxy connects anew.
+            drop(collect(stream, &collected).await);
+        }
+    });
+    let clusters = [Servers::start(&suite.args.servers, Shape::default())?, Servers::start(&all_on, Shape::default())?];
+    let mut sides = Vec::new();
+    for servers in &clusters {
+        servers.all_up().await?;
+        sides.push(suite.bench.side(Target::Stream, servers, CLIENTS).await?);
+    }
+    sides[1].setup.all_on = true;
+    let mut sides = suite.bench.side_by_side(sides, CLIENTS).await?;
+    tokio::time::timeout(PATIENCE, has_traces.changed()).await.map_err(|_| "no trace has come: make the windows longer")??;
+    suite.aims.set(Key::AllOn, ratio(&sides[1].windows, &sides[0].windows, |window| Some(window.pairs_per_s())));
+    // The comparison of targets has its row.
+    suite.bench.dismiss(sides.remove(0));
+    suite.bench.add_rows(sides, CLIENTS, "access, audit and traces");
+    for servers in &clusters {
+        suite.bench.nothing_left(servers).await?;
+    }
+    Ok(())
+}
+
+/// Reads every call of gRPC, and answers it with an empty message: all is well.
+async fn collect(stream: TcpStream, collected: &watch::Sender<()>) -> Result<(), Error> {
+    let mut connection = h2::server::handshake(stream).await?;
+    while let Some((request, mut respond)) = connection.accept().await.transpose()? {
+        let (mut body, collected) = (request.into_body(), collected.clone());
+        tokio::spawn(async move {
+            while let Some(data) = body.data().await {
+                body.flow_control().release_capacity(data?.len())?;
+            }
+            let mut answer =
+                respond.send_response(Response::builder().header("content-type", "application/grpc").body(())?, false)?;
+            answer.send_data(Bytes::from_static(&[0; 5]), false)?;
+            answer.send_trailers(HeaderMap::from_iter([(tonic::Status::GRPC_STATUS, HeaderValue::from(0))]))?;
+            collected.send_replace(());
+            Ok::<(), Error>(())
+        });
+    }
+    Ok(())
+}
