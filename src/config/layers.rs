@@ -301,10 +301,11 @@ pub(super) fn shown(key: &Key, layers: &Layers) -> String {
     as_toml(key.shape, &layers.written(key).0)
 }
 
-/// Entries as in a file. `are_urls`: without passwords.
+/// Entries as in a file. Without passwords, also where none belongs. `are_urls`: of servers.
 pub(super) fn listed(written: &Written, are_urls: bool) -> String {
     let entries = written.entries().into_iter();
-    let shown = entries.map(|entry| if are_urls { without_password(entry) } else { entry.to_owned() });
+    let shown =
+        entries.map(|entry| if are_urls { without_password(entry) } else { text::without_credentials(entry).into_owned() });
     format!("[{}]", shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", "))
 }
 

@@ -114,7 +114,8 @@ fn an_origin_names_one_site_and_nothing_else() {
     ] {
         let found = errors(&[("cors_origins", &format!("https://a.example,{origin}"))]);
         assert!(found.len() == 1 && found[0].contains("--cors-origins") && found[0].contains("entry 2"), "{found:?}");
-        assert!(!found[0].contains("hunter2"), "{found:?}");
+        let shown = layers(&[("cors_origins", origin)]).print() + &found[0];
+        assert!(!shown.contains("hunter2"), "{shown}");
     }
 }
 
