@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import select
+import signal
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
@@ -37,7 +38,7 @@ class Browser:
         # It reads from 3 and writes to 4.
         begin = f'exec "$@" 3<&{to_browser} 4>&{from_browser}'
         self._process = subprocess.Popen(["bash", "-c", begin, "bash", program, *flags], pass_fds=(to_browser, from_browser),
-                                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+                                         stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True)
         os.close(to_browser)
         os.close(from_browser)
         self._number, self._session, self._rest = 0, "", b""
@@ -138,6 +139,6 @@ class Browser:
         self.ask("Fetch.enable", handleAuthRequests=True)
 
     def close(self) -> None:
-        """Ends it."""
-        self._process.kill()
+        """Ends it, and its helpers, which would go on writing into its profile."""
+        os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
