@@ -36,6 +36,7 @@ mod chosen {
         ("checked-lease-stays-behind", "a check tells of time that a lease has only where its name was"),
         ("second-look-denies", "a release that is made again by a new table takes its own work for a loss"),
         ("who-forgot-denies", "a node that is about to be taught a lease counts against it"),
+        ("who-forgot-calls-it-free", "a lock is told as free by a node that is about to be taught it"),
         ("error-is-yes", "a time-out or an error counts as a yes"),
         ("error-is-refusal", "an error of a whole call is read as a refusal, and not cleaned up"),
         ("clean-up-only-where-granted", "silent nodes are not released"),

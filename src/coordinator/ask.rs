@@ -53,10 +53,14 @@ pub(super) trait Round: Send {
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, heard: Option<Heard>) -> Option<Self::Answer>;
 }
 
+fn has_no_vote(heard: Option<Heard>) -> bool {
+    heard.is_some_and(|heard| heard.vote.is_none())
+}
+
 impl Round for LeaseRound {
     type Answer = Verdict;
     fn on_reply(&mut self, node: NodeIndex, reply: Reply, heard: Option<Heard>) -> Option<Verdict> {
-        if heard.is_some_and(|heard| heard.vote.is_none()) {
+        if has_no_vote(heard) {
             self.has_no_vote(node);
         }
         Self::on_reply(self, node, reply)
@@ -65,14 +69,20 @@ impl Round for LeaseRound {
 
 impl Round for Survey {
     type Answer = Occupancy;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, _: Option<Heard>) -> Option<Occupancy> {
+    fn on_reply(&mut self, node: NodeIndex, reply: Reply, heard: Option<Heard>) -> Option<Occupancy> {
+        if has_no_vote(heard) {
+            self.has_no_vote(node);
+        }
         Self::on_reply(self, node, reply)
     }
 }
 
 impl Round for SharerSurvey {
     type Answer = Option<Vec<Sharer>>;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, _: Option<Heard>) -> Option<Self::Answer> {
+    fn on_reply(&mut self, node: NodeIndex, reply: Reply, heard: Option<Heard>) -> Option<Self::Answer> {
+        if has_no_vote(heard) {
+            self.has_no_vote(node);
+        }
         Self::on_reply(self, node, reply)
     }
 }

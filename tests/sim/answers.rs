@@ -137,6 +137,8 @@ async fn barely_held(stage: Stage) {
     stage.forgets(0).await;
     stage.wait(500).await;
     stage.expects("no denial of ann's lease", is_held().await != Some(false));
+    let told = proxy.coordinator.get(&held.granted.id.name).await;
+    stage.expects("no word that ann's lock is free", !told.is_ok_and(|told| told.held.is_none()));
     stage.votes(0, 3).await;
     stage.expects("ann's renewal", is_held().await == Some(true));
 }

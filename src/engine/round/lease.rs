@@ -1,6 +1,6 @@
 //! Questions about a lease that exists.
 
-use crate::engine::naming::{Names, agreeing};
+use crate::engine::naming::{Names, Nodes, agreeing};
 use crate::engine::quorum::{NodeIndex, Quorum};
 use crate::engine::reply::{Reply, WhyKind};
 
@@ -22,10 +22,10 @@ pub enum Verdict {
 pub struct LeaseRound {
     quorum: Quorum,
     replies: Vec<Option<Reply>>,
-    /// Who the members are to each node: to prolong a lease takes a quorum of members that name each other.
+    /// Who the members are to each node: to prolong a lease takes a quorum of members that name each other. Empty while none was given.
     names: Vec<Names>,
-    /// A bit for each node that had no vote when it replied.
-    voteless: u32,
+    /// Those that had no vote when they replied.
+    voteless: Nodes,
     decided: bool,
     /// A release whose fate is unknown is sent again, and may find what it did itself.
     is_release: bool,
@@ -35,7 +35,7 @@ impl LeaseRound {
     /// A question to all nodes of `quorum`.
     pub fn new(quorum: Quorum) -> Self {
         let replies = std::iter::repeat_with(|| None).take(quorum.nodes()).collect();
-        Self { quorum, replies, names: vec![Names::default(); quorum.nodes()], voteless: 0, decided: false, is_release: false }
+        Self { quorum, replies, names: Vec::new(), voteless: Nodes::default(), decided: false, is_release: false }
     }
 
     /// A release.
@@ -47,6 +47,7 @@ impl LeaseRound {
     /// gone, whichever proxy did it.
     pub fn names(&mut self, node: NodeIndex, names: Names) {
         if !self.is_release && !mutant!("renewals-need-not-agree") {
+            self.names.resize(self.replies.len(), Names::default());
             self.names[node] = names;
         }
     }
@@ -54,7 +55,7 @@ impl LeaseRound {
     /// The node whose reply is taken in next has no vote. It may have forgotten the lease, and be about to be taught it.
     pub fn has_no_vote(&mut self, node: NodeIndex) {
         if !mutant!("who-forgot-denies") {
-            self.voteless |= 1 << node;
+            self.voteless = self.voteless.with(node);
         }
     }
 
@@ -90,27 +91,14 @@ impl LeaseRound {
 
     /// How many hold it, do not hold it, and have not replied. Counted at every reply.
     fn tally(&self) -> (usize, usize, usize) {
-        let (mut against, mut forgetful, mut pending) = (0, 0, 0);
-        let holds = |(node, reply): (NodeIndex, &Option<Reply>)| match reply {
-            Some(Reply::Yes | Reply::Held { .. } | Reply::Released { .. } | Reply::HandedOver { released: true, .. }) => {
-                Some((node, &self.names[node]))
-            }
-            _ => None,
+        let who = |says: fn(&Reply) -> bool| {
+            (0..self.replies.len()).filter(move |node| self.replies[*node].as_ref().is_some_and(says))
         };
-        let held = agreeing(self.replies.iter().enumerate().filter_map(holds)).count();
-        for (node, reply) in self.replies.iter().enumerate() {
-            match reply {
-                None => pending += 1,
-                Some(_) if self.may_have_forgotten(node) => forgetful += 1,
-                Some(reply) => against += usize::from(denies(reply)),
-            }
-        }
-        // Where these alone leave no quorum, nobody can teach them.
-        (held, against.max(forgetful), pending)
-    }
-
-    fn may_have_forgotten(&self, node: NodeIndex) -> bool {
-        self.voteless & (1 << node) != 0 && self.replies[node].as_ref().is_some_and(denies)
+        let held = match self.names.is_empty() {
+            true => who(holds).count(),
+            false => agreeing(who(holds).map(|node| (node, &self.names[node]))).count(),
+        };
+        (held, denials(who(denies), self.voteless), self.replies.iter().filter(|reply| reply.is_none()).count())
     }
 
     /// Milliseconds for which a quorum keeps the lease: the quorum-th largest time left among the nodes that hold it, or
@@ -143,19 +131,35 @@ impl LeaseRound {
 
     /// What each node said, for people.
     pub fn report(&self) -> Vec<String> {
-        let said = |(node, reply)| match self.may_have_forgotten(node) {
-            true => format!("{}, but has no vote and may have forgotten the lease", describe_reply(reply)),
-            false => describe_reply(reply),
-        };
-        self.replies.iter().enumerate().map(said).collect()
+        report(&self.replies, self.voteless)
     }
+}
+
+fn holds(reply: &Reply) -> bool {
+    matches!(reply, Reply::Yes | Reply::Held { .. } | Reply::Released { .. } | Reply::HandedOver { released: true, .. })
 }
 
 fn denies(reply: &Reply) -> bool {
     matches!(reply, Reply::Absent | Reply::Other(_) | Reply::HandedOver { released: false, .. })
 }
 
-pub(super) fn describe_reply(reply: &Option<Reply>) -> String {
+/// How many of the nodes that do not hold a lease count against it. Those without a vote may be about to be taught it, unless they alone leave no
+/// quorum: then nobody can teach them.
+pub(super) fn denials(against: impl Iterator<Item = NodeIndex>, voteless: Nodes) -> usize {
+    let mut counts = [0, 0];
+    against.for_each(|node| counts[usize::from(voteless.has(node))] += 1);
+    counts[0].max(counts[1])
+}
+
+pub(super) fn report(replies: &[Option<Reply>], voteless: Nodes) -> Vec<String> {
+    let said = |(node, reply): (NodeIndex, &Option<Reply>)| match voteless.has(node) && reply.as_ref().is_some_and(denies) {
+        true => format!("{}, but has no vote and may have forgotten the lease", describe_reply(reply)),
+        false => describe_reply(reply),
+    };
+    replies.iter().enumerate().map(said).collect()
+}
+
+fn describe_reply(reply: &Option<Reply>) -> String {
     match reply {
         None => WhyKind::NotAwaited.to_string(),
         Some(Reply::Unknown(why)) => why.kind.to_string(),

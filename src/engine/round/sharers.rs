@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use crate::engine::lease::LockValue;
+use crate::engine::naming::Nodes;
 use crate::engine::quorum::{NodeIndex, Quorum};
 use crate::engine::reply::{Reply, Stored};
 
-/// One of them: what stands for the lease, a secret, and for how many milliseconds a quorum keeps it.
+use super::lease::denials;
+
+/// One of them: what stands for the lease, a secret, and for how many milliseconds a quorum keeps it; where fewer are known to, these.
 pub type Sharer = (Arc<[u8]>, u64);
 
 /// A look at all who have a lock together. It waits for every node.
@@ -15,15 +18,21 @@ pub struct SharerSurvey {
     quorum: Quorum,
     /// `Some(None)`: it did not say.
     nodes: Vec<Option<Option<Vec<Stored>>>>,
+    voteless: Nodes,
 }
 
 impl SharerSurvey {
     /// A question to all nodes of `quorum`.
     pub fn new(quorum: Quorum) -> Self {
-        Self { quorum, nodes: vec![None; quorum.nodes()] }
+        Self { quorum, nodes: vec![None; quorum.nodes()], voteless: Nodes::default() }
     }
 
-    /// Takes a reply in; `Some` once, when every node has replied or timed out: those whom a quorum knows, or nothing, if too few have said anything.
+    /// See [`LeaseRound::has_no_vote`](super::LeaseRound::has_no_vote).
+    pub fn has_no_vote(&mut self, node: NodeIndex) {
+        self.voteless = self.voteless.with(node);
+    }
+
+    /// Takes a reply in; `Some` once, when every node has replied or timed out: those whom a quorum may know, or nothing, if too few have said anything.
     pub fn on_reply(&mut self, node: NodeIndex, reply: Reply) -> Option<Option<Vec<Sharer>>> {
         let was_open = self.nodes.iter().any(Option::is_none);
         self.nodes[node] = Some(match reply {
@@ -45,8 +54,14 @@ impl SharerSurvey {
                 continue;
             }
             let is_it = |other: &&Stored| other.value.as_deref().is_some_and(|other| LockValue::is_same_lease(value, other));
-            let lefts = told().filter_map(|node| node.iter().find(is_it)?.left_ms).collect();
-            found.extend(self.quorum.reached_by_quorum(lefts).map(|left_ms| (value.clone(), left_ms)));
+            let lacks =
+                |node: &NodeIndex| matches!(&self.nodes[*node], Some(Some(all)) if !all.iter().any(|other| is_it(&other)));
+            if self.quorum.impossible(denials((0..self.nodes.len()).filter(lacks), self.voteless)) {
+                continue;
+            }
+            let lefts: Vec<u64> = told().filter_map(|node| node.iter().find(is_it)?.left_ms).collect();
+            let least = lefts.iter().copied().min();
+            found.extend(self.quorum.reached_by_quorum(lefts).or(least).map(|left_ms| (value.clone(), left_ms)));
         }
         found.sort_unstable_by(|(one, left), (other, others)| (others, one).cmp(&(left, other)));
         Some(found)
@@ -58,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_share_a_lock_whom_a_quorum_knows() {
+    fn those_share_a_lock_whom_a_quorum_may_know() {
         let [ann, bob, lost] = [1, 2, 3].map(|nonce| LockValue::new(nonce, None, None));
         let told = |sharers: &[(&LockValue, u64)]| {
             let stored = |(value, left_ms): &(&LockValue, u64)| Stored {
@@ -76,5 +91,16 @@ mod tests {
         let mut survey = SharerSurvey::new(Quorum::of(3).unwrap());
         assert_eq!((survey.on_reply(0, told(&[])), survey.on_reply(1, Reply::Absent)), (None, None));
         assert_eq!(survey.on_reply(2, Reply::Absent), Some(None));
+        // Bob's other node has restarted, or is silent.
+        for forgot in [true, false] {
+            let mut survey = SharerSurvey::new(Quorum::of(3).unwrap());
+            survey.on_reply(0, told(&[(&ann, 5), (&bob, 70)]));
+            survey.on_reply(1, told(&[(&ann, 9)]));
+            if forgot {
+                survey.has_no_vote(2);
+            }
+            let found = survey.on_reply(2, if forgot { told(&[]) } else { Reply::Absent });
+            assert_eq!(found, Some(Some(vec![(value(&bob), 70), (value(&ann), 5)])));
+        }
     }
 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use crate::engine::lease::LockValue;
+use crate::engine::naming::Nodes;
 use crate::engine::quorum::{NodeIndex, Quorum};
 use crate::engine::reply::{Reply, Stored};
 
-use super::lease::describe_reply;
+use super::lease::{denials, report};
 
 /// Who holds a name.
 #[derive(Clone, PartialEq, Eq)]
@@ -24,7 +25,7 @@ pub enum Occupancy {
     },
     /// No value can have a quorum.
     Free,
-    /// The silent nodes could tip the answer.
+    /// Nodes that are silent, or may have forgotten, could tip the answer.
     Unknown,
 }
 
@@ -33,13 +34,21 @@ pub enum Occupancy {
 pub struct Survey {
     quorum: Quorum,
     replies: Vec<Option<Reply>>,
+    voteless: Nodes,
     decided: bool,
 }
 
 impl Survey {
     /// A question to all nodes of `quorum`.
     pub fn new(quorum: Quorum) -> Self {
-        Self { quorum, replies: vec![None; quorum.nodes()], decided: false }
+        Self { quorum, replies: vec![None; quorum.nodes()], voteless: Nodes::default(), decided: false }
+    }
+
+    /// See [`LeaseRound::has_no_vote`](super::LeaseRound::has_no_vote).
+    pub fn has_no_vote(&mut self, node: NodeIndex) {
+        if !self.decided && !mutant!("who-forgot-calls-it-free") {
+            self.voteless = self.voteless.with(node);
+        }
     }
 
     /// Takes a reply in; `Some` once, when every node has replied or timed out.
@@ -61,11 +70,9 @@ impl Survey {
         // Whoever has it longest.
         let sharers = |node: NodeIndex| self.stored(node).map_or(0, |stored| stored.sharers);
         let shared: Vec<NodeIndex> = (0..self.replies.len()).filter(|node| sharers(*node) > 0).collect();
-        let alone = (0..self.replies.len())
-            .filter_map(|node| Some(holders(self.stored(node)?.value.as_deref()?)))
-            .max_by_key(Vec::len)
-            .unwrap_or_default();
-        let most = if shared.len() > alone.len() { shared } else { alone };
+        let alone = (0..self.replies.len()).filter_map(|node| Some(holders(self.stored(node)?.value.as_deref()?)));
+        let parties: Vec<Vec<NodeIndex>> = std::iter::once(shared).chain(alone).collect();
+        let most = parties.iter().max_by_key(|party| party.len()).cloned().unwrap_or_default();
         if self.quorum.reached(most.len()) {
             let stored = most.iter().filter_map(|node| self.stored(*node));
             let left: Vec<u64> = stored.clone().map(|s| s.left_ms.unwrap_or(u64::MAX)).collect();
@@ -79,8 +86,15 @@ impl Survey {
                 return Occupancy::Held { value, left_ms, by: most, sharers };
             }
         }
-        let silent = self.replies.iter().filter(|r| !matches!(r, Some(Reply::Other(_) | Reply::Absent))).count();
-        if self.quorum.reached(most.len() + silent) { Occupancy::Unknown } else { Occupancy::Free }
+        let is_ruled_out = |party: &Vec<NodeIndex>| {
+            let against = (0..self.replies.len()).filter(|node| self.has_told(*node) && !party.contains(node));
+            self.quorum.impossible(denials(against, self.voteless))
+        };
+        if parties.iter().all(is_ruled_out) { Occupancy::Free } else { Occupancy::Unknown }
+    }
+
+    fn has_told(&self, node: NodeIndex) -> bool {
+        matches!(self.replies[node], Some(Reply::Other(_) | Reply::Absent))
     }
 
     fn stored(&self, node: NodeIndex) -> Option<&Stored> {
@@ -97,6 +111,6 @@ impl Survey {
 
     /// What each node said, for people.
     pub fn report(&self) -> Vec<String> {
-        self.replies.iter().map(describe_reply).collect()
+        report(&self.replies, self.voteless)
     }
 }

@@ -338,6 +338,20 @@ fn a_survey_does_not_guess_what_silent_nodes_hold() {
 }
 
 #[test]
+fn a_survey_calls_nothing_free_that_a_node_may_be_taught() {
+    let survey = |values: [&str; 3], voteless: &[usize]| {
+        let mut survey = Survey::new(quorum(3));
+        voteless.iter().for_each(|node| survey.has_no_vote(*node));
+        let replies = values.map(|value| if value.is_empty() { Reply::Absent } else { Reply::Other(stored(value, 50)) });
+        replies.into_iter().enumerate().find_map(|(node, reply)| survey.on_reply(node, reply)).unwrap()
+    };
+    assert!(survey(["a", "", ""], &[2]) == Occupancy::Unknown);
+    assert!(survey(["a", "", "b"], &[2]) == Occupancy::Unknown);
+    assert!(survey(["", "", "b"], &[2]) == Occupancy::Free);
+    assert!(survey(["a", "", ""], &[1, 2]) == Occupancy::Free, "nobody can teach them");
+}
+
+#[test]
 fn a_release_that_is_lost_twice_does_not_take_its_own_work_for_a_loss() {
     let unknown = |may_have_landed| Reply::Unknown(Why { kind: WhyKind::Silent, may_have_landed });
     let mut round = LeaseRound::release(Quorum::of(3).unwrap());
