@@ -25,11 +25,19 @@ const KEPT_RELEASES: usize = 1_024;
 /// The same while a node is only silent: it may answer a moment later.
 const KEPT_WHILE_SILENT: usize = 16_384;
 
+/// So many operations take a server about as long as the call that brings them.
+pub(super) const WORTH_A_CALL: usize = 24;
+
 /// Takes the reply to an operation. Called where replies arrive: it must be quick and must not block.
 pub trait ReplyTo: Send + Sync {
     /// Asked right before the operation is sent; `false` takes it back.
     fn on_sending(&self, _node: NodeIndex) -> bool {
         true
+    }
+
+    /// Asked right before a request for tokens is sent: what is sent in its place, if more are needed by then.
+    fn more_tokens(&self) -> Option<Op> {
+        None
     }
 
     /// Whether the lock is on its way from one group of nodes to another, and has to be had in both.
@@ -99,6 +107,15 @@ pub struct Entry {
 }
 
 impl Entry {
+    fn up_to_date(mut self) -> Self {
+        if let Op::Tokens { .. } = *self.op
+            && let Some(more) = self.reply_to.more_tokens()
+        {
+            self.op = more.into();
+        }
+        self
+    }
+
     /// What is left of it when nothing else can be done any more: its release, if there is one in it.
     pub fn into_release(mut self) -> Option<Self> {
         if mutant!("handover-loses-its-release") && !self.op.is_release() {
@@ -290,7 +307,9 @@ impl Mailbox {
     /// The next operations to send, at least one and at most `max`; releases first. Waits for them. Safe to cancel.
     pub async fn next_batch(&self, max: usize) -> Vec<Entry> {
         // The tasks that the last replies woke run first: what they post goes along, and the node is woken once for all.
-        tokio::task::yield_now().await;
+        if self.len() < WORTH_A_CALL {
+            tokio::task::yield_now().await;
+        }
         loop {
             let batch = self.take(max);
             if !batch.is_empty() {
@@ -308,7 +327,7 @@ impl Mailbox {
             waiting.queue.drain(..count).collect()
         };
         let to_send = |entry: Entry| match entry.reply_to.on_sending(self.node) {
-            true => Some(entry),
+            true => Some(entry.up_to_date()),
             false if entry.op.is_release() => None,
             // Taken back, but for the release in it.
             false => entry.into_release(),

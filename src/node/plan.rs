@@ -310,7 +310,7 @@ impl<'a> Call<'a> {
 
     fn take_look(&mut self, [heads, time, listeners]: [Answer; LOOK]) -> Result<(), WireError> {
         let text = |raw: Option<&Raw>| match raw {
-            Some(Raw::Bytes(text)) => Arc::from(String::from_utf8_lossy(text)),
+            Some(Raw::Bytes(text)) => str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from),
             // A key of another type is no record.
             _ => "".into(),
         };

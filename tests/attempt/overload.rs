@@ -72,3 +72,16 @@ async fn who_goes_away_or_waits_for_a_holder_takes_no_room() {
     world.acquire(spec(1_000)).await.unwrap();
     assert!(ms_since(began) < 100);
 }
+
+#[tokio::test(start_paused = true)]
+async fn all_who_get_their_quorum_by_one_reply_get_their_tokens_by_one_call() {
+    let world = slow_world().await;
+    world.fence.set_delay(20);
+    let caller = async |number| {
+        let name = LockName::new(&format!("few/{number}")).unwrap();
+        let grant = world.acquire(AcquireSpec { name, ..spec(10_000) }).await.unwrap();
+        (grant.token.clone().unwrap().get(), Instant::now())
+    };
+    let got = join_all((0..20).map(caller)).await;
+    assert!(got.windows(2).all(|two| two[1] == (two[0].0 + 1, two[0].1)), "{got:?}");
+}

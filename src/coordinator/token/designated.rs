@@ -1,5 +1,5 @@
-//! The designated fencing counter. All attempts that reach their quorum while one request for tokens is under way share the
-//! next one, in the order in which they got there: one command a round trip, whatever the number of locks.
+//! The designated fencing counter. All attempts that reach their quorum before a request for tokens is sent share
+//! it, in the order in which they got there: one command a round trip, whatever the number of locks.
 //!
 //! The counter counts in blocks that the lock nodes know, see [`crate::coordinator::token::blocks`]: it may lose its data, move to another server, or be two servers
 //! under one name.
@@ -391,6 +391,15 @@ struct Needed {
 }
 
 impl ReplyTo for Needed {
+    /// One reply of a node makes many quorums, and the first of them has asked: else the others would wait for two round trips.
+    fn more_tokens(&self) -> Option<Op> {
+        let mut needed_by = self.needed_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = &mut self.fence.queue().waiting;
+        let more = waiting.len().min(MAX_AT_ONCE - needed_by.len());
+        needed_by.extend(waiting.drain(..more));
+        (more > 0).then(|| Op::Tokens { key: self.fence.key.clone(), count: wanted(&needed_by) })
+    }
+
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<Heard>) {
         let needed_by = std::mem::take(&mut *self.needed_by.lock().unwrap_or_else(PoisonError::into_inner));
         if needed_by.is_empty() {

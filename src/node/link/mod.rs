@@ -15,13 +15,16 @@ use crate::engine::reply::Reply;
 use crate::node::env::Env;
 use crate::node::mailbox::{Entry, Mailbox, NoReply, Place, Reach, ReplyTo};
 use crate::node::membership::{ClockView, Seat};
-use crate::node::script::{COUNTERS_KEY, MAX_BATCH, RECORD_KEY};
+use crate::node::script::{COUNTERS_KEY, RECORD_KEY};
 use crate::node::subscription::{EarTiming, Hearing, Subscription};
 use crate::node::writes::Writes;
 use crate::node::{Connection, Heard, Node, Op, Probe};
 
 mod calls;
+mod pace;
 mod votes;
+
+use pace::Pace;
 
 /// Room in a mailbox: twice the requests that a proxy has in flight by default, and some.
 const MAILBOX_PLACES: usize = 32_768;
@@ -35,28 +38,6 @@ const RECONNECT: Backoff = Backoff::new(Duration::from_millis(50), Duration::fro
 
 /// Between looks while some node does not vote yet.
 const LOOK_AT_NEWCOMERS: Duration = Duration::from_millis(250);
-
-/// How long a node may be left idle for a larger batch. A timer's tick, a millisecond, comes on top.
-const LINGER: Duration = Duration::from_millis(1);
-
-/// When the next batch goes out. The callers whom the last one answered are about to ask for the next thing; sent at once, the first
-/// few of them would go alone, and the node would be woken several times for what it can do in one call.
-///
-/// Half as many as before do nearly as well as three quarters; to wait for as many again makes every batch wait for its time. Two batches under
-/// way at a time cost more than one: a call by itself takes a server longer than thirty more operations in another one.
-struct Pace {
-    /// So many operations need not wait for more.
-    enough: usize,
-    /// Nor does anything after this.
-    until: Instant,
-}
-
-impl Pace {
-    /// After a batch of so many operations: when three quarters of as many are there again, or after a moment.
-    fn after(operations: usize, now: Instant) -> Self {
-        Self { enough: operations * 3 / 4, until: now + LINGER }
-    }
-}
 
 /// The time-outs of a link.
 #[derive(Clone, Copy, Debug)]
@@ -402,7 +383,7 @@ impl Link {
         self.set_reach(Reach::Up);
         self.must_reconnect.store(false, Ordering::Relaxed);
         let mut look = self.env.sleep_until(self.env.now());
-        let mut pace = Pace::after(0, self.env.now());
+        let mut pace = Pace::new(self.env.now());
         loop {
             let batch = tokio::select! {
                 biased;
@@ -421,14 +402,14 @@ impl Link {
                 }
                 batch = self.next_batch(&pace) => batch,
             };
-            let operations = batch.len();
+            let (operations, sent) = (batch.len(), self.env.now());
             if let Err(why) = self.exchange(connection, &mut closed, batch).await {
                 return why;
             }
             if self.must_reconnect.load(Ordering::Relaxed) {
                 return "the other nodes know a later server by its name, which is looked up again".into();
             }
-            pace = Pace::after(operations, self.env.now());
+            pace = pace.after(operations, sent, self.env.now());
         }
     }
 
@@ -438,10 +419,10 @@ impl Link {
             tokio::select! {
                 biased;
                 () = self.mailbox.holds(pace.enough) => {}
-                () = self.env.sleep_until(pace.until) => {}
+                () = self.env.sleep_until(pace.until()) => {}
             }
         }
-        self.mailbox.next_batch(MAX_BATCH).await
+        self.mailbox.next_batch(pace.most).await
     }
 
     async fn called(&self) {
