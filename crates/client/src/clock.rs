@@ -40,6 +40,11 @@ pub fn for_others(at: Instant) -> Instant {
 
 /// Ends when this clock shows `deadline`, or a moment after a suspension over which that passed.
 pub async fn sleep_until(deadline: Instant) {
+    // Most timers are dropped before that, and need not be told of a suspension: all who are share one lock.
+    match deadline.saturating_duration_since(now()) {
+        Duration::ZERO => return,
+        left => sleep(left.min(LOOK_EVERY)).await,
+    }
     loop {
         // Before the clock is read: no suspension in between is missed.
         let resumed = RESUMED.notified();
@@ -87,6 +92,7 @@ mod system {
             Clock::Raw => ClockId::CLOCK_MONOTONIC_RAW,
             Clock::Bent => ClockId::CLOCK_MONOTONIC,
             Clock::Boot => ClockId::CLOCK_BOOTTIME,
+            Clock::Tick => ClockId::CLOCK_REALTIME_COARSE,
         };
         // Every Linux has them: without them there is nothing to count a lease by.
         let time = clock_gettime(id).expect("the system has this clock");
@@ -128,7 +134,7 @@ mod system {
     }
 }
 
-/// The clocks of Linux. None is ours: the first two stand still in a suspension, the last two are bent.
+/// The clocks of Linux. None is ours: the first two stand still in a suspension, the others are bent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Clock {
     /// `CLOCK_MONOTONIC_RAW`.
@@ -137,6 +143,8 @@ enum Clock {
     Bent,
     /// `CLOCK_BOOTTIME`: the same, but it goes on in a suspension.
     Boot,
+    /// `CLOCK_REALTIME_COARSE`: quick to read, because it moves only every few milliseconds, and at the end of a suspension.
+    Tick,
 }
 
 /// How long the machine has slept, in nanoseconds: `Boot` less `Bent`. As both can not be read at once, they are compared only when `Boot` has moved
@@ -145,6 +153,8 @@ struct Slept {
     total: AtomicU64,
     /// `Boot` less `Raw` when they were compared last.
     apart: AtomicU64,
+    /// `Tick` before `Boot` was read last: as long as it shows the same, the machine has not slept.
+    tick: AtomicU64,
 }
 
 impl Slept {
@@ -154,12 +164,15 @@ impl Slept {
     const AT_ONCE: u64 = 100_000;
 
     const fn new() -> Self {
-        Self { total: AtomicU64::new(0), apart: AtomicU64::new(0) }
+        Self { total: AtomicU64::new(0), apart: AtomicU64::new(0), tick: AtomicU64::new(0) }
     }
 
     /// Our time, and whether the machine has slept since it was read last.
     fn now(&self, read: impl Fn(Clock) -> u64) -> (u64, bool) {
-        let raw = read(Clock::Raw);
+        let (raw, tick) = (read(Clock::Raw), read(Clock::Tick));
+        if tick == self.tick.load(Ordering::Acquire) {
+            return (raw + self.total.load(Ordering::Acquire), false);
+        }
         let apart = read(Clock::Boot).wrapping_sub(raw);
         let moved = apart.wrapping_sub(self.apart.load(Ordering::Acquire)).cast_signed().unsigned_abs();
         let mut resumed = false;
@@ -168,6 +181,7 @@ impl Slept {
             resumed = self.total.fetch_max(total, Ordering::AcqRel) + Self::MOVED < total;
             self.apart.store(apart, Ordering::Release);
         }
+        self.tick.store(tick, Ordering::Release);
         (raw + self.total.load(Ordering::Acquire), resumed)
     }
 
@@ -213,12 +227,13 @@ mod tests {
         fn read(&mut self, clock: Clock) -> u64 {
             let (paused, slept) = self.meanwhile.pop().unwrap_or_default();
             (self.raw, self.slept) = (self.raw + 50 + paused, self.slept + slept);
-            self.raw
-                + match clock {
-                    Clock::Raw => 0,
-                    Clock::Bent => self.bent_ahead,
-                    Clock::Boot => self.bent_ahead + self.slept,
-                }
+            let bent = self.raw + self.bent_ahead;
+            match clock {
+                Clock::Raw => self.raw,
+                Clock::Bent => bent,
+                Clock::Boot => bent + self.slept,
+                Clock::Tick => bent - bent % (4 * MS) + self.slept,
+            }
         }
     }
 
