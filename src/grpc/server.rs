@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::Either;
 use hyper::server::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::runtime::Handle;
@@ -18,6 +18,7 @@ use tracing::{debug, warn};
 use crate::admission::Peer;
 use crate::transport::{Door, Socket, Stream};
 
+use super::bunches::Calls;
 use super::pieces::InPieces;
 use super::routes::Services;
 use super::speech::{self, LONGEST_HEAD, Speech};
@@ -62,8 +63,13 @@ pub async fn serve(Ports { tcp, door, socket }: Ports, services: Services, threa
         .with_keepalive(Some(KEEPALIVE_INTERVAL))
         .with_keepalive_interval(Some(KEEPALIVE_TIMEOUT))
         .with_keepalive_retries(Some(3));
-    let server =
-        Server { services, connections: GracefulShutdown::new(), http2: http2(), http1: http1(), ended: ended.clone() };
+    let server = Server {
+        services,
+        connections: GracefulShutdown::new(),
+        http2: http2(threads.len()),
+        http1: http1(),
+        ended: ended.clone(),
+    };
     for thread in threads.iter().cycle() {
         tokio::select! {
             biased;
@@ -82,7 +88,7 @@ pub async fn serve(Ports { tcp, door, socket }: Ports, services: Services, threa
 struct Server {
     services: Services,
     connections: GracefulShutdown,
-    http2: http2::Builder<TokioExecutor>,
+    http2: http2::Builder<Calls>,
     http1: http1::Builder,
     ended: CancellationToken,
 }
@@ -183,8 +189,8 @@ fn is_of_the_peer(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | Interrupted | TimedOut | WouldBlock)
 }
 
-fn http2() -> http2::Builder<TokioExecutor> {
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+fn http2(threads: usize) -> http2::Builder<Calls> {
+    let mut builder = http2::Builder::new(Calls { threads });
     builder
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)

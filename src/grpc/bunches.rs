@@ -1,0 +1,115 @@
+//! Calls that another thread wakes are woken in bunches. One reply of a node ends dozens of calls; woken one by one, each would cost a system call, and
+//! their thread would send each answer in a packet of its own.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+
+use tokio::runtime::Handle;
+
+/// Starts the task of each call, on the thread of its connection.
+#[derive(Clone, Copy)]
+pub struct Calls {
+    /// How many serve.
+    pub threads: usize,
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+    fn execute(&self, call: F) {
+        match self.threads {
+            1 => tokio::spawn(call),
+            _ => tokio::spawn(in_bunches(call)),
+        };
+    }
+}
+
+/// For all of a task: its waker stays the same.
+async fn in_bunches(call: impl Future<Output = ()>) {
+    let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
+    let (waker, mut call) = (Waker::from(Arc::new(Sleeper { home: Handle::current(), task })), pin!(call));
+    poll_fn(|_| call.as_mut().poll(&mut Context::from_waker(&waker))).await;
+}
+
+struct Sleeper {
+    home: Handle,
+    task: Waker,
+}
+
+impl Wake for Sleeper {
+    fn wake(self: Arc<Self>) {
+        match Handle::try_current() {
+            Ok(here) if here.id() != self.home.id() => {
+                Bunch::of(&here).0.lock().unwrap_or_else(PoisonError::into_inner).push(self);
+            }
+            _ => self.task.wake_by_ref(),
+        }
+    }
+}
+
+/// They are woken when it is dropped: also by a runtime that ends.
+#[derive(Default)]
+struct Bunch(Mutex<Vec<Arc<Sleeper>>>);
+
+impl Bunch {
+    /// It lasts until the tasks have had their turn that are ready here now.
+    fn of(here: &Handle) -> Arc<Self> {
+        thread_local!(static OPEN: RefCell<Weak<Bunch>> = const { RefCell::new(Weak::new()) });
+        OPEN.with_borrow(Weak::upgrade).unwrap_or_else(|| {
+            let bunch = Arc::<Self>::default();
+            OPEN.set(Arc::downgrade(&bunch));
+            let kept = bunch.clone();
+            here.spawn(async move { drop(kept) });
+            bunch
+        })
+    }
+}
+
+impl Drop for Bunch {
+    fn drop(&mut self) {
+        let all = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        while let Some(home) = all.first().map(|first| first.home.clone()) {
+            let there: Vec<_> = all.extract_if(.., |sleeper| sleeper.home.id() == home.id()).collect();
+            home.spawn(async move { there.iter().for_each(|sleeper| sleeper.task.wake_by_ref()) });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::rt::Executor as _;
+    use tokio::runtime::{Builder, Runtime};
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    fn run_what_is_ready(runtime: &Runtime) {
+        (0..4).for_each(|_| runtime.block_on(tokio::task::yield_now()));
+    }
+
+    #[test]
+    fn each_thread_is_woken_once_for_all_its_calls_even_by_one_that_ends() {
+        for ends in [false, true] {
+            let [waker, homes @ ..] = [(); 3].map(|()| Builder::new_current_thread().build().unwrap());
+            let call = |home: &Runtime| {
+                let (_there, (reply, replied)) = (home.enter(), oneshot::channel::<()>());
+                Calls { threads: 3 }.execute(async move { drop(replied.await) });
+                reply
+            };
+            let replies: Vec<_> = homes.iter().cycle().take(20).map(call).collect();
+            homes.iter().for_each(run_what_is_ready);
+            waker.block_on(async move { drop(replies) });
+            if ends {
+                drop(waker)
+            } else {
+                run_what_is_ready(&waker)
+            }
+            for home in &homes {
+                assert_eq!(home.metrics().global_queue_depth(), 1);
+                run_what_is_ready(home);
+                assert_eq!(home.metrics().num_alive_tasks(), 0);
+            }
+        }
+    }
+}
