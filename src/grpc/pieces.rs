@@ -1,5 +1,5 @@
 //! Reads what a client sends in small pieces while other callers are here, and lets them go first after each: thousands of requests in one go would
-//! keep all others waiting until the last of them has been taken in.
+//! keep all others waiting until the last of them has been taken in. So would thousands of connections that speak up at once: they take turns.
 
 use std::io;
 use std::pin::Pin;
@@ -8,6 +8,8 @@ use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 
 use crate::coordinator::company::Company;
@@ -30,12 +32,17 @@ pub struct InPieces<S> {
     number: usize,
     /// It has had a piece: others go first.
     rests: bool,
+    /// When something was taken in last: see [`Company::turn`].
+    heard: Instant,
+    /// How the read ended that waits for its turn; its bytes are in `first`.
+    held_back: Option<(JoinHandle<()>, io::Result<()>)>,
 }
 
 impl<S> InPieces<S> {
     /// Of the caller with this number.
     pub fn new(stream: S, company: Arc<Company>, number: usize) -> Self {
-        Self { stream, first: BytesMut::new(), reads_ahead: false, company, number, rests: false }
+        let heard = company.now();
+        Self { stream, first: BytesMut::new(), reads_ahead: false, company, number, rests: false, heard, held_back: None }
     }
 
     /// Has these bytes read before all others.
@@ -50,6 +57,27 @@ impl<S> InPieces<S> {
 }
 
 impl<S: AsyncRead + Unpin> InPieces<S> {
+    fn poll_piece(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.company.is_here() {
+            return Pin::new(&mut self.stream).poll_read(context, buffer);
+        }
+        let mut piece = ReadBuf::new(buffer.initialize_unfilled_to(PIECE.min(buffer.remaining())));
+        ready!(Pin::new(&mut self.stream).poll_read(context, &mut piece))?;
+        let read = piece.filled().len();
+        buffer.advance(read);
+        self.rests = read == PIECE;
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let Some((turn, _)) = &mut self.held_back {
+            drop(ready!(Pin::new(turn).poll(context)));
+            // However long that took, it does not wait again for the rest.
+            self.heard = self.company.now();
+        }
+        Poll::Ready(self.held_back.take().map_or(Ok(()), |(_, read)| read))
+    }
+
     fn poll_ahead(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         while self.first.len() < AHEAD {
             match poll_read_buf(Pin::new(&mut self.stream), context, &mut self.first) {
@@ -66,9 +94,14 @@ impl<S: AsyncRead + Unpin> InPieces<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for InPieces<S> {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        ready!(this.poll_turn(context))?;
         if !this.first.is_empty() {
             let length = this.first.len().min(buffer.remaining());
             buffer.put_slice(&this.first.split_to(length));
+            if this.first.is_empty() {
+                // Else each connection would keep the memory.
+                this.first = BytesMut::new();
+            }
             return Poll::Ready(Ok(()));
         }
         if std::mem::take(&mut this.rests) {
@@ -76,19 +109,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for InPieces<S> {
             return Poll::Pending;
         }
         let before = buffer.filled().len();
-        if this.company.is_here() {
-            let mut piece = ReadBuf::new(buffer.initialize_unfilled_to(PIECE.min(buffer.remaining())));
-            ready!(Pin::new(&mut this.stream).poll_read(context, &mut piece))?;
-            let read = piece.filled().len();
-            buffer.advance(read);
-            this.rests = read == PIECE;
-        } else {
-            ready!(Pin::new(&mut this.stream).poll_read(context, buffer))?;
-        }
+        let read = ready!(this.poll_piece(context, buffer));
         if buffer.filled().len() > before {
             this.company.joins(this.number);
         }
-        Poll::Ready(Ok(()))
+        let last = std::mem::replace(&mut this.heard, this.company.now());
+        let Some(turn) = this.company.turn(this.heard - last) else { return Poll::Ready(read) };
+        this.first.extend_from_slice(&buffer.filled()[before..]);
+        buffer.set_filled(before);
+        this.held_back = Some((turn, read));
+        Pin::new(this).poll_read(context, buffer)
     }
 }
 
@@ -157,5 +187,33 @@ mod tests {
         assert_eq!(turns_of_others(company.clone(), 20 * PIECE).await, 0, "there are none");
         company.joins(2);
         assert!(turns_of_others(company, 20 * PIECE).await >= 10);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_is_at_work_goes_before_a_herd_that_was_quiet_and_nothing_of_that_is_lost() {
+        const HERD: usize = 1_000;
+        let (company, served) = (Arc::new(Company::new(Arc::new(SystemEnv))), Arc::new(AtomicUsize::new(0)));
+        let (mut clients, mut readers) = (Vec::new(), Vec::new());
+        for number in 0..=HERD {
+            if number == HERD {
+                tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+            }
+            let ((mut client, server), served) = (tokio::io::duplex(8), served.clone());
+            let mut server = InPieces::new(server, company.clone(), 1);
+            client.write_u8(0).await.unwrap();
+            server.read_u8().await.unwrap();
+            clients.push(client);
+            readers.push(async move {
+                let mut said = Vec::new();
+                server.read_to_end(&mut said).await.unwrap();
+                assert_eq!(said, b"bye"[..number % 4]);
+                served.fetch_add(1, Ordering::Relaxed)
+            });
+        }
+        for (number, mut client) in clients.into_iter().enumerate() {
+            client.write_all(&b"bye"[..number % 4]).await.unwrap();
+        }
+        let places = futures::future::try_join_all(readers.into_iter().map(tokio::spawn)).await.unwrap();
+        assert!(places[HERD] < HERD / 10, "{}", places[HERD]);
     }
 }
