@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use serde_json::json;
 
 use crate::admission::Caller;
-use crate::audit::{Audit, Facts};
+use crate::audit::{Audit, Facts, Fields};
 use crate::coordinator::history::{Fate, Witness};
 use crate::coordinator::lease_id::lease_id;
 use crate::coordinator::lock_id::LockId;
@@ -64,6 +64,8 @@ struct Made {
     credentials: Option<Credentials>,
     /// Who it was by the file that was in force then.
     known: Mutex<Option<(Arc<Access>, Arc<Identity>)>>,
+    /// What the line of its last lease said of it, and by which file.
+    written: Mutex<Option<(Option<Arc<Access>>, Fields)>>,
 }
 
 /// Why a line could not be written that has to be there first.
@@ -76,7 +78,7 @@ type Asked<'a> = (Right, &'a str);
 impl Claim {
     /// Whoever shows nothing has no `credentials`.
     pub fn new(rules: &Rules, credentials: Option<Credentials>) -> Self {
-        let made = || Arc::new(Made { rules: rules.clone(), credentials, known: Mutex::default() });
+        let made = || Arc::new(Made { rules: rules.clone(), credentials, known: Mutex::default(), written: Mutex::default() });
         Self(rules.ask_who_calls().then(made))
     }
 
@@ -186,21 +188,20 @@ impl Witness for Claim {
     fn sees(&self, id: &LockId, fate: Fate<'_>) {
         let Some(made) = self.0.as_deref() else { return };
         let Some(audit) = made.rules.audit.as_deref().filter(|audit| audit.tells_of_leases()) else { return };
-        let (event, more) = match fate {
-            Fate::Granted { ttl, owner, .. } => {
-                let (token, owner) = (id.token.map(Token::get), owner.map_or("", Owner::as_str));
-                let ttl_ms = ttl.as_millis();
-                ("granted", vec![("token", json!(token)), ("ttl_ms", json!(ttl_ms)), ("owner", json!(owner))])
-            }
-            Fate::Adopted(_) => ("adopted", Vec::new()),
-            Fate::Released => ("released", Vec::new()),
-            Fate::Lost(why) => ("lost", vec![("why", json!(why))]),
-            Fate::Renewed | Fate::ReleasedTooLate => return,
-        };
         for (name, value) in id.asked_for() {
-            let lease = lease_id(value.as_str().as_bytes()).to_string();
-            let which = [("name", name.as_str().into()), ("lease", lease.into())];
-            audit.tell(event, made.who().into_iter().chain(which).chain(more.iter().cloned()).collect());
+            let which =
+                || made.who_and().text("name", name.as_str()).text("lease", &lease_id(value.as_str().as_bytes()).to_string());
+            let (event, facts) = match fate {
+                Fate::Granted { ttl, owner, .. } => {
+                    let facts = which().value("token", id.token.map(Token::get)).value("ttl_ms", ttl.as_millis());
+                    ("granted", facts.text("owner", owner.map_or("", Owner::as_str)))
+                }
+                Fate::Adopted(_) => ("adopted", which()),
+                Fate::Released => ("released", which()),
+                Fate::Lost(why) => ("lost", which().text("why", why)),
+                Fate::Renewed | Fate::ReleasedTooLate => return,
+            };
+            audit.tell_fields(event, facts);
         }
     }
 }
@@ -235,6 +236,14 @@ impl Made {
             ("by", json!(by)),
             ("peer", peer.into()),
         ]
+    }
+
+    /// The same, to be continued.
+    fn who_and(&self) -> Fields {
+        let access = self.rules.file.as_deref().map(AccessFile::access);
+        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        written.take_if(|(by, _)| by.as_ref().map(Arc::as_ptr) != access.as_ref().map(Arc::as_ptr));
+        written.get_or_insert_with(|| (access, self.who().into())).1.and()
     }
 
     fn tell_of_refusal(&self, denied: &Denied, asked: Option<Asked<'_>>, is_enforced: bool) {

@@ -14,9 +14,11 @@ use tokio::sync::oneshot;
 use crate::metrics::Metrics;
 use crate::node::env::Env;
 
+mod fields;
 mod target;
 mod writer;
 
+pub(crate) use fields::Fields;
 use target::Target;
 use writer::Writer;
 
@@ -33,7 +35,7 @@ pub type Facts = Vec<(&'static str, Value)>;
 #[derive(Clone, Debug)]
 pub struct Line {
     event: &'static str,
-    facts: Facts,
+    facts: Fields,
     /// What others have in common with it that need no line of their own for a while.
     like: Option<String>,
     at: SystemTime,
@@ -76,6 +78,11 @@ impl Audit {
 
     /// Writes a line, sooner or later.
     pub fn tell(&self, event: &'static str, facts: Facts) {
+        self.tell_fields(event, facts.into());
+    }
+
+    /// The same for lines of which there are very many.
+    pub(crate) fn tell_fields(&self, event: &'static str, facts: Fields) {
         self.order(Order::Write(self.line(event, facts, None)));
     }
 
@@ -104,8 +111,8 @@ impl Audit {
         let _ = self.orders.try_send(Order::Look);
     }
 
-    fn line(&self, event: &'static str, facts: Facts, like: Option<String>) -> Line {
-        Line { event, facts, like, at: self.env.wall_clock() }
+    fn line(&self, event: &'static str, facts: impl Into<Fields>, like: Option<String>) -> Line {
+        Line { event, facts: facts.into(), like, at: self.env.wall_clock() }
     }
 
     fn order(&self, order: Order) {

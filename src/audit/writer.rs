@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde_json::{Value, json};
 use tracing::{info, warn};
@@ -14,7 +14,7 @@ use crate::metrics::Metrics;
 use crate::node::env::Env;
 
 use super::target::Target;
-use super::{Line, Order};
+use super::{Fields, Line, Order};
 
 /// Lines that are like one before are counted for so long.
 const TOGETHER: Duration = Duration::from_secs(10);
@@ -34,6 +34,8 @@ const PIECE: usize = 64 * 1024;
 pub(super) struct Writer {
     target: Target,
     proxy: Value,
+    /// How the last line began, and in which millisecond: the next ones are mostly of the same.
+    head: (Option<u128>, String),
     /// Lines like these were told not long ago.
     told: HashMap<String, Told>,
     buffer: Vec<u8>,
@@ -57,7 +59,18 @@ struct Told {
 impl Writer {
     pub fn new(target: Target, proxy: &str, dropped: Arc<AtomicU64>, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Self {
         let (told, buffer) = (HashMap::new(), Vec::with_capacity(PIECE));
-        Self { target, proxy: json!(proxy), told, buffer, dropped, is_broken: false, is_torn: false, env, metrics }
+        Self {
+            target,
+            proxy: json!(proxy),
+            head: (None, String::new()),
+            told,
+            buffer,
+            dropped,
+            is_broken: false,
+            is_torn: false,
+            env,
+            metrics,
+        }
     }
 
     /// Ends when none is left who could tell more.
@@ -133,7 +146,7 @@ impl Writer {
     fn tell_of_a_gap(&mut self) {
         let missing = self.dropped.swap(0, Ordering::Relaxed);
         if missing > 0 {
-            self.put(&Line { event: "gap", facts: Vec::new(), like: None, at: self.env.wall_clock() }, missing);
+            self.put(&Line { event: "gap", facts: Fields::default(), like: None, at: self.env.wall_clock() }, missing);
             if self.write().is_err() {
                 self.dropped.fetch_add(missing, Ordering::Relaxed);
             }
@@ -141,13 +154,19 @@ impl Writer {
     }
 
     fn put(&mut self, line: &Line, count: u64) {
-        let count = (line.like.is_some() || line.event == "gap").then(|| ("count", json!(count)));
-        let (time, out) = (humantime::format_rfc3339_millis(line.at), &mut self.buffer);
-        // Memory takes everything. Events and the names of facts are words of ours, with nothing to escape.
-        let _ = write!(out, r#"{{"time":"{time}","proxy":{},"event":"{}""#, self.proxy, line.event);
-        for (name, fact) in line.facts.iter().chain(&count) {
-            [",\"", name, "\":"].iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
-            let _ = serde_json::to_writer(&mut *out, fact);
+        let ms = line.at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        if self.head.0 != Some(ms) {
+            let time = humantime::format_rfc3339_millis(line.at);
+            self.head = (Some(ms), format!(r#"{{"time":"{time}","proxy":{},"event":""#, self.proxy));
+        }
+        let out = &mut self.buffer;
+        // Events are words of ours, with nothing to escape.
+        [self.head.1.as_bytes(), line.event.as_bytes(), b"\"", line.facts.as_bytes()]
+            .iter()
+            .for_each(|part| out.extend_from_slice(part));
+        if line.like.is_some() || line.event == "gap" {
+            // Memory takes everything.
+            let _ = write!(out, r#","count":{count}"#);
         }
         out.extend_from_slice(b"}\n");
     }

@@ -1,17 +1,26 @@
 //! By what everyone may know a lease.
 
+use sha1::{Digest as _, Sha1};
+
 use crate::engine::lease::{LeaseId, LockValue};
-use crate::node::redis::sha1;
 
 /// Which lease stands by what a node holds. After a revocation it is the same.
 pub fn lease_id(stored: &[u8]) -> LeaseId {
     LockValue::revoked_lease(stored).unwrap_or_else(|| {
-        let hash = sha1(&String::from_utf8_lossy(stored));
-        LeaseId::parse(&hash[..16]).expect("hex digits")
+        let hash = Sha1::digest(String::from_utf8_lossy(stored).as_bytes());
+        LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
     })
 }
 
 /// What stands for a lease when it has been revoked.
 pub(super) fn revoked(value: &LockValue) -> LockValue {
     value.revoked(lease_id(value.as_str().as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn it_is_the_head_of_the_sha1_as_the_nodes_compute_it() {
+        assert_eq!(super::lease_id(b"abc").to_string(), "a9993e364706816a");
+    }
 }
