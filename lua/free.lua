@@ -20,9 +20,14 @@ local count, sender, silent = #keys, args[1], tonumber(args[2])
 local found = try('MGET', unpack(keys))
 -- A key that this user may not touch, for example.
 if found.err then return {err = 'UNCHANGED ' .. found.err} end
-local ours = {}
+-- Nearly always all of them are, and need no list of their own.
+local ours = keys
 for i = 1, count do
-  if found[i] == args[i + 2] then ours[#ours + 1] = keys[i] end
+  if found[i] ~= args[i + 2] then
+    if ours == keys then ours = {unpack(keys, 1, i - 1)} end
+  elseif ours ~= keys then
+    ours[#ours + 1] = keys[i]
+  end
 end
 local deleted = 0
 if #ours > 0 then deleted = try('DEL', unpack(ours)) end

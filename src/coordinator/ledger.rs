@@ -131,6 +131,11 @@ impl Ledger {
         }
     }
 
+    /// Whether any lease of a name is remembered.
+    pub(super) fn knows(&self, name: &LockName) -> bool {
+        self.entries().contains(name)
+    }
+
     /// The lease of a name that the nodes were seen to hold a moment ago, and its end.
     pub(super) fn hint(&self, name: &LockName, now: Instant) -> Option<(LockValue, Instant)> {
         let entries = self.entries();

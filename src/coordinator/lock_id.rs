@@ -169,7 +169,8 @@ impl LockId {
             }
         }
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        let mut text = format!("{FORMAT}{version}_");
+        let mut text = String::with_capacity(8 + bytes.len() * 4 / 3);
+        text.extend([FORMAT, version, "_"]);
         URL_SAFE_NO_PAD.encode_string(bytes, &mut text);
         text
     }

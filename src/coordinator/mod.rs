@@ -50,6 +50,7 @@ pub mod watch;
 use acquire::grant::Grant;
 use acquire::line::WaitingRoom;
 use acquire::spec::{AcquireFailure, AcquireSpec};
+use acquire::to_the_end::to_the_end;
 use company::Company;
 use history::History;
 use ledger::Ledger;
@@ -188,14 +189,13 @@ impl Coordinator {
         }
     }
 
-    /// Takes a lock. The work goes on in a task of its own, so that dropping the future drops nothing half done: an attempt
-    /// whose caller is gone is given up.
+    /// Takes a lock. To drop the future drops nothing half done: an attempt whose caller is gone is given up.
     pub async fn acquire(self: &Arc<Self>, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
         if self.draining.is_cancelled() {
             return Err(AcquireFailure::Draining);
         }
         let (answer, answered) = oneshot::channel();
-        self.tasks.spawn(acquire::run(self.clone(), spec, answer));
+        to_the_end(&self.tasks, Box::pin(acquire::run(self.clone(), spec, answer))).await;
         answered.await.unwrap_or(Err(AcquireFailure::Draining))
     }
 
@@ -204,7 +204,7 @@ impl Coordinator {
         self.waiting.view(name).before
     }
 
-    /// The same in the caller's own task; who drops the other end of `answer` gives it up.
+    /// The same as [`Self::acquire`] for who awaits it to its end; who drops the other end of `answer` gives it up.
     pub fn try_until_answered(
         self: Arc<Self>,
         spec: AcquireSpec,

@@ -122,6 +122,10 @@ fn check_text(text: &str, max_bytes: usize) -> Result<(), TextError> {
     if text.len() > max_bytes {
         return Err(TextError::TooLong { bytes: text.len(), max_bytes });
     }
+    // Nearly always, and seen many bytes at a time.
+    if text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~')) {
+        return Ok(());
+    }
     match text.char_indices().find(|(_, character)| character.is_control()) {
         Some((at, character)) => Err(TextError::Forbidden { character, at }),
         None => Ok(()),

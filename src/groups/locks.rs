@@ -143,7 +143,7 @@ impl Groups {
         self.all.len() == 1 && self.routing.changes() == 0
     }
 
-    /// Takes a lock. The work goes on in a task of its own.
+    /// Takes a lock; see [`Coordinator::acquire`].
     pub async fn acquire(&self, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
         if self.is_one() {
             return self.all[0].keeper(&spec.name).acquire(spec).await;
@@ -152,7 +152,7 @@ impl Groups {
         Box::pin(self.acquire_wherever(spec)).await
     }
 
-    /// The same in the caller's own task; who drops the other end of `answer` gives it up.
+    /// The same for who awaits it to its end; who drops the other end of `answer` gives it up.
     pub async fn try_until_answered(&self, spec: AcquireSpec, mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>) {
         if self.is_one() {
             return self.all[0].keeper(&spec.name).clone().try_until_answered(spec, answer).await;
@@ -160,7 +160,7 @@ impl Groups {
         tokio::select! {
             biased;
             () = answer.closed() => {}
-            // In a task of its own, which cleans up when this is dropped. A grant that comes back because its caller is gone is dropped here, and so released.
+            // It cleans up when it is dropped. A grant that comes back because its caller is gone is dropped here, and so released.
             outcome = Box::pin(self.acquire_wherever(spec)) => drop(answer.send(outcome)),
         }
     }
@@ -249,8 +249,8 @@ impl Groups {
             Where::In(coordinator) => coordinator.release_and_keep(id, keep_for).await,
             Where::Moving { from, to, .. } => {
                 // First where nobody can have it without the other half.
-                let second = to.release_and_keep(id, keep_for).await;
-                both::either(from.release_and_keep(id, keep_for).await, second)
+                let second = Box::pin(to.release_and_keep(id, keep_for)).await;
+                both::either(Box::pin(from.release_and_keep(id, keep_for)).await, second)
             }
         })
     }

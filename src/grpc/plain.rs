@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use prost::Message;
 use tonic::Status;
@@ -62,7 +62,8 @@ where
 }
 
 fn encoding<B>(request: &Request<B>) -> Option<&HeaderValue> {
-    request.headers().get("grpc-encoding")
+    static ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
+    request.headers().get(&ENCODING)
 }
 
 /// All of a body, if it may be a message that is neither compressed nor long.

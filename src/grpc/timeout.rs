@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+static TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
 /// The time that the client gives a call.
 pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
-    grpc_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
+    grpc_timeout(headers.get(&TIMEOUT)?.to_str().ok()?)
 }
 
 /// At most eight digits and a unit, as the gRPC specification says.

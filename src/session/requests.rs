@@ -136,10 +136,11 @@ impl Session {
             return self.tell(What::Released(lease, Released::Released));
         }
         let keep_for = asked.map(|(_, keep_for)| keep_for);
+        let at = asked.map_or_else(|| self.coordinator.now(), |(asked, _)| asked.received);
         let asked = asked.map(|(asked, _)| self.counted(Rpc::Release, asked));
-        let (coordinator, claim, at) = (self.coordinator.clone(), self.claim.clone(), self.coordinator.now());
-        let sessions = self.sessions.clone();
+        let (sessions, claim) = (self.sessions.clone(), self.claim.clone());
         self.work.push(Box::pin(async move {
+            let coordinator = &sessions.coordinator;
             let answer = match keep_for {
                 Some(keep_for) => coordinator.release_and_keep(&kept.id, keep_for).await,
                 None => sessions.turns.release(&**coordinator.env(), Box::pin(coordinator.release_what_stands(&kept.id))).await,

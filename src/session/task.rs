@@ -17,6 +17,9 @@ use super::{
     Sessions, Successor, What,
 };
 
+/// The alarm is heard only when nothing else happens: a busy session looks at the clock after so many events.
+const LOOK_AFTER: u32 = 16;
+
 impl Session {
     pub(super) fn new(
         sessions: &Arc<Sessions>,
@@ -55,6 +58,7 @@ impl Session {
     }
 
     pub(super) async fn run(mut self) {
+        let mut unlooked = 0;
         while !self.is_over() {
             match self.next().await {
                 Event::Done(done) => {
@@ -68,9 +72,13 @@ impl Session {
                 Event::ReaderChanged if self.desk.state().reader_is_gone => self.on_broken(),
                 Event::ReaderChanged => self.look_at_revoked(),
                 Event::Drain => self.on_drain(),
-                Event::Time => self.alarm = Alarm::default(),
+                Event::Time => (self.alarm, unlooked) = (Alarm::default(), LOOK_AFTER),
             }
-            self.look_after_leases();
+            unlooked += 1;
+            if unlooked >= LOOK_AFTER {
+                self.look_after_leases();
+                unlooked = 0;
+            }
         }
         if let Phase::Ending(end) = self.phase {
             self.desk.end(end);

@@ -1,4 +1,4 @@
-//! Taking a lock: one task for each caller, one ballot for each try.
+//! Taking a lock: one future for each caller, one ballot for each try.
 
 use std::sync::Arc;
 
@@ -23,6 +23,7 @@ pub mod line;
 mod mark;
 mod slots;
 pub mod spec;
+pub(super) mod to_the_end;
 mod told;
 mod wait;
 
@@ -78,7 +79,8 @@ fn hint(coordinator: &Coordinator, spec: &AcquireSpec) -> Option<AcquireFailure>
     if spec.slots > 1 {
         return None;
     }
-    let now = coordinator.env.now();
+    // Most names are free, and the clock takes longer to read.
+    let now = coordinator.ledger.knows(&spec.name).then(|| coordinator.env.now())?;
     let (value, ends) = coordinator.ledger.hint(&spec.name, now)?;
     // The retry of a request takes the place of its first attempt.
     if request_hash(spec).is_some_and(|request| value.is_of(request)) {
