@@ -147,3 +147,16 @@ fn not_there(why: &str) -> NoQuorum {
     let said = format!("the lock is on its way to another group of nodes, and does not stand there yet: {why}");
     super::by_the_table(said)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_was_not_held_only_if_both_groups_say_so() {
+        let silent = || Err(not_there("silent"));
+        assert_eq!(either(Ok(Released::NotHeld), silent()), silent());
+        assert_eq!(either(silent(), Ok(Released::NotHeld)), silent());
+        assert_eq!(either(Ok(Released::NotHeld), Ok(Released::Released)), Ok(Released::Released));
+    }
+}
