@@ -34,6 +34,7 @@ mod chosen {
         ("move-ends-early", "the group that had the names is not asked any more while leases of before are valid"),
         ("moving-lease-stays-behind", "a renewal does not take the lease to the group that gets its name"),
         ("checked-lease-stays-behind", "a check tells of time that a lease has only where its name was"),
+        ("rest-of-a-bundle-stays-behind", "where one name of a lease is lost, the others are adopted in the old group only"),
         ("second-look-denies", "a release that is made again by a new table takes its own work for a loss"),
         ("who-forgot-denies", "a node that is about to be taught a lease counts against it"),
         ("who-forgot-calls-it-free", "a lock is told as free by a node that is about to be taught it"),

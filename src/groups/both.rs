@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, Locks};
-use crate::coordinator::acquire::spec::{AcquireFailure, AcquireSpec};
+use crate::coordinator::acquire::spec::{AcquireFailure, AcquireSpec, Demand};
 use crate::coordinator::history::Witness;
-use crate::coordinator::lease::{Lease, Released};
+use crate::coordinator::lease::several::all_stand;
+use crate::coordinator::lease::{Adoption, Lease, Released};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum, NodeWord};
 use crate::engine::fencing::Token;
@@ -108,6 +110,32 @@ pub(super) async fn follow(
             _ => Err(not_there("it took too long")),
         },
     }
+}
+
+/// Each lock by itself. Where one is lost, the others are its holder's for a time still: with their old values in the new group, the session that had them
+/// would free them there.
+pub(super) async fn adopt(
+    from: &Arc<Coordinator>,
+    to: &Arc<Coordinator>,
+    adoption: &mut Adoption,
+    received: Instant,
+) -> Result<Lease, NoQuorum> {
+    let Some(mut parts) = adoption.parts().filter(|_| !mutant!("rest-of-a-bundle-stays-behind")) else {
+        return adopt_one(from, to, adoption, received).await;
+    };
+    let leases = join_all(parts.iter_mut().map(|part| adopt_one(from, to, part, received))).await;
+    adoption.becomes(parts);
+    all_stand(leases)
+}
+
+async fn adopt_one(
+    from: &Arc<Coordinator>,
+    to: &Arc<Coordinator>,
+    adoption: &mut Adoption,
+    received: Instant,
+) -> Result<Lease, NoQuorum> {
+    let lease = from.adopt(adoption, Demand { received, is_half: true }).await?;
+    follow(lease, from, to, &adoption.new, &adoption.old, adoption.ttl, received).await
 }
 
 /// A holder is about to be told how long its lease lasts where it was. That may come of a renewal which did not reach where it will be.

@@ -236,10 +236,7 @@ impl Groups {
         let name = adoption.old.name.clone();
         wherever!(self, &name, place => match place {
             Where::In(coordinator) => coordinator.adopt(adoption, received).await,
-            Where::Moving { from, to, .. } => match from.adopt(adoption, Demand { received, is_half: true }).await {
-                Ok(lease) => both::follow(lease, from, to, &adoption.new, &adoption.old, adoption.ttl, received).await,
-                Err(no_quorum) => Err(no_quorum),
-            },
+            Where::Moving { from, to, .. } => both::adopt(from, to, adoption, received).await,
         })
     }
 

@@ -1,10 +1,16 @@
 //! When a move may begin, and what holders hear meanwhile: protocol section 12.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use redlockd::coordinator::lease::Released;
-use redlockd::engine::lease::Ttl;
+use redlockd::coordinator::revoke::Manner;
+use redlockd::engine::lease::{LockName, Ttl};
 use redlockd::engine::routes::DEFAULT;
 
 use crate::stage::{SIZE, Stage, Story, boxed};
+use crate::world::client::{Client, Outcome};
+use crate::world::proxy::Want;
 use crate::world::{EU, Size};
 
 const LONGEST_MS: u64 = 3_000;
@@ -16,6 +22,8 @@ pub fn stories() -> Vec<Story> {
         Story { name: "there and back", size, tell: |stage| boxed(there_and_back(stage)) },
         Story { name: "released by two tables", size, tell: |stage| boxed(released_by_two_tables(stage)) },
         Story { name: "checked on its way", size, tell: |stage| boxed(checked_on_its_way(stage)) },
+        Story { name: "adopted in part", size, tell: |stage| boxed(adopted_in_part(stage, false)) },
+        Story { name: "adopted in part, in one group", size, tell: |stage| boxed(adopted_in_part(stage, true)) },
     ]
 }
 
@@ -76,4 +84,27 @@ async fn checked_on_its_way(stage: Stage) {
     stage.expects("time for ann", left.is_some_and(|left| left.as_millis() > 2_500));
     stage.wait(2_000).await;
     stage.expects("no lock for bob", stage.takes("bob", 1, LONGEST_MS).await.is_none());
+}
+
+/// One of Ann's two names was revoked, which she learns by an adoption, with the time that she has left. Then her old session ends, and the move.
+async fn adopted_in_part(stage: Stage, new_group_is_full: bool) {
+    stage.votes(0, 3).await;
+    stage.expects("the move", stage.begins(0, "orders/", EU).await);
+    stage.wait(2_500).await;
+    let (ann, revoked) = (Arc::new(Client::new(&stage.world, "ann", 0)), LockName::new("orders/43").unwrap());
+    let both = Want { more: vec![revoked.clone()], ..ann.want("orders/42", LONGEST_MS, Duration::ZERO) };
+    let Outcome::Held(held) = ann.acquire(0, &both, Duration::from_secs(1), None).await else {
+        return stage.expects("ann's locks", false);
+    };
+    let (groups, id) = (stage.world.proxy(0).coordinator.clone(), &held.granted.id);
+    stage.expects("the revocation", groups.revoke(&revoked, None, Manner::RunsOut).await.is_ok());
+    (4..7).for_each(|site| stage.is_full(site, new_group_is_full));
+    let told = groups.adopt(&mut groups.adoption(id.clone(), both.ttl, 1), groups.now()).await;
+    let has_time = told.ok().filter(|lease| !lease.held).map(|lease| lease.validity.is_some());
+    stage.expects("time for ann if both groups keep it", has_time == Some(!new_group_is_full));
+    if !new_group_is_full {
+        drop(groups.release_what_stands(id).await);
+        stage.wait(2_000).await;
+        stage.expects("no lock for bob", stage.takes("bob", 1, LONGEST_MS).await.is_none());
+    }
 }

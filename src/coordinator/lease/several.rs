@@ -15,9 +15,9 @@ pub(crate) fn all_stand(leases: Vec<Result<Lease, NoQuorum>>) -> Result<Lease, N
         }
     }
     match (all, unknown) {
-        // What is lost is lost, whatever the others are.
         (Some(all), None) => Ok(all),
-        (Some(all), Some(_)) if !all.held => Ok(all),
+        // What is lost is lost, whatever the others are. For how long these stand is not known.
+        (Some(all), Some(_)) if !all.held => Ok(Lease { validity: None, ..all }),
         (_, Some(no_quorum)) => Err(no_quorum),
         (None, None) => unreachable!("a lease has a lock"),
     }
