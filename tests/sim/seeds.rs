@@ -317,14 +317,13 @@ mod mutants {
 
     /// Those that few runs catch, with the seed of one that did. It is tried first, to save time; where it catches nothing any more, all
     /// others are.
-    const RARE: [(&str, u64); 7] = [
-        ("any-table-is-accepted", 91),
-        ("error-is-refusal", 177),
+    const RARE: [(&str, u64); 6] = [
+        ("any-table-is-accepted", 11),
+        ("error-is-refusal", 52),
         ("kept-without-drift", 77),
         ("run-id-of-the-counter-ignored", 46),
         ("release-is-not-sent-again", 45),
-        ("drift-of-the-wait-ignored", 28),
-        ("revoked-lease-goes-on", 25),
+        ("drift-of-the-wait-ignored", 35),
     ];
 
     /// Those that do harm only while names move.
