@@ -163,6 +163,18 @@ mod chosen {
         ("retry-waits-in-queue", "a retry waits behind callers that wait for its own earlier attempt"),
         ("holder-waits-for-writer", "a caller that shares a key waits for a writer that waits for it"),
         ("lost-table-is-not-restored", "configured prefixes stay unavailable after a total data loss"),
+        ("either-half-commits", "two competing removals each commit on half of an even-sized list"),
+        ("recovering-node-commits", "a node that stored a competing removal completes the commit of the other one"),
+        ("hold-without-drift", "a long hold ends early on nodes with fast clocks"),
+        ("hold-is-reported-as-validity", "a check promises more time than a quarantine covers"),
+        ("hold-tombstone-expires", "a resync restores a cancelled hold after its lease's tombstone has expired"),
+        ("hold-index-is-not-resynced", "a rolling restart makes a hold invisible to later copies"),
+        ("holds-are-not-repaired", "a node keeps a cancelled hold, or lacks a current one"),
+        ("quarantine-drops-holds", "nodes that lost their data outvote the one that kept a hold"),
+        ("list-change-drops-holds", "two removals leave a hold without a quorum"),
+        ("holds-stay-behind", "a migration commits without the holds of its prefix"),
+        ("hold-skips-the-destination", "a hold that is granted late in a migration is missing after it"),
+        ("stale-holds-move-back", "a cancelled hold returns when its prefix moves back"),
     ];
 
     const NONE: usize = usize::MAX;
@@ -226,7 +238,8 @@ mod chosen {
             ),
             ("renewal-shortens", "if left >= 0 and left < tonumber(ttl) then", "if left >= 0 then"),
             ("repair-ignores-tombstones", "if not has_ended(key, value) and call", "if call"),
-            ("late-copy-is-accepted", "not string.find(record, ' routes=%S*[~^!+]') or ", ""),
+            ("late-copy-is-accepted", "not is_migrating() or ", ""),
+            ("hold-tombstone-expires", "if hold_ms then", "if false then"),
             ("retry-replaces-higher-attempt", "attempt > stored_attempt", "attempt ~= stored_attempt"),
         ];
         let mut changed = texts;

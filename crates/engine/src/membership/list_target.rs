@@ -67,7 +67,9 @@ impl MembershipView {
         for (name, node) in
             stored.iter().filter(|name| self.is_reachable(name)).filter_map(|name| Some((name, self.index_of(name)?)))
         {
-            let is_current = self.is_intact(node) && !self.clocks.is_untrusted(node) && self.nodes[node].pins == self.pins;
+            let known = &self.nodes[node];
+            let is_current =
+                self.is_intact(node) && !self.clocks.is_untrusted(node) && known.pins == self.pins && !known.is_uncommitted;
             match self.record(node).filter(|record| is_current && is_same(stored, &record.nodes)) {
                 Some(record) => {
                     let age_ms = self.nodes[node].node_ms.saturating_sub(record.listed_ms);

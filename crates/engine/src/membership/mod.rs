@@ -151,6 +151,8 @@ struct NodeMembership {
     record_state: MembershipRecordState,
     /// The pinned settings in the node's record.
     pins: PinnedSettings,
+    /// Whether the node's record has the field that marks its node list as not yet committed.
+    is_uncommitted: bool,
     /// The node's clock in its last reply, in Unix milliseconds.
     node_ms: u64,
     last_reply_at: Duration,
@@ -276,6 +278,7 @@ impl MembershipView {
             text: "".into(),
             record_state: MembershipRecordState::Unread,
             pins: PinnedSettings::default(),
+            is_uncommitted: false,
             node_ms: 0,
             last_reply_at: Duration::ZERO,
             recorded_ids: vec![(IncarnationId::NONE, Duration::MAX); nodes],
@@ -393,6 +396,7 @@ impl MembershipView {
     fn on_record(&mut self, node: NodeIndex, text: &str, now: Duration) {
         let known = &mut self.nodes[node];
         (known.text, known.pins) = (text.into(), PinnedSettings::parse(text));
+        known.is_uncommitted = stored_list::is_marked_uncommitted(text);
         let record = MembershipRecord::parse(text);
         if let (MembershipRecordState::Record(old), Some(new)) = (&known.record_state, &record)
             && old.replid != new.replid
@@ -497,7 +501,12 @@ impl MembershipView {
                 VoteStatus::Unread => known.superseded_since,
                 _ => None,
             };
-            let is_stored = |new: MembershipRecord| self.record(node) == Some(&new) && self.nodes[node].pins == self.pins;
+            let is_stored = |new: MembershipRecord| {
+                let known = &self.nodes[node];
+                self.record(node) == Some(&new)
+                    && known.pins == self.pins
+                    && known.is_uncommitted == self.needs_mark(node, &new)
+            };
             self.nodes[node].settled = match self.record(node) {
                 _ if !self.list_quorum().includes(node) => self.non_member_record(node).is_none_or(is_stored),
                 Some(record) if status == VoteStatus::Votes => is_stored(self.updated_record(node, record)),

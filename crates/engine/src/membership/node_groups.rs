@@ -128,7 +128,7 @@ impl MembershipView {
         let node = self.index_of(self.lists.current.names.iter().min()?)?;
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
-        let new = self.pins.write_into(&MembershipRecord { routes: next.clone(), ..record.clone() });
+        let new = self.record_text(node, &MembershipRecord { routes: next.clone(), ..record.clone() });
         let can_decide = known.reachable && self.vote(node).is_some() && *record.routes == *present;
         can_decide.then(|| (node, MembershipRecordChange { expected: known.text.clone(), new, lift: None }))
     }

@@ -30,6 +30,14 @@ pub struct FencingCounterHandoff {
     pub nodes: NodeSet,
     incarnations: VoteTally<()>,
     began: Duration,
+    quorum: Quorum,
+}
+
+impl FencingCounterHandoff {
+    /// Returns the rule of the list that is about to be replaced.
+    pub fn quorum(&self) -> Quorum {
+        self.quorum
+    }
 }
 
 impl MembershipView {
@@ -92,7 +100,7 @@ impl MembershipView {
     /// their records serve as proof of membership.
     pub fn begin_handoff(&mut self) -> Option<FencingCounterHandoff> {
         let stored = self.list_awaiting_handoff()?;
-        let quorum = Quorum::of(stored.nodes.len())?;
+        let quorum = Quorum::over(0, stored.nodes.len(), self.cluster.nodes.iter().map(|name| stored.nodes.contains(name)))?;
         let is_intact = |(node, record): &(NodeIndex, &MembershipRecord)| {
             self.nodes[*node].reachable
                 && stored.nodes.contains(&self.cluster.nodes[*node])
@@ -105,7 +113,7 @@ impl MembershipView {
             incarnations.record(node, (), self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 }));
         }
         let nodes = incarnations.voters(|()| true);
-        quorum.reached(nodes.count()).then(|| FencingCounterHandoff { nodes, incarnations, began: self.last_reply() })
+        quorum.reached(nodes.count()).then(|| FencingCounterHandoff { nodes, incarnations, began: self.last_reply(), quorum })
     }
 
     /// Records that the fencing counters have been copied to a quorum, so that the node list may

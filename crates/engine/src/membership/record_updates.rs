@@ -133,7 +133,7 @@ impl MembershipView {
         if self.clocks.has_unconfirmed_step(node) || known.replication.awaits_probe || !self.may_write(now) {
             return None;
         }
-        let new = self.pins.write_into(&self.desired_record(node, now, random)?);
+        let new = self.record_text(node, &self.desired_record(node, now, random)?);
         (new != known.text).then(|| MembershipRecordChange { expected: known.text.clone(), new, lift: None })
     }
 

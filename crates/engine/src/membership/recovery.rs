@@ -131,7 +131,7 @@ impl MembershipView {
         if is_unused && self.cluster.group.name.is_empty() && new.routes.is_empty() {
             new.routes.clone_from(&self.cluster.group.first);
         }
-        let new = self.pins.write_into(&new);
+        let new = self.record_text(node, &new);
         Some(MembershipRecordChange { expected: known.text.clone(), new, lift: block_end })
     }
 

@@ -13,6 +13,19 @@ use crate::membership_record::{MembershipRecord, STANDBY};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch, is_same};
 
+/// The field of a membership record whose node list was not committed when the record was written.
+const UNCOMMITTED_FIELD: &str = " uncommitted=1";
+
+/// Returns whether the text of a membership record has [`UNCOMMITTED_FIELD`].
+pub(super) fn is_marked_uncommitted(record: &str) -> bool {
+    record.split_once(" nodes=").is_some_and(|(fields, _)| fields.contains(UNCOMMITTED_FIELD))
+}
+
+/// Returns whether a record starts a recovery from data loss, and so replaces an unknown record.
+fn is_recovering(record: &MembershipRecord) -> bool {
+    record.joining.is_some() && record.before.is_empty()
+}
+
 /// A node list, and the rule for counting votes over it.
 #[derive(Clone, Debug)]
 pub(super) struct NodeList {
@@ -151,7 +164,14 @@ impl MembershipView {
             let has_joined = same.clone().any(|(_, record)| record.joining.is_none());
             // Two lists can both have a quorum only if the configuration mixes two clusters.
             let recency = if has_quorum { 0 } else { -self.youngest_age_ms(names) };
-            (has_quorum, has_joined, recency, count, is_same(names, &self.lists.current.names))
+            (
+                has_quorum,
+                has_quorum && self.shows_commit(names),
+                has_joined,
+                recency,
+                count,
+                is_same(names, &self.lists.current.names),
+            )
         };
         let best = self.compatible_records().map(|(_, record)| &record.nodes[..]).max_by_key(rank)?;
         let age_ms = self.youngest_age_ms(best);
@@ -213,17 +233,50 @@ impl MembershipView {
         let changed = self.records().filter(|(_, record)| is_same(names, &record.nodes));
         // A node that joined after the change has no previous list.
         let Some(before) = self.list_before(names) else { return false };
-        let on_previous = changed.filter(|(node, _)| before.contains(&self.cluster.nodes[*node]));
-        let ages: Vec<u64> =
-            on_previous.map(|(node, record)| self.nodes[node].node_ms.saturating_sub(record.listed_ms)).collect();
-        // Half of the previous list is not enough if the other half stores a competing change.
         let has_rival = self.records().any(|(node, record)| {
             record.nodes.contains(&self.cluster.nodes[node])
                 && is_same(before, &record.before)
                 && !is_same(names, &record.nodes)
                 && before.contains(&self.cluster.nodes[node])
         });
-        reconfiguration::is_committed(before, &ages, if has_rival { u64::MAX } else { self.longest_ms() })
+        // The other half of the previous list may store a competing change. Only the half with the
+        // first node by name can therefore be the first to commit.
+        let has_first_node = before.iter().min().and_then(|first| self.record(self.index_of(first)?));
+        let has_first_node = has_first_node.is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
+        let is_decided = has_first_node || self.shows_commit(names);
+        let half_counts = has_first_node || ((is_decided || mutant!("either-half-commits")) && !has_rival);
+        // A recovering node may have been in that half. Its quarantine outlasts the other list's leases.
+        let counts = |record: &MembershipRecord| is_decided || !is_recovering(record) || mutant!("recovering-node-commits");
+        let on_previous = changed.filter(|(node, record)| before.contains(&self.cluster.nodes[*node]) && counts(record));
+        let ages: Vec<u64> =
+            on_previous.map(|(node, record)| self.nodes[node].node_ms.saturating_sub(record.listed_ms)).collect();
+        reconfiguration::is_committed(before, &ages, if half_counts { self.longest_ms() } else { u64::MAX })
+    }
+
+    /// Returns whether a record shows that some proxy has seen the list `names` committed. Older
+    /// proxies do not mark uncommitted lists, so their records always do.
+    fn shows_commit(&self, names: &[Arc<str>]) -> bool {
+        self.records()
+            .any(|(node, record)| is_same(names, &record.nodes) && !self.nodes[node].is_uncommitted && !is_recovering(record))
+    }
+
+    /// Returns whether `new`, the next record of `node`, must be marked as uncommitted.
+    pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
+        let is_changed = self.record(node).is_some_and(|record| !is_same(&record.nodes, &new.nodes));
+        let is_committed = self.lists.is_committed && is_same(&self.lists.current.names, &new.nodes);
+        // Only an even-sized list has two halves.
+        let can_split = !new.before.is_empty() && new.before.len().is_multiple_of(2);
+        can_split && !is_committed && (is_changed || self.nodes[node].is_uncommitted)
+    }
+
+    /// Returns the text that stores `new` as the record of `node`, with the pinned settings.
+    pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
+        let text = self.pins.write_into(new);
+        if self.needs_mark(node, new) {
+            text.replacen(" nodes=", &format!("{UNCOMMITTED_FIELD} nodes="), 1).into()
+        } else {
+            text
+        }
     }
 
     /// Returns whether the current list may get votes.

@@ -487,6 +487,50 @@ fn a_list_without_one_node_is_written_and_then_counts() {
     assert_eq!(before.members.quorum().listed(), 4);
 }
 
+/// Starts the removal of `removed` from the list a, b, c, d, and cuts the proxy off from all nodes but
+/// `half` once these store the new list.
+fn removal_on_half(removed: &str, half: [&str; 2]) -> TestCluster {
+    let names: Vec<&str> = NAMES[..4].iter().copied().filter(|name| *name != removed).collect();
+    let mut world = TestCluster::of(cluster(&names), &format_1_record(RUN).replace(",e", ""));
+    world.settle();
+    world.members.on_unused_settings(SettingFlags { nodes: true, max_ttl: false });
+    let half = half.map(|name| names.iter().position(|listed| *listed == name).unwrap());
+    for round in 0..9 {
+        half.iter().for_each(|node| _ = world.batch(*node));
+        if round == 2 {
+            (0..3).filter(|node| !half.contains(node)).for_each(|node| world.members.on_lost(node, world.now));
+        }
+        world.advance(if round > 2 { quarantine() } else { Duration::ZERO });
+        world.members.review();
+    }
+    assert!(half.iter().all(|node| world.record(*node).before.len() == 4));
+    world
+}
+
+fn has_quorum(world: &TestCluster) -> bool {
+    let quorum = world.members.quorum();
+    quorum.reached(world.members.voters_in(quorum).count())
+}
+
+#[test]
+fn only_one_of_two_competing_removals_commits_on_half_of_the_list() {
+    assert!(has_quorum(&removal_on_half("b", ["a", "d"])), "this half has the first node");
+    assert!(!has_quorum(&removal_on_half("a", ["b", "c"])), "nodes a and d may grant under the other list");
+}
+
+#[test]
+fn a_committed_list_serves_a_new_proxy_without_the_first_node() {
+    let mut world = removal_on_half("a", ["b", "c"]);
+    world.members.on_reachable(2);
+    assert_eq!(world.settle(), [true; 3]);
+    let mut restarted = TestCluster::of(cluster(&NAMES[1..4]), "");
+    (restarted.texts, restarted.clocks_us) = (world.texts, world.clocks_us);
+    restarted.members.on_lost(2, restarted.now);
+    restarted.advance(2 * quarantine());
+    (0..4).for_each(|round| _ = restarted.batch(round % 2));
+    assert!(has_quorum(&restarted));
+}
+
 #[test]
 fn an_unreadable_record_is_not_overwritten() {
     let mut world = TestCluster::new("redlockd/9 something new nodes=a");
