@@ -36,7 +36,9 @@ operations.d = function(key, line, ms, before)
     local known = read(key) or before ~= '' and read(before) or ''
     line = line .. (string.match(known, '\n.*') or '')
   end
-  call('SET', key, line, 'PX', ms)
+  -- The metadata of a long hold must outlast the renewals of its lease.
+  local left = math.max(call('PTTL', key), before ~= '' and before ~= key and call('PTTL', before) or 0)
+  call('SET', key, line, 'PX', math.max(tonumber(ms), left))
   if before ~= '' then call('SET', key .. ':renewed', ms, 'PX', ms) end
   return 1
 end

@@ -14,8 +14,12 @@
 -- This is a script because the comparison and the write must be atomic. Safe to repeat.
 
 -- Prefixes are percent-encoded in the table, so these characters only appear as migration phases.
+local function is_migrating()
+  return string.find(record, ' routes=%S*[~^!+]')
+end
+
 local function refuses_copy(key, value)
-  return not string.find(record, ' routes=%S*[~^!+]') or has_ended(key, value)
+  return not is_migrating() or has_ended(key, value)
 end
 
 arity.q = 4

@@ -2,34 +2,46 @@
 -- although some node may still store it. `tombstone.rs` describes the members.
 --
 -- KEYS   the tombstone key
--- ARGV   e: the members, separated by spaces, and their TTL in ms
+-- ARGV   e: the members, separated by spaces, their TTL in ms, and the lock key if there is only one
 --        f: the number of members to skip, starting with the one that expires last
 -- Reply  e: 1
 --        f: {member, ms, member, ms, ..}, which is empty after the last page
 --
 -- The key is a sorted set, scored with each member's expiry on this node's clock. A Redis user
--- without sorted set commands stores and reads no tombstones.
+-- without sorted set commands stores and reads no tombstones. The tombstone of a long hold is also
+-- stored in the hold index, until the hold would have ended.
 --
 -- This is a script so that the set expires with its last member. Safe to repeat.
 
 local tombstone_key, max_tombstones, tombstone_page_size = 'redlockd:ended', 100000, 500
+local hold_index_key = 'redlockd:holds'
+
+local function lease_hash(key, value)
+  return string.sub(redis.sha1hex(string.sub(nonce_of(value), 1, 24) .. key), 1, 32)
+end
 
 -- Returns whether a tombstone forbids restoring or copying `value`. A delayed write can carry an
 -- earlier version than the one in the tombstone, so the next three versions are checked too.
-local function has_ended(key, value)
-  local count = try('ZCARD', tombstone_key)
+local function has_tombstone(set, key, value)
+  local count = try('ZCARD', set)
   if type(count) ~= 'number' or count == 0 then return false end
-  local nonce = nonce_of(value)
-  local hash = string.sub(redis.sha1hex(string.sub(nonce, 1, 24) .. key), 1, 32)
-  local members = {'c' .. hash, 'd' .. hash}
-  for later = 0, 3 do
-    local version = (tonumber(string.sub(nonce, 25), 16) + later) % 4294967296
-    members[#members + 1] = string.format('r%s%04x%04x', hash, math.floor(version / 65536), version % 65536)
+  local hash = lease_hash(key, value)
+  local members = {'d' .. hash}
+  if is_active(value) then
+    members[2] = 'c' .. hash
+    for later = 0, 3 do
+      local version = (tonumber(string.sub(nonce_of(value), 25), 16) + later) % 4294967296
+      members[#members + 1] = string.format('r%s%04x%04x', hash, math.floor(version / 65536), version % 65536)
+    end
   end
   for _, member in ipairs(members) do
-    if type(try('ZSCORE', tombstone_key, member)) == 'string' then return true end
+    if type(try('ZSCORE', set, member)) == 'string' then return true end
   end
   return false
+end
+
+local function has_ended(key, value)
+  return has_tombstone(tombstone_key, key, value) or has_tombstone(hold_index_key, key, value)
 end
 
 -- Returns whether an error means that this Redis user may not run a command or access a key.
@@ -38,7 +50,9 @@ local function is_denied(problem)
   return string.find(text, 'NOPERM', 1, true) or string.find(text, 'ACL', 1, true) or string.find(text, 'The user executing', 1, true)
 end
 
-local function add_tombstones(key, members, ms)
+local function add_tombstones(key, members, ms, lock_key)
+  local hold_ms = lock_key ~= '' and member_ttl(hold_index_key, 'h' .. string.sub(members, 2, 33) .. lock_key)
+  if hold_ms then call('ZADD', hold_index_key, now + hold_ms, members) end
   local ends = now + ms
   for member in string.gmatch(members, '%S+') do
     -- Moving a member to a page that a resync has already read would hide it from that resync.
@@ -54,9 +68,9 @@ local function add_tombstones(key, members, ms)
   end
 end
 
-arity.e = 2
-operations.e = function(key, members, ms)
-  local ok, problem = pcall(add_tombstones, key, members, ms)
+arity.e = 3
+operations.e = function(key, members, ms, lock_key)
+  local ok, problem = pcall(add_tombstones, key, members, ms, lock_key)
   if not ok and not is_denied(problem) then error(problem, 0) end
   return 1
 end

@@ -4,6 +4,7 @@
 //! permission takes effect immediately, even for open streams.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use redlockd_cluster::coordinator::history::{LeaseEvent, LeaseObserver};
@@ -207,6 +208,12 @@ impl CallerAuthorizer {
         let longest = self.identity().ok().flatten().and_then(|identity| identity.max_ttl);
         let within = |ttl: Ttl| longest.map_or(ttl, |longest| longest.min(ttl));
         TtlBounds { default: within(bounds.default), longest: within(bounds.longest) }
+    }
+
+    /// Returns the longest long hold that the caller's identity may request, if it has a limit.
+    pub(crate) fn max_hold(&self) -> Option<Duration> {
+        let identity = self.identity().ok().flatten()?;
+        identity.max_hold.or(identity.max_ttl.map(Ttl::as_duration))
     }
 
     /// Queues an audit entry that is attributed to this caller. Does nothing without an audit log.

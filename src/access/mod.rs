@@ -8,9 +8,11 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_engine::lease::Ttl;
+use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
 use redlockd_engine::permissions::{NamePatterns, Permission, PermissionSet};
 use sha2::{Digest, Sha256};
 use toml::Value;
@@ -37,6 +39,8 @@ pub struct Identity {
     /// The longest TTL that the identity may request. `None` means that only the proxy's limit
     /// applies.
     pub max_ttl: Option<Ttl>,
+    /// The longest long hold that the identity may request. `None` means that `max_ttl` applies.
+    max_hold: Option<Duration>,
     limits: IdentityLimits,
     certificates: NamePatterns,
     users: Vec<u32>,
@@ -180,6 +184,7 @@ impl AccessPolicy {
             "sessions" => identity.limits.sessions = Some(number(value)? as usize),
             "watches" => identity.limits.watches = Some(number(value)? as usize),
             "max_ttl" => identity.max_ttl = Some(ttl(value)?),
+            "max_hold" => identity.max_hold = Some(max_hold(value)?),
             "operate" => rights.operate = value.as_bool().ok_or("the value of `operate` must be true or false")?,
             "tokens" => string_list(value)?.iter().try_for_each(|text| self.add_token(text))?,
             "users" => {
@@ -193,7 +198,7 @@ impl AccessPolicy {
             }
             _ => {
                 return Err("unknown key; the valid keys are certificates, tokens, users, lock, see, force, operate, rate, \
-                 waiters, sessions, watches and max_ttl"
+                 waiters, sessions, watches, max_ttl and max_hold"
                     .to_owned());
             }
         }
@@ -263,6 +268,12 @@ fn ttl(value: &Value) -> Result<Ttl, String> {
     let duration = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
     let ttl = duration.and_then(|ttl| Ttl::from_millis(u64::try_from(ttl.as_millis()).ok()?, Ttl::LONGEST));
     ttl.ok_or_else(|| "the maximum TTL must be a duration from 10ms to 1h, such as \"1m\"".to_owned())
+}
+
+fn max_hold(value: &Value) -> Result<Duration, String> {
+    let duration = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
+    let duration = duration.filter(|duration| *duration <= MAX_HOLD_LIMIT);
+    duration.ok_or_else(|| "the maximum hold must be a duration of at most 400d, such as \"25h\"".to_owned())
 }
 
 fn string_list(value: &Value) -> Result<Vec<String>, String> {

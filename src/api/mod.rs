@@ -22,6 +22,7 @@ use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::TtlBounds;
+use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
 use redlockd_engine::permissions::Permission;
 use tokio::time::Instant;
 
@@ -31,6 +32,7 @@ use crate::proto;
 use crate::session::SessionManager;
 use crate::telemetry::otlp::Tracer;
 
+mod acquire_options;
 pub mod convert;
 pub mod error;
 pub mod field_error;
@@ -59,6 +61,7 @@ pub struct Api {
     sessions: Arc<SessionManager>,
     admission: Arc<AdmissionControl>,
     ttls: TtlBounds,
+    max_hold: Duration,
     rules: AccessRules,
     caller: CallerResourceUsage,
     /// Caller metadata that is common to all requests of this caller, such as the peer address.
@@ -84,7 +87,24 @@ impl Api {
     pub fn new(coordinator: Arc<NodeGroupRouter>, gate: Arc<AdmissionControl>, ttls: TtlBounds, rules: AccessRules) -> Self {
         let sessions = SessionManager::new(coordinator.clone(), gate.clone());
         let (caller, about, overviews) = (CallerResourceUsage::default(), Arc::default(), Arc::default());
-        Self { coordinator, sessions, admission: gate, ttls, rules, caller, caller_info: about, tracer: None, overviews }
+        let max_hold = DEFAULT_MAX_HOLD;
+        Self {
+            coordinator,
+            sessions,
+            admission: gate,
+            ttls,
+            max_hold,
+            rules,
+            caller,
+            caller_info: about,
+            tracer: None,
+            overviews,
+        }
+    }
+
+    /// Sets the longest long hold that a request may specify.
+    pub(crate) fn with_max_hold(self, max_hold: Duration) -> Self {
+        Self { max_hold, ..self }
     }
 
     /// Sets the tracer that samples requests. `None` disables tracing.
@@ -211,6 +231,7 @@ impl Api {
         &RequestContext { received, deadline, ref claim, ref trace }: &RequestContext,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
         let about = list_waits::caller_info(&message, &self.caller_info, claim)?;
+        let options = acquire_options::parse(&message, self.max_hold, claim, &self.coordinator)?;
         let mut spec =
             convert::acquire(message, about, &self.coordinator.clamp_ttls(claim.ttls(&self.ttls)), received, deadline)?;
         claim.may_all(Permission::Lock, spec.names())?;
@@ -219,17 +240,24 @@ impl Api {
         }
         spec.trace.clone_from(trace);
         spec.request.iter_mut().for_each(|(request_id, _)| claim.scope_request_id(request_id));
-        let ttl = spec.ttl;
+        let (ttl, requested) = (spec.ttl, (spec.slots == 1).then(|| spec.name.clone()));
         let outcome = if spec.about.takes_over {
             claim.may(Permission::Force, spec.name.as_str())?;
-            Box::pin(self.sessions.take_over(spec, claim)).await?
+            Box::pin(self.sessions.take_over_with_options(spec, options, claim)).await?
         } else {
-            self.coordinator.acquire(spec).await
+            self.coordinator.acquire_with_options(spec, options).await
         };
         let grant = match outcome {
             Ok(grant) => grant.with_observer(claim.clone()),
             Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
-                let contended = convert::contended(owner, retry_after, sharers, line, name.as_ref());
+                let mut contended = convert::contended(owner, retry_after, sharers, line, name.as_ref());
+                // The blocking name can be an ancestor that the caller may not see.
+                if let Some(blocking) = name.or(requested).filter(|_| !options.abandon)
+                    && self.coordinator.may_be_hold(&blocking, retry_after)
+                    && claim.visibility().is_none_or(|rights| rights.allow(Permission::See, blocking.as_str()))
+                {
+                    Box::pin(acquire_options::describe_hold(&self.coordinator, &blocking, &mut contended)).await;
+                }
                 let outcome = Some(proto::acquire_response::Outcome::Contended(contended));
                 return Ok(((proto::AcquireResponse { outcome }, None), RequestOutcome::Contended));
             }
@@ -238,7 +266,11 @@ impl Api {
         // Recompute the validity as late as possible.
         match grant.answer() {
             Some((validity, served_for)) => {
-                Ok(((convert::granted(&grant, validity, served_for), Some(grant)), RequestOutcome::Granted))
+                let mut response = convert::granted(&grant, validity, served_for);
+                if let Some(proto::acquire_response::Outcome::Granted(granted)) = &mut response.outcome {
+                    granted.hold_for = options.hold_for.map(proto::proto_duration);
+                }
+                Ok(((response, Some(grant)), RequestOutcome::Granted))
             }
             None => Err(AcquireFailure::TooLate { elapsed: self.coordinator.now() - received, ttl }.into()),
         }
@@ -253,7 +285,7 @@ impl Api {
     ) -> Result<proto::ReleaseResponse, ApiError> {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
-            let keep_for = convert::keep_for(message.keep_for, &self.ttls)?;
+            let keep_for = convert::keep_for_within(message.keep_for, &self.ttls, self.max_hold)?;
             if !keep_for.is_zero() && !id.supports_minimum_hold() {
                 return Err(field_error::invalid_field("keep_for", crate::session::KEEP_FOR_UNSUPPORTED).into());
             }
@@ -316,7 +348,11 @@ impl Api {
             let (holding, mut around) = (holding?, around?);
             around.above.take_if(|(above, _)| context.claim.may(Permission::See, above.as_str()).is_err());
             let outcome = if holding.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
-            let answer = convert::holding(holding, &around, waiters, queue.first);
+            let hold_left = self.coordinator.hold_left(&name, &holding);
+            let mut answer = convert::holding(holding, &around, waiters, queue.first);
+            if let Some(proto::get_response::State::Held(held)) = &mut answer.state {
+                held.hold_left = hold_left.map(proto::proto_duration);
+            }
             let answer = proto::GetResponse { total_waiters: queue.waiters.max(answer.waiters), ..answer };
             Ok((self.add_holder_metadata(&name, answer).await, outcome))
         };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _};
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::coordinator::acquire::request::CallerInfo;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::fencing::Token;
@@ -16,6 +17,7 @@ use redlockd_engine::renewal_schedule::RenewalBlocker;
 use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
+use super::acquire_options;
 use super::convert;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::invalid_field;
@@ -33,6 +35,8 @@ use crate::session::{
 };
 
 /// An item read from the client's side of a session stream.
+// Nearly every value is a message, so boxing it would only add an allocation.
+#[allow(clippy::large_enum_variant)]
 pub enum SessionStreamInput {
     /// A request message.
     Message(proto::SessionRequest),
@@ -60,26 +64,38 @@ impl Api {
         let (coordinator, ttls, stream_error) = (self.coordinator.clone(), self.ttls, StreamErrorSlot::default());
         let (error_slot, by, about, traces) =
             (stream_error.clone(), claim.clone(), self.caller_info.clone(), self.tracer.clone());
+        let max_hold = self.max_hold;
         let inbound = move |input| match input {
             SessionStreamInput::Message(message) => {
+                let options = match &message.message {
+                    Some(ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), .. })) => {
+                        acquire_options::parse(request, max_hold, &by, &coordinator)
+                    }
+                    _ => Ok(AcquireOptions::default()),
+                };
                 // The session shortens renewals and adoptions instead of rejecting them.
                 let is_acquire = matches!(message.message, Some(ClientMessage::Acquire(_)));
                 let ttls = if is_acquire { coordinator.clamp_ttls(by.ttls(&ttls)) } else { by.ttls(&ttls) };
-                let mut message = decode_message(message, (&by, &about), &ttls, coordinator.now());
+                let mut message = decode_message(message, (&by, &about), (&ttls, max_hold), coordinator.now());
+                let options = options.unwrap_or_else(|invalid| {
+                    message.request = ClientRequest::Invalid(invalid);
+                    AcquireOptions::default()
+                });
                 if let (Some(traces), ClientRequest::Acquire(spec, _)) = (&traces, &mut message.request) {
                     spec.trace = traces.trace_session_message(message.received);
                 }
-                ClientInput::Message(message)
+                (ClientInput::Message(message), options)
             }
-            SessionStreamInput::Ended => ClientInput::Ended,
+            SessionStreamInput::Ended => (ClientInput::Ended, AcquireOptions::default()),
             SessionStreamInput::Broken(why) => {
                 why.into_iter().for_each(|why| drop(error_slot.set(why)));
-                ClientInput::Broken
+                (ClientInput::Broken, AcquireOptions::default())
             }
         };
         let mut guard = self.admission.begin_request(Rpc::Session, received);
         let rate_check = guard.check_rate_limit(&claim.caller(&self.caller));
-        match rate_check.and_then(|()| self.sessions.open(input.map(inbound).boxed(), self.caller.clone(), claim)) {
+        match rate_check.and_then(|()| self.sessions.open_with_options(input.map(inbound).boxed(), self.caller.clone(), claim))
+        {
             Ok(outbox) => {
                 let coordinator = self.coordinator.clone();
                 let deadline = Box::pin(async move { coordinator.deadline(deadline).await });
@@ -97,15 +113,23 @@ impl Api {
 /// The credentials and caller metadata of a session's client.
 type MessageSender<'a> = (&'a CallerAuthorizer, &'a Arc<CallerInfo>);
 
-fn decode_message(message: proto::SessionRequest, sender: MessageSender<'_>, ttls: &TtlBounds, received: Instant) -> Message {
-    let request = request(message.message, sender, ttls, received).unwrap_or_else(ClientRequest::Invalid);
+/// The bounds for a TTL, and the longest long hold.
+type DurationLimits<'a> = (&'a TtlBounds, Duration);
+
+fn decode_message(
+    message: proto::SessionRequest,
+    sender: MessageSender<'_>,
+    limits: DurationLimits<'_>,
+    received: Instant,
+) -> Message {
+    let request = request(message.message, sender, limits, received).unwrap_or_else(ClientRequest::Invalid);
     Message { seq: message.seq, received, request }
 }
 
 fn request(
     message: Option<ClientMessage>,
     (claim, about): MessageSender<'_>,
-    ttls: &TtlBounds,
+    (ttls, longest_hold): DurationLimits<'_>,
     received: Instant,
 ) -> Result<ClientRequest, InvalidField> {
     Ok(match message {
@@ -141,7 +165,7 @@ fn request(
             max_hold: max_hold(adopt.max_hold)?,
         },
         Some(ClientMessage::Release(release)) => {
-            ClientRequest::Release(release.lease, convert::keep_for(release.keep_for, ttls)?)
+            ClientRequest::Release(release.lease, convert::keep_for_within(release.keep_for, ttls, longest_hold)?)
         }
         Some(ClientMessage::Renew(renew)) => {
             let ttl = renew.ttl.map(|ttl| convert::ttl(Some(ttl), ttls)).transpose()?;
@@ -231,6 +255,7 @@ fn encode_response(Response { acked, since, what }: Response) -> proto::SessionR
             resumed,
             leases: leases.into_iter().map(granted).collect(),
             more,
+            keeps_place: true,
         }),
         SessionEvent::Granted(lease) => ProxyMessage::Granted(granted(lease)),
         SessionEvent::Contended { acquire, owner, retry_after, sharers, line, name } => {

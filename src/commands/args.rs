@@ -31,6 +31,8 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 #[non_exhaustive]
 pub enum AddedCommand {
+    /// Keep a lock unavailable for hours or days, without a running process
+    Hold(redlockd_cli::hold::HoldArgs),
     /// Change the limits that the Redis nodes store
     Limits(redlockd_cli::settings::LimitsArgs),
 }
@@ -39,6 +41,7 @@ impl AddedCommand {
     /// Runs the command against a proxy.
     pub async fn run(self) -> Result<redlockd_cli::ExitCode, redlockd_cli::CliError> {
         match self {
+            Self::Hold(args) => redlockd_cli::hold::run(args).await,
             Self::Limits(args) => redlockd_cli::settings::limits(args).await,
         }
     }

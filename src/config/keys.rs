@@ -248,6 +248,12 @@ pub const KEYS: &[Key] = &[
     key("limits.default_ttl", "10s", ConfigValueKind::Text, "Lease TTL for requests that do not specify one"),
     key("limits.max_ttl", "5m", ConfigValueKind::Text, "Maximum lease TTL that a request may specify, 10ms to 1h"),
     key(
+        "limits.max_hold",
+        "35d",
+        ConfigValueKind::Text,
+        "Maximum time for which a long hold keeps a lock unavailable, 0s to 400d. 0s disables long holds",
+    ),
+    key(
         "limits.max_inflight",
         "10000",
         ConfigValueKind::Number,

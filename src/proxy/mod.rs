@@ -18,6 +18,7 @@ use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::server::{AlpnProtocols, ServerTls};
+use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
 use redlockd_engine::preflight::PLAINTEXT_TOKENS;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use serde_json::json;
@@ -80,6 +81,18 @@ pub async fn serve(
     reload: Arc<Notify>,
     ready: oneshot::Sender<()>,
 ) -> Result<(), StartError> {
+    serve_with_max_hold((config, DEFAULT_MAX_HOLD), grpc, http, shutdown, reload, ready).await
+}
+
+/// Runs a proxy like [`serve`], with the given `limits.max_hold`.
+pub(crate) async fn serve_with_max_hold(
+    (config, max_hold): (Config, Duration),
+    grpc: TcpListener,
+    http: TcpListener,
+    shutdown: CancellationToken,
+    reload: Arc<Notify>,
+    ready: oneshot::Sender<()>,
+) -> Result<(), StartError> {
     let registry = Arc::new(Registry::new()?);
     let mut background = JoinSet::new();
     let threads = ServerThreads::start(config.threads)?;
@@ -95,7 +108,8 @@ pub async fn serve(
     coordinator.set_name(&format!("{host}:{}", grpc.local_addr()?.port()));
     let rules = reload::load_rules(&config, &coordinator)?;
     let traces = traces(&config.tracing, &coordinator)?;
-    let api = Api::new(coordinator.clone(), admission, limits.ttl, rules.clone()).with_tracer(traces.clone());
+    let api =
+        Api::new(coordinator.clone(), admission, limits.ttl, rules.clone()).with_max_hold(max_hold).with_tracer(traces.clone());
 
     let pages = config.faces.page.then(|| {
         let is_encrypted = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);

@@ -11,11 +11,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, FuturesUnordered};
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_cluster::coordinator::NoQuorum;
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
@@ -184,6 +186,9 @@ pub enum ClientInput {
     Broken,
 }
 
+/// The inputs of a session, each with the options that apply if it is an acquire.
+type Inbox = BoxStream<'static, (ClientInput, AcquireOptions)>;
+
 /// The registry of a proxy's sessions and the resources that they share.
 pub struct SessionManager {
     coordinator: Arc<NodeGroupRouter>,
@@ -234,6 +239,16 @@ impl SessionManager {
     pub fn open(
         self: &Arc<Self>,
         inbox: BoxStream<'static, ClientInput>,
+        caller: CallerResourceUsage,
+        claim: CallerAuthorizer,
+    ) -> Result<SessionOutbox, LimitExceeded> {
+        self.open_with_options(inbox.map(|input| (input, AcquireOptions::default())).boxed(), caller, claim)
+    }
+
+    /// Spawns a session like [`Self::open`], whose acquires have options.
+    pub(crate) fn open_with_options(
+        self: &Arc<Self>,
+        inbox: Inbox,
         caller: CallerResourceUsage,
         claim: CallerAuthorizer,
     ) -> Result<SessionOutbox, LimitExceeded> {
@@ -347,7 +362,7 @@ struct PendingRequest {
 /// An event that wakes a session's task.
 enum SessionTaskEvent {
     CompletedOperation(CompletedOperation),
-    ClientInput(ClientInput),
+    ClientInput(ClientInput, AcquireOptions),
     Resume(ResumeRequest),
     ReaderChanged,
     Drain,
@@ -373,7 +388,7 @@ struct Session {
     claim: CallerAuthorizer,
     _permit: Permit,
     shared: Arc<SharedSessionState>,
-    inbox: BoxStream<'static, ClientInput>,
+    inbox: Inbox,
     options: SessionOptions,
     /// ID with which the client can resume this session. `None` if it cannot be resumed.
     id: Option<String>,

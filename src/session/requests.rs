@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, AcquireSpec};
+use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, AcquireOptions, AcquireSpec};
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
@@ -62,7 +62,13 @@ impl Session {
         denied.map(|denied| self.fail(seq, RequestError::Denied(denied))).is_none()
     }
 
-    pub(super) fn acquire(&mut self, asked: PendingRequest, spec: AcquireSpec, max_hold: Option<Duration>) {
+    pub(super) fn acquire(
+        &mut self,
+        asked: PendingRequest,
+        spec: AcquireSpec,
+        options: AcquireOptions,
+        max_hold: Option<Duration>,
+    ) {
         let mut spec = AcquireSpec { ttl: cap_ttl(spec.ttl, max_hold), ..spec };
         spec.request.iter_mut().for_each(|(request_id, _)| self.claim.scope_request_id(request_id));
         if self.reject_if_unavailable(asked.seq) || !self.authorize_lock(asked.seq, spec.names()) {
@@ -96,7 +102,7 @@ impl Session {
                 tokio::select! {
                     biased;
                     () = answer.closed() => {}
-                    taken = sessions.take_over(spec, &claim) => match taken {
+                    taken = sessions.take_over_with_options(spec, options, &claim) => match taken {
                         Ok(outcome) => drop(answer.send(outcome)),
                         Err(why) => return CompletedOperation::AuditFailed { asked, guard, why },
                     },
@@ -105,7 +111,7 @@ impl Session {
             }));
         }
         self.work.push(Box::pin(async move {
-            coordinator.acquire_with_reply(spec, answer).await;
+            coordinator.acquire_and_send(spec, options, answer).await;
             CompletedOperation::Acquired { asked, guard, ttl, max_hold }
         }));
     }

@@ -19,6 +19,7 @@ use tracing::warn;
 use super::SessionManager;
 use crate::access::AccessDenied;
 use crate::access::authorization::{AuditWriteError, CallerAuthorizer};
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 
 /// Maximum number of attempts to revoke a lock. A retry is needed when the lock's
 /// holder changes during an attempt.
@@ -90,6 +91,20 @@ impl SessionManager {
         by: &CallerAuthorizer,
     ) -> Result<RevokeOutcome, RevokeError> {
         by.log_event_confirmed("revoke", revocation.audit_fields()).await.map_err(RevokeError::Audit)?;
+        let outcome = self.revoke_as(revocation, by).await;
+        if revocation.manner != RevokeMode::Now || revocation.lease.is_some() {
+            return outcome;
+        }
+        // The guards that a resync has written in place of a long hold can also hide its holder.
+        let had_guards = self.coordinator.delete_hold_guards(&revocation.name).await;
+        if had_guards && matches!(outcome, Err(RevokeError::NoQuorum(_))) {
+            self.revoke_as(revocation, by).await
+        } else {
+            outcome
+        }
+    }
+
+    async fn revoke_as(&self, revocation: &Revocation, by: &CallerAuthorizer) -> Result<RevokeOutcome, RevokeError> {
         if !is_path(&revocation.name) || by.has_force_below(revocation.name.as_str()) {
             return Ok(self.revoke_all(revocation, by).await?);
         }
@@ -134,14 +149,24 @@ impl SessionManager {
         spec: AcquireSpec,
         by: &CallerAuthorizer,
     ) -> Result<Result<Grant, AcquireFailure>, AuditWriteError> {
-        match self.coordinator.acquire(AcquireSpec { wait: Duration::ZERO, ..spec.clone() }).await {
+        self.take_over_with_options(spec, AcquireOptions::default(), by).await
+    }
+
+    /// Acquires a lock like [`Self::take_over`], optionally with a long hold.
+    pub(crate) async fn take_over_with_options(
+        &self,
+        spec: AcquireSpec,
+        options: AcquireOptions,
+        by: &CallerAuthorizer,
+    ) -> Result<Result<Grant, AcquireFailure>, AuditWriteError> {
+        match self.coordinator.acquire_with_options(AcquireSpec { wait: Duration::ZERO, ..spec.clone() }, options).await {
             Err(AcquireFailure::Contended { .. }) => {}
             outcome => return Ok(outcome),
         }
         let reason = format!("{} takes over", spec.owner.as_ref().map_or("another caller", OwnerLabel::as_str));
         let revocation = Revocation { name: spec.name.clone(), reason, lease: None, manner: RevokeMode::RunsOut };
         Ok(match self.revoke(&revocation, by).await? {
-            Ok(_) => self.coordinator.acquire(spec).await,
+            Ok(_) => self.coordinator.acquire_with_options(spec, options).await,
             Err(no_quorum) => Err(AcquireFailure::NoQuorum(no_quorum)),
         })
     }

@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use futures::stream::{BoxStream, FuturesUnordered};
+use futures::stream::FuturesUnordered;
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_engine::mutant;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,7 +28,7 @@ impl Session {
     pub(super) fn new(
         sessions: &Arc<SessionManager>,
         shared: Arc<SharedSessionState>,
-        inbox: BoxStream<'static, ClientInput>,
+        inbox: super::Inbox,
         caller: CallerResourceUsage,
         claim: CallerAuthorizer,
         permit: Permit,
@@ -68,9 +69,9 @@ impl Session {
                     self.on_done(done);
                     self.release_more();
                 }
-                SessionTaskEvent::ClientInput(ClientInput::Message(message)) => self.on_message(message),
-                SessionTaskEvent::ClientInput(ClientInput::Ended) => self.close(),
-                SessionTaskEvent::ClientInput(ClientInput::Broken) => self.on_broken(),
+                SessionTaskEvent::ClientInput(ClientInput::Message(message), options) => self.on_message(message, options),
+                SessionTaskEvent::ClientInput(ClientInput::Ended, _) => self.close(),
+                SessionTaskEvent::ClientInput(ClientInput::Broken, _) => self.on_broken(),
                 SessionTaskEvent::Resume(successor) => self.transfer_leases(successor),
                 SessionTaskEvent::ReaderChanged if self.shared.state().reader_is_gone => self.on_broken(),
                 SessionTaskEvent::ReaderChanged => self.process_revocations(),
@@ -100,7 +101,10 @@ impl Session {
         tokio::select! {
             biased;
             Some(done) = self.work.next(), if !self.work.is_empty() => SessionTaskEvent::CompletedOperation(done),
-            inbound = self.inbox.next(), if is_open && has_capacity => SessionTaskEvent::ClientInput(inbound.unwrap_or(ClientInput::Broken)),
+            inbound = self.inbox.next(), if is_open && has_capacity => {
+                let (input, options) = inbound.unwrap_or((ClientInput::Broken, AcquireOptions::default()));
+                SessionTaskEvent::ClientInput(input, options)
+            }
             Some(successor) = self.resume_rx.recv() => SessionTaskEvent::Resume(successor),
             () = self.shared.changed(), if is_open => SessionTaskEvent::ReaderChanged,
             () = async { if let Some(drain) = &mut self.drain { drain.await } }, if self.drain.is_some() => SessionTaskEvent::Drain,
@@ -142,7 +146,7 @@ impl Session {
         self.send_event(SessionEvent::Failed(seq, failure));
     }
 
-    pub(super) fn on_message(&mut self, Message { seq, received, request }: Message) {
+    pub(super) fn on_message(&mut self, Message { seq, received, request }: Message, options: AcquireOptions) {
         if seq <= self.last_seq {
             return self.end_out_of_order(seq, self.last_seq);
         }
@@ -155,7 +159,7 @@ impl Session {
                 let problem = "an `open` message must be the first message of the session stream".to_owned();
                 self.fail(seq, RequestError::Invalid(InvalidField { field: "open", problem }));
             }
-            ClientRequest::Acquire(spec, max_hold) => self.acquire(asked, spec, max_hold),
+            ClientRequest::Acquire(spec, max_hold) => self.acquire(asked, spec, options, max_hold),
             ClientRequest::Adopt { id, ttl, attempt, max_hold } => self.adopt(asked, id, ttl, attempt, max_hold),
             ClientRequest::Release(lease, keep_for) => self.release(lease, keep_for, asked),
             ClientRequest::Renew(lease, ttl, downgrade) => self.renew_now(lease, asked, ttl, downgrade),

@@ -159,7 +159,10 @@ pub async fn acquire_in_session(
                 session_granted::Fencing::FencingToken(token) => granted::Fencing::FencingToken(token),
                 session_granted::Fencing::NoToken(reason) => granted::Fencing::NoToken(reason),
             });
-            return Ok((Outcome::Granted(proto::Granted { lock_id, fencing, validity, served_for, slot }), Some(session)));
+            return Ok((
+                Outcome::Granted(proto::Granted { lock_id, fencing, validity, served_for, slot, hold_for: None }),
+                Some(session),
+            ));
         }
         ProxyMessage::Contended(contended) => Ok((Outcome::Contended(contended.contended.unwrap_or_default()), None)),
         _ => Err("failed in a session"),

@@ -141,7 +141,7 @@ mod tests {
 
     fn grant(validity_ms: u64, fencing: Option<Fencing>) -> Option<Outcome> {
         let [validity, served_for] = [validity_ms, 1].map(|ms| Some(proto_duration(Duration::from_millis(ms))));
-        Some(Outcome::Granted(Granted { lock_id: "id".to_owned(), fencing, validity, served_for, slot: 0 }))
+        Some(Outcome::Granted(Granted { lock_id: "id".to_owned(), fencing, validity, served_for, ..Granted::default() }))
     }
 
     #[test]

@@ -7,14 +7,17 @@ use redlock_proto::acquire_response::Outcome;
 use redlock_proto::granted::Fencing;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{self as proto, proto_duration};
-use redlock_types::text;
+use redlock_types::{clock, text};
 
 use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
-use crate::format::duration::format_proto_duration;
-use crate::format::holder::{other_holders, owner_label};
+use crate::format::duration::{format_proto_duration, from_proto};
+use crate::format::holder::{hold_terms, other_holders, owner_label};
 use crate::json::{JsonObject, millis};
 use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
+
+/// Longest wait of one request. A load balancer closes a request that is silent for about a minute.
+const WAIT_SLICE: Duration = Duration::from_secs(20);
 
 /// Arguments of `redlockd acquire`.
 #[derive(Args, Debug)]
@@ -42,7 +45,6 @@ pub struct AcquireArgs {
 /// prints that holder instead.
 pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
     let name = args.names.join(", ");
-    let channel = args.client.connect(args.wait, args.wait.saturating_add(REQUEST_TIMEOUT)).await?;
     let token = match args.lock.best_effort_token {
         true => proto::TokenRequirement::BestEffort,
         false => proto::TokenRequirement::Required,
@@ -52,7 +54,6 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
         more_names: args.names.iter().skip(1).cloned().collect(),
         subtree: args.lock.subtree,
         ttl: args.ttl.map(proto_duration),
-        wait: Some(proto_duration(args.wait)),
         owner: args.lock.owner(),
         token: token.into(),
         slots: args.lock.slots.unwrap_or_default(),
@@ -66,9 +67,7 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
         .into(),
         ..Default::default()
     };
-    let mut client = LockServiceClient::new(channel);
-    let response = client.acquire(request).await?.into_inner();
-    match response.outcome.ok_or_else(unexpected_response)? {
+    match send_acquire(&args.client, request, args.wait).await? {
         Outcome::Granted(granted) => {
             let written = match args.quiet {
                 true => output::lines(&granted.lock_id).map_err(CliError::output),
@@ -81,7 +80,8 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
                 return Ok(ExitCode::DONE);
             }
             // Without the lock ID the caller could never release the lock, so release it here.
-            client.release(proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() }).await?;
+            let release = proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() };
+            args.client.call(async |calls| LockServiceClient::new(calls).release(release.clone()).await).await?;
             Err(written.err().unwrap_or_else(|| {
                 CliError::output(
                     "standard output was closed before the lock ID could be printed; the lock was released".to_owned(),
@@ -89,23 +89,63 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
             }))
         }
         Outcome::Contended(_) if args.quiet => Ok(ExitCode::CONFLICT),
-        Outcome::Contended(contended) => {
-            args.client.print(contended_json(&args.names[0], &contended), || {
-                let owner = owner_label(&contended.owner);
-                let line = match contended.place_in_line {
-                    0 => String::new(),
-                    before => format!("; waiters ahead of you in the queue: {before}"),
-                };
-                let others = other_holders(contended.holders as usize);
-                format!(
-                    "contended: {} is held by {owner}{others}; expires in {} unless renewed{line}",
-                    text::name(if contended.name.is_empty() { &name } else { &contended.name }),
-                    format_proto_duration(contended.retry_after)
-                )
-            });
-            Ok(ExitCode::CONFLICT)
+        Outcome::Contended(contended) => Ok(print_contended(&args.client, &args.names, &contended)),
+    }
+}
+
+/// Sends an acquire request, and waits up to `wait` for the lock.
+///
+/// A long wait is a series of requests, so that a load balancer does not end it and a proxy without a
+/// quorum is passed over.
+pub(crate) async fn send_acquire(
+    client: &ClientArgs,
+    request: proto::AcquireRequest,
+    wait: Duration,
+) -> Result<Outcome, CliError> {
+    let (began, mut proxy, mut attempt) = (clock::now(), 0, 0);
+    let left = || wait.saturating_sub(clock::now() - began);
+    let request = proto::AcquireRequest { request_id: request_id().to_vec().into(), ..request };
+    let mut send = async |calls| {
+        attempt += 1;
+        // A takeover needs a wait, even at the last proxy.
+        let wait = Some(proto_duration(left().min(WAIT_SLICE).max(wait.min(Duration::from_millis(1)))));
+        let waited = (attempt > 1).then(|| proto_duration(clock::now() - began));
+        LockServiceClient::new(calls).acquire(proto::AcquireRequest { attempt, wait, waited, ..request.clone() }).await
+    };
+    loop {
+        let (sent, is_last) = (clock::now(), left() <= WAIT_SLICE);
+        let outcome = client.call_from(proxy, left(), WAIT_SLICE + REQUEST_TIMEOUT, &mut send).await;
+        // A proxy ends a wait early if it has become pointless.
+        let goes_on = !is_last && !left().is_zero() && clock::now() - sent >= WAIT_SLICE / 2;
+        match outcome.map(|(index, response)| (index, response.outcome)) {
+            Ok((index, Some(Outcome::Contended(_)))) if goes_on => proxy = index,
+            Err(error) if goes_on && error.code == ExitCode::UNAVAILABLE => {}
+            outcome => return outcome?.1.ok_or_else(unexpected_response),
         }
     }
+}
+
+#[expect(clippy::disallowed_methods, reason = "a command has no `Env` to supply randomness")]
+fn request_id() -> [u8; 16] {
+    rand::random()
+}
+
+/// Prints who holds the lock that was requested under `names`, and returns the exit code.
+pub(crate) fn print_contended(client: &ClientArgs, names: &[String], contended: &proto::Contended) -> ExitCode {
+    client.print(contended_json(&names[0], contended), || {
+        let (name, owner) = (names.join(", "), owner_label(&contended.owner));
+        let name = text::name(if contended.name.is_empty() { &name } else { &contended.name });
+        let terms = match from_proto(contended.hold_left) {
+            Some(left) => format!(" {}", hold_terms(left, &contended.reason)),
+            None => format!("; expires in {} unless renewed", format_proto_duration(contended.retry_after)),
+        };
+        let line = match contended.place_in_line {
+            0 => String::new(),
+            before => format!("; waiters ahead of you in the queue: {before}"),
+        };
+        format!("contended: {name} is held by {owner}{}{terms}{line}", other_holders(contended.holders as usize))
+    });
+    ExitCode::CONFLICT
 }
 
 /// Converts the response for a lock that another client holds to JSON.
@@ -121,6 +161,8 @@ fn contended_json(first_name: &str, contended: &proto::Contended) -> JsonObject 
         .field("place_in_line", contended.place_in_line)
         .unless_default("holders", contended.holders)
         .optional("expected_wait_ms", contended.expected_wait.map(millis))
+        .optional("hold_left_ms", contended.hold_left.map(millis))
+        .optional("reason", contended.hold_left.map(|_| contended.reason.as_str()))
 }
 
 fn granted_json(names: &[String], slot: Option<u32>, granted: &proto::Granted) -> JsonObject {

@@ -1,7 +1,5 @@
 //! The `redlockd get` command, which shows a lock's holders, waiters and state on each node.
 
-use std::time::Duration;
-
 use clap::Args;
 use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
@@ -10,9 +8,9 @@ use redlock_types::text;
 
 use super::table::{Alignment, Table, wrapped};
 use super::waits::{waiter_json, waiter_text};
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
-use crate::format::duration::format_proto_duration;
-use crate::format::holder::{REVOKED_NOTICE, owner_label};
+use super::{CliError, ClientArgs, ExitCode, unexpected_response};
+use crate::format::duration::{format_proto_duration, from_proto};
+use crate::format::holder::{REVOKED_NOTICE, end_time, owner_label};
 use crate::json::{JsonObject, millis};
 
 /// Maximum number of waiters listed in text output.
@@ -32,9 +30,8 @@ pub struct GetArgs {
 
 /// Prints the holders and waiters of a lock, and its state on each node.
 pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let request = GetRequest { name: args.name.clone(), slots: args.slots.unwrap_or_default() };
-    let response = LockServiceClient::new(channel).get(request).await?.into_inner();
+    let response = args.client.call(async |calls| LockServiceClient::new(calls).get(request.clone()).await).await?;
     if let Some(slots) = args.slots.filter(|slots| *slots > 1) {
         return print_semaphore(&args, slots, response);
     }
@@ -103,6 +100,7 @@ fn exclusive_holder_lines(name: &str, holder: &Holder) -> Vec<String> {
     if holder.revoked {
         lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
     }
+    lines.extend(from_proto(holder.hold_left).map(|left| below(&format!("hold: unavailable until {}", end_time(left)))));
     lines.extend(lease_metadata_lines(2, holder));
     lines
 }
@@ -215,6 +213,7 @@ fn holder_json(holder: &Holder) -> JsonObject {
         .field("revoked", holder.revoked)
         .merge(metadata)
         .optional("renewed_ago_ms", holder.renewed_ago.map(millis))
+        .optional("hold_left_ms", holder.hold_left.map(millis))
 }
 
 fn vote_state_name(vote: &NodeVote) -> &'static str {

@@ -20,7 +20,7 @@ use redlock_client::address::{Calls, ConnectError, Credentials, Proxy, reason};
 use redlock_types::clock;
 use redlock_types::text;
 use redlock_types::tls_error::{self, TlsOptionNames};
-use tonic::{Code, Status};
+use tonic::{Code, Response, Status};
 
 use crate::json::JsonObject;
 use crate::output::WriteOutcome;
@@ -30,6 +30,7 @@ pub mod format;
 pub mod get;
 pub mod groups;
 pub mod history;
+pub mod hold;
 mod json;
 pub mod list;
 mod lock_args;
@@ -151,7 +152,7 @@ const DEFAULT_SERVER: &str = "http://127.0.0.1:50051";
 #[derive(Args, Clone, Debug)]
 pub struct ServerOptions {
     /// Proxy address (http://, https:// or unix:/path). With a comma-separated list, the first
-    /// reachable proxy is used
+    /// proxy that can serve the request is used
     #[arg(long = "server", env = "REDLOCKD_SERVER", hide_env_values = true, default_value = DEFAULT_SERVER, value_name = "URL")]
     written: Vec<String>,
     /// PEM file with the CA certificates used to verify https:// proxies [default: the system's
@@ -239,6 +240,41 @@ impl ClientArgs {
             }
             if ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
                 return Err(connect_error(ConnectError::Unreachable(failures.join("; "))));
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    /// Makes a unary call at the first proxy that can serve it. A proxy that has no quorum or
+    /// closes the connection is passed over.
+    async fn call<T>(&self, call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>) -> Result<T, CliError> {
+        Ok(self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?.1)
+    }
+
+    /// Makes a call like [`Self::call`], starting at the proxy with index `first`, and returns the
+    /// index of the proxy that served it. Retries for up to `wait` while no proxy is reachable.
+    async fn call_from<T>(
+        &self,
+        first: usize,
+        wait: Duration,
+        timeout: Duration,
+        mut call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+    ) -> Result<(usize, T), CliError> {
+        let (proxies, ends) = (self.proxies()?, clock::now().checked_add(wait));
+        loop {
+            let (mut failures, mut refusal) = (Vec::new(), None);
+            for (index, proxy) in proxies.iter().enumerate().cycle().skip(first).take(proxies.len()) {
+                match calls(proxy, timeout).await {
+                    Err(why) => failures.push(format!("{proxy}: {why}")),
+                    Ok(calls) => match call(calls).await.map_err(CliError::from) {
+                        Ok(response) => return Ok((index, response.into_inner())),
+                        Err(error) if error.code == ExitCode::UNAVAILABLE => refusal = refusal.or(Some(error)),
+                        Err(error) => return Err(error),
+                    },
+                }
+            }
+            if refusal.is_some() || ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
+                return Err(refusal.unwrap_or_else(|| connect_error(ConnectError::Unreachable(failures.join("; ")))));
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }

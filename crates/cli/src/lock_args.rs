@@ -41,7 +41,7 @@ impl LockArgs {
 /// Returns the default label for the lock holder, `user@host:pid`.
 ///
 /// Control characters and `;` are removed, and the label is truncated to 128 bytes.
-fn default_owner() -> String {
+pub(crate) fn default_owner() -> String {
     let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
     let host = nix::unistd::gethostname().ok().and_then(|host| host.into_string().ok());
     let label = format!(

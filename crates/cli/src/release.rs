@@ -6,7 +6,7 @@ use clap::Args;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{ReleaseOutcome, ReleaseRequest, proto_duration};
 
-use super::{CliError, ClientArgs, ExitCode, LockIdArg, REQUEST_TIMEOUT, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode, LockIdArg, unexpected_response};
 use crate::json::JsonObject;
 
 /// Arguments of `redlockd release`.
@@ -25,8 +25,7 @@ pub struct ReleaseArgs {
 /// Releases the lock. Returns exit code 1 if it was not held.
 pub async fn run(args: ReleaseArgs) -> Result<ExitCode, CliError> {
     let request = ReleaseRequest { lock_id: args.lock_id.read()?, keep_for: args.keep_for.map(proto_duration) };
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-    let response = LockServiceClient::new(channel).release(request).await?.into_inner();
+    let response = args.client.call(async |calls| LockServiceClient::new(calls).release(request.clone()).await).await?;
     let (word, text, code) = match response.outcome() {
         ReleaseOutcome::Released => ("released", "released", ExitCode::DONE),
         ReleaseOutcome::NotHeld => ("not_held", "not held: the lease has expired or was already released", ExitCode::CONFLICT),

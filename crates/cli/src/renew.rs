@@ -7,7 +7,7 @@ use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::renew_response::Outcome;
 use redlock_proto::{RenewRequest, duration, proto_duration};
 
-use super::{CliError, ClientArgs, ExitCode, LockIdArg, REQUEST_TIMEOUT, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode, LockIdArg, unexpected_response};
 use crate::format::duration::format_duration;
 use crate::json::JsonObject;
 
@@ -30,8 +30,7 @@ pub struct RenewArgs {
 /// Renews the lease and prints its remaining validity. Returns exit code 1 if the lease is lost.
 pub async fn run(args: RenewArgs) -> Result<ExitCode, CliError> {
     let request = RenewRequest { lock_id: args.lock_id.read()?, ttl: args.ttl.map(proto_duration), downgrade: args.downgrade };
-    let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-    let response = LockServiceClient::new(channel).renew(request).await?.into_inner();
+    let response = args.client.call(async |calls| LockServiceClient::new(calls).renew(request.clone()).await).await?;
     let (word, validity, served_for, revoked, code) = match response.outcome.ok_or_else(unexpected_response)? {
         Outcome::Renewed(renewed) => ("renewed", renewed.validity, renewed.served_for, false, ExitCode::DONE),
         Outcome::Lost(lost) => ("lost", lost.validity, lost.served_for, lost.revoked, ExitCode::CONFLICT),

@@ -1,14 +1,12 @@
 //! The `redlockd revoke` command, with which an operator ends another client's lease.
 
-use std::time::Duration;
-
 use clap::Args;
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::revoke_response::Outcome;
 use redlock_proto::{Deleted, Ending, RevokeRequest};
 use redlock_types::text;
 
-use super::{CliError, ClientArgs, ExitCode, REQUEST_TIMEOUT, unexpected_response};
+use super::{CliError, ClientArgs, ExitCode, unexpected_response};
 use crate::format::duration::format_proto_duration;
 use crate::format::holder::owner_label;
 use crate::json::JsonObject;
@@ -40,10 +38,9 @@ pub struct RevokeArgs {
 
 /// Revokes the lease on a lock and prints when the lock will be free.
 pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
-    let calls = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let if_lease = args.lease.unwrap_or_default();
     let request = RevokeRequest { name: args.name.clone(), reason: args.reason, if_lease, now: args.now };
-    let response = OperatorServiceClient::new(calls).revoke(request).await?.into_inner();
+    let response = args.client.call(async |calls| OperatorServiceClient::new(calls).revoke(request.clone()).await).await?;
     let name = text::name(&args.name);
     let outcome = response.outcome.ok_or_else(unexpected_response)?;
     args.client.print(outcome_json(&outcome), || match &outcome {

@@ -111,6 +111,11 @@ impl Proxy {
         Ok(InterceptedService::new(channel, Bearer(token)))
     }
 
+    /// Reads the header value in the token file. Returns `None` without a valid token file.
+    pub(crate) fn token(&self) -> Option<AsciiMetadataValue> {
+        Bearer::read(self.credentials.token_file.as_deref()?).ok()
+    }
+
     #[cfg(feature = "tls")]
     fn with_tls(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
         let Credentials { ca_file, cert_file, key_file, server_name, .. } = &*self.credentials;

@@ -37,6 +37,18 @@ pub(super) enum Command {
         id: u64,
         reply: oneshot::Sender<Result<(), ()>>,
     },
+    /// Stops renewing a lease without releasing it. An `Err` reply means that the caller must retry.
+    Detach {
+        id: u64,
+        reply: oneshot::Sender<Result<(), ()>>,
+    },
+    /// Starts renewing a lease that another process has acquired.
+    Attach {
+        id: u64,
+        options: Box<AcquireOptions>,
+        state: Arc<LeaseState>,
+        lease_permit: OwnedSemaphorePermit,
+    },
     Close {
         done: oneshot::Sender<()>,
     },

@@ -18,7 +18,7 @@ use super::address::Proxy;
 use super::command::Command;
 use super::send_times::MessageSendTimes;
 use super::session::{self, Session};
-use super::state_machine::LockStateMachine;
+use super::state_machine::{LockStateMachine, is_denial};
 
 /// Maximum number of unary `Release` RPCs in flight at once.
 const MAX_UNARY_RELEASES: usize = 32;
@@ -210,6 +210,17 @@ impl BackgroundTask {
                 self.machine.release(now, id, reply);
             }
             Some(Command::Downgrade { id, reply }) => self.machine.downgrade(id, reply),
+            Some(Command::Detach { id, reply }) => {
+                let detached = self.machine.detach(now, id);
+                if detached.is_ok() {
+                    // A session cannot forget a lease, but a broken one neither renews nor releases it.
+                    self.disconnect();
+                }
+                let _ = reply.send(detached);
+            }
+            Some(Command::Attach { id, options, state, lease_permit }) => {
+                self.machine.attach(id, *options, state, lease_permit)
+            }
             Some(Command::Close { done }) => {
                 self.shutdown_waiters.get_or_insert_default().push(done);
                 self.machine.close(now);
@@ -226,20 +237,27 @@ impl BackgroundTask {
     fn on_received(&mut self, received: Result<SessionResponse, String>) {
         let now = clock::now();
         let is_good = match received {
+            // The token was rotated, so a new session has the permissions that this one has lost.
+            Ok(response) if is_denial(&response) && self.session.as_ref().is_some_and(Session::has_stale_token) => false,
             Ok(response) => self.machine.on_message(now, response).is_ok(),
             Err(_) => false,
         };
         if !is_good {
-            self.session = None;
-            self.proxies.current = None;
-            self.machine.on_disconnect();
+            self.disconnect();
         } else if !self.machine.needs_failover() {
             self.proxies.attempts = 0;
         }
     }
 
+    fn disconnect(&mut self) {
+        self.session = None;
+        self.proxies.current = None;
+        self.machine.on_disconnect();
+    }
+
     fn on_opened(&mut self, opened: Result<(Session, MessageSendTimes), String>) {
         self.opening = None;
+        self.machine.on_open_attempt(opened.is_ok());
         if let Ok((session, sends)) = opened {
             let now = clock::now();
             let by = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
@@ -262,9 +280,9 @@ impl BackgroundTask {
             return;
         };
         self.machine.on_disconnect();
+        self.machine.on_session(now, sends, session.keeps_place);
         self.session = Some(session);
         self.proxies.current = Some(proxy);
-        self.machine.on_session(now, sends);
     }
 
     fn on_send_ready(&mut self, permit: Option<mpsc::OwnedPermit<redlock_proto::SessionRequest>>) {

@@ -11,13 +11,13 @@ use crate::clock;
 
 use super::command::Command;
 use super::lease_state::LeaseState;
-use super::outcome::{LockId, Lost, ReleaseError, Released};
+use super::outcome::{DetachError, LockId, LossReason, Lost, ReleaseError, Released};
 use super::{CommandSender, LeaseRegistry};
 
-/// Delay between attempts to downgrade an exclusive lock to a shared lock.
+/// Delay between attempts to downgrade or detach a lease.
 ///
 /// A retry is needed, for example, while the lease moves to another proxy.
-const DOWNGRADE_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const COMMAND_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Reference-counted owner of a lease. Dropping the last reference releases the lease.
 #[derive(Debug)]
@@ -29,6 +29,7 @@ pub(super) struct LeaseHandle {
     /// Key under which this lease is registered, so that a reentrant acquire of the same lock can
     /// reuse it.
     pub(super) reentrancy_key: String,
+    pub(super) has_min_hold: bool,
 }
 
 impl LeaseHandle {
@@ -152,10 +153,35 @@ impl Lease {
     ///
     /// Version 0.1.0 proxies do not support downgrades: they renew the lease and leave it
     /// exclusive.
+    pub async fn downgrade(&self) -> Result<(), Lost> {
+        self.repeat_command(|id, reply| Command::Downgrade { id, reply }).await
+    }
+
+    /// The former name of [`Lease::downgrade`].
+    #[doc(hidden)]
     pub async fn let_others_in(&self) -> Result<(), Lost> {
+        self.downgrade().await
+    }
+
+    /// Stops renewing the lease without releasing it, and returns the secret ID with which another
+    /// process can [attach](super::Client::attach) it. That must happen before the lease expires.
+    ///
+    /// Every other guard of the lease sees it as lost. The client opens a new session for its
+    /// remaining leases, which changes their lock IDs.
+    pub async fn detach(self) -> Result<LockId, DetachError> {
+        if self.handle.has_min_hold {
+            return Err(DetachError::MinimumHold(self));
+        }
+        self.repeat_command(|id, reply| Command::Detach { id, reply }).await.map_err(DetachError::Lost)?;
+        self.state().mark_lost(Lost { reason: LossReason::Detached, detail: "the lease was detached".to_owned() });
+        Ok(self.lock_id())
+    }
+
+    /// Sends a command until it succeeds. Fails if the lease is lost first.
+    async fn repeat_command(&self, command: impl Fn(u64, oneshot::Sender<Result<(), ()>>) -> Command) -> Result<(), Lost> {
         loop {
             let (reply, reply_rx) = oneshot::channel();
-            let sent = self.handle.commands.send(Command::Downgrade { id: self.handle.id, reply });
+            let sent = self.handle.commands.send(command(self.handle.id, reply));
             let is_done = async { sent.is_ok() && reply_rx.await.is_ok_and(|reply| reply.is_ok()) };
             tokio::select! {
                 biased;
@@ -164,7 +190,7 @@ impl Lease {
                     return Ok(());
                 },
             }
-            clock::sleep_until(clock::now() + DOWNGRADE_RETRY_INTERVAL).await;
+            clock::sleep_until(clock::now() + COMMAND_RETRY_INTERVAL).await;
         }
     }
 

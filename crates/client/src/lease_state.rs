@@ -18,9 +18,18 @@ use super::outcome::{LockId, LossReason, Lost};
 pub(super) struct LeaseStatus {
     lock_id: LockId,
     valid_until: Instant,
+    /// Safety margin: the lease is reported as lost this long before it expires, so that its holder
+    /// has time to stop.
+    notice: Duration,
     pub(super) risk: Option<String>,
     /// Reason why the lease was lost. Never cleared or replaced once set.
     pub(super) lost: Option<Lost>,
+}
+
+impl LeaseStatus {
+    fn lost_at(&self) -> Instant {
+        self.valid_until.checked_sub(self.notice).unwrap_or(self.valid_until)
+    }
 }
 
 /// State of one lease, written by the client's background task and read by the application's
@@ -32,9 +41,6 @@ pub(super) struct LeaseState {
     name: String,
     token: Option<Token>,
     slot: u32,
-    /// Safety margin: the lease is reported as lost this long before it expires, so that its holder
-    /// has time to stop.
-    notice: Duration,
     /// Instant at which the lease reaches its maximum hold time (`max_hold`), or `None` if it has
     /// no limit.
     max_hold_deadline: Option<Instant>,
@@ -51,8 +57,8 @@ impl LeaseState {
         end: Instant,
     ) -> Self {
         let valid_until = hold_ends.map_or(end, |hold_ends| hold_ends.min(end));
-        let known = watch::Sender::new(LeaseStatus { lock_id, valid_until, risk: None, lost: None });
-        Self { name, token, slot, notice, max_hold_deadline: hold_ends, status: known }
+        let known = watch::Sender::new(LeaseStatus { lock_id, valid_until, notice, risk: None, lost: None });
+        Self { name, token, slot, max_hold_deadline: hold_ends, status: known }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -81,17 +87,43 @@ impl LeaseState {
 
     /// Returns the instant at which the lease will be declared lost unless it is extended.
     pub(super) fn lost_at(&self) -> Instant {
-        self.lost_at_for(self.valid_until())
+        self.status.borrow().lost_at()
     }
 
-    fn lost_at_for(&self, valid_until: Instant) -> Instant {
-        valid_until.checked_sub(self.notice).unwrap_or(valid_until)
+    /// Replaces the notice period, because the proxy has changed the length of renewals.
+    pub(super) fn set_notice(&self, notice: Duration) {
+        self.status.send_if_modified(|state| std::mem::replace(&mut state.notice, notice) != notice);
+    }
+
+    /// Returns a future that calls `report` with the lock name and the reason whenever the lease
+    /// becomes at risk. The future ends when this state is dropped.
+    pub(super) fn report_risks<R>(&self, report: R) -> impl Future<Output = ()> + use<R>
+    where
+        R: Fn(&str, &str) + Clone + Send + 'static,
+    {
+        let (mut states, name) = (self.status.subscribe(), self.name.clone());
+        async move {
+            let mut reported = None;
+            while states.changed().await.is_ok() {
+                let risk = {
+                    let state = states.borrow_and_update();
+                    let unrenewed = state.lost.as_ref().filter(|lost| lost.reason == LossReason::NotRenewed);
+                    state.risk.clone().or(unrenewed.map(|lost| lost.detail.clone()))
+                };
+                if let Some(reason) = risk.clone().filter(|_| reported != risk) {
+                    let (report, name) = (report.clone(), name.clone());
+                    // A panic in the application's function must not end later reports.
+                    let _ = tokio::task::spawn_blocking(move || report(&name, &reason)).await;
+                }
+                reported = risk;
+            }
+        }
     }
 
     /// Returns whether the lease is lost, first marking it lost if its deadline has passed.
     pub(super) fn is_lost(&self, now: Instant) -> bool {
         self.status.send_if_modified(|state| {
-            let over = state.lost.is_none() && now >= self.lost_at_for(state.valid_until);
+            let over = state.lost.is_none() && now >= state.lost_at();
             if over {
                 state.lost = Some(self.expiry_error(state));
             }
@@ -160,7 +192,7 @@ impl LeaseState {
                 if let Some(check) = check(&state) {
                     return check;
                 }
-                self.lost_at_for(state.valid_until)
+                state.lost_at()
             };
             tokio::select! {
                 // Cannot fail: `self` owns the sender.

@@ -44,6 +44,7 @@
 //! # Source layout
 //!
 //! - `request` and `lease`: the public request builder and lease guard.
+//! - `queries` and `transfer`: reads without a session, and passing a lease to another process.
 //! - `state_machine`: the state machine that makes all decisions, without I/O or clock access.
 //! - `send_times`: the send times from which validity is counted.
 //! - `session`: one connection and its stream.
@@ -72,22 +73,27 @@ pub mod fenced;
 mod lease;
 mod lease_state;
 mod outcome;
+mod queries;
 mod request;
 mod send_times;
 mod session;
 mod state_machine;
+pub mod testing;
+mod transfer;
 
 use address::{Credentials, Proxy};
 use command::{Command, PendingCaller};
 use driver::{BackgroundTask, ProxyRotation};
 use lease::LeaseHandle;
+use lease_state::LeaseState;
 use session::Session;
 use state_machine::{LockStateMachine, StateMachineConfig};
 
 pub use address::ConnectError;
 pub use fenced::{FencedRegister, StaleToken};
 pub use lease::Lease;
-pub use outcome::{AcquireError, Contended, LockId, LossReason, Lost, ReleaseError, Released, WithLockError};
+pub use outcome::{AcquireError, Contended, DetachError, LockId, LossReason, Lost, ReleaseError, Released, WithLockError};
+pub use queries::Hold;
 #[doc(inline)]
 pub use redlock_types::{Token, clock, text};
 pub use request::LockRequest;
@@ -114,9 +120,32 @@ pub struct ClientBuilder {
     max_leases: usize,
     wait_for_proxy: Duration,
     credentials: Credentials,
+    renewal_hook: Option<RenewalHook>,
+}
+
+/// A callback that receives a lock name and the reason why its lease was not renewed.
+type RenewalCallback = dyn Fn(&str, &str) + Send + Sync + std::panic::RefUnwindSafe;
+
+#[derive(Clone)]
+struct RenewalHook(Arc<RenewalCallback>);
+
+impl std::fmt::Debug for RenewalHook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("RenewalHook")
+    }
 }
 
 impl ClientBuilder {
+    /// Sets a function that is called with the lock name and the reason whenever a lease becomes
+    /// [at risk](Lease::at_risk), for example to log it.
+    ///
+    /// The function runs on Tokio's blocking threads, so it cannot delay renewals.
+    pub fn on_renewal_failure(mut self, hook: impl Fn(&str, &str) + Send + Sync + 'static) -> Self {
+        let hook = std::panic::AssertUnwindSafe(hook);
+        self.renewal_hook = Some(RenewalHook(Arc::new(move |name, reason| (*hook)(name, reason))));
+        self
+    }
+
     /// Sets the PEM file with the CA certificate used to verify `https://` proxies. Default: the
     /// system's root certificates.
     pub fn ca_file(mut self, file: impl Into<PathBuf>) -> Self {
@@ -206,7 +235,7 @@ impl ClientBuilder {
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let credentials = Arc::new(self.credentials.clone());
         let proxies: Vec<Proxy> = self.proxies.iter().map(|url| Proxy::parse(url, &credentials)).collect::<Result<_, _>>()?;
-        let settings = StateMachineConfig { retry_timeout: self.patience, has_other_proxies: proxies.len() > 1 };
+        let settings = StateMachineConfig { retry_timeout: self.patience, proxy_count: proxies.len() };
         let mut keeper = LockStateMachine::new(settings, random());
         let deadline = clock::now().checked_add(self.wait_for_proxy);
         loop {
@@ -215,7 +244,7 @@ impl ClientBuilder {
                 match Session::open(proxy.clone(), keeper.next_seq(), self.open_timeout).await {
                     Err(reason) => failures.push(format!("{proxy}: {reason}")),
                     Ok((session, sends)) => {
-                        keeper.on_session(clock::now(), sends);
+                        keeper.on_session(clock::now(), sends, session.keeps_place);
                         let open_timeout = self.open_timeout;
                         let proxies = ProxyRotation {
                             all: proxies,
@@ -250,6 +279,10 @@ impl ClientBuilder {
             shutdown_waiters: None,
         };
         tokio::spawn(driver.run());
+        self.build(sender, all, None)
+    }
+
+    fn build(self, sender: CommandSender, all: Vec<Proxy>, fake: Option<testing::FakeConnection>) -> Client {
         let bound = |max: usize| Arc::new(Semaphore::new(max.clamp(1, Semaphore::MAX_PERMITS)));
         Client(Arc::new(ClientInner {
             commands: sender,
@@ -261,6 +294,8 @@ impl ClientBuilder {
             retry_timeout: self.patience,
             open_timeout: self.open_timeout,
             proxies: all,
+            renewal_hook: self.renewal_hook,
+            fake,
         }))
     }
 }
@@ -312,6 +347,9 @@ struct ClientInner {
     retry_timeout: Duration,
     open_timeout: Duration,
     proxies: Vec<Proxy>,
+    renewal_hook: Option<RenewalHook>,
+    /// The in-memory service that replaces the proxies in a test.
+    fake: Option<testing::FakeConnection>,
 }
 
 /// A client for one or more redlockd proxies.
@@ -340,6 +378,7 @@ impl Client {
             max_leases: 100_000,
             wait_for_proxy: Duration::ZERO,
             credentials: Credentials::default(),
+            renewal_hook: None,
         }
     }
 
@@ -381,43 +420,41 @@ impl Client {
     }
 
     async fn acquire(self, request: LockRequest) -> Result<Lease, AcquireError> {
-        let (shared, now) = (self.0, clock::now());
+        let (shared, now) = (&self.0, clock::now());
         if request.is_reentrant
             && let Some(hold) = shared.leases.find(&request.reentrancy_key(), now)
         {
             return Ok(Lease::new(hold));
         }
-        if request.lock.ttl < MIN_TTL || request.lock.max_hold.is_some_and(|max_hold| max_hold < MIN_TTL) {
-            return Err(AcquireError::Invalid(format!("ttl and max_hold must be at least {MIN_TTL:?}")));
-        }
-        if request.lock.min_hold.is_some()
-            && (request.lock.is_shared || request.lock.is_subtree || !request.lock.more_names.is_empty())
-        {
-            // The proxy would grant the lock and reject only the release, leaving it held.
-            let why = "`at_most_every` requires an exclusive lock on one name; do not combine it with `shared`, `and` or \
-                 `subtree`";
-            return Err(AcquireError::Invalid(why.to_owned()));
-        }
+        request.validate()?;
         let options = request.to_options(now, &shared.owner);
         let deadline = options.wait_deadline.and_then(|ends| ends.checked_add(shared.retry_timeout));
         let lease_permit = permit(&shared.lease_permits, deadline, "max_leases").await?;
         let call = permit(&shared.call_permits, deadline, "max_calls").await?;
         let (reply, reply_rx) = oneshot::channel();
-        let mut pending = CancelOnDrop {
-            id: shared.next_id.fetch_add(1, Ordering::Relaxed),
-            commands: shared.commands.clone(),
-            is_done: false,
-        };
+        let mut pending = CancelOnDrop { id: self.next_id(), commands: shared.commands.clone(), is_done: false };
         let caller = PendingCaller { reply, _call_permit: call };
         let command =
             Command::Acquire { id: pending.id, options: Box::new(options), request_id: random(), caller, lease_permit };
         shared.commands.send(command).map_err(|_| AcquireError::Closed)?;
         let reply = reply_rx.await.unwrap_or(Err(AcquireError::Closed));
         pending.is_done = true;
-        let (commands, holds, reentrancy_key) = (shared.commands.clone(), shared.leases.clone(), request.reentrancy_key());
-        let hold = Arc::new(LeaseHandle { id: pending.id, state: reply?, commands, registry: holds, reentrancy_key });
-        shared.leases.insert(&hold.reentrancy_key, &hold);
-        Ok(Lease::new(hold))
+        Ok(self.register(pending.id, request.reentrancy_key(), reply?, request.lock.min_hold.is_some()))
+    }
+
+    fn next_id(&self) -> u64 {
+        self.0.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Creates the guard for a lease that the background task holds under `id`.
+    fn register(&self, id: u64, reentrancy_key: String, state: Arc<LeaseState>, has_min_hold: bool) -> Lease {
+        if let Some(RenewalHook(hook)) = self.0.renewal_hook.clone() {
+            tokio::spawn(state.report_risks(move |name, reason| hook(name, reason)));
+        }
+        let (commands, registry) = (self.0.commands.clone(), self.0.leases.clone());
+        let handle = Arc::new(LeaseHandle { id, state, commands, registry, reentrancy_key, has_min_hold });
+        self.0.leases.insert(&handle.reentrancy_key, &handle);
+        Lease::new(handle)
     }
 }
 

@@ -51,6 +51,8 @@ pub enum LossReason {
     Revoked,
     /// The client was shut down.
     Closed,
+    /// The lease was [detached](crate::Lease::detach), so another process is responsible for it.
+    Detached,
 }
 
 /// Error indicating that a lease was lost before it was released.
@@ -195,6 +197,28 @@ impl fmt::Display for AcquireError {
 }
 
 impl std::error::Error for AcquireError {}
+
+/// Error returned by [`Lease::detach`](crate::Lease::detach).
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum DetachError {
+    /// The lease was lost before it could be detached.
+    Lost(Lost),
+    /// The lease has an `at_most_every` period, which the other process could not honor. The lease
+    /// is returned and is still held.
+    MinimumHold(crate::Lease),
+}
+
+impl fmt::Display for DetachError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Lost(lost) => lost.fmt(f),
+            Self::MinimumHold(_) => f.write_str("a lease with `at_most_every` cannot be detached"),
+        }
+    }
+}
+
+impl std::error::Error for DetachError {}
 
 /// Error returned by [`Client::with_lock`](crate::Client::with_lock) when the work did not run to
 /// completion.

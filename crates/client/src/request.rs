@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Client;
 use super::command::{AcquireOptions, LockOptions};
 use super::lease::Lease;
 use super::outcome::AcquireError;
+use super::{Client, MIN_TTL};
 
 /// Time added to a lock's initial TTL to tolerate small clock adjustments on the Redis nodes.
 ///
@@ -26,11 +26,20 @@ pub struct LockRequest {
     owner: Option<String>,
     notice: Option<Duration>,
     pub(super) is_reentrant: bool,
+    pub(super) repeats: bool,
 }
 
 impl LockRequest {
     pub(super) fn new(client: Client, name: String) -> Self {
-        Self { client, lock: LockOptions::new(name), wait: Duration::ZERO, owner: None, notice: None, is_reentrant: false }
+        Self {
+            client,
+            lock: LockOptions::new(name),
+            wait: Duration::ZERO,
+            owner: None,
+            notice: None,
+            is_reentrant: false,
+            repeats: false,
+        }
     }
 
     /// Sets how long the lease lasts without renewal. Default: 10 s.
@@ -129,7 +138,7 @@ impl LockRequest {
     /// holders.
     ///
     /// There is no upgrade: a shared holder must release before it requests the exclusive lock, or
-    /// it waits for itself. [`Lease::let_others_in`] downgrades an exclusive lock.
+    /// it waits for itself. [`Lease::downgrade`] downgrades an exclusive lock.
     ///
     /// Version 0.1.0 proxies reject this request.
     pub fn shared(mut self) -> Self {
@@ -167,9 +176,8 @@ impl LockRequest {
     /// machines whose clocks differ. By default, a released lock is free immediately.
     ///
     /// [`Lease::release_at_once`] skips the rest of the period, so that others can retry failed
-    /// work. The initial TTL is at least `period` plus 1% plus 20 ms, and must not exceed the
-    /// proxy's `limits.max_ttl`. Requires an exclusive lock on one name, without
-    /// [`subtree`](Self::subtree).
+    /// work. The period can be up to the proxy's `limits.max_hold` (35 days by default). Requires an
+    /// exclusive lock on one name, without [`subtree`](Self::subtree).
     ///
     /// Version 0.1.0 proxies reject this request.
     pub fn at_most_every(mut self, period: Duration) -> Self {
@@ -186,6 +194,22 @@ impl LockRequest {
     pub fn reentrant(mut self) -> Self {
         self.is_reentrant = true;
         self
+    }
+
+    /// Makes [`Client::lead`] compete for the lock again after its work has completed, instead of
+    /// returning.
+    pub fn repeat(mut self) -> Self {
+        self.repeats = true;
+        self
+    }
+
+    /// Acquires the lock like [`acquire`](Self::acquire), but returns `None` if another caller holds
+    /// it. An unreachable service is still an error.
+    pub async fn try_acquire(self) -> Result<Option<Lease>, AcquireError> {
+        match self.acquire().await {
+            Err(AcquireError::Contended(_)) => Ok(None),
+            acquired => acquired.map(Some),
+        }
     }
 
     /// Acquires the lock.
@@ -210,13 +234,30 @@ impl LockRequest {
         format!("{}{}{tree}", self.lock.name, more.collect::<String>())
     }
 
+    pub(super) fn validate(&self) -> Result<(), AcquireError> {
+        let lock = &self.lock;
+        if lock.ttl < MIN_TTL || lock.max_hold.is_some_and(|max_hold| max_hold < MIN_TTL) {
+            return Err(AcquireError::Invalid(format!("ttl and max_hold must be at least {MIN_TTL:?}")));
+        }
+        if lock.min_hold.is_some() && (lock.is_shared || lock.is_subtree || !lock.more_names.is_empty()) {
+            // The proxy would grant the lock and reject only the release, leaving it held.
+            let why = "`at_most_every` requires an exclusive lock on one name; do not combine it with `shared`, `and` or \
+                 `subtree`";
+            return Err(AcquireError::Invalid(why.to_owned()));
+        }
+        Ok(())
+    }
+
     pub(super) fn to_options(&self, now: Instant, default_owner: &str) -> AcquireOptions {
         let ttl = self.lock.ttl;
         let notice = self.notice.unwrap_or_else(|| (ttl / 20).min(Duration::from_millis(500)));
         AcquireOptions {
             lock: self.lock.clone(),
             // The first TTL covers the minimum hold, plus clock drift, even if this process dies.
-            first_ttl: self.lock.min_hold.map_or(ttl, |keep| ttl.max(keep + keep / 100 + CLOCK_CORRECTION_MARGIN)),
+            first_ttl: self
+                .lock
+                .min_hold
+                .map_or(ttl, |keep| ttl.max(keep.saturating_add(keep / 100 + CLOCK_CORRECTION_MARGIN))),
             wait_deadline: now.checked_add(self.wait),
             owner: self.owner.clone().unwrap_or_else(|| default_owner.to_owned()),
             notice: notice.min(ttl.min(self.lock.max_hold.unwrap_or(Duration::MAX)) / 2),

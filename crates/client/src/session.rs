@@ -13,17 +13,17 @@ use std::task::Poll;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use redlock_proto::get_response::State;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::session_request::Message as ClientMessage;
 use redlock_proto::session_response::Message as ProxyMessage;
-use redlock_proto::{GetRequest, ReleaseOutcome, ReleaseRequest, SessionOpen, SessionRequest, SessionResponse};
+use redlock_proto::{ReleaseOutcome, ReleaseRequest, SessionOpen, SessionRequest, SessionResponse};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Uri;
-use tonic::{Status, Streaming};
+use tonic::{Response, Status, Streaming};
 
 use crate::clock;
 
@@ -92,6 +92,11 @@ pub(super) struct Session {
     channel: Calls,
     outbound: mpsc::Sender<SessionRequest>,
     inbound: Streaming<SessionResponse>,
+    proxy: Proxy,
+    /// The token with which the session was opened. Its `Debug` output omits the value.
+    token: Option<AsciiMetadataValue>,
+    /// Whether the proxy keeps a caller's place in the wait queue across several requests.
+    pub(super) keeps_place: bool,
 }
 
 type ErrorMessage = String;
@@ -105,6 +110,7 @@ impl Session {
     }
 
     async fn try_open(proxy: Proxy, seq: u64) -> Result<(Self, MessageSendTimes), ErrorMessage> {
+        let token = proxy.token();
         let (calls, socket) = connect(&proxy).await?;
         let (outbound, mut unsent) = mpsc::channel(OUTBOUND_CAPACITY);
         let mut sends = MessageSendTimes::default();
@@ -118,9 +124,17 @@ impl Session {
         });
         let response =
             LockServiceClient::new(calls.clone()).session(requests).await.map_err(|status| status_reason(&status))?;
-        let mut session = Self { _socket: socket, channel: calls, outbound, inbound: response.into_inner() };
+        let mut session = Self {
+            _socket: socket,
+            channel: calls,
+            outbound,
+            inbound: response.into_inner(),
+            proxy,
+            token,
+            keeps_place: false,
+        };
         match session.next().await?.message {
-            Some(ProxyMessage::Opened(_)) => Ok((session, sends)),
+            Some(ProxyMessage::Opened(opened)) => Ok((Self { keeps_place: opened.keeps_place, ..session }, sends)),
             _ => Err("protocol error: the proxy's first session message was not SessionOpened".to_owned()),
         }
     }
@@ -140,6 +154,11 @@ impl Session {
     /// it is built.
     pub(super) fn outbound(&self) -> mpsc::Sender<SessionRequest> {
         self.outbound.clone()
+    }
+
+    /// Returns whether the token file has another token than the one that opened this session.
+    pub(super) fn has_stale_token(&self) -> bool {
+        self.proxy.token().is_some_and(|token| Some(token) != self.token)
     }
 
     /// Returns the session's gRPC channel, for unary calls.
@@ -197,14 +216,17 @@ pub(super) async fn release(calls: Calls, request: ReleaseRequest, time_limit: D
     Some(response.into_inner().outcome()).filter(|outcome| *outcome != ReleaseOutcome::Unspecified)
 }
 
-/// Looks up the holder of a lock. Uses a new connection, so that a stalled session cannot delay the
-/// call.
-pub(super) async fn get_holder(proxy: &Proxy, request: GetRequest, time_limit: Duration) -> Result<Option<State>, Status> {
+/// Makes one unary call. Uses a new connection, so that a stalled session cannot delay the call.
+pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
+    proxy: &Proxy,
+    call: impl FnOnce(LockServiceClient<Calls>) -> F,
+    time_limit: Duration,
+) -> Result<T, Status> {
     let call = async {
         let (calls, _socket) = connect(proxy).await.map_err(Status::unavailable)?;
-        LockServiceClient::new(calls).get(request).await
+        call(LockServiceClient::new(calls)).await
     };
     let response = timeout(time_limit, call).await;
     let response = response.unwrap_or_else(|_| Err(Status::unavailable(format!("no response within {time_limit:?}"))));
-    Ok(response?.into_inner().state)
+    Ok(response?.into_inner())
 }

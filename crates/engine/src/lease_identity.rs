@@ -100,10 +100,20 @@ const fn marker(form: LeaseForm) -> &'static str {
     }
 }
 
+fn has_form(stored: &[u8], form: LeaseForm) -> bool {
+    stored.get(16..).is_some_and(|rest| rest.starts_with(marker(form).as_bytes()))
+}
+
+/// Returns whether a stored value is that of a released lease in its minimum hold.
+pub fn is_minimum_hold(stored: &[u8]) -> bool {
+    has_form(stored, LeaseForm::MinimumHold)
+}
+
 /// Returns the public ID of a stored lock value: the first 8 bytes of its SHA-1 hash. A revoked
-/// value keeps the ID of the original lease.
+/// value and a minimum hold keep the ID of the original lease.
 pub fn lease_id(stored: &[u8]) -> LeaseId {
-    LockValue::revoked_lease(stored).unwrap_or_else(|| {
+    let kept = (has_form(stored, LeaseForm::Revoked) || is_minimum_hold(stored)).then(|| &stored[..16]);
+    kept.and_then(|id| LeaseId::parse(std::str::from_utf8(id).ok()?)).unwrap_or_else(|| {
         let hash = Sha1::digest(String::from_utf8_lossy(stored).as_bytes());
         LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
     })
@@ -155,6 +165,10 @@ mod tests {
     #[test]
     fn lease_id_is_the_sha1_prefix_that_the_nodes_compute() {
         assert_eq!(lease_id(b"abc").to_string(), "a9993e364706816a");
+        let value = LockValue::with_head(7, None, None);
+        for form in [LeaseForm::Revoked, LeaseForm::MinimumHold] {
+            assert_eq!(lease_id(value.in_form(form).as_str().as_bytes()), lease_id(value.as_str().as_bytes()));
+        }
     }
 
     #[test]

@@ -15,7 +15,7 @@
 //! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`] |
 //! | Recovery | [`resync_writes`], [`tombstone`], [`clock_step`], [`cluster_clocks`] |
 //! | Waiting | [`wait_queue`], [`wait_report`], [`deadlock`], [`backoff`] |
-//! | Lock types | [`semaphore`], [`semaphore_slot_cache`], [`multi_key`] |
+//! | Lock types | [`semaphore`], [`semaphore_slot_cache`], [`multi_key`], [`long_hold`] |
 //! | Admission and routing | [`permissions`], [`attempt_backlog`], [`rate_limit`], [`routing_table`] |
 //! | Inspection | [`lock_listing`], [`listing_progress`], [`lock_summary`], [`lock_survey`], [`lock_history`], [`lease_metadata`] |
 //!
@@ -72,6 +72,7 @@ pub mod lock_history;
 pub mod lock_listing;
 pub mod lock_summary;
 pub mod lock_survey;
+pub mod long_hold;
 pub mod membership;
 pub mod membership_record;
 pub mod migration;

@@ -33,7 +33,7 @@ impl TombstoneKind {
     /// Returns the sorted set member that records the end of `value` under the Redis key `key`.
     pub fn member(self, key: &str, value: &LockValue) -> String {
         let identity = value.identity();
-        let hash = hash(key, identity.key);
+        let hash = lease_hash(key, identity.key);
         match self {
             Self::Released if !mutant!("release-spares-the-next-version") => {
                 format!("r{hash:032x}{:08x}", identity.version.wrapping_add(1))
@@ -46,7 +46,7 @@ impl TombstoneKind {
 }
 
 /// Hashes the Redis key too, because the keys of a hierarchical lock share one lease key.
-fn hash(key: &str, lease: LeaseKey) -> u128 {
+pub(crate) fn lease_hash(key: &str, lease: LeaseKey) -> u128 {
     let digest = Sha1::new().chain_update(lease.to_hex()).chain_update(key).finalize();
     u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
 }
@@ -93,7 +93,7 @@ impl Tombstones {
         if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
             return Some(copy.form);
         }
-        let Some(lease) = self.leases.get(&hash(key, copy.key)) else { return Some(copy.form) };
+        let Some(lease) = self.leases.get(&lease_hash(key, copy.key)) else { return Some(copy.form) };
         let is_released = lease.released.is_some_and(|version| !is_later_version(copy.version, version));
         match copy.form {
             _ if lease.is_deleted || (lease.is_closed && mutant!("closed-lease-is-dropped")) => None,

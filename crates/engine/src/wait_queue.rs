@@ -13,9 +13,12 @@ use std::time::Duration;
 use super::lease::{HoldMode, LockName};
 use super::semaphore_slot_cache::SemaphoreSlotCache;
 
-/// The ID of a queued waiter. Tickets increase in order of arrival.
+/// The ID of a queued waiter. Tickets are ordered by the start of the wait, and then by arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct WaiterTicket(u64);
+pub struct WaiterTicket {
+    since_us: i64,
+    number: u64,
+}
 
 /// The error returned when a lock's wait queue has reached its maximum length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,10 +106,22 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     /// The waiter accepts any of `slots` semaphore slots, and may try immediately if it is the
     /// head.
     pub fn join(&mut self, name: &LockName, wakes: W, mode: HoldMode, slots: u32) -> Result<WaiterTicket, QueueFull> {
+        self.join_since(name, wakes, (mode, slots), i64::MAX)
+    }
+
+    /// Queues a waiter behind all that began to wait no later than `since_us`, a time on any
+    /// monotonic clock. Fails if the queue is full.
+    pub fn join_since(
+        &mut self,
+        name: &LockName,
+        wakes: W,
+        (mode, slots): (HoldMode, u32),
+        since_us: i64,
+    ) -> Result<WaiterTicket, QueueFull> {
         if self.len(name) >= self.max_len {
             return Err(QueueFull { waiters: self.max_len, expected: self.expected_wait(name, self.max_len) });
         }
-        let ticket = WaiterTicket(self.next);
+        let ticket = WaiterTicket { since_us, number: self.next };
         self.next += 1;
         self.waiting += 1;
         let queue = self.queues.entry(name.clone());
@@ -116,7 +131,8 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             mean_hold_time: None,
             last_refusal: None,
         });
-        queue.waiters.push_back(QueuedWaiter { ticket, wakes, mode, slots, trying: false });
+        let position = queue.waiters.partition_point(|waiter| waiter.ticket < ticket);
+        queue.waiters.insert(position, QueuedWaiter { ticket, wakes, mode, slots, trying: false });
         Ok(ticket)
     }
 
@@ -232,6 +248,11 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         let queue = self.queues.get(name);
         // A caller that has left the queue is not blocked by it.
         queue.is_none_or(|queue| queue.position(ticket).is_none_or(|position| position < queue.eligible_count()))
+    }
+
+    /// Returns the wake handles of a lock's waiters, in queue order.
+    pub fn waiters(&self, name: &LockName) -> impl Iterator<Item = &W> {
+        self.queues.get(name).into_iter().flat_map(|queue| &queue.waiters).map(|waiter| &waiter.wakes)
     }
 
     /// Returns the wake handle of the lock's first waiter, if there is one.
@@ -376,6 +397,17 @@ mod tests {
         assert_eq!(queues.position(&a, third), Some(0));
         assert_eq!(queues.leave(&a, third), no_wakeups());
         assert!(queues.is_empty());
+    }
+
+    #[test]
+    fn a_waiter_that_continues_an_earlier_wait_keeps_its_place() {
+        let mut queues = WaitQueues::<_, ()>::new(4);
+        let a = name("a");
+        for (who, since_us) in [(1, 20), (2, 40), (3, -5), (4, 20)] {
+            queues.join_since(&a, who, (HoldMode::Alone, 1), since_us).unwrap();
+        }
+        assert_eq!(Vec::from_iter(queues.waiters(&a).copied()), [3, 1, 4, 2]);
+        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(3));
     }
 
     #[test]

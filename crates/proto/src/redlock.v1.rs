@@ -80,6 +80,24 @@ pub struct AcquireRequest {
     /// IDs are not revealed to other callers. Default: none.
     #[prost(string, repeated, tag = "16")]
     pub while_holding: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Time for which the name stays unavailable to other callers, even if the lease expires first (a
+    /// long hold): 10 ms to the proxy's `limits.max_hold` (35 days by default). Requires
+    /// LOCK_MODE_HOLD. The lease itself still has to be renewed within `ttl`.
+    ///
+    /// Release with `keep_for` to end the lease and keep the hold. A plain release ends both.
+    #[prost(message, optional, tag = "17")]
+    pub hold_for: ::core::option::Option<::prost_types::Duration>,
+    /// Time that the caller has already waited in earlier attempts of this `request_id`. The request is
+    /// queued as if it had arrived that much earlier. Use it to split a long wait into requests that are
+    /// shorter than a load balancer's timeout. Requires `attempt` above 1. Default: 0.
+    #[prost(message, optional, tag = "18")]
+    pub waited: ::core::option::Option<::prost_types::Duration>,
+    /// Whether the caller has cancelled this `request_id` and wants no lock. Earlier attempts leave
+    /// this proxy's wait queue with DEADLINE_EXCEEDED. The response is `granted` if one of them already
+    /// holds the lock, and the caller must then release it. Requires `attempt` above 1 and no `wait`.
+    /// Default: false.
+    #[prost(bool, tag = "19")]
+    pub abandon: bool,
 }
 /// Result of an Acquire call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -120,6 +138,9 @@ pub struct Granted {
     /// tokens increase per slot.
     #[prost(uint32, tag = "6")]
     pub slot: u32,
+    /// Length of the long hold that a quorum has stored. Set for LOCK_MODE_HOLD.
+    #[prost(message, optional, tag = "7")]
+    pub hold_for: ::core::option::Option<::prost_types::Duration>,
     /// The fencing token, or the reason why there is none.
     #[prost(oneof = "granted::Fencing", tags = "2, 3")]
     pub fencing: ::core::option::Option<granted::Fencing>,
@@ -171,6 +192,13 @@ pub struct Contended {
     /// held exclusively, or if the request was blocked by a waiter that has waited longer.
     #[prost(uint32, tag = "6")]
     pub holders: u32,
+    /// Remaining time of a long hold or minimum hold that blocks the lock. Absent for a plain lease,
+    /// if the proxy could not read it, and in a session, whose clients use `Get` instead.
+    #[prost(message, optional, tag = "7")]
+    pub hold_left: ::core::option::Option<::prost_types::Duration>,
+    /// Reason that the holder gave in `AcquireRequest.reason`. Set only together with `hold_left`.
+    #[prost(string, tag = "8")]
+    pub reason: ::prost::alloc::string::String,
 }
 /// Request to release a lease.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -179,8 +207,9 @@ pub struct ReleaseRequest {
     #[prost(string, tag = "1")]
     pub lock_id: ::prost::alloc::string::String,
     /// Time for which the lock stays unavailable after the release (minimum hold): 0 to the proxy's
-    /// `limits.max_ttl`, capped at the remaining TTL of the lease. Meanwhile, other callers get
-    /// `contended` with this holder's label. Default: 0.
+    /// `limits.max_hold`. The time is capped at the remaining TTL of the lease, or at the rest of its
+    /// `AcquireRequest.hold_for`. Meanwhile, other callers get `contended` with this holder's label.
+    /// Default: 0.
     ///
     /// Use it to run a job at most once per period on machines whose clocks differ. Requires an
     /// exclusive lock on one name, without `subtree`.
@@ -461,6 +490,10 @@ pub struct Holder {
     /// TTL between renewals.
     #[prost(message, optional, tag = "13")]
     pub renewed_ago: ::core::option::Option<::prost_types::Duration>,
+    /// Remaining time of a long hold, or of the minimum hold of a released lease. Absent for a plain
+    /// lease, and in the last `limits.max_ttl` of a long hold whose lease was not released.
+    #[prost(message, optional, tag = "14")]
+    pub hold_left: ::core::option::Option<::prost_types::Duration>,
 }
 /// Result for a lock that no lease holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -836,6 +869,9 @@ pub struct SessionOpened {
     /// leases.
     #[prost(bool, tag = "4")]
     pub more: bool,
+    /// Whether this proxy honors `AcquireRequest.waited`. Older proxies ignore that field.
+    #[prost(bool, tag = "5")]
+    pub keeps_place: bool,
 }
 /// A lease that this session acquired or adopted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -973,6 +1009,9 @@ pub enum LockMode {
     /// `more_names` or `subtree`: version 0.1.0 proxies would silently ignore those fields, but they
     /// reject this mode.
     All = 3,
+    /// Exclusive lock on one name, with the long hold in `hold_for`. Proxies that would silently ignore
+    /// that field reject this mode.
+    Hold = 4,
 }
 impl LockMode {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -985,6 +1024,7 @@ impl LockMode {
             Self::Exclusive => "LOCK_MODE_EXCLUSIVE",
             Self::Shared => "LOCK_MODE_SHARED",
             Self::All => "LOCK_MODE_ALL",
+            Self::Hold => "LOCK_MODE_HOLD",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -994,6 +1034,7 @@ impl LockMode {
             "LOCK_MODE_EXCLUSIVE" => Some(Self::Exclusive),
             "LOCK_MODE_SHARED" => Some(Self::Shared),
             "LOCK_MODE_ALL" => Some(Self::All),
+            "LOCK_MODE_HOLD" => Some(Self::Hold),
             _ => None,
         }
     }

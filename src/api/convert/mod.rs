@@ -204,15 +204,22 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
 ///
 /// Returns zero if the field is unset.
 pub fn keep_for(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Duration, InvalidField> {
+    keep_for_within(field, bounds, Duration::ZERO)
+}
+
+/// Validates `keep_for` like [`keep_for`], on a proxy that allows long holds of up to `max_hold`.
+pub(super) fn keep_for_within(
+    field: Option<ProtoDuration>,
+    bounds: &TtlBounds,
+    max_hold: Duration,
+) -> Result<Duration, InvalidField> {
     let keep_for = field.map(|field| duration("keep_for", field)).transpose()?.unwrap_or_default();
-    let longest = bounds.longest.as_duration();
+    let (longest, setting) = (bounds.longest.as_duration(), "limits.max_ttl").max((max_hold, "limits.max_hold"));
     if keep_for > longest {
-        let longest = humantime::format_duration(longest);
+        let longest = super::acquire_options::format_days(longest);
         return Err(invalid_field(
             "keep_for",
-            format!(
-                "the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest} (limits.max_ttl)"
-            ),
+            format!("the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest} ({setting})"),
         ));
     }
     Ok(keep_for)
@@ -251,11 +258,14 @@ pub fn duration(field: &'static str, duration: ProtoDuration) -> Result<Duration
 
 fn mode(field: i32) -> Result<HoldMode, InvalidField> {
     match proto::LockMode::try_from(field) {
-        Ok(proto::LockMode::Unspecified | proto::LockMode::Exclusive | proto::LockMode::All) => Ok(HoldMode::Alone),
         Ok(proto::LockMode::Shared) => Ok(HoldMode::Shared),
+        Ok(_) => Ok(HoldMode::Alone),
         Err(_) => Err(invalid_field(
             "mode",
-            format!("lock mode {field} is unknown; use LOCK_MODE_EXCLUSIVE (1), LOCK_MODE_SHARED (2) or LOCK_MODE_ALL (3)"),
+            format!(
+                "lock mode {field} is unknown; use LOCK_MODE_EXCLUSIVE (1), LOCK_MODE_SHARED (2), LOCK_MODE_ALL (3) or \
+                 LOCK_MODE_HOLD (4)"
+            ),
         )),
     }
 }

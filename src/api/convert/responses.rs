@@ -35,6 +35,7 @@ pub fn granted(grant: &Grant, validity: Validity, served_for: Duration) -> proto
             fencing: Some(fencing),
             validity: Some(proto_duration(validity.as_duration())),
             served_for: Some(proto_duration(served_for)),
+            hold_for: None,
         })),
     }
 }
@@ -54,6 +55,7 @@ pub fn contended(
         expected_wait: line.expected.map(proto_duration),
         holders: sharers,
         name: name.map(|name| name.as_str().to_owned()).unwrap_or_default(),
+        ..proto::Contended::default()
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use redlock_types::text;
 use redlockd_engine::lease::{Ttl, TtlBounds};
+use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
 use redlockd_engine::preflight::UNSAFE_FINDINGS;
 use redlockd_engine::validity::ceil_millis;
 
@@ -27,6 +28,12 @@ impl Layers {
             return Err(self.errors.clone());
         }
         config(self, self.errors.clone())
+    }
+
+    /// Returns `limits.max_hold`, for which the released type `Config` has no field. Returns `None`
+    /// if the value is invalid, which [`Self::resolve`] reports.
+    pub(crate) fn max_hold(&self) -> Option<Duration> {
+        ConfigValidator { layers: self, errors: Vec::new() }.max_hold()
     }
 }
 
@@ -177,7 +184,13 @@ impl ConfigValidator<'_> {
         }
     }
 
+    fn max_hold(&mut self) -> Option<Duration> {
+        let duration = humantime::parse_duration(&self.text("limits.max_hold")).ok().filter(|hold| *hold <= MAX_HOLD_LIMIT);
+        duration.or_else(|| self.invalid("limits.max_hold", "the value must be a duration such as 25h or 35d, from 0s to 400d"))
+    }
+
     fn limits(&mut self) -> Option<Limits> {
+        self.max_hold();
         let max_ttl = self.ttl("limits.max_ttl", Ttl::LONGEST);
         // If `default_ttl` is unset, cap it at `max_ttl` instead of reporting an error.
         let default_ttl = match self.raw_value("limits.default_ttl").1 {

@@ -1,6 +1,9 @@
 //! Phrases that describe the holders of a lock.
 
+use std::time::Duration;
+
 use redlock_proto::{DeadlockMember, HeldLock, Holder};
+use redlock_types::text;
 
 use super::duration::{format_duration, from_proto};
 
@@ -30,6 +33,22 @@ pub fn other_holders(holders: usize) -> String {
 /// that time is unknown.
 pub fn held_for(holder: &Holder) -> String {
     from_proto(holder.held_for).map(|age| format!(" for {}", format_duration(age))).unwrap_or_default()
+}
+
+/// Formats the UTC time at which `left` has passed, such as `2026-12-22T14:07:00Z`.
+pub(crate) fn end_time(left: Duration) -> String {
+    humantime::format_rfc3339_seconds(crate::wall_clock() + left).to_string()
+}
+
+/// Formats the end of a hold, such as `until 2026-12-22T14:07:00Z (4h)`.
+pub(crate) fn hold_period(left: Duration) -> String {
+    format!("until {} ({})", end_time(left), format_duration(left))
+}
+
+/// Formats the end of a hold, followed by its reason if it has one.
+pub(crate) fn hold_terms(left: Duration, reason: &str) -> String {
+    let reason = if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) };
+    hold_period(left) + &reason
 }
 
 /// Returns the path at which a member of a deadlock both holds and waits, if there is one.

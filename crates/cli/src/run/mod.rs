@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::{CliError, ExitCode, ServerOptions, connect_error, with_flag_names};
-use crate::format::holder::owner_label;
+use crate::format::holder::{hold_terms, owner_label};
 use crate::lock_args::LockArgs;
 use crate::output;
 
@@ -56,6 +56,9 @@ const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// The value matches the client library's timeout for an unresponsive proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a refused `run` waits for the reason and the end time of a hold.
+const HOLD_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// Arguments of `redlockd run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -66,8 +69,8 @@ Examples:
   # Exit silently and successfully if another machine holds the lock
   redlockd run -nq -E 0 cleanup -- ./cleanup
 
-  # Start from cron on many machines, but run on only one of them each time
-  redlockd run -q -E 0 --at-most-every 4m report -- ./report
+  # Start daily from cron on many machines, but run on only one of them
+  redlockd run -q -E 0 --at-most-every 23h report -- ./report
 
   # Run at most four at a time across all machines
   redlockd run --slots 4 transcode -- ./transcode.sh
@@ -256,13 +259,7 @@ async fn run_with(
     let lease = match unless_signalled(request(client, args, ending).acquire(), signals).await {
         Ok(Ok(lease)) => lease,
         Err(signal) => return Ok(killed_by(signal)),
-        Ok(Err(AcquireError::Contended(by))) => return Ok(contended(args, &by)),
-        Ok(Err(AcquireError::Invalid(why))) if args.at_most_every.is_some() => {
-            return Err(CliError::usage(format!(
-                "the proxy rejected the request as invalid (note that --at-most-every needs a lease that is \
-                 longer than the given period): {why}"
-            )));
-        }
+        Ok(Err(AcquireError::Contended(by))) => return Ok(contended(client, args, &by).await),
         Ok(Err(error)) => return Err(failure(&error)),
     };
     // The process may have been suspended since the grant.
@@ -327,10 +324,12 @@ async fn unless_signalled<T>(waiting: impl Future<Output = T>, signals: &mut Sig
     }
 }
 
-fn contended(args: &RunArgs, by: &Contended) -> ExitCode {
+async fn contended(client: &Client, args: &RunArgs, by: &Contended) -> ExitCode {
     if !args.quiet {
         let (name, owner) = (text::name(&args.name), owner_label(by.owner.as_deref().unwrap_or_default()));
-        output::note(format_args!("{name} is held by {owner}"));
+        let hold = tokio::time::timeout(HOLD_LOOKUP_TIMEOUT, client.hold(&args.name)).await.ok().and_then(Result::ok).flatten();
+        let terms = hold.map(|hold| format!(" {}", hold_terms(hold.left, &hold.reason))).unwrap_or_default();
+        output::note(format_args!("{name} is held by {owner}{terms}"));
     }
     ExitCode(args.conflict_exit_code)
 }
@@ -343,7 +342,7 @@ fn failure(error: &AcquireError) -> CliError {
         AcquireError::NotAllowed(_) => ExitCode::NOT_ALLOWED,
         _ => ExitCode::SOFTWARE,
     };
-    CliError { text: with_flag_names(&error.to_string()), code }
+    CliError { text: with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:"), code }
 }
 
 fn internal_error(what: &str, error: &dyn std::error::Error) -> CliError {

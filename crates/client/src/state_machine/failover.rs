@@ -14,12 +14,13 @@ impl LockStateMachine {
     /// pending acquires.
     ///
     /// Leases that expire first are taken over first.
-    pub(crate) fn on_session(&mut self, now: Instant, sends: MessageSendTimes) {
+    pub(crate) fn on_session(&mut self, now: Instant, sends: MessageSendTimes, keeps_place: bool) {
         self.session = Some(SessionState {
             send_times: sends,
             last_sent: now,
             last_received: now,
             is_draining: false,
+            keeps_place,
             awaited_before_switch: None,
         });
         let mut detached: Vec<(Instant, u64)> = Vec::new();
@@ -30,7 +31,10 @@ impl LockStateMachine {
                     *from = None;
                     detached.push((state.lost_at(), *id));
                 }
-                (LockPhase::AcquireQueued { from: None }, _) => wanted.push(*id),
+                (LockPhase::AcquireQueued { from }, _) if from.is_none() || entry.progress.failover_error.is_some() => {
+                    (*from, entry.progress.failover_error) = (None, None);
+                    wanted.push(*id);
+                }
                 _ => {}
             }
         }
@@ -83,8 +87,11 @@ impl LockStateMachine {
         let is_wanted = entry.release.is_none();
         match entry.phase {
             // If the lock was granted, nothing renews it and it expires after its TTL.
-            LockPhase::Acquiring { .. } if !is_wanted => return self.finish(id, Ok(Released::NotHeld)),
+            LockPhase::Acquiring { .. } if !is_wanted && !entry.progress.uses_long_hold => {
+                return self.finish(id, Ok(Released::NotHeld));
+            }
             LockPhase::Acquiring { .. } => {
+                entry.progress.is_in_doubt = true;
                 entry.attempt += 1;
                 entry.last_error = Some("the connection to the proxy was lost before it responded".to_owned());
                 entry.phase = LockPhase::AcquireQueued { from: None };
@@ -102,6 +109,18 @@ impl LockStateMachine {
             | LockPhase::UnaryReleasing => {}
         }
         self.update_timer(id);
+    }
+
+    /// Records an attempt to open a session. Once no proxy is left to try, the acquires that were
+    /// waiting only for that fail.
+    pub(crate) fn on_open_attempt(&mut self, has_succeeded: bool) {
+        for id in self.overdue.iter().copied().filter(|_| !has_succeeded).collect::<Vec<_>>() {
+            let Some(progress) = self.entries.get_mut(&id).map(|entry| &mut entry.progress) else { continue };
+            progress.failed_proxies += usize::from(progress.failover_error.is_some());
+            if let Some(error) = progress.failover_error.take_if(|_| progress.failed_proxies >= self.settings.proxy_count) {
+                self.fail_acquire(id, error);
+            }
+        }
     }
 
     /// Returns whether to open a replacement session, because the proxy is draining or a response

@@ -13,7 +13,7 @@ use crate::lease_state::LeaseState;
 use crate::outcome::{AcquireError, Contended, LockId, LossReason, Lost, ReleaseError, Released};
 use crate::send_times::offset_send_time;
 
-use super::{LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage};
+use super::{LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage, RETRY_DELAY_RANGE};
 
 /// Numeric gRPC status code, as sent in `SessionFailed.code`.
 pub(super) const CANCELLED: u32 = 1;
@@ -54,6 +54,7 @@ impl LockStateMachine {
             }
             Some(ProxyMessage::Renewed(renewed)) => {
                 if let (Some(id), Some(end)) = (self.entry_by_seq.get(&renewed.lease).copied(), end_of(renewed.validity)) {
+                    self.fit_notice(now, id, duration(renewed.validity));
                     self.on_renewed(now, id, end);
                     self.complete_downgrade(id, response.acked_seq);
                 }
@@ -140,7 +141,7 @@ impl LockStateMachine {
         entry.state = Some(state.clone());
         entry.phase = LockPhase::Held { lease: granted.lease, late: Some(renewal_overdue_at(now, &state)) };
         self.overdue.remove(&id);
-        let needs_ttl_reduction = entry.options.first_ttl > entry.options.lock.ttl;
+        let needs_ttl_reduction = entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
         if let Some(caller) = entry.caller.take() {
             // If the caller has gone in the meantime, its drop guard releases the lease.
             let _ = caller.reply.send(Ok(state));
@@ -149,6 +150,24 @@ impl LockStateMachine {
             self.enqueue(QueuedMessage::ReduceTtl(id));
         }
         self.update_timer(id);
+    }
+
+    /// Shortens a lease's notice period in proportion if the proxy grants much less than the TTL.
+    ///
+    /// That happens after an operator has lowered `max_ttl`. The full period could then be longer than
+    /// a renewal, which would lose the lease.
+    fn fit_notice(&self, now: Instant, id: u64, validity: Duration) {
+        let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else { return };
+        let (ttl, notice) = (options.lock.ttl, options.notice);
+        // Renewals also get shorter towards the maximum hold, where the whole period is needed.
+        let is_ending = state.max_hold_deadline().is_some_and(|ends| ends < now + validity + validity / 2);
+        if !is_ending {
+            state.set_notice(if validity < ttl / 2 + notice / 2 {
+                notice.mul_f64(validity.div_duration_f64(ttl))
+            } else {
+                notice
+            });
+        }
     }
 
     fn on_renewed(&mut self, now: Instant, id: u64, end: Instant) {
@@ -228,7 +247,7 @@ impl LockStateMachine {
     fn retry_adoption(&mut self, now: Instant, id: u64, after: Option<Duration>, stay_on_proxy: bool) {
         let from = Some(now + self.retry_delay(after));
         self.set_phase(id, LockPhase::Detached { from });
-        if self.settings.has_other_proxies && !stay_on_proxy {
+        if self.settings.has_other_proxies() && !stay_on_proxy {
             self.overdue.insert(id);
         }
     }
@@ -255,6 +274,12 @@ impl LockStateMachine {
         let Some(id) = self.pending_acquire(response.acquire) else { return };
         let contended = Contended::from(response.contended.unwrap_or_default());
         let after = contended.retry_after;
+        let is_continued =
+            |entry: &LockEntry| entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now);
+        if self.entries.get(&id).is_some_and(is_continued) {
+            // Any delay would let a later waiter pass.
+            return self.retry(id, None, AcquireError::Contended(contended).to_string());
+        }
         self.retry_or_fail(now, id, AcquireError::Contended(contended), Some(after));
     }
 
@@ -317,12 +342,54 @@ impl LockStateMachine {
             CANCELLED | UNAVAILABLE if is_draining && entry.release.is_none() => {
                 self.retry(id, None, message);
             }
+            UNAVAILABLE if entry.release.is_none() && self.settings.has_other_proxies() => {
+                self.retry_at_another_proxy(now, id, AcquireError::unavailable(message, after), after);
+            }
             UNAVAILABLE | CANCELLED => self.retry_or_fail(now, id, AcquireError::unavailable(message, after), after),
             RESOURCE_EXHAUSTED => self.retry_or_fail(now, id, AcquireError::Busy { message, retry_after: after }, after),
-            INVALID_ARGUMENT => self.fail_acquire(id, AcquireError::Invalid(message)),
+            INVALID_ARGUMENT => self.on_invalid_acquire(id, message),
             ABORTED => self.fail_acquire(id, AcquireError::Deadlock(message)),
             code if is_auth_error(code) => self.fail_acquire(id, AcquireError::NotAllowed(message)),
             code => self.fail_acquire(id, AcquireError::Failed { code, message }),
+        }
+    }
+
+    /// Requests the `at_most_every` period in the other way if the proxy has rejected the first one.
+    /// Otherwise fails the acquire.
+    fn on_invalid_acquire(&mut self, id: u64, message: String) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        let progress = &mut entry.progress;
+        let is_about_period = match progress.uses_long_hold {
+            true => message.starts_with("mode"),
+            false => message.starts_with("ttl") && entry.options.first_ttl > entry.options.lock.ttl,
+        };
+        let error = match progress.rejection.take() {
+            None if is_about_period && entry.release.is_none() => {
+                (progress.uses_long_hold, progress.rejection) = (!progress.uses_long_hold, Some(message.clone()));
+                return self.retry(id, None, message);
+            }
+            Some(first) if is_about_period && progress.uses_long_hold => {
+                format!("{first}; upgrade the proxies for a longer `at_most_every` period")
+            }
+            _ => message,
+        };
+        self.fail_acquire(id, AcquireError::Invalid(error));
+    }
+
+    /// Requests a failover after the proxy could not serve an acquire, for example because it has no
+    /// quorum. A caller whose wait is over still gets one attempt at each proxy.
+    fn retry_at_another_proxy(&mut self, now: Instant, id: u64, error: AcquireError, after: Option<Duration>) {
+        let Some(entry) = self.entries.get_mut(&id) else { return };
+        entry.progress.failed_proxies += 1;
+        let is_over = entry.options.wait_deadline.is_some_and(|ends| ends <= now + RETRY_DELAY_RANGE.1);
+        if is_over && entry.progress.failed_proxies < self.settings.proxy_count {
+            entry.progress.failover_error = Some(error.clone());
+            self.retry(id, Some(now + self.settings.retry_timeout), error.to_string());
+        } else {
+            self.retry_or_fail(now, id, error, after);
+        }
+        if self.entries.contains_key(&id) {
+            self.overdue.insert(id);
         }
     }
 
@@ -346,11 +413,20 @@ impl LockStateMachine {
         self.set_phase(id, LockPhase::AcquireQueued { from });
     }
 
-    fn fail_acquire(&mut self, id: u64, error: AcquireError) {
+    pub(super) fn fail_acquire(&mut self, id: u64, error: AcquireError) {
         if let Some(caller) = self.entries.get_mut(&id).and_then(|entry| entry.caller.take()) {
             let _ = caller.reply.send(Err(error));
         }
         self.finish(id, Ok(Released::NotHeld));
+    }
+}
+
+/// Returns whether a response reports that the session lacks a permission or is not authenticated.
+pub(crate) fn is_denial(response: &SessionResponse) -> bool {
+    match &response.message {
+        Some(ProxyMessage::Lost(lost)) => lost.reason() == SessionLossReason::NotAllowed,
+        Some(ProxyMessage::Failed(failed)) => is_auth_error(failed.code),
+        _ => false,
     }
 }
 

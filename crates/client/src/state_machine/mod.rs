@@ -27,6 +27,8 @@ mod inbound;
 mod outbound;
 mod timers;
 
+pub(super) use inbound::is_denial;
+
 /// Minimum and maximum delay before a retry at the same proxy.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
@@ -37,8 +39,33 @@ pub(super) struct StateMachineConfig {
     ///
     /// For an acquire, this time starts when its wait deadline has passed.
     pub(super) retry_timeout: Duration,
-    /// Whether there is another proxy to fail over to.
-    pub(super) has_other_proxies: bool,
+    /// The number of proxy addresses.
+    pub(super) proxy_count: usize,
+}
+
+impl StateMachineConfig {
+    fn has_other_proxies(&self) -> bool {
+        self.proxy_count > 1
+    }
+}
+
+/// The progress of an acquire across its requests.
+#[derive(Debug, Default)]
+struct AcquireProgress {
+    /// The time at which the first request was sent.
+    first_sent: Option<Instant>,
+    /// The end of the current request's wait, if the caller waits longer than that.
+    continues_at: Option<Instant>,
+    /// Whether the `at_most_every` period is requested as a long hold, and not as a long first TTL.
+    uses_long_hold: bool,
+    /// Whether the session broke while a request was unanswered.
+    is_in_doubt: bool,
+    /// The error with which a proxy has rejected the other way to request that period.
+    rejection: Option<String>,
+    /// The number of proxies that have been unable to serve the request.
+    failed_proxies: usize,
+    /// The error to return if no other proxy is reachable. Set while the request waits for a failover.
+    failover_error: Option<AcquireError>,
 }
 
 /// A protocol violation by the proxy. The session must be abandoned.
@@ -104,6 +131,7 @@ struct LockEntry {
     _lease_permit: OwnedSemaphorePermit,
     request_id: [u8; 16],
     attempt: u32,
+    progress: AcquireProgress,
     caller: Option<PendingCaller>,
     /// Error of the last failed attempt, reported if the acquire times out.
     last_error: Option<String>,
@@ -131,6 +159,11 @@ impl LockEntry {
             LockPhase::Acquiring { seq, sent, .. } | LockPhase::Adopting { seq, sent, .. } if seq == number => Some(sent),
             _ => None,
         }
+    }
+
+    /// Returns whether an earlier attempt with an unknown result may have stored a long hold.
+    fn may_leave_hold(&self) -> bool {
+        self.progress.uses_long_hold && self.progress.is_in_doubt
     }
 
     /// Returns the instant at which an unanswered acquire request times out, or `None` if it waits
@@ -196,6 +229,8 @@ struct SessionState {
     last_sent: Instant,
     last_received: Instant,
     is_draining: bool,
+    /// Whether the proxy keeps a caller's place in the wait queue across several requests.
+    keeps_place: bool,
     /// IDs of the locks that still await a response on this session. The client waits for them
     /// before switching sessions.
     ///
@@ -265,13 +300,45 @@ impl LockStateMachine {
             let _ = caller.reply.send(Err(AcquireError::Closed));
             return;
         }
+        // A maximum hold also caps the first TTL.
+        let uses_long_hold =
+            options.lock.min_hold.is_some() && options.lock.max_hold.is_some_and(|max| max < options.first_ttl);
+        let entry = self.insert_entry(id, options, lease_permit);
+        (entry.request_id, entry.caller, entry.progress.uses_long_hold) = (request_id, Some(caller), uses_long_hold);
+        self.enqueue(QueuedMessage::Acquire(id));
+        self.update_timer(id);
+    }
+
+    /// Starts holding a lease that another process has acquired, and moves it to this session.
+    pub(super) fn attach(&mut self, id: u64, options: AcquireOptions, state: Arc<LeaseState>, permit: OwnedSemaphorePermit) {
+        if self.is_closed {
+            return state.mark_lost(Lost { reason: LossReason::Closed, detail: "the client was shut down".to_owned() });
+        }
+        let entry = self.insert_entry(id, options, permit);
+        (entry.state, entry.phase) = (Some(state), LockPhase::Detached { from: None });
+        self.enqueue(QueuedMessage::Adopt(id));
+        self.update_timer(id);
+    }
+
+    /// Forgets a lease without releasing it. The caller must then break the session. Fails unless the
+    /// lease is valid and in a session, because its lock ID could otherwise be about to change.
+    pub(super) fn detach(&mut self, now: Instant, id: u64) -> Result<(), ()> {
+        let entry =
+            self.entries.get(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }) && entry.release.is_none());
+        entry.and_then(|entry| entry.state.as_ref()).filter(|state| !state.is_lost(now)).ok_or(())?;
+        self.finish(id, Ok(Released::NotHeld));
+        Ok(())
+    }
+
+    fn insert_entry(&mut self, id: u64, options: AcquireOptions, lease_permit: OwnedSemaphorePermit) -> &mut LockEntry {
         *self.ttls.entry(options.lock.ttl).or_default() += 1;
         let entry = LockEntry {
             options,
             _lease_permit: lease_permit,
-            request_id,
+            request_id: [0; 16],
             attempt: 1,
-            caller: Some(caller),
+            progress: AcquireProgress::default(),
+            caller: None,
             last_error: None,
             phase: LockPhase::AcquireQueued { from: None },
             state: None,
@@ -281,9 +348,7 @@ impl LockStateMachine {
             downgrade: None,
             timer: None,
         };
-        self.entries.insert(id, entry);
-        self.enqueue(QueuedMessage::Acquire(id));
-        self.update_timer(id);
+        self.entries.entry(id).or_insert(entry)
     }
 
     /// Releases the lease of lock `id`, or cancels its acquire if that is still pending.
@@ -329,6 +394,8 @@ impl LockStateMachine {
     fn start_release(&mut self, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         match entry.phase {
+            // An earlier attempt may have stored a long hold, so the next one abandons it.
+            LockPhase::AcquireQueued { .. } if entry.may_leave_hold() => {}
             LockPhase::AcquireQueued { .. } => return self.finish(id, Ok(Released::NotHeld)),
             LockPhase::Acquiring { seq, .. } => self.enqueue(QueuedMessage::Cancel(seq)),
             LockPhase::Held { .. } => self.enqueue(QueuedMessage::Release(id)),

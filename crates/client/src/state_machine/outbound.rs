@@ -15,6 +15,15 @@ use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
 /// requests.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
+/// Longest wait of one request at a proxy that keeps the caller's place in the queue.
+///
+/// A load balancer closes a stream that has been silent for about a minute.
+const WAIT_SLICE: Duration = Duration::from_secs(20);
+
+/// Longest wait of the first request if there are other proxies. A proxy without a quorum reports
+/// that only when the wait ends.
+const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
+
 /// Smallest maximum hold time (`max_hold`) that a proxy accepts for a lease.
 const MIN_MAX_HOLD: Duration = Duration::from_millis(10);
 
@@ -141,22 +150,32 @@ impl LockStateMachine {
     }
 
     fn acquire_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
-        if self.session.as_ref()?.is_draining {
-            return None;
-        }
+        let session = self.session.as_ref().filter(|session| !session.is_draining)?;
         let entry = self.entries.get_mut(&id).filter(|entry| entry.phase == LockPhase::AcquireQueued { from: None })?;
         let options = &entry.options;
-        let wait = options.wait_deadline.map_or(MAX_WAIT, |ends| ends.saturating_duration_since(now).min(MAX_WAIT));
+        let (progress, abandon) = (&mut entry.progress, entry.release.is_some());
+        let slice = match session.keeps_place {
+            false => MAX_WAIT,
+            true if self.settings.has_other_proxies() && progress.first_sent.is_none() => FIRST_WAIT_SLICE,
+            true => WAIT_SLICE,
+        };
+        let left = options.wait_deadline.map_or(Duration::MAX, |ends| ends.saturating_duration_since(now));
+        let wait = if abandon { Duration::ZERO } else { left.min(slice) };
+        // The margin allows for a proxy whose clock runs faster.
+        progress.continues_at = (left > slice).then(|| now + slice - slice / 10);
+        let waited = progress.first_sent.map(|first| proto_duration(now - first));
+        progress.first_sent.get_or_insert(now);
+        let hold_for = options.lock.min_hold.filter(|_| progress.uses_long_hold);
         let token = match options.lock.best_effort_token {
             true => proto::TokenRequirement::BestEffort,
             false => proto::TokenRequirement::Required,
         };
         let request = proto::AcquireRequest {
             name: options.lock.name.clone(),
-            ttl: Some(proto_duration(options.first_ttl)),
+            ttl: Some(proto_duration(if hold_for.is_some() { options.lock.ttl } else { options.first_ttl })),
             wait: Some(proto_duration(wait)),
             owner: options.owner.clone(),
-            mode: mode(options).into(),
+            mode: if hold_for.is_some() { proto::LockMode::Hold } else { mode(options) }.into(),
             token: token.into(),
             request_id: entry.request_id.to_vec().into(),
             attempt: entry.attempt,
@@ -164,11 +183,14 @@ impl LockStateMachine {
             min_validity: Some(proto_duration((options.notice + Duration::from_millis(1)).min(options.lock.ttl))),
             slots: options.lock.slots,
             reason: options.lock.reason.clone(),
-            take_over: options.lock.takes_over,
+            take_over: options.lock.takes_over && !abandon,
             deadlock: if options.lock.while_holding.is_empty() { 0 } else { proto::DeadlockPolicy::Refuse.into() },
             while_holding: options.lock.while_holding.clone(),
             more_names: options.lock.more_names.clone(),
             subtree: options.lock.is_subtree,
+            hold_for: hold_for.map(proto_duration),
+            waited,
+            abandon,
         };
         let max_hold = options.lock.max_hold.map(proto_duration);
         entry.phase = LockPhase::Acquiring { seq, sent: now, late: Some(now + wait + self.settings.retry_timeout / 3) };

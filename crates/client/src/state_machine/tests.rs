@@ -32,14 +32,17 @@ struct Harness {
     machine: LockStateMachine,
     now: Instant,
     next_id: u64,
+    keeps_place: bool,
     permits: Arc<Semaphore>,
 }
 
 impl Harness {
     fn new(has_others: bool) -> Self {
-        let keeper =
-            LockStateMachine::new(StateMachineConfig { retry_timeout: RETRY_TIMEOUT, has_other_proxies: has_others }, 1);
-        Self { machine: keeper, now: Instant::now(), next_id: 1, permits: Arc::new(Semaphore::new(10_000)) }
+        let keeper = LockStateMachine::new(
+            StateMachineConfig { retry_timeout: RETRY_TIMEOUT, proxy_count: 1 + usize::from(has_others) },
+            1,
+        );
+        Self { machine: keeper, now: Instant::now(), next_id: 1, keeps_place: false, permits: Arc::new(Semaphore::new(10_000)) }
     }
 
     /// Creates a harness with an open session.
@@ -52,7 +55,7 @@ impl Harness {
     fn connect(&mut self) {
         let mut sends = MessageSendTimes::default();
         sends.on_send(self.machine.next_seq(), self.now);
-        self.machine.on_session(self.now, sends);
+        self.machine.on_session(self.now, sends, self.keeps_place);
     }
 
     fn options(&self, wait: Duration) -> AcquireOptions {
@@ -207,6 +210,90 @@ fn release_sends_remaining_minimum_hold_unless_cleared() {
         let keep_for = if has_failed { None } else { proto_duration(ms(5_000)) };
         assert_eq!(harness.expect_one_message().1, ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for }));
     }
+}
+
+fn invalid(request: u64, message: &str) -> ProxyMessage {
+    ProxyMessage::Failed(proto::SessionFailed { request, code: 3, message: message.to_owned(), retry_after: None })
+}
+
+/// Requests a period of a day, lets the proxy reject the long TTL, and returns the second request.
+fn request_long_hold(harness: &mut Harness) -> (u64, oneshot::Receiver<AcquireResult>, u64) {
+    let day = ms(86_400_000);
+    let lock = LockOptions { min_hold: Some(day), ..lock_options() };
+    let (id, reply) = harness.acquire(AcquireOptions { first_ttl: day, lock, ..harness.options(Duration::ZERO) });
+    let (seq, _) = harness.expect_acquire();
+    harness.receive(seq, invalid(seq, "ttl: too long"));
+    let (seq, second) = harness.expect_acquire();
+    let second = second.request.unwrap();
+    assert_eq!((second.mode(), second.ttl, second.hold_for), (proto::LockMode::Hold, proto_duration(TTL), proto_duration(day)));
+    (id, reply, seq)
+}
+
+#[test]
+fn a_proxy_without_long_holds_gets_upgrade_advice() {
+    let mut harness = Harness::connected(false);
+    let (_, mut reply, seq) = request_long_hold(&mut harness);
+    harness.receive(seq, invalid(seq, "mode: unknown"));
+    let error = reply.try_recv().unwrap().unwrap_err().to_string();
+    assert!(error.contains("ttl: too long") && error.contains("upgrade the proxies"), "{error}");
+}
+
+#[test]
+fn a_cancelled_long_hold_with_an_unknown_result_is_abandoned() {
+    let mut harness = Harness::connected(false);
+    let (id, ..) = request_long_hold(&mut harness);
+    harness.machine.release(harness.now, id, None);
+    harness.machine.on_disconnect();
+    harness.connect();
+    let (seq, acquire) = harness.expect_acquire();
+    assert!(acquire.request.is_some_and(|request| request.abandon && request.attempt == 3));
+    harness.receive(seq, granted(seq, "rl1_first", 9_000));
+    assert_eq!(harness.expect_one_message().1, ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for: None }));
+}
+
+#[test]
+fn a_long_wait_continues_at_once_and_states_its_age() {
+    let mut harness = Harness { keeps_place: true, ..Harness::new(false) };
+    harness.connect();
+    let _caller = harness.acquire(harness.options(ms(30_000)));
+    let (seq, first) = harness.expect_acquire();
+    assert_eq!(first.request.unwrap().wait, proto_duration(ms(20_000)));
+    harness.now += ms(20_001);
+    harness.receive(seq, ProxyMessage::Contended(proto::SessionContended { acquire: seq, contended: None }));
+    let second = harness.expect_acquire().1.request.unwrap();
+    assert_eq!((second.wait, second.waited), (proto_duration(ms(9_999)), proto_duration(ms(20_001))));
+}
+
+#[test]
+fn an_acquire_without_a_wait_tries_each_proxy_once() {
+    for second_is_reachable in [true, false] {
+        let mut harness = Harness::connected(true);
+        let (_, mut reply) = harness.acquire(harness.options(Duration::ZERO));
+        let (seq, _) = harness.expect_acquire();
+        harness.receive(seq, failed(seq, UNAVAILABLE));
+        assert!(harness.machine.needs_failover() && reply.try_recv().is_err());
+        harness.machine.on_open_attempt(second_is_reachable);
+        if second_is_reachable {
+            harness.machine.on_disconnect();
+            harness.connect();
+            let (seq, _) = harness.expect_acquire();
+            harness.receive(seq, failed(seq, UNAVAILABLE));
+        }
+        assert!(matches!(reply.try_recv(), Ok(Err(AcquireError::Unavailable { .. }))) && !harness.machine.needs_failover());
+    }
+}
+
+#[test]
+fn short_renewals_shorten_the_notice_period() {
+    let mut harness = Harness::connected(false);
+    let (_, lease, state) = harness.acquire_granted();
+    for _ in 0..100 {
+        harness.advance_time(ms(100));
+        let seq = harness.machine.record_send(ClientMessage::KeepAlive(Default::default()), harness.now).seq;
+        harness.receive(seq, renewed(lease, 400));
+    }
+    assert_eq!(state.lost_at(), harness.now + ms(380));
+    assert!(!state.is_lost(harness.now));
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl LockStateMachine {
     fn on_overdue(&mut self, now: Instant, id: u64) {
         let Some(session) = &self.session else { return };
         let max_silence = self.entries.get(&id).map_or(Duration::ZERO, |entry| entry.options.lock.ttl / 2);
-        if self.settings.has_other_proxies || now.saturating_duration_since(session.last_received) >= max_silence {
+        if self.settings.has_other_proxies() || now.saturating_duration_since(session.last_received) >= max_silence {
             self.overdue.insert(id);
         }
     }

@@ -21,7 +21,7 @@ use crate::node::operation_queue::DiscardReplyHandler;
 use crate::node::{Key, Op, lua_scripts};
 use redlockd_engine::lease_identity::lease_id;
 
-fn key(lease: LeaseId) -> Key {
+pub(super) fn metadata_key(lease: LeaseId) -> Key {
     format!("redlockd:about:{lease}").into()
 }
 
@@ -59,7 +59,7 @@ impl Coordinator {
     }
 
     /// Posts a lease's metadata. `before` is the lock value before a renewal, or `None` for a grant.
-    fn write_metadata(&self, id: &LockId, about: &CallerInfo, ttl: Duration, before: Option<&LockValue>) {
+    pub(super) fn write_metadata(&self, id: &LockId, about: &CallerInfo, ttl: Duration, before: Option<&LockValue>) {
         let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let metadata = LeaseMetadata {
             since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
@@ -67,7 +67,7 @@ impl Coordinator {
             peer: about.peer.clone(),
             reason: about.reason.clone(),
         };
-        let key_of = |value: &LockValue| key(lease_id(value.as_str().as_bytes()));
+        let key_of = |value: &LockValue| metadata_key(lease_id(value.as_str().as_bytes()));
         let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);
         let key = key_of(&id.value);
         let before = before.map(|before| if *before == id.value { key.clone() } else { key_of(before) });
@@ -78,7 +78,7 @@ impl Coordinator {
     /// Reads the grant time of each lease, in Unix milliseconds, from a single node. Intended for
     /// bulk reads. Returns an empty vector if the read fails.
     pub(super) async fn held_since(&self, node: NodeIndex, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<u64>> {
-        let keys: Vec<Key> = leases.map(key).collect();
+        let keys: Vec<Key> = leases.map(metadata_key).collect();
         let Some(first) = keys.first().cloned() else { return Vec::new() };
         let (reply, _) = ask(&self.links[node], Op::ReadNotes { key: first, keys: lua_scripts::pack(&keys) }, &*self.env).await;
         let Reply::Notes(notes) = reply else { return Vec::new() };
@@ -89,7 +89,7 @@ impl Coordinator {
     /// `leases` has the remaining validity of each one.
     pub(crate) async fn times_since_renewal(&self, leases: &[(LeaseId, Duration)]) -> Vec<Option<Duration>> {
         let records =
-            self.read_notes(leases.iter().map(|(lease, _)| format!("{}:renewed", key(*lease)).into()).collect()).await;
+            self.read_notes(leases.iter().map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into()).collect()).await;
         let estimate = |record: Option<(Arc<str>, u64)>, validity: Duration| {
             let (record_ttl, record_left) = record.map(|(text, ms)| (text, Duration::from_millis(ms)))?;
             let left = validity + Duration::from_millis(self.settings.drift.drift_ms(ceil_millis(validity)));
@@ -101,7 +101,7 @@ impl Coordinator {
     /// Returns each lease's stored metadata and how long it has been held, or `None` for a lease
     /// without metadata.
     pub async fn lease_metadata(&self, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<(LeaseMetadata, Duration)>> {
-        let notes = self.read_notes(leases.map(key).collect()).await;
+        let notes = self.read_notes(leases.map(metadata_key).collect()).await;
         let now = Duration::from_millis(self.wall_ms());
         let read = |text: &str| {
             let metadata = LeaseMetadata::read(text)?;

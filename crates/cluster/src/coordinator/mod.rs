@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
-use redlockd_engine::lease::LockName;
+use redlockd_engine::lease::{LockName, Ttl};
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::mutant;
 use redlockd_engine::quorum::Quorum;
@@ -35,12 +35,14 @@ pub mod client_activity;
 mod fanout;
 pub mod hierarchical_locks;
 pub mod history;
+pub(crate) mod hold_repair;
 pub mod holder_queries;
 pub mod lease;
 mod lease_cache;
 mod lease_metadata;
 pub mod listing;
 pub mod lock_id;
+pub(crate) mod long_hold;
 pub(crate) mod migration_ballot;
 pub mod node_observer;
 pub mod node_recovery;
@@ -104,6 +106,7 @@ pub struct Coordinator {
     shutdown_announced: AtomicBool,
     draining: CancellationToken,
     lease_cache: LeaseCache,
+    hold_hints: long_hold::HoldHints,
     wait_queues: LocalWaitQueues,
     channels: PubSubSubscriptions,
     watches: WatchRegistry,
@@ -178,6 +181,7 @@ impl Coordinator {
             shutdown_announced: AtomicBool::new(false),
             draining: CancellationToken::new(),
             lease_cache: LeaseCache::default(),
+            hold_hints: long_hold::HoldHints::default(),
             next_try_number: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),
             group_routing: OnceLock::new(),
         })
@@ -218,7 +222,7 @@ impl Coordinator {
         self.acquire_key(spec.into()).await
     }
 
-    async fn acquire_key(self: &Arc<Self>, spec: KeyRequest) -> Result<Grant, AcquireFailure> {
+    pub(crate) async fn acquire_key(self: &Arc<Self>, spec: KeyRequest) -> Result<Grant, AcquireFailure> {
         if self.draining.is_cancelled() {
             return Err(AcquireFailure::Draining);
         }
@@ -304,6 +308,11 @@ impl Coordinator {
     /// Returns the rule of the previous node list, for as long as that list can get a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.links[0].previous_quorum()
+    }
+
+    /// Returns the longest time for which a lease can be valid: the stored `max_ttl` plus drift.
+    pub(crate) fn longest_lease(&self) -> Duration {
+        self.links.first().and_then(|link| link.longest_lease()).unwrap_or(Ttl::LONGEST.as_duration())
     }
 
     /// Returns the number of nodes that can currently vote.

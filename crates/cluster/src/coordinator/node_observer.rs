@@ -73,6 +73,10 @@ impl LinkObserver for NodeObserver {
         self.metrics.vote_lost();
     }
 
+    fn on_holds_restored(&self, holds: u64) {
+        self.metrics.holds_restored(holds);
+    }
+
     fn on_reach(&self, reach: &Reachability) {
         let node = self.metrics.address();
         match reach {
@@ -101,5 +105,9 @@ impl LinkObserver for RequestMetricsObserver {
 
     fn on_vote_lost(&self) {
         self.0.vote_lost();
+    }
+
+    fn on_holds_restored(&self, holds: u64) {
+        self.0.holds_restored(holds);
     }
 }

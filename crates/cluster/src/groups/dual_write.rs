@@ -10,7 +10,7 @@ use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
-use crate::coordinator::acquire::request::{AcquireFailure, AcquireSpec, GroupMigrationRole};
+use crate::coordinator::acquire::request::{AcquireFailure, AcquireOptions, AcquireSpec, GroupMigrationRole, KeyRequest};
 use crate::coordinator::history::LeaseObserver;
 use crate::coordinator::lease::{KeyGroups, LeaseRequest, LeaseRun};
 use crate::coordinator::lock_id::LockId;
@@ -75,8 +75,10 @@ pub(super) async fn acquire(
     to: &Arc<Coordinator>,
     phase: MigrationPhase,
     spec: &AcquireSpec,
+    options: AcquireOptions,
 ) -> Result<Grant, AcquireFailure> {
-    let source = from.acquire(AcquireSpec { half: GroupMigrationRole::First, ..spec.clone() }).await?;
+    let source =
+        from.acquire_key(KeyRequest::new(AcquireSpec { half: GroupMigrationRole::First, ..spec.clone() }, options)).await?;
     let (id, source_token) = (source.lock_id(), source.token.clone());
     let destination = DestinationLeaseCopy { to: to.clone(), id: id.clone(), is_delivered: false.into() };
     let lease = MigratingLease { destination, source };

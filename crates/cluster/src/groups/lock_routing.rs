@@ -12,12 +12,12 @@ use tokio::time::Instant;
 
 use super::{NodeGroupRouter, REROUTE_TIMEOUT, dual_write, routing_error};
 use crate::coordinator::acquire::grant::Grant;
-use crate::coordinator::acquire::request::{AcquireFailure, AcquireSpec};
+use crate::coordinator::acquire::request::{AcquireFailure, AcquireOptions, AcquireSpec, KeyRequest};
 use crate::coordinator::hierarchical_locks::RelatedPathLocks;
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::holder_queries::{HolderInfo, LockStatus};
 use crate::coordinator::lock_id::LockId;
-use crate::coordinator::{Coordinator, NoQuorum};
+use crate::coordinator::{Coordinator, NoQuorum, acquire, long_hold};
 
 /// The coordinator or coordinators that serve a lock name.
 #[derive(Clone, Copy)]
@@ -26,6 +26,16 @@ pub(super) enum LockLocation<'a> {
     In(&'a Arc<Coordinator>),
     /// The lock is migrating between groups.
     Moving { from: &'a Arc<Coordinator>, to: &'a Arc<Coordinator>, phase: MigrationPhase },
+}
+
+impl LockLocation<'_> {
+    /// Returns the serving group, followed by the destination group of a migration.
+    fn groups(self) -> Vec<Arc<Coordinator>> {
+        match self {
+            Self::In(group) => vec![group.clone()],
+            Self::Moving { from, to, .. } => vec![from.clone(), to.clone()],
+        }
+    }
 }
 
 impl NodeGroupRouter {
@@ -64,30 +74,45 @@ impl NodeGroupRouter {
 
     /// Acquires a lock in the group that serves it. See [`Coordinator::acquire`].
     pub async fn acquire(&self, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
-        if self.is_single_group() {
-            return self.all[0].shard_for(&spec.name).acquire(spec).await;
+        self.acquire_with_options(spec, AcquireOptions::default()).await
+    }
+
+    /// Acquires a lock like [`Self::acquire`], optionally with a long hold.
+    pub async fn acquire_with_options(&self, spec: AcquireSpec, options: AcquireOptions) -> Result<Grant, AcquireFailure> {
+        if self.is_single_group() && options.hold_for.is_none() {
+            return self.all[0].shard_for(&spec.name).acquire_key(KeyRequest::new(spec, options)).await;
         }
         // Box rarely used paths: they would otherwise enlarge every request's future, which is
         // copied.
-        Box::pin(self.acquire_routed(spec)).await
+        Box::pin(self.acquire_routed(spec, options)).await
     }
 
     /// Acquires a lock and sends the result to `answer`. The future must be polled to completion.
     /// To cancel the attempt, drop the receiver of `answer`.
-    pub async fn acquire_with_reply(&self, spec: AcquireSpec, mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>) {
-        if self.is_single_group() {
-            return self.all[0].shard_for(&spec.name).clone().acquire_with_reply(spec, answer).await;
+    pub async fn acquire_with_reply(&self, spec: AcquireSpec, answer: oneshot::Sender<Result<Grant, AcquireFailure>>) {
+        self.acquire_and_send(spec, AcquireOptions::default(), answer).await;
+    }
+
+    /// Acquires a lock like [`Self::acquire_with_reply`], optionally with a long hold.
+    pub async fn acquire_and_send(
+        &self,
+        spec: AcquireSpec,
+        options: AcquireOptions,
+        mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+    ) {
+        if self.is_single_group() && options.hold_for.is_none() {
+            return acquire::run(self.all[0].shard_for(&spec.name).clone(), KeyRequest::new(spec, options), answer).await;
         }
         tokio::select! {
             biased;
             () = answer.closed() => {}
             // The acquire future cleans up when dropped. If the caller is gone, `send` returns the
             // grant, and dropping it releases the lock.
-            outcome = Box::pin(self.acquire_routed(spec)) => drop(answer.send(outcome)),
+            outcome = Box::pin(self.acquire_routed(spec, options)) => drop(answer.send(outcome)),
         }
     }
 
-    async fn acquire_routed(&self, spec: AcquireSpec) -> Result<Grant, AcquireFailure> {
+    async fn acquire_routed(&self, spec: AcquireSpec, options: AcquireOptions) -> Result<Grant, AcquireFailure> {
         if let Some(why) = spec.names().find_map(|name| self.routing_mismatch(self.configured.entry(name.as_str())?)) {
             return Err(AcquireFailure::NoQuorum(routing_error(why)));
         }
@@ -103,14 +128,18 @@ impl NodeGroupRouter {
             }
             let location = self.locate(&spec.name, &spec.name);
             let is_migrating = matches!(place, Some(PrefixPlacement::Both { .. } | PrefixPlacement::Leaving { .. }));
-            let outcome = match location {
-                Ok(LockLocation::In(coordinator)) => coordinator.acquire(spec.clone()).await,
+            let mut outcome = match location.clone() {
+                Ok(LockLocation::In(coordinator)) => coordinator.acquire_key(KeyRequest::new(spec.clone(), options)).await,
                 Ok(LockLocation::Moving { from, to, phase: phase @ (MigrationPhase::Copying | MigrationPhase::DualWrite) }) => {
-                    dual_write::acquire(from, to, phase, &spec).await
+                    dual_write::acquire(from, to, phase, &spec, options).await
                 }
                 Ok(LockLocation::Moving { .. }) => Err(migration_in_progress()),
                 Err(unknown) => Err(AcquireFailure::NoQuorum(unknown)),
             };
+            let is_extending = outcome.is_ok() && options.hold_for.is_some();
+            if let (Some(hold_for), Ok(location)) = (options.hold_for, location) {
+                outcome = async { long_hold::extend(outcome?, location.groups(), hold_for, &spec).await }.await;
+            }
             // If the phase changed, the token may be one that the destination's counter was not
             // raised above. Dropping the grant releases it.
             let has_stayed = if is_migrating { self.routing.changes() == changes } else { self.placement(&spec.name) == place };
@@ -124,6 +153,7 @@ impl NodeGroupRouter {
             };
             let ends = match failure {
                 AcquireFailure::NoQuorum(_) if is_migrating || self.routing.disturbances() != disturbances => until,
+                _ if is_extending => wait_ends,
                 // The source group has already waited, but the copy can fail too.
                 AcquireFailure::TooLate { .. } | AcquireFailure::NoToken(_) if is_migrating => wait_ends,
                 _ => return Err(failure),

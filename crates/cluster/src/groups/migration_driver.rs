@@ -5,6 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use redlockd_engine::migration::{ABORT_TIMEOUT, Ballot, BallotReading, MigrationState, MigrationStep, next_step};
 use redlockd_engine::mutant;
 use redlockd_engine::routing_table::{MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable};
@@ -32,9 +33,13 @@ struct PhaseTimers {
 }
 
 impl NodeGroupRouter {
-    /// Drives any move of a lock name prefix between groups of nodes through its phases. Never
-    /// returns.
+    /// Drives any move of a lock name prefix between groups of nodes through its phases, and keeps
+    /// long holds on all nodes of their group. Never returns.
     pub async fn run_migrations(self: Arc<Self>) {
+        join(self.drive_migrations(), self.run_hold_repairs()).await;
+    }
+
+    async fn drive_migrations(&self) {
         let mut timers = PhaseTimers { table: self.routes(), ready_since: None, blocked_for: Duration::ZERO };
         let mut restores_table = false;
         loop {
@@ -56,6 +61,11 @@ impl NodeGroupRouter {
         let is_paused = matches!(state.phase, MigrationPhase::Frozen | MigrationPhase::Paused);
         let interval = if is_paused && timers.blocked_for < ABORT_TIMEOUT { PAUSED_POLL_INTERVAL } else { POLL_INTERVAL };
         let is_ready = state.destination_is_ready && (state.source_is_ready || state.phase == MigrationPhase::Forced);
+        if is_ready && timers.ready_since.is_none() && state.phase == MigrationPhase::Copying {
+            // Holds from an earlier migration can block grants in the destination. A failure is
+            // harmless, because the copy is repeated before the phase ends.
+            let _ = self.migrate_holds(&timers.table).await;
+        }
         timers.ready_since = timers.ready_since.or(is_ready.then(|| self.now()));
         let is_blocked = state.source_is_ready && (is_paused || !state.destination_is_ready);
         let was_blocked_for = timers.blocked_for;
@@ -99,6 +109,13 @@ impl NodeGroupRouter {
                 MigrationStep::Exchange(ballot) => state.ballot = Some(self.ballot(routes, BallotAction::Merge, ballot).await),
                 MigrationStep::RaiseCounter if self.raise_destination(place, state.phase).await.is_err() => return,
                 MigrationStep::RaiseCounter => state.counter_is_raised = true,
+                // Leases reach the destination through their renewals, but nothing renews a hold.
+                MigrationStep::Publish(MigrationTransition::Advance)
+                    if matches!(state.phase, MigrationPhase::Copying | MigrationPhase::DualWrite)
+                        && self.migrate_holds(routes).await.is_err() =>
+                {
+                    return;
+                }
                 MigrationStep::Publish(transition) => return self.publish(routes, prefix, transition),
             }
         }

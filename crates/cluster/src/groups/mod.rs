@@ -22,6 +22,7 @@ use crate::node::time_and_random::Env;
 mod dual_write;
 mod lease_routing;
 mod lock_routing;
+mod long_holds;
 mod migration_driver;
 mod node_group;
 pub mod prefix_migration;

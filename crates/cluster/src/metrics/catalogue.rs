@@ -162,6 +162,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
          or a clock jump.",
     ),
     (
+        "redlock_node_holds_restored_total",
+        MetricKind::Counter,
+        "Long holds that were copied to the node without a quorum, at the end of a quarantine.",
+    ),
+    (
         "redlock_node_clock_offset_seconds",
         MetricKind::Gauge,
         "Offset of a node's wall clock from the proxy's. Positive if the node is ahead.",

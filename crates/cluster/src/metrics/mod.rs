@@ -416,6 +416,7 @@ pub struct NodeMetrics {
     restarts: Counter,
     quarantined: Vec<(&'static str, Gauge)>,
     votes_lost: Counter,
+    holds_restored: Counter,
     clock_offset: Gauge,
     clock_drift: Gauge,
     listening: Gauge,
@@ -462,6 +463,7 @@ impl NodeMetrics {
             restarts: counter!("redlock_node_restarts_total", vec![label()]),
             quarantined: NO_VOTE_REASONS.into_iter().map(quarantined).collect(),
             votes_lost: counter!("redlock_node_votes_lost_total", vec![label()]),
+            holds_restored: counter!("redlock_node_holds_restored_total", vec![label()]),
             clock_offset: gauge!("redlock_node_clock_offset_seconds", vec![label()]),
             clock_drift: gauge!("redlock_node_clock_drift_ratio", vec![label()]),
             listening: gauge!("redlock_node_listening", vec![label()]),
@@ -505,6 +507,11 @@ impl NodeMetrics {
     /// Counts a successful reply that was ignored because the node was not allowed to vote.
     pub fn vote_lost(&self) {
         self.votes_lost.increment(1);
+    }
+
+    /// Counts long holds that were copied to the node at the end of its quarantine.
+    pub(crate) fn holds_restored(&self, holds: u64) {
+        self.holds_restored.increment(holds);
     }
 
     /// Sets the gauges for the node's clock offset, in seconds, and clock drift, in seconds per

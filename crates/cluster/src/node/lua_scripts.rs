@@ -75,6 +75,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/migrate.lua"),
     include_str!("../../../../lua/revoke.lua"),
     include_str!("../../../../lua/end_lease.lua"),
+    include_str!("../../../../lua/holds.lua"),
     include_str!("../../../../lua/migration_ballot.lua"),
     include_str!("../../../../lua/batch_end.lua"),
 );
@@ -97,6 +98,22 @@ pub(crate) const TOMBSTONE_KEY: &str = "redlockd:ended";
 /// The key of the ballot that decides a prefix migration (see `redlockd_engine::migration`).
 pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
 
+/// The key of the sorted set in which a node lists its long holds (see `redlockd_engine::long_hold`).
+const HOLD_INDEX_KEY: &str = "redlockd:holds";
+
+/// The prefix that distinguishes a [`HoldAction`] from a recovery ID.
+const HOLD_ACTION: &str = "hold:";
+
+/// A write to the key of a long hold. `holds.lua` describes each.
+#[derive(Clone)]
+pub(crate) enum HoldAction {
+    Extend,
+    Copy,
+    Migrate,
+    ReplaceGuard(Arc<str>),
+    Drop,
+}
+
 /// The first character of a cursor that pages through the holders of one shared lock.
 const HOLDER_CURSOR: char = '@';
 
@@ -105,9 +122,38 @@ const HOLDER_CURSOR: char = '@';
 /// `Op` is a released type and cannot grow. These operations reuse the variant with the same
 /// arguments and reply, and are recognized by their reserved key or their cursor.
 impl Op {
-    /// Stores tombstones, given as space-separated members, for `ms` milliseconds.
-    pub(crate) fn add_tombstones(members: Arc<str>, ms: u64) -> Self {
-        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: "".into() }
+    /// Stores tombstones, given as space-separated members, for `ms` milliseconds. With the lock's
+    /// key, a single tombstone lasts as long as the lease's long hold, if it has one.
+    pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, lock_key: Option<Arc<str>>) -> Self {
+        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: lock_key.unwrap_or_default() }
+    }
+
+    /// Applies `action` to the long hold with this lease value.
+    pub(crate) fn hold(key: Arc<str>, action: HoldAction, value: Arc<str>, ms: u64) -> Self {
+        let action = match &action {
+            HoldAction::Extend => "extend",
+            HoldAction::Copy => "copy",
+            HoldAction::Migrate => "migrate",
+            HoldAction::ReplaceGuard(guard) => guard,
+            HoldAction::Drop => "drop",
+        };
+        Self::Teach { key, mark: format!("{HOLD_ACTION}{action}").into(), lesson: ResyncOp::Hold(value, ms) }
+    }
+
+    /// Reads one page of the hold index. The first cursor is `0`.
+    pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
+        Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
+    }
+
+    /// Stores members of the hold index, each for its number of milliseconds. Zero removes a member.
+    pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
+        let words: Vec<Arc<str>> = members.iter().flat_map(|(member, ms)| [member.clone(), ms.to_string().into()]).collect();
+        Self::Look { key: HOLD_INDEX_KEY.into(), keys: pack(&words) }
+    }
+
+    /// Reads the given lock keys, naming only one holder of a shared lock.
+    pub(crate) fn read_keys(prefix: Arc<str>, keys: &[Arc<str>]) -> Self {
+        Self::Scan { key: prefix, from: format!("={}", pack(keys)).into(), all: false }
     }
 
     /// Reads one page of tombstones, after skipping the `skip` that expire last.
@@ -228,6 +274,9 @@ fn opcode(op: &Op) -> &'static str {
         Op::Note { key, .. } if **key == *TOMBSTONE_KEY => "e",
         Op::ReadNotes { key, .. } if **key == *TOMBSTONE_KEY => "f",
         Op::ReadNotes { key, .. } if **key == *BALLOT_KEY => "b",
+        Op::ReadNotes { key, .. } if **key == *HOLD_INDEX_KEY => "i",
+        Op::Look { key, .. } if **key == *HOLD_INDEX_KEY => "g",
+        Op::Teach { mark, .. } if mark.starts_with(HOLD_ACTION) => "o",
         Op::Scan { .. } => "K",
         Op::Look { .. } => "k",
         Op::Slots { .. } => "s",
@@ -292,7 +341,6 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
         Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => args.push(Text(from)),
         Op::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
         Op::Look { keys, .. } | Op::ReadNotes { keys, .. } => args.push(Text(keys)),
-        Op::Note { key, text, ms, .. } if **key == *TOMBSTONE_KEY => args.extend([Text(text), Number(*ms)]),
         Op::Note { text, ms, list, .. } => args.extend([Text(text), Number(*ms), Text(list)]),
         Op::Describe { line, ms, before, .. } => {
             args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
@@ -300,7 +348,7 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
         Op::Slots { slots, request, .. } => args.extend([Number(u64::from(*slots)), Text(request)]),
         Op::LiftCounters { mark, base, numbers, .. } => args.extend([Text(mark), Number(*base), Text(numbers)]),
         Op::Teach { mark, lesson: ResyncOp::Hold(text, ms) | ResyncOp::Share(text, ms), .. } => {
-            args.extend([Text(mark), Text(text), Number(*ms)]);
+            args.extend([Text(mark.strip_prefix(HOLD_ACTION).unwrap_or(mark)), Text(text), Number(*ms)]);
         }
         Op::Teach { mark, lesson: ResyncOp::Drop(text) | ResyncOp::Unshare(text), .. } => {
             args.extend([Text(mark), Text(text), Number(0)]);

@@ -448,6 +448,11 @@ impl MembershipHandle {
         self.membership.longest_lease()
     }
 
+    /// Returns the lowest `max_ttl` that a node of the group stores.
+    pub(super) fn stored_max_ttl(&self) -> Duration {
+        self.membership.stored_max_ttl()
+    }
+
     /// Records that the node's routing table has rejected a request.
     pub(super) fn on_routing_mismatch(&self) {
         self.membership.routing.get().into_iter().for_each(|routing| routing.on_mismatch());

@@ -361,6 +361,11 @@ impl AcquireRound {
         self.quorum.reached(self.refusals().filter(|stored| stored.value.as_deref() == Some(value)).count())
     }
 
+    /// Returns whether any node refused the lock because a released lease keeps it unavailable.
+    pub fn is_refused_by_minimum_hold(&self) -> bool {
+        self.refusals().any(|stored| stored.value.as_deref().is_some_and(crate::lease_identity::is_minimum_hold))
+    }
+
     /// Returns the highest number of shared holders that a refusing node reported. 0 if the lock is
     /// not shared.
     pub fn sharers(&self) -> u32 {

@@ -238,6 +238,9 @@ fn failure_from_loss(coordinator: &Coordinator, ballot: &VoteCollector, loss: Qu
                 None => RETRY.delay(1, coordinator.env.random()),
             };
             coordinator.lease_cache.confirm(&ballot.name, ballot.started, |value| state.round.is_refused_for(value));
+            if state.round.is_refused_by_minimum_hold() {
+                coordinator.hold_hints.insert(&ballot.name);
+            }
             let settled = state.round.is_settled();
             let (owner, sharers) = (state.round.holder(), state.round.sharers());
             AcquireFailure::Contended { owner, retry_after, settled, sharers, line: QueuePosition::default(), name: None }

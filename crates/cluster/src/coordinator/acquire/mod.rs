@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 
 use crate::coordinator::Coordinator;
 
+mod abandon;
 pub mod attempt;
 pub(super) mod attempt_limiter;
 pub(super) mod cancel_safe;
@@ -37,6 +38,9 @@ pub(crate) async fn run(
     spec: KeyRequest,
     mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) {
+    if spec.abandon && !Box::pin(abandon::run(&coordinator, &spec)).await {
+        return drop(answer.send(Err(abandon::not_granted())));
+    }
     let may_skip_queue = spec.bundle.is_none() && (spec.is_retry() || !spec.about.holds.is_empty());
     let early = if may_skip_queue { Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await } else { None };
     let outcome = if let Some(grant) = early {

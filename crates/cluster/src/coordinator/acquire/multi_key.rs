@@ -151,18 +151,24 @@ fn is_slot_of(name: &LockName, semaphore: &LockName) -> bool {
     name == semaphore || slot_of(name.as_str()).is_some_and(|(first, _)| first == semaphore.as_str())
 }
 
+/// Returns the request ID and attempt number with which each of `keys` is requested.
+///
+/// All names are hashed into the ID, because the same ID with other names is a different request.
+pub(super) fn request_of_keys(spec: &AcquireSpec, keys: &[KeyToLock]) -> Option<(Vec<u8>, u32)> {
+    let (id, attempt) = spec.request.as_ref()?;
+    let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
+    Some((digest([names.join("\n").as_bytes(), id]).to_be_bytes().to_vec(), *attempt))
+}
+
 /// Acquires all `keys`, retrying until the wait ends. Releases any acquired keys on failure.
 /// Returns `None` if the caller cancelled.
 pub(super) async fn run(
     coordinator: &Arc<Coordinator>,
-    spec: &AcquireSpec,
+    spec: &KeyRequest,
     keys: &[KeyToLock],
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
-    // Hash all names into the request ID: the same ID with other names is a different request.
-    let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
-    let of_all = |(id, attempt): &(Vec<u8>, u32)| (digest([names.join("\n").as_bytes(), id]).to_be_bytes().to_vec(), *attempt);
-    let (request, wait_ends) = (spec.request.as_ref().map(of_all), spec.wait_ends(coordinator.settings.drift));
+    let (request, wait_ends) = (request_of_keys(spec, keys), spec.wait_ends(coordinator.settings.drift));
     let requested: Vec<&LockName> = spec.names().collect();
     let by_name: Vec<LeaseKey> = requested.iter().map(|_| LeaseKey::from_nonce(coordinator.env.secret())).collect();
     let lease_keys = keys.iter().map(|key| sole_owner(key, &requested).map(|name| by_name[name])).collect();
@@ -177,7 +183,7 @@ pub(super) async fn run(
 
 struct MultiKeyAcquisition<'a> {
     coordinator: &'a Arc<Coordinator>,
-    spec: &'a AcquireSpec,
+    spec: &'a KeyRequest,
     /// The keys in acquisition order.
     keys: &'a [KeyToLock],
     /// The lease key for each of `keys`, if it shares one with the other keys of its path.
@@ -196,7 +202,7 @@ impl MultiKeyAcquisition<'_> {
             let failure = match self.try_all(&mut kept).await {
                 Ok(()) => match self.common_token(&kept).await {
                     Ok(token) => {
-                        let (coordinator, spec) = (self.coordinator.clone(), self.spec.clone());
+                        let (coordinator, spec) = (self.coordinator.clone(), self.spec.spec.clone());
                         let grant = MultiKeyGrant { coordinator, spec, parts: kept, started, suspend_count: sleeps };
                         let now = self.coordinator.now();
                         if grant.validity(now).is_some() {
@@ -237,9 +243,9 @@ impl MultiKeyAcquisition<'_> {
             min_validity_ms: 1,
             bundle: None,
             about: caller_info_for_key(self.spec, key.mode),
-            ..self.spec.clone()
+            ..self.spec.spec.clone()
         };
-        KeyRequest { spec, lease_key: self.lease_keys[index] }
+        KeyRequest { spec, lease_key: self.lease_keys[index], waited: self.spec.waited, abandon: false }
     }
 
     /// Makes one attempt to hold all keys: renews the keys in `kept` and acquires the rest.

@@ -37,11 +37,11 @@ impl LocalWaitQueues {
     pub(crate) fn long_waits(&self, now: Instant, wall_ms: u64) -> (Vec<wait_report::ReportedQueue>, bool) {
         let (any_holds_locks, mut may_deadlock) = (self.holding.load(Ordering::Relaxed) > 0, false);
         let may_block_others =
-            |waiter: &Arc<Waiter>| holds_locks(waiter) && now - waiter.spec.received >= HOLDER_REPORT_THRESHOLD;
+            |waiter: &Arc<Waiter>| holds_locks(waiter) && waiter.spec.total_wait(now) >= HOLDER_REPORT_THRESHOLD;
         let some = self.snapshot(|first, all| {
             let blocks_others = any_holds_locks && all.iter().any(|waiter| may_block_others(&waiter.wakes));
             may_deadlock |= blocks_others;
-            blocks_others || now - first.spec.received >= REPORT_THRESHOLD
+            blocks_others || first.spec.total_wait(now) >= REPORT_THRESHOLD
         });
         (build_report(some, now, wall_ms), may_deadlock)
     }
@@ -96,12 +96,12 @@ fn holds_locks(waiter: &Waiter) -> bool {
 fn build_report(lines: Vec<QueueSnapshot>, now: Instant, wall_ms: u64) -> Vec<wait_report::ReportedQueue> {
     let waiter = |waiter: &Arc<Waiter>| {
         let AcquireSpec { owner, received, wait, mode, slots, about, .. } = &*waiter.spec;
-        let waited = now.saturating_duration_since(*received);
+        let waited = waiter.spec.total_wait(now);
         wait_report::ReportedWaiter {
             owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
             since_ms: wall_ms.saturating_sub(whole_millis(waited)),
             waited_ms: whole_millis(waited),
-            more_ms: whole_millis(wait.saturating_sub(waited)),
+            more_ms: whole_millis(wait.saturating_sub(now.saturating_duration_since(*received))),
             mode: *mode,
             any_slot: *slots > 1,
             refuses: about.refuses,

@@ -83,6 +83,18 @@ impl From<Instant> for LeaseRequestContext {
     }
 }
 
+/// The parameters of an acquire request that [`AcquireSpec`], a released type, cannot have.
+#[derive(Clone, Copy, Debug, Default)]
+#[non_exhaustive]
+pub struct AcquireOptions {
+    /// The length of the long hold, or `None` for a plain lease.
+    pub hold_for: Option<Duration>,
+    /// The time that earlier attempts of the request have waited.
+    pub waited: Duration,
+    /// Whether to end the earlier attempts of the request, and to grant only a lock that they hold.
+    pub abandon: bool,
+}
+
 /// A request for one key: a whole acquire request, or one key of a multi-key request.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRequest {
@@ -90,11 +102,26 @@ pub(crate) struct KeyRequest {
     /// The lease key that this key shares with the other keys of its path. `None` gives every
     /// attempt a random one.
     pub lease_key: Option<LeaseKey>,
+    /// See [`AcquireOptions::waited`].
+    pub waited: Duration,
+    /// See [`AcquireOptions::abandon`].
+    pub abandon: bool,
+}
+
+impl KeyRequest {
+    pub(crate) fn new(spec: AcquireSpec, options: AcquireOptions) -> Self {
+        Self { spec, lease_key: None, waited: options.waited, abandon: options.abandon }
+    }
+
+    /// Returns the time that the caller has waited at `now`, including its earlier attempts.
+    pub(crate) fn total_wait(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.received) + self.waited
+    }
 }
 
 impl From<AcquireSpec> for KeyRequest {
     fn from(spec: AcquireSpec) -> Self {
-        Self { spec, lease_key: None }
+        Self::new(spec, AcquireOptions::default())
     }
 }
 

@@ -136,6 +136,9 @@ async fn wait_in_queue(
         if answer.is_closed() {
             return None;
         }
+        if line.is_abandoned() {
+            return Some(Err(AcquireFailure::Deadline));
+        }
         if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
             return Some(Err(failure));
         }

@@ -100,7 +100,7 @@ async fn try_other_slots(
     result
 }
 
-async fn query_slots(coordinator: &Coordinator, spec: &KeyRequest) -> SlotAvailability {
+pub(super) async fn query_slots(coordinator: &Coordinator, spec: &KeyRequest) -> SlotAvailability {
     let fan_out = Arc::new(FanOut::new(SemaphoreSlotQuery::new(coordinator.quorum(), spec.slots)));
     let request = request_hash(spec).map(|hash| format!("{hash:032x}.")).unwrap_or_default().into();
     let op = Op::Slots { key: coordinator.key(&spec.name), slots: spec.slots, request };

@@ -41,6 +41,8 @@ pub(crate) struct VoteCollector {
     ttl: Ttl,
     min_validity_ms: u64,
     received: Instant,
+    /// The time that earlier attempts of the request have waited.
+    waited: Duration,
     pub(crate) started: Instant,
     /// The number of host suspends (system sleeps) detected before the attempt started.
     ///
@@ -108,7 +110,7 @@ impl VoteCollector {
 
     /// Returns the wait time with which a reader competes against waiting writers.
     fn waited_ms(&self) -> u64 {
-        if self.passes_writers { u32::MAX.into() } else { whole_millis(self.started - self.received) }
+        if self.passes_writers { u32::MAX.into() } else { whole_millis(self.started - self.received + self.waited) }
     }
 
     /// Copies the lease of a migrating lock to all nodes of the lock's new group.
@@ -470,6 +472,7 @@ pub(crate) fn prepare(
         ttl: spec.ttl,
         min_validity_ms: spec.min_validity_ms,
         received: spec.received,
+        waited: spec.waited,
         // Read before the operation enters any node's queue, so that queueing time counts against
         // the lease.
         started: coordinator.env.now(),

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::deadlock::DeadlockCycle;
@@ -72,6 +73,8 @@ struct WaiterNotifications {
     freed: Option<u32>,
     /// A detected deadlock. If set, this waiter's request must fail in order to break it.
     deadlock: Option<Arc<DeadlockCycle>>,
+    /// Whether a later attempt of the waiter's request has abandoned it.
+    is_abandoned: bool,
     /// Whether the waiter has left the queue.
     gone: bool,
 }
@@ -229,6 +232,17 @@ impl LocalWaitQueues {
         self.queues().len(name) > 0
     }
 
+    /// Ends the waits for `name` that belong to earlier attempts of a request.
+    pub(super) fn abandon(&self, name: &LockName, (id, attempt): &(Vec<u8>, u32)) {
+        let is_earlier =
+            |waiter: &&Arc<Waiter>| waiter.spec.request.as_ref().is_some_and(|other| other.0 == *id && other.1 < *attempt);
+        let earlier: Vec<Arc<Waiter>> = self.queues().waiters(name).filter(is_earlier).cloned().collect();
+        for waiter in earlier {
+            waiter.wake_state().is_abandoned = true;
+            waiter.woken.notify_one();
+        }
+    }
+
     /// Wakes the next waiter after this proxy has freed the lock.
     pub(crate) fn on_freed(&self, name: &LockName) {
         self.wake_heads(name, |head| head.wake(WakeReason::Released));
@@ -331,12 +345,16 @@ pub(crate) struct WaitQueueGuard {
 }
 
 impl WaitQueueGuard {
-    /// Joins the end of the wait queue for `spec.name`. Fails if the queue is full.
+    /// Joins the wait queue for `spec.name`, behind all callers that have waited longer. Fails if the
+    /// queue is full.
     pub(crate) fn join(coordinator: &Arc<Coordinator>, spec: &KeyRequest) -> Result<Self, QueueFull> {
         let waiter = Arc::new(Waiter { spec: spec.clone(), woken: Notify::new(), wake_state: Mutex::default() });
         let (ticket, is_first) = {
             let mut lines = coordinator.wait_queues.queues();
-            let ticket = lines.join(&spec.name, waiter.clone(), spec.mode, spec.slots)?;
+            let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap_or(i64::MAX);
+            let since_us =
+                micros(coordinator.now().saturating_duration_since(coordinator.wait_queues.epoch)) - micros(spec.waited);
+            let ticket = lines.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
             (ticket, lines.len(&spec.name) == 1)
         };
         if !spec.about.holds.is_empty() {
@@ -391,6 +409,11 @@ impl WaitQueueGuard {
     /// one.
     pub(crate) fn take_deadlock(&self) -> Option<Arc<DeadlockCycle>> {
         self.waiter.wake_state().deadlock.take()
+    }
+
+    /// Returns whether a later attempt of this waiter's request has abandoned it.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.waiter.wake_state().is_abandoned
     }
 
     /// Takes the semaphore slot that was most recently reported as released.

@@ -10,7 +10,7 @@ use redlockd_engine::lease::HoldMode;
 use redlockd_engine::mutant;
 use tokio::time::Instant;
 
-use super::request::{AcquireFailure, AcquireSpec};
+use super::request::{AcquireFailure, KeyRequest};
 use super::vote_collector::whole_millis;
 use crate::coordinator::Coordinator;
 use crate::node::Op;
@@ -29,7 +29,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(300);
 /// removes the marker.
 pub(super) struct WaitingWriterMarker<'a> {
     coordinator: &'a Arc<Coordinator>,
-    spec: &'a AcquireSpec,
+    spec: &'a KeyRequest,
     /// The ID and the next refresh time of the marker that blocks new readers.
     ///
     /// The ID is random. `None` while the waiter is not blocking readers.
@@ -38,7 +38,7 @@ pub(super) struct WaitingWriterMarker<'a> {
 
 impl<'a> WaitingWriterMarker<'a> {
     /// Creates the state for one waiter. New readers are not blocked yet.
-    pub(super) fn new(coordinator: &'a Arc<Coordinator>, spec: &'a AcquireSpec) -> Self {
+    pub(super) fn new(coordinator: &'a Arc<Coordinator>, spec: &'a KeyRequest) -> Self {
         Self { coordinator, spec, marker: None }
     }
 
@@ -80,7 +80,7 @@ impl<'a> WaitingWriterMarker<'a> {
 
     fn post(&self, waiter_id: &Arc<str>, ttl: Duration) {
         let now = self.coordinator.now();
-        let (key, waited_ms) = (self.coordinator.key(&self.spec.name), whole_millis(now - self.spec.received));
+        let (key, waited_ms) = (self.coordinator.key(&self.spec.name), whole_millis(self.spec.total_wait(now)));
         let op = Op::GoFirst { key, who: waiter_id.clone(), waited_ms, ms: whole_millis(ttl) };
         self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, op);
     }

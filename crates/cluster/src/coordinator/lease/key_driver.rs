@@ -287,7 +287,7 @@ impl KeyDriver {
             NodeRequest::Leave => Op::release(HoldMode::Shared, key, value, Some(group.wake_up())),
             NodeRequest::End(ms) => Op::Keep { key, value, keeper: new(), ms },
             NodeRequest::Delete => Op::Keep { key, value: new(), keeper: value, ms: 0 },
-            NodeRequest::Tombstone(kind) => Op::add_tombstones(kind.member(&key, &value).into(), group.tombstone_ttl_ms()),
+            NodeRequest::Tombstone(kind) => group.tombstone(kind, key, &value),
         }
     }
 

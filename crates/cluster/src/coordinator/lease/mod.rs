@@ -9,6 +9,7 @@ use std::time::Duration;
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
 use redlockd_engine::lease_machine::ReleasedBy;
 use redlockd_engine::mutant;
+use redlockd_engine::tombstone::TombstoneKind;
 use redlockd_engine::validity::{Validity, ceil_millis};
 use tokio::time::Instant;
 
@@ -17,6 +18,7 @@ use crate::coordinator::history::LeaseEvent;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::LossReason;
+use crate::node::{Key, Op};
 
 mod in_flight_renewals;
 mod key_driver;
@@ -197,11 +199,17 @@ impl Coordinator {
         if self.env.random().is_multiple_of(u64::from(limit) + 1) { limit } else { 0 }
     }
 
-    /// Returns how long a tombstone is stored. A leftover copy lasts for up to the longest lease,
-    /// and a renewal that was in flight can extend it once.
-    fn tombstone_ttl_ms(&self) -> u64 {
-        let longest_lease = self.links.first().and_then(|link| link.longest_lease());
-        2 * longest_lease.map_or(Ttl::LONGEST.as_millis(), ceil_millis)
+    /// Returns the stored `max_ttl` in milliseconds.
+    fn max_ttl_ms(&self) -> u64 {
+        self.links.first().and_then(|link| link.stored_max_ttl()).map_or(Ttl::LONGEST.as_millis(), ceil_millis)
+    }
+
+    /// Builds the operation that stores a tombstone for `value` under the Redis key `key`.
+    ///
+    /// A leftover copy lasts for up to the longest lease, and a renewal that was in flight can extend
+    /// it once. The tombstone lasts for both.
+    pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
+        Op::add_tombstones(kind.member(&key, value).into(), 2 * ceil_millis(self.longest_lease()), Some(key))
     }
 }
 

@@ -124,7 +124,11 @@ impl LeaseRun {
         let (coordinator, ttl) = (&self.first.serving, self.first.inspect(|machine| machine.operation().ttl()));
         let now = coordinator.now();
         let (spent, drift) = (RequestTimeSpent::between(received, self.started, now), coordinator.drift());
-        let remaining = verdict.left_ms.and_then(|ms| validity::remaining(ms, spent, drift));
+        let remaining = || {
+            // The key of a long hold outlasts the quarantine, which protects only leases.
+            let longest_ms = if mutant!("hold-is-reported-as-validity") { u64::MAX } else { coordinator.max_ttl_ms() };
+            verdict.left_ms.and_then(|ms| validity::remaining(ms.min(longest_ms), spent, drift))
+        };
         let status = |held, validity| LeaseStatus {
             held,
             revoked: ttl.is_some() && verdict.outcome == Outcome::NotHeld(Loss::Revoked),
@@ -138,6 +142,7 @@ impl LeaseRun {
                     .no_quorum_for("the reply was discarded because the proxy's host was suspended during the request")),
             };
         let Some(ttl) = ttl else {
+            let remaining = remaining();
             if is_held == Ok(true) && remaining.is_none() && verdict.destination_ms == Some(0) {
                 return Err(
                     coordinator.no_quorum_for("the lock is migrating, and the destination group does not confirm the lease")
@@ -149,7 +154,7 @@ impl LeaseRun {
         let validity = validity::validity(ttl, spent, drift).filter(|_| is_held);
         if validity.is_none() {
             self.on_lost(verdict);
-            return Ok(status(false, remaining));
+            return Ok(status(false, remaining()));
         }
         self.keys().for_each(|key| self.on_extended(key, ttl));
         coordinator.metrics.renewal(RenewalOutcome::Renewed);

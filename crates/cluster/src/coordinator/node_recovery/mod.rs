@@ -32,6 +32,7 @@ use crate::node::membership::SharedMembershipState;
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op, ReplyMetadata};
 
+mod holds;
 mod resync;
 
 use resync::Resync;
@@ -126,9 +127,10 @@ impl NodeRecovery {
                     tokio::spawn(self.clone().recover_node(recovering));
                 }
             }
-            let error = counter_sync::run(&self.membership, &self.links, self.counter, &*self.env).await.err();
+            let error =
+                counter_sync::run(&self.membership, &self.links, self.counter, &self.key_prefix, &*self.env).await.err();
             if let Some(why) = error.as_ref().filter(|_| error != last_error) {
-                warn!(%why, "cannot raise the fencing counters before the node list changes; retrying");
+                warn!(%why, "cannot copy the fencing counters and long holds before the node list changes; retrying");
             }
             last_error = error;
             self.env.sleep_until(self.env.now() + POLL_INTERVAL).await;
@@ -186,6 +188,9 @@ impl NodeRecovery {
                 // A ballot from a snapshot may lack rounds, so the node must abstain.
                 self.write_ballot(recovering, BallotAction::Resync(&recovering.mark), None).await?;
                 self.reseed_counters(recovering).await?;
+                if !mutant!("quarantine-drops-holds") {
+                    self.restore_holds(recovering).await?;
+                }
                 0
             }
         };

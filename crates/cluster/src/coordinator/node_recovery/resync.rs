@@ -9,6 +9,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::lease::Ttl;
+use redlockd_engine::long_hold;
 use redlockd_engine::membership::RecoveringNode;
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
@@ -20,6 +21,7 @@ use redlockd_engine::vote_tally::ScanEligibility;
 use tracing::warn;
 
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, check_recovery_reply, unexpected, verify_source};
+use crate::coordinator::hold_repair::index_page;
 use crate::node::{Key, Op, ReplyMetadata, lua_scripts};
 
 /// The number of locks copied to a recovering node per call. A batch delays other operations by
@@ -122,12 +124,27 @@ impl<'a> Resync<'a> {
                 let members: Vec<&str> = page.iter().map(|(member, _)| &**member).collect();
                 members.iter().for_each(|member| tombstones.add(member));
                 if !mutant!("tombstones-are-not-copied") {
-                    let copy = Op::add_tombstones(members.join(" ").into(), ms);
+                    let copy = Op::add_tombstones(members.join(" ").into(), ms, None);
                     check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
                 }
             }
+            self.copy_hold_index(source, &mut tombstones).await?;
         }
         Ok(tombstones)
+    }
+
+    /// Copies a source's hold index to the recovering node, and adds its tombstones to `tombstones`.
+    async fn copy_hold_index(&self, source: NodeIndex, tombstones: &mut Tombstones) -> Result<(), RecoveryError> {
+        let mut cursor = Some(Arc::from("0"));
+        while let Some(from) = cursor {
+            let page;
+            (page, cursor) = index_page(self.request(source, Op::read_hold_index(from)).await?)?;
+            page.iter().filter(|(member, _)| long_hold::is_tombstone(member)).for_each(|(member, _)| tombstones.add(member));
+            if !page.is_empty() && !mutant!("hold-index-is-not-resynced") {
+                check_recovery_reply(self.request(self.recovering.node, Op::update_hold_index(&page)).await?)?;
+            }
+        }
+        Ok(())
     }
 
     /// Runs `step`, and repeats it for up to `RESUME_TIMEOUT` while it fails with a node error.

@@ -8,9 +8,11 @@ use std::sync::Arc;
 
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
+use crate::coordinator::hold_repair::HoldStore;
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
 use crate::node::Op;
 use crate::node::link::NodeLink;
@@ -20,14 +22,19 @@ use crate::node::time_and_random::Env;
 
 /// Synchronizes the nodes' fencing token counters if a pending change to the node list requires it.
 ///
-/// The highest counter values are copied between the nodes.
+/// The highest counter values and the long holds are copied between the nodes.
 pub(crate) async fn run(
     membership: &SharedMembershipState,
     links: &[Arc<NodeLink>],
     counter: FencingCounterKind,
+    key_prefix: &str,
     env: &dyn Env,
 ) -> Result<(), NodeErrorKind> {
     let Some(handoff) = membership.begin_handoff() else { return Ok(()) };
+    if !mutant!("list-change-drops-holds") {
+        // Like a token, a hold from before the previous change may be on only half of the list.
+        HoldStore::open(links, env, key_prefix, (handoff.quorum(), handoff.nodes)).await?.repair(|_| false).await?;
+    }
     let links: Vec<&NodeLink> = handoff.nodes.iter().map(|node| &*links[node]).collect();
     if counter == FencingCounterKind::Quorum {
         let mut counters = NodeTokenCounters::default();

@@ -98,6 +98,8 @@ pub trait LinkObserver: Send + Sync + 'static {
     fn on_vote_status(&self, _status: &VoteStatus) {}
     /// Reports a successful reply that was ignored because the node was not allowed to vote.
     fn on_vote_lost(&self) {}
+    /// Reports long holds that were copied to the node at the end of its quarantine.
+    fn on_holds_restored(&self, _holds: u64) {}
 }
 
 /// A snapshot of a node's connection, queue and vote status.
@@ -334,6 +336,17 @@ impl NodeLink {
     /// server without membership checks.
     pub(crate) fn longest_lease(&self) -> Option<Duration> {
         self.membership.as_ref().map(MembershipHandle::longest_lease)
+    }
+
+    /// Returns the lowest `max_ttl` that a node of the group stores, or `None` for a server without
+    /// membership checks.
+    pub(crate) fn stored_max_ttl(&self) -> Option<Duration> {
+        self.membership.as_ref().map(MembershipHandle::stored_max_ttl)
+    }
+
+    /// Counts long holds that were copied to the node at the end of its quarantine.
+    pub(crate) fn on_holds_restored(&self, holds: u64) {
+        self.observer.on_holds_restored(holds);
     }
 
     /// Returns the rule by which the node's group counts votes now, or `None` for a server without

@@ -1,0 +1,84 @@
+//! The `redlockd hold` command, which keeps a lock unavailable without a running process.
+
+use std::time::Duration;
+
+use clap::Args;
+use redlock_proto::acquire_response::Outcome;
+use redlock_proto::lock_service_client::LockServiceClient;
+use redlock_proto::{self as proto, proto_duration};
+use redlock_types::text;
+
+use super::acquire::{print_contended, send_acquire};
+use super::{CliError, ClientArgs, ExitCode};
+use crate::format::holder::{end_time, hold_period};
+use crate::json::JsonObject;
+use crate::lock_args::default_owner;
+
+/// Arguments of `redlockd hold`.
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  # Stop deployments for four hours
+  redlockd hold deploy --for 4h --reason \"release freeze\"
+
+  # End the hold early
+  redlockd revoke deploy --now --reason \"freeze lifted\"
+
+The hold is stored on the Redis nodes and needs no running process. Callers that are refused see the reason and the end \
+time.
+
+Exit codes: 0 if the hold is stored, 1 if another client holds the lock, 64 if the time exceeds the proxy's \
+limits.max_hold, 69 if no proxy can grant locks, 77 if permission was denied.")]
+pub struct HoldArgs {
+    /// Lock name, 1 to 512 bytes
+    name: String,
+    /// Time for which the lock stays unavailable, such as 4h or 7d
+    #[arg(long = "for", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    duration: Duration,
+    /// Reason for the hold, shown to callers that are refused (at most 256 bytes)
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
+    reason: String,
+    /// Wait up to this long if the lock is held
+    #[arg(short, long, value_parser = humantime::parse_duration, default_value = "0s", value_name = "DURATION")]
+    wait: Duration,
+    /// Label that identifies the holder to other clients [default: user@host:pid]
+    #[arg(long)]
+    owner: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Stores the hold and prints when it ends. Returns exit code 1 if another client holds the lock.
+pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
+    let request = proto::AcquireRequest {
+        name: args.name.clone(),
+        mode: proto::LockMode::Hold.into(),
+        hold_for: Some(proto_duration(args.duration)),
+        owner: args.owner.unwrap_or_else(default_owner),
+        reason: args.reason,
+        // Nothing is written under the hold, so it needs no fencing token.
+        token: proto::TokenRequirement::BestEffort.into(),
+        ..Default::default()
+    };
+    let granted = match send_acquire(&args.client, request, args.wait).await.map_err(with_upgrade_advice)? {
+        Outcome::Granted(granted) => granted,
+        Outcome::Contended(contended) => {
+            return Ok(print_contended(&args.client, std::slice::from_ref(&args.name), &contended));
+        }
+    };
+    // The hold is in force already. The release only shows others that no process holds the lease.
+    let release = proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: granted.hold_for };
+    let _ = args.client.call(async |calls| LockServiceClient::new(calls).release(release.clone()).await).await;
+    let fields = JsonObject::new().text("outcome", "held").text("name", &args.name).millis("hold_for_ms", granted.hold_for);
+    args.client.print(fields.text("until", &end_time(args.duration)), || {
+        format!("held: {} {}", text::name(&args.name), hold_period(args.duration))
+    });
+    Ok(ExitCode::DONE)
+}
+
+fn with_upgrade_advice(mut error: CliError) -> CliError {
+    if error.code == ExitCode::USAGE && error.text.contains("INVALID_ARGUMENT: mode") {
+        error.text = "this proxy version does not support long holds; upgrade all proxies".to_owned();
+    }
+    CliError { text: error.text.replace("hold_for:", "--for:"), ..error }
+}

@@ -1,0 +1,70 @@
+//! Calls that need no session: they read a lock or a lease at the first proxy that can answer.
+
+use std::time::Duration;
+
+use redlock_proto::get_response::State;
+use redlock_proto::lock_service_client::LockServiceClient;
+use redlock_proto::{GetRequest, Holder, duration};
+use tonic::{Code, Response, Status};
+
+use crate::address::Calls;
+use crate::outcome::AcquireError;
+use crate::{Client, PROXY_RETRY_INTERVAL, clock, session};
+
+/// A long hold or minimum hold, which keeps a lock unavailable without a running holder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Hold {
+    /// Remaining time of the hold.
+    pub left: Duration,
+    /// Reason that the holder gave, or an empty string.
+    pub reason: String,
+}
+
+impl Client {
+    /// Returns the hold that keeps the lock `name` unavailable, or `None` if the lock is free or has
+    /// a plain lease. Call it after [`AcquireError::Contended`] to explain the refusal.
+    pub async fn hold(&self, name: impl Into<String>) -> Result<Option<Hold>, AcquireError> {
+        let holder = self.holder(name.into()).await?.filter(|holder| holder.hold_left.is_some());
+        Ok(holder.map(|holder| Hold { left: duration(holder.hold_left), reason: holder.reason }))
+    }
+
+    pub(super) async fn holder(&self, name: String) -> Result<Option<Holder>, AcquireError> {
+        if let Some(fake) = &self.0.fake {
+            return fake.holder(&name);
+        }
+        let request = GetRequest { name, ..Default::default() };
+        let get = |mut service: LockServiceClient<Calls>| {
+            let request = request.clone();
+            async move { service.get(request).await }
+        };
+        Ok(if let Some(State::Held(holder)) = self.query(get).await?.state { Some(holder) } else { None })
+    }
+
+    /// Makes a unary call at each proxy in turn, until one answers or the client's patience ends.
+    pub(super) async fn query<T, F>(&self, call: impl Fn(LockServiceClient<Calls>) -> F) -> Result<T, AcquireError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let (shared, deadline) = (&self.0, clock::now() + self.0.retry_timeout);
+        loop {
+            let mut failures = Vec::new();
+            for proxy in &shared.proxies {
+                let status = match session::call(proxy, &call, shared.open_timeout).await {
+                    Ok(response) => return Ok(response),
+                    Err(status) => status,
+                };
+                let message = status.message().to_owned();
+                match status.code() {
+                    Code::InvalidArgument => return Err(AcquireError::Invalid(message)),
+                    Code::PermissionDenied | Code::Unauthenticated => return Err(AcquireError::NotAllowed(message)),
+                    _ => failures.push(format!("{proxy}: {message}")),
+                }
+            }
+            if clock::now() + PROXY_RETRY_INTERVAL >= deadline {
+                return Err(AcquireError::unavailable(failures.join("; "), None));
+            }
+            clock::sleep_until(clock::now() + PROXY_RETRY_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Passes a lease from one process to another.
+
+use std::sync::Arc;
+
+use redlock_proto::check_response::Outcome;
+use redlock_proto::lock_service_client::LockServiceClient;
+use redlock_proto::still_held::Fencing;
+use redlock_proto::{CheckRequest, duration};
+
+use crate::address::Calls;
+use crate::command::{AcquireOptions, Command};
+use crate::lease::Lease;
+use crate::lease_state::LeaseState;
+use crate::outcome::{AcquireError, LockId};
+use crate::request::LockRequest;
+use crate::{Client, Token, clock, permit};
+
+impl Client {
+    /// Takes over a lease that another process has [detached](Lease::detach), and renews it from now
+    /// on. Returns `None` if the lease has ended.
+    ///
+    /// `options` supplies the TTL, the notice period and the maximum hold. Its name is ignored.
+    pub async fn attach(&self, lock_id: &str, options: LockRequest) -> Result<Option<Lease>, AcquireError> {
+        options.validate()?;
+        if options.lock.min_hold.is_some() {
+            return Err(AcquireError::Invalid("`at_most_every` cannot be set for an attached lease".to_owned()));
+        }
+        let options = options.to_options(clock::now(), "");
+        let deadline = clock::now().checked_add(self.0.retry_timeout);
+        let lease_permit = permit(&self.0.lease_permits, deadline, "max_leases").await?;
+        let id = self.next_id();
+        let state = match &self.0.fake {
+            Some(fake) => fake.attach(lock_id, id, &options)?,
+            None => self.check(lock_id, &options).await?.map(Arc::new),
+        };
+        let Some(state) = state.filter(|state| !state.is_lost(clock::now())) else { return Ok(None) };
+        let command = Command::Attach { id, options: Box::new(options), state: state.clone(), lease_permit };
+        self.0.commands.send(command).map_err(|_| AcquireError::Closed)?;
+        Ok(Some(self.register(id, state.name().to_owned(), state, false)))
+    }
+
+    /// Reads the name, token and remaining validity of a lease.
+    async fn check(&self, lock_id: &str, options: &AcquireOptions) -> Result<Option<LeaseState>, AcquireError> {
+        let check = |mut service: LockServiceClient<Calls>| {
+            let request = CheckRequest { lock_id: lock_id.to_owned() };
+            async move {
+                let sent = clock::now();
+                Ok(service.check(request).await?.map(|response| (sent, response.outcome)))
+            }
+        };
+        let (sent, Some(Outcome::Held(held))) = self.query(check).await? else { return Ok(None) };
+        let token = if let Some(Fencing::FencingToken(token)) = held.fencing { Token::new(token) } else { None };
+        let slot = held.name.rsplit_once('#').and_then(|(_, slot)| slot.parse().ok()).unwrap_or_default();
+        let hold_ends = options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
+        let end = sent + duration(held.validity);
+        Ok(Some(LeaseState::new(held.name, (token, slot), options.notice, hold_ends, LockId::new(lock_id), end)))
+    }
+}

@@ -1,0 +1,31 @@
+//! Ends the earlier attempts of a request whose caller has cancelled it (protocol section 5).
+//!
+//! A load balancer can keep such an attempt open, or can discard its grant.
+
+use std::time::Duration;
+
+use redlockd_engine::semaphore::SlotAvailability;
+
+use super::multi_key::request_of_keys;
+use super::request::{AcquireFailure, AcquireSpec, KeyRequest, QueuePosition};
+use super::semaphore::query_slots;
+use crate::coordinator::Coordinator;
+
+/// Removes the earlier attempts from this proxy's wait queues. Returns whether one of them may hold
+/// the lock, in which case an ordinary retry takes the lease over.
+pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
+    let keys = spec.bundle.as_deref().unwrap_or_default();
+    let request = if keys.is_empty() { spec.request.clone() } else { request_of_keys(spec, keys) };
+    let Some(request) = request else { return false };
+    for name in keys.iter().map(|key| &key.name).chain(keys.is_empty().then_some(&spec.name)) {
+        coordinator.wait_queues.abandon(name, &request);
+    }
+    let key = KeyRequest::from(AcquireSpec { request: Some(request), ..spec.spec.clone() });
+    matches!(query_slots(coordinator, &key).await, SlotAvailability::Ours(_) | SlotAvailability::Unknown)
+}
+
+/// Returns the result for a request none of whose attempts holds the lock.
+pub(super) fn not_granted() -> AcquireFailure {
+    let (retry_after, line) = (Duration::ZERO, QueuePosition::default());
+    AcquireFailure::Contended { owner: None, retry_after, settled: false, sharers: 0, line, name: None }
+}

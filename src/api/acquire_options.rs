@@ -1,0 +1,104 @@
+//! Validates the fields of an acquire request that request a long hold or continue an earlier
+//! attempt, and describes a hold to the callers that it refuses.
+
+use std::time::Duration;
+
+use humantime::format_duration;
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
+use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_engine::lease::{LockName, Ttl};
+use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
+
+use super::convert::{duration, name};
+use super::field_error::invalid_field;
+use crate::access::authorization::CallerAuthorizer;
+use crate::proto::{self, proto_duration};
+use crate::session::InvalidField;
+
+/// Validates `hold_for`, `waited` and `abandon`. `max_hold` is the proxy's `limits.max_hold`.
+pub(super) fn parse(
+    message: &proto::AcquireRequest,
+    max_hold: Duration,
+    claim: &CallerAuthorizer,
+    groups: &NodeGroupRouter,
+) -> Result<AcquireOptions, InvalidField> {
+    let mut options = AcquireOptions::default();
+    if message.hold_for.is_some() || message.mode == i32::from(proto::LockMode::Hold) {
+        options.hold_for = Some(hold_for(message, max_hold, claim, groups)?);
+    }
+    if let Some(waited) = message.waited {
+        options.waited = duration("waited", waited)?.min(MAX_HOLD_LIMIT);
+    }
+    options.abandon = message.abandon;
+    if message.attempt < 2 && (options.abandon || !options.waited.is_zero()) {
+        let field = if options.abandon { "abandon" } else { "waited" };
+        let problem = "the field refers to an earlier attempt; send that attempt's `request_id` and a higher `attempt`";
+        return Err(invalid_field(field, problem));
+    }
+    if options.abandon {
+        if message.take_over || message.wait.is_some_and(|wait| wait != prost_types::Duration::default()) {
+            return Err(invalid_field(
+                "abandon",
+                "a request that abandons an acquire cannot wait; omit `wait` and `take_over`",
+            ));
+        }
+        options.hold_for = None;
+    }
+    Ok(options)
+}
+
+fn hold_for(
+    message: &proto::AcquireRequest,
+    max_hold: Duration,
+    claim: &CallerAuthorizer,
+    groups: &NodeGroupRouter,
+) -> Result<Duration, InvalidField> {
+    let invalid = |problem: String| Err(invalid_field("hold_for", problem));
+    let Some(hold_for) = message.hold_for else {
+        return invalid("LOCK_MODE_HOLD requires the length of the hold; set `hold_for`".to_owned());
+    };
+    if message.mode != i32::from(proto::LockMode::Hold) {
+        let problem = "set `mode` to LOCK_MODE_HOLD (4) for a request that uses `hold_for`; otherwise an older proxy would \
+             silently ignore that field";
+        return Err(invalid_field("mode", problem));
+    }
+    if message.subtree || !message.more_names.is_empty() {
+        return invalid("a long hold requires an exclusive lock on one name; omit `more_names` and `subtree`".to_owned());
+    }
+    let hold_for = duration("hold_for", hold_for)?;
+    let (longest, setting) = match claim.max_hold().filter(|longest| *longest < max_hold) {
+        Some(longest) => (longest, "`max_hold` of this identity in the access file, which defaults to its `max_ttl`"),
+        None => (max_hold, "limits.max_hold"),
+    };
+    if !(Duration::from_millis(Ttl::SHORTEST_MS)..=longest).contains(&hold_for) {
+        let (hold_for, shortest, longest) = (format_days(hold_for), Ttl::SHORTEST_MS, format_days(longest));
+        return invalid(format!(
+            "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} ({setting})"
+        ));
+    }
+    if !groups.supports_holds(&name(&message.name)?) {
+        return invalid(
+            "long holds need a key prefix, because locks are not resynced without one; set nodes.key_prefix".to_owned(),
+        );
+    }
+    Ok(hold_for)
+}
+
+/// Formats whole days as such, because `humantime` would show 35 days as a month and some hours.
+pub(super) fn format_days(duration: Duration) -> String {
+    match (duration.as_secs() / 86_400, duration.as_millis() % 86_400_000) {
+        (days @ 1.., 0) => format!("{days}d"),
+        _ => format_duration(duration).to_string(),
+    }
+}
+
+/// Adds the remaining time and the reason of the hold on `name`, if it has one, to a refusal.
+pub(super) async fn describe_hold(groups: &NodeGroupRouter, name: &LockName, refusal: &mut proto::Contended) {
+    let Some((lease, left)) = groups.blocking_hold(name).await else { return };
+    refusal.hold_left = Some(proto_duration(left));
+    if proto::duration(refusal.retry_after) < left {
+        refusal.retry_after = refusal.hold_left;
+    }
+    let metadata = groups.lease_metadata(&[(name.clone(), lease)]).await.pop().flatten();
+    refusal.reason = metadata.map(|(metadata, _)| metadata.reason).unwrap_or_default();
+}
