@@ -18,6 +18,8 @@ mod client_responses;
 mod counters;
 #[path = "sim/faults.rs"]
 mod faults;
+#[path = "sim/holds.rs"]
+mod holds;
 #[path = "sim/leases.rs"]
 mod leases;
 #[path = "sim/membership.rs"]

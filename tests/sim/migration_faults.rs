@@ -56,7 +56,7 @@ impl ScenarioDriver {
     }
 
     /// Waits for at most `ms` until the proxy's table assigns the prefix to `group`.
-    async fn require_group(&self, proxy: usize, group: &str, ms: u64) {
+    pub async fn require_group(&self, proxy: usize, group: &str, ms: u64) {
         let is_there = || self.world.proxy(proxy).coordinator.group_of(&name(LOCK)) == group;
         self.wait_until(ms, is_there).await;
         self.require(&format!("the prefix in {group}"), is_there());

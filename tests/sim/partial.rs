@@ -14,7 +14,8 @@ use crate::world::proxy::LockRequest;
 
 /// Selects the operations on locks and tombstones, but not membership traffic or resync reads.
 pub fn is_lease_traffic(op: &Op) -> bool {
-    let is_write = !matches!(op, Op::Scan { .. } | Op::Look { .. } | Op::Teach { .. } | Op::ReadNotes { .. });
+    let is_hold = matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:"));
+    let is_write = is_hold || !matches!(op, Op::Scan { .. } | Op::Look { .. } | Op::Teach { .. } | Op::ReadNotes { .. });
     is_write && (op.key().starts_with("lock:") || &**op.key() == "redlockd:ended")
 }
 

@@ -363,7 +363,10 @@ mod mutants {
     ];
 
     /// The mutants that a scripted scenario detects with only some seeds, each with that scenario.
-    const SEED_DEPENDENT: [(&str, &str); 3] = [
+    const SEED_DEPENDENT: [(&str, &str); 6] = [
+        ("either-half-commits", "competing removals"),
+        ("recovering-node-commits", "competing removals"),
+        ("hold-without-drift", "length of a hold"),
         ("disputed-names-are-taught-as-they-are", "conflicting values"),
         ("release-is-not-sent-again", "release on a cut connection"),
         ("counter-begins-at-zero", "total data loss"),

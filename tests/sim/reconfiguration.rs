@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
+use redlockd_cluster::node::Op;
 use redlockd_engine::membership::{FencingCounterKind, StoredSettings};
 use tokio::task::JoinHandle;
 
@@ -38,6 +39,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("rollout", 3, SHORT_TTL_MS, |stage| boxed(rollout(stage))),
         scenario("lease on a removed node", 5, TTL_MS, |stage| boxed(lease_on_a_removed_node(stage))),
         scenario("vote of a removed node", 4, TTL_MS, |stage| boxed(vote_of_a_removed_node(stage))),
+        scenario("competing removals", 4, SHORT_TTL_MS, |stage| boxed(competing_removals(stage))),
         scenario("only standby nodes", 3, SHORT_TTL_MS, |stage| boxed(only_standby_nodes(stage))),
         scenario("restart among two", 3, TTL_MS, |stage| boxed(restart_among_two(stage))),
         scenario("data loss while lowering max_ttl", 3, TTL_MS, |stage| boxed(data_loss_while_lowering(stage))),
@@ -106,7 +108,7 @@ impl ScenarioDriver {
         .await;
     }
 
-    async fn change_nodes(&self, proxy: usize, sites: &[usize]) {
+    pub async fn change_nodes(&self, proxy: usize, sites: &[usize]) {
         self.require("the command", self.set_nodes(proxy, sites).await);
         self.wait_for_list(proxy, sites).await;
     }
@@ -220,6 +222,28 @@ async fn vote_of_a_removed_node(stage: ScenarioDriver) {
     stage.wait_for_list(1, &[0, 1, 2]).await;
     stage.without(0, &[2, 3], stage.hold(0, &stage.request("ann", "orders/42", TTL_MS))).await;
     stage.try_acquire("bob", 1, TTL_MS).await;
+}
+
+/// Rolls out two different removals at once. Each proxy can write only to its own half of the nodes.
+///
+/// Later, the proxy whose half lacks the first node also reaches a node of the other half.
+async fn competing_removals(stage: ScenarioDriver) {
+    (0..2).for_each(|proxy| stage.world.proxy(proxy).kill());
+    let changes_list = |op: &Op| matches!(op, Op::Record { change, .. } if !change.new.ends_with(" nodes=n0,n1,n2,n3"));
+    let [first, second] = [([0, 2, 3], [1, 2]), ([1, 2, 3], [0, 3])].map(|(sites, other_half)| {
+        let proxy = stage.world.add_proxy(&sites, NetworkRoute::usual(stage.world.size.latency)).number;
+        stage.stall_requests(proxy, &other_half, Some(changes_list));
+        proxy
+    });
+    stage.wait(10_000).await;
+    for round in 0..80 {
+        if round == 50 {
+            stage.stall_requests(second, &[3], None);
+        }
+        stage.wait(200).await;
+        drop((stage.spawn_acquire("ann", first, SHORT_TTL_MS), stage.spawn_acquire("bob", second, SHORT_TTL_MS)));
+    }
+    stage.wait(2_000).await;
 }
 
 /// Starts a proxy that reaches only the two standby nodes and an empty member, which are a majority

@@ -34,6 +34,16 @@ pub enum Kind {
     Subtree,
     /// A path, above which the rival requests the subtree.
     Path,
+    /// An exclusive lease with a long hold.
+    Hold,
+    /// The same, while a proxy repairs holds in the background.
+    RepairedHold,
+}
+
+impl Kind {
+    pub fn is_hold(self) -> bool {
+        matches!(self, Self::Hold | Self::RepairedHold)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

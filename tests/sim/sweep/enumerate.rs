@@ -4,8 +4,17 @@ use redlockd_engine::membership::FencingCounterKind;
 
 use super::case::{Case, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Operation, Start};
 
-const KINDS: [Kind; 7] =
-    [Kind::Exclusive, Kind::Shared, Kind::TwoReaders, Kind::Semaphore, Kind::MultiName, Kind::Subtree, Kind::Path];
+const KINDS: [Kind; 9] = [
+    Kind::Exclusive,
+    Kind::Shared,
+    Kind::TwoReaders,
+    Kind::Semaphore,
+    Kind::MultiName,
+    Kind::Subtree,
+    Kind::Path,
+    Kind::Hold,
+    Kind::RepairedHold,
+];
 
 const OPERATIONS: [Operation; 11] = [
     Operation::None,
@@ -98,8 +107,12 @@ fn is_possible(case: &Case) -> bool {
     let Case { nodes, counter, kind, holders, ahead, operation, reached, event } = *case;
     let has_write = !operation.is_paused_acquire() && operation != Operation::None;
     let fits_kind = match operation {
+        // A renewal changes no key of a hold, and a hold is extended only after its acquire.
+        Operation::Renew | Operation::Downgrade | Operation::PausedVote | Operation::PausedRaise if kind.is_hold() => false,
+        // Proxies with two groups always repair holds.
+        _ if kind == Kind::Hold && matches!(event, Event::Migration { .. }) => false,
         Operation::Downgrade => matches!(kind, Kind::Exclusive | Kind::MultiName | Kind::Path),
-        Operation::MinimumHold => matches!(kind, Kind::Exclusive | Kind::Semaphore | Kind::Path),
+        Operation::MinimumHold => matches!(kind, Kind::Exclusive | Kind::Semaphore | Kind::Path) || kind.is_hold(),
         // The two readers cover every node, so a rival cannot leave a key anywhere.
         Operation::RivalLeftover => kind != Kind::TwoReaders,
         _ => true,
@@ -117,6 +130,12 @@ fn is_possible(case: &Case) -> bool {
         _ => holders.without(reached) != holders,
     };
     let fits_event = match event {
+        // A hold is lost with the last listed node that stores it (see `docs/lock-types.md`).
+        Event::List { change: ListChange::Remove(removed), restart: Some(emptied), .. }
+            if kind.is_hold() && holders == NodeSet::from_iter([removed, emptied]) =>
+        {
+            false
+        }
         Event::Counter(_) => counter == FencingCounterKind::Designated && (!has_write || operation == Operation::Release),
         Event::Node(node, Fault::Restore(Start::BeforeOperation) | Fault::Failover(Start::BeforeOperation)) => {
             operation == Operation::None || (has_write && reached.contains(node))

@@ -104,6 +104,9 @@ impl<'a> Run<'a> {
         self.grant().await?;
         self.pass(Start::BeforeOperation).await?;
         self.operate().await?;
+        if self.case.kind == Kind::RepairedHold && !self.cluster.world.size.moves {
+            tokio::spawn(self.current.proxy.coordinator.clone().run_migrations());
+        }
         self.pass(Start::AfterOperation).await?;
         self.complete_event().await?;
         self.resume_clients().await;
@@ -267,6 +270,7 @@ impl<'a> Run<'a> {
                 let revoked = groups.revoke(&holder.id.name, Some(lease), mode).await;
                 holder.has_ended = matches!(revoked, Ok(RevokeOutcome::Ending(_) | RevokeOutcome::Deleted(_)));
             }
+            Operation::MinimumHold if self.case.kind.is_hold() => holder.release(proxy, 3 * MINIMUM_HOLD).await,
             Operation::MinimumHold => holder.release(proxy, MINIMUM_HOLD).await,
             Operation::Release => holder.release(proxy, Duration::ZERO).await,
             Operation::RivalLeftover => {

@@ -33,6 +33,8 @@ impl Holder {
             until
         });
         let granted = outcome.await?.inspect_err(|why| shared.note(format_args!("sweep: {}: {why}", want.client))).ok()?;
+        // The sweep causes no quarantine, so a hold excludes rivals like a lease.
+        let until = until.max(sent + want.hold_for.unwrap_or_default());
         shared.state().history.leases[granted.lease].held = Some(HeldInterval { from: shared.now(), until });
         Some(Self { shared, lease: granted.lease, id: granted.id, sent_release: false, has_ended: false, unconfirmed: None })
     }

@@ -135,7 +135,10 @@ impl Probes<'_> {
         let keys = holder.unconfirmed.iter().flat_map(|id| id.parts().unwrap_or_else(|| vec![id.clone()]));
         keys.into_iter().any(|key| {
             let stores = |site: &usize| self.cluster.locks(*site).iter().any(|lock| lock.0 == key.value.as_str().as_bytes());
-            endpoint.nodes.iter().filter(stores).count() > endpoint.nodes.count() / 2
+            let has_quorum = |nodes: NodeSet| nodes.iter().filter(stores).count() > nodes.count() / 2;
+            // A migration copies the latest version of a hold, as a resync does.
+            let is_migrated_hold = self.case.kind.is_hold() && self.cluster.world.size.moves;
+            has_quorum(endpoint.nodes) || (is_migrated_hold && has_quorum(self.cluster.spare_sites().collect()))
         })
     }
 }

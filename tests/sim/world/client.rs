@@ -84,6 +84,7 @@ impl Client {
             mode: HoldMode::Alone,
             ttl,
             wait,
+            hold_for: None,
             request: None,
             client: self.label.clone(),
         }

@@ -9,6 +9,7 @@ use redlockd::admission;
 use redlockd::api::convert::slot;
 use redlockd::session::SessionManager;
 use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec};
+use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId};
 use redlockd_cluster::coordinator::node_recovery::NodeRecovery;
@@ -104,6 +105,8 @@ pub struct LockRequest {
     pub mode: HoldMode,
     pub ttl: Ttl,
     pub wait: Duration,
+    /// The length of the long hold, if the request asks for one.
+    pub hold_for: Option<Duration>,
     pub request: Option<(Vec<u8>, u32)>,
     pub client: String,
 }
@@ -328,9 +331,11 @@ impl Proxy {
         // A retry bypasses the queue to take over the lock of its earlier attempt.
         let is_retry = spec.request.as_ref().is_some_and(|(_, attempt)| *attempt > 1);
         let mut waits = (waits_for_one && !is_retry).then(|| self.record_wait(want));
+        let mut options = AcquireOptions::default();
+        options.hold_for = want.hold_for;
         let outcome = tokio::select! {
             biased;
-            outcome = self.coordinator.acquire(spec) => outcome,
+            outcome = self.coordinator.acquire_with_options(spec, options) => outcome,
             () = cancel.cancelled() => {
                 drop(entered);
                 return None;

@@ -1,0 +1,154 @@
+//! Scripted scenarios for long holds, which outlast every wait that protects leases.
+
+use std::time::Duration;
+
+use redlockd_cluster::coordinator::lease::ReleaseOutcome;
+use redlockd_cluster::coordinator::lock_id::LockId;
+use redlockd_cluster::node::Op;
+use redlockd_engine::routing_table::DEFAULT_GROUP;
+
+use crate::partial::ttl;
+use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
+use crate::world::proxy::LockRequest;
+use crate::world::{EU, WorldConfig};
+
+const TTL_MS: u64 = 1_500;
+const HOLD: Duration = Duration::from_secs(23 * 3_600);
+const PREFIX: &str = "orders/";
+const LOCK: &str = "orders/42";
+const BOTH_GROUPS: [usize; 6] = [0, 1, 2, 4, 5, 6];
+
+pub fn scenarios() -> Vec<ScriptedScenario> {
+    let scenario = |name, nodes, moves, script| ScriptedScenario {
+        name,
+        size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), ..SIZE },
+        script,
+    };
+    vec![
+        scenario("length of a hold", 3, false, |stage| boxed(length_of_a_hold(stage))),
+        scenario("hold and restarts", 3, false, |stage| boxed(hold_and_restarts(stage))),
+        scenario("hold and restarts of five nodes", 5, false, |stage| boxed(hold_and_restarts(stage))),
+        scenario("cancelled hold", 3, false, |stage| boxed(cancelled_hold(stage))),
+        scenario("hold repair", 3, false, |stage| boxed(hold_repair(stage))),
+        scenario("hold on removed nodes", 5, false, |stage| boxed(hold_on_removed_nodes(stage))),
+        scenario("hold moves and is cancelled", 3, true, |stage| boxed(hold_moves_and_is_cancelled(stage))),
+        scenario("hold after the last copy", 3, true, |stage| boxed(hold_after_the_last_copy(stage))),
+    ]
+}
+
+impl ScenarioDriver {
+    /// Acquires a long hold whose requests do not reach the servers `missed`.
+    async fn long_hold(&self, proxy: usize, missed: &[usize], hold_for: Duration) -> Option<LockId> {
+        let request = LockRequest { hold_for: Some(hold_for), ..self.request("ann", LOCK, TTL_MS) };
+        self.without(proxy, missed, self.hold(proxy, &request)).await
+    }
+
+    /// Waits until every plain lease has expired, and requires that the lock is still held.
+    async fn require_hold(&self, proxy: usize) {
+        self.wait(2 * TTL_MS).await;
+        self.require("no lock for a rival", self.try_acquire("rival", proxy, TTL_MS).await.is_none());
+        let status = self.world.proxy(proxy).coordinator.get(&crate::partial::name(LOCK)).await;
+        let left = status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
+        self.require("the time of the hold", left.abs_diff(HOLD) < HOLD / 100);
+    }
+
+    /// Starts the background repair, which simulated proxies with one group do not run by default.
+    fn start_repairs(&self, proxy: usize) {
+        tokio::spawn(self.world.proxy(proxy).coordinator.clone().run_migrations());
+    }
+
+    /// Empties all nodes but the last at once, and waits for the end of the quarantine.
+    async fn lose_all_but_one(&self) {
+        let nodes = self.world.size.nodes;
+        for site in 0..nodes - 1 {
+            self.restart_empty(site).await;
+        }
+        self.wait_for_voters(0, nodes).await;
+        self.wait_for_voters(1, nodes).await;
+    }
+
+    async fn migrate(&self, to: &str) {
+        self.require("the migration", self.start_migration(0, PREFIX, to).await);
+        self.require_group(0, to, 10 * TTL_MS).await;
+        self.wait(3 * TTL_MS).await;
+    }
+}
+
+/// A hold lasts its whole time on nodes with fast clocks, but its lease never exceeds `max_ttl`.
+async fn length_of_a_hold(stage: ScenarioDriver) {
+    let (sent, hold_for) = (stage.world.shared.now(), Duration::from_secs(20));
+    let Some(id) = stage.long_hold(0, &[], hold_for).await else { return };
+    let validity = stage.world.proxy(0).check(&id).await.ok().and_then(|lease| lease.validity);
+    stage.require("a validity within max_ttl", validity.is_some_and(|left| left.as_millis() <= TTL_MS));
+    stage.require("the whole hold on a quorum", stage.world.proxy(0).kept_until(&id) >= sent + hold_for);
+    stage.wait(20_200).await;
+    stage.require("a lock after the hold", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Restarts each node in turn, and then a majority at once, after the job has released its lease.
+async fn hold_and_restarts(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    stage.require("the release", stage.world.proxy(0).release(&id, HOLD).await == Ok(ReleaseOutcome::Released));
+    for site in 0..stage.world.size.nodes {
+        stage.restart_and_rejoin(site).await;
+    }
+    stage.require_hold(1).await;
+    stage.lose_all_but_one().await;
+    stage.require_hold(1).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Cancels a hold on all nodes but one. Long afterwards, that node is a source of a resync.
+async fn cancelled_hold(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    stage.drop_requests(0, &[2], Some(crate::partial::is_lease_traffic));
+    stage.release(0, &id).await;
+    stage.wait(10 * TTL_MS).await;
+    stage.world.proxy(0).kill();
+    stage.restart_empty(0).await;
+    stage.wait_for_voters(1, 3).await;
+    stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Grants a hold on a bare quorum, which then loses its data.
+async fn hold_repair(stage: ScenarioDriver) {
+    stage.long_hold(0, &[2], HOLD).await;
+    stage.start_repairs(1);
+    stage.wait(1_000).await;
+    stage.lose_all_but_one().await;
+    stage.require_hold(1).await;
+}
+
+/// Removes two of the three nodes that store a hold.
+async fn hold_on_removed_nodes(stage: ScenarioDriver) {
+    stage.long_hold(0, &[1, 2], HOLD).await;
+    stage.change_nodes(0, &[0, 1, 2]).await;
+    stage.wait(4 * TTL_MS).await;
+    stage.require_hold(0).await;
+}
+
+/// Moves a hold to the other group, cancels it there, and moves its prefix back.
+async fn hold_moves_and_is_cancelled(stage: ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    stage.migrate(EU).await;
+    stage.require_hold(1).await;
+    stage.release(1, &id).await;
+    stage.migrate(DEFAULT_GROUP).await;
+    stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Grants a hold after the migration has copied the holds, but before the prefix is frozen.
+async fn hold_after_the_last_copy(stage: ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    // Proxy 1 cannot read the hold index, so only proxy 0 advances the migration.
+    let reads_holds = |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
+    stage.drop_requests(1, &BOTH_GROUPS, Some(reads_holds));
+    stage.stall_requests(0, &BOTH_GROUPS, Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains('^'))));
+    stage.require("the migration", stage.start_migration(0, PREFIX, EU).await);
+    stage.wait(TTL_MS + 1_000).await;
+    stage.long_hold(1, &[], HOLD).await;
+    stage.stall_requests(0, &BOTH_GROUPS, None);
+    stage.require_group(1, EU, 10 * TTL_MS).await;
+    stage.require_hold(1).await;
+}
