@@ -18,6 +18,7 @@ mod limits;
 mod overhead;
 pub mod permissions;
 mod revoke;
+mod rotation;
 mod subtrees;
 mod tls_errors;
 mod waiters;

@@ -86,5 +86,5 @@ async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
     assert_eq!(revoked.code, DONE, "{}", revoked.stderr);
     assert_eq!(ran(&proxy, &often, &["true"]).code, DONE);
 
-    assert_failed(&ran(&proxy, &["--at-most-every", "5m"], &["true"]), USAGE, &["--at-most-every", "limits.max_ttl", "5m"]);
+    assert_failed(&ran(&proxy, &["--at-most-every", "36d"], &["true"]), USAGE, &["--at-most-every", "limits.max_hold", "35d"]);
 }

@@ -7,6 +7,7 @@ mod config;
 mod dev;
 mod environment;
 mod failures;
+mod hold;
 mod list;
 mod run;
 mod terminal;

@@ -1,0 +1,61 @@
+//! Tests `redlockd hold`, and the limits of long holds.
+
+use redlockd::proto::{AcquireRequest, LockMode};
+use tonic::Code;
+
+use super::{CONFLICT, DONE, USAGE, assert_failed};
+use crate::access::permissions::AccessFixture;
+use crate::support::*;
+
+#[tokio::test]
+async fn refused_callers_see_the_reason_and_the_end_until_the_hold_is_revoked() {
+    let cluster = Cluster::start(3);
+    let (proxy, other) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+    let held = run(&proxy, &["hold", "deploy", "--for", "4h", "-w", "1m", "--reason", "release freeze"]);
+    assert_eq!(held.code, DONE, "{}", held.stderr);
+    drop(proxy);
+
+    let refused = run(&other, &["acquire", "deploy"]);
+    assert_eq!(refused.code, CONFLICT);
+    assert_contains(&refused.stdout, &[" until 20", "(3h5", "release freeze"]);
+    let job = redlockd().args(["run", "deploy", "-n", "--server", &other.url(), "--", "true"]).output().unwrap().into();
+    assert_failed(&job, CONFLICT, &[" until 20", "release freeze"]);
+    assert_contains(&run(&other, &["get", "deploy"]).stdout, &["hold: unavailable until 20", "reason: release freeze"]);
+    assert_eq!(run(&other, &["hold", "deploy", "--for", "1h"]).code, CONFLICT);
+
+    assert_eq!(run(&other, &["revoke", "deploy", "--now", "--reason", "freeze lifted"]).code, DONE);
+    assert_eq!(run(&other, &["acquire", "deploy", "-w", "1m"]).code, DONE);
+}
+
+#[tokio::test]
+async fn an_invalid_hold_names_the_field_and_stores_nothing() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-hold", "2d"]).await;
+    assert_failed(&run(&proxy, &["hold", "a", "--for", "3d"]), USAGE, &["--for", "is 3d", "to 2d (limits.max_hold)"]);
+    let hold = AcquireRequest { mode: LockMode::Hold.into(), hold_for: seconds(3_600), ..request_for("a") };
+    for (request, fragment) in [
+        (AcquireRequest { hold_for: None, ..hold.clone() }, "set `hold_for`"),
+        (AcquireRequest { hold_for: seconds(0), ..hold.clone() }, "allowed range"),
+        (AcquireRequest { mode: 0, ..hold.clone() }, "LOCK_MODE_HOLD"),
+        (AcquireRequest { mode: LockMode::Shared.into(), ..hold.clone() }, "LOCK_MODE_HOLD"),
+        (AcquireRequest { more_names: vec!["b".to_owned()], ..hold.clone() }, "more_names"),
+        (AcquireRequest { abandon: true, ..request_for("a") }, "earlier attempt"),
+        (AcquireRequest { waited: seconds(20), ..request_for("a") }, "earlier attempt"),
+    ] {
+        let status = acquire_error(&mut proxy.client().await, request).await;
+        assert_eq!((status.code(), status.message().contains(fragment)), (Code::InvalidArgument, true), "{status:?}");
+    }
+    assert_eq!(cluster.keys_on(&[0, 1, 2]), [""; 0]);
+}
+
+#[tokio::test]
+async fn the_ttl_limit_of_an_identity_bounds_its_holds_unless_it_has_max_hold() {
+    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let limited = "lock = [\"*\"]\nmax_ttl = \"1m\"";
+    access.write(&[("public", limited), ("worker", &format!("{limited}\nmax_hold = \"1d\""))]);
+    let proxy = access.proxy(&cluster, &[]).await;
+    let hold = |caller, time| access.run_as(&proxy, caller, &["hold", "a", "-w", "1m", "--for", time]);
+    assert_failed(&hold("public", "2m"), USAGE, &["to 1m", "`max_hold` of this identity"]);
+    assert_failed(&hold("worker", "25h"), USAGE, &["to 1d", "`max_hold` of this identity"]);
+    assert_eq!(hold("worker", "23h").code, DONE);
+}

@@ -1,0 +1,51 @@
+//! Tests that a long hold survives restarts, a node list change and a prefix migration.
+
+use std::time::Duration;
+
+use super::*;
+
+const FLAGS: [&str; 4] = ["--limits-max-ttl", "3s", "--limits-default-ttl", "3s"];
+
+/// Waits until every lease has expired, and asserts that the hold still refuses callers.
+async fn assert_hold_is_in_force(proxy: &Proxy) {
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    let refusal = until("a refusal with the reason", || async {
+        match proxy.client().await.acquire(request_for("eu/report")).await.ok()?.into_inner().outcome? {
+            proto::acquire_response::Outcome::Contended(refusal) => (refusal.reason == "ran today").then_some(refusal),
+            proto::acquire_response::Outcome::Granted(_) => panic!("the hold is lost"),
+        }
+    })
+    .await;
+    assert!((22 * 3_600..=23 * 3_600).contains(&std_duration(refusal.hold_left).as_secs()), "{refusal:?}");
+}
+
+#[tokio::test]
+async fn a_hold_of_23_hours_survives_maintenance() {
+    let mut world = TwoGroups::new("");
+    let proxy = world.proxy(&FLAGS).await;
+    let job = ["run", "eu/report", "--ttl", "3s", "-w", "1m", "--at-most-every", "23h", "--reason", "ran today", "--", "true"];
+    let ran: CommandOutput = redlockd().env("REDLOCKD_SERVER", proxy.url()).args(job).output().unwrap().into();
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+
+    for index in 0..3 {
+        world.home.nodes[index].restart_empty();
+        let node = &world.home.nodes[index];
+        until("the node to store the hold", || async { node.pttl("eu/report").filter(|ms| *ms > 0) }).await;
+        until("the node to vote", || async { (proxy.nodes().await.groups[0].voting == 3).then_some(()) }).await;
+    }
+    assert_hold_is_in_force(&proxy).await;
+
+    for list in ["n1,n2", "n2,n3"] {
+        let changed = run(&proxy, &["nodes", "set", list]);
+        assert_eq!(changed.code, 0, "{}", changed.stderr);
+    }
+    world.home.nodes[0].kill();
+    assert_hold_is_in_force(&proxy).await;
+
+    until("the migration", || async { (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(()) }).await;
+    world.home.nodes[1..].iter().for_each(|node| drop(node.cli(&["DEL", "lock:eu/report"])));
+    assert_hold_is_in_force(&proxy).await;
+
+    assert_eq!(run(&proxy, &["revoke", "eu/report", "--now", "--reason", "run again"]).code, 0);
+    granted(&mut proxy.client().await, waiting_request("eu/report")).await;
+}
