@@ -1,0 +1,227 @@
+package redlockd;
+
+import static redlockd.Durations.MILLISECOND;
+import static redlockd.Durations.SECOND;
+
+import com.google.protobuf.ByteString;
+import java.security.SecureRandom;
+import java.util.LinkedHashSet;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.AcquireResponse;
+import redlock.v1.Lock.Contended;
+import redlock.v1.Lock.Granted;
+import redlock.v1.Lock.LockMode;
+import redlockd.Proxy.Reply;
+
+/** All attempts to acquire one lock, with one request ID. Methods run on the event loop. */
+final class Acquisition {
+  /** The longest wait of one request, which is below the usual timeouts of load balancers. */
+  private static final long MAX_WAIT = 20 * SECOND;
+
+  /** An allowance for corrections of the nodes' clocks. */
+  private static final long CLOCK_STEP_MARGIN = 20 * MILLISECOND;
+
+  private static final SecureRandom RANDOM = new SecureRandom();
+
+  private final ProxyRing ring;
+  private final LockOptions options;
+  private final AcquireRequest.Builder request;
+  private final CompletableFuture<Grant> result = new CompletableFuture<>();
+  private final ProxyErrors errors = new ProxyErrors();
+
+  /** The proxies that may have queued or granted an attempt without sending a response. */
+  private final Set<Proxy> unanswered = new LinkedHashSet<>();
+
+  private long startedAt;
+  private Proxy proxy;
+  private CompletableFuture<Reply<AcquireResponse>> call;
+
+  /** The rejection of the TTL that made this request a long hold, or null. */
+  private InvalidException ttlError;
+
+  /** Prepares attempts that follow {@code previous}, from which they take the names and the ID. */
+  Acquisition(ProxyRing ring, AcquireRequest previous, LockOptions options) {
+    this.ring = ring;
+    this.options = options;
+    // The first TTL covers the period plus clock drift, so the period holds even after a crash.
+    long period = options.atMostEvery;
+    long firstTtl =
+        Math.max(options.ttl, period == 0 ? 0 : period + period / 100 + CLOCK_STEP_MARGIN);
+    request =
+        previous.toBuilder()
+            .setMode(mode(options))
+            .setTtl(Durations.proto(firstTtl))
+            .clearHoldFor();
+  }
+
+  /** Returns the fields that all attempts of a new acquisition share. */
+  static AcquireRequest newRequest(String name, LockOptions options, String defaultOwner) {
+    byte[] id = new byte[16];
+    RANDOM.nextBytes(id);
+    return AcquireRequest.newBuilder()
+        .setName(name)
+        .addAllMoreNames(options.and)
+        .setSubtree(options.subtree)
+        .setSlots(options.slots == 1 ? 0 : options.slots)
+        .setOwner(options.owner.isEmpty() ? defaultOwner : options.owner)
+        .setReason(options.reason)
+        .setRequestId(ByteString.copyFrom(id))
+        .build();
+  }
+
+  private static LockMode mode(LockOptions options) {
+    if (options.shared) {
+      return LockMode.LOCK_MODE_SHARED;
+    }
+    // Old proxies would silently ignore these options, but they reject this mode.
+    boolean needsNewProxy = !options.and.isEmpty() || options.subtree || options.atMostEvery > 0;
+    return needsNewProxy ? LockMode.LOCK_MODE_ALL : LockMode.LOCK_MODE_UNSPECIFIED;
+  }
+
+  CompletableFuture<Grant> start() {
+    startedAt = LeaseClock.now();
+    proxy = ring.preferred();
+    attempt();
+    return result;
+  }
+
+  private long waitLeft() {
+    return startedAt + options.waitFor - LeaseClock.now();
+  }
+
+  private void attempt() {
+    if (result.isDone()) {
+      return;
+    }
+    long wait = Math.min(MAX_WAIT, waitLeft());
+    request.setAttempt(request.getAttempt() + 1).setWait(Durations.proto(wait)).clearWaited();
+    if (wait > 0 && request.getAttempt() > 1) {
+      request.setWaited(Durations.proto(LeaseClock.now() - startedAt));
+    }
+    call = proxy.acquire(request.build());
+    call.whenComplete(
+        (reply, error) -> {
+          if (result.isDone()) {
+            return;
+          }
+          if (error instanceof UnavailableException failure) {
+            onUnavailable(failure);
+          } else if (error instanceof InvalidException failure) {
+            onInvalid(failure);
+          } else if (error != null) {
+            fail(error);
+          } else if (reply.response().hasContended()) {
+            onContended(
+                reply.response().getContended(), LeaseClock.now() - reply.sentAt() >= wait / 2);
+          } else {
+            onGranted(reply);
+          }
+        });
+  }
+
+  private void onGranted(Reply<AcquireResponse> reply) {
+    Granted granted = reply.response().getGranted();
+    if (granted.getLockId().isEmpty() || granted.getFencingToken() <= 0) {
+      onUnavailable(proxy.unavailable("the response has neither a valid grant nor a holder"));
+      return;
+    }
+    long expiry = reply.expiry(granted.getServedFor(), granted.getValidity());
+    if (LeaseClock.now() >= expiry - options.effectiveNotice()) {
+      ring.loop.addCleanup(ring.release(proxy, granted.getLockId(), expiry, 0));
+      onUnavailable(proxy.unavailable("the lease had almost expired when the grant arrived"));
+      return;
+    }
+    long holdEnd = options.atMostEvery == 0 ? 0 : reply.sentAt() + options.atMostEvery;
+    result.complete(
+        new Grant(
+            request.getName(),
+            granted.getLockId(),
+            granted.getFencingToken(),
+            granted.getSlot(),
+            proxy,
+            expiry,
+            holdEnd,
+            request.build()));
+  }
+
+  private void onContended(Contended details, boolean hasWaited) {
+    errors.clear();
+    if (waitLeft() <= 0) {
+      String name = details.getName().isEmpty() ? request.getName() : details.getName();
+      fail(new ContendedException(name, details));
+    } else if (hasWaited) {
+      // Continue without a pause, so that no later waiter can take the lock in between.
+      attempt();
+    } else {
+      long delay = ProxyErrors.backoff(Durations.nanos(details.getRetryAfter()));
+      ring.loop.schedule(Math.min(delay, waitLeft()), this::attempt);
+    }
+  }
+
+  private void onInvalid(InvalidException error) {
+    if (ttlError == null && options.atMostEvery > 0 && error.field.equals("ttl")) {
+      ttlError = error;
+      request
+          .setMode(LockMode.LOCK_MODE_HOLD)
+          .setHoldFor(Durations.proto(options.atMostEvery))
+          .setTtl(Durations.proto(options.ttl));
+      attempt();
+    } else if (ttlError != null && error.field.equals("mode")) {
+      fail(
+          new InvalidException(
+              ttlError.getMessage()
+                  + "; upgrade the proxies to use an atMostEvery above their maximum TTL"));
+    } else {
+      fail(error);
+    }
+  }
+
+  private void onUnavailable(UnavailableException error) {
+    if (!error.isFromProxy) {
+      unanswered.add(proxy);
+    }
+    long delay = errors.add(proxy, error);
+    proxy = ring.skip(proxy);
+    if (ring.isClosed() || delay >= waitLeft() + ProxyRing.RETRY_TIMEOUT) {
+      fail(new UnavailableException(errors.toString()));
+    } else {
+      ring.loop.schedule(delay, this::attempt);
+    }
+  }
+
+  /** Ends the acquisition, unless it has already ended, and leaves no lock behind. */
+  void fail(Throwable error) {
+    if (result.isDone()) {
+      return;
+    }
+    if (call != null && !call.isDone()) {
+      unanswered.add(proxy);
+    }
+    // Register the cleanup first, because the caller may exit as soon as it has the result.
+    CompletableFuture<Void> cleanup = new CompletableFuture<>();
+    ring.loop.addCleanup(cleanup);
+    result.completeExceptionally(error);
+    if (call != null) {
+      call.cancel(false);
+    }
+    CompletableFuture.allOf(
+            unanswered.stream().map(this::abandon).toArray(CompletableFuture<?>[]::new))
+        .whenComplete((ignored, failure) -> cleanup.complete(null));
+  }
+
+  /** Removes earlier attempts from a proxy's wait queue, and releases the lock if one holds it. */
+  private CompletableFuture<Boolean> abandon(Proxy at) {
+    request.setAttempt(request.getAttempt() + 1).clearWait().clearWaited().setAbandon(true);
+    return at.acquire(request.build())
+        .thenCompose(
+            reply -> {
+              Granted granted = reply.response().getGranted();
+              long expiry = reply.expiry(granted.getServedFor(), granted.getValidity());
+              return reply.response().hasGranted()
+                  ? ring.release(at, granted.getLockId(), expiry, 0)
+                  : CompletableFuture.completedFuture(false);
+            });
+  }
+}

@@ -1,0 +1,87 @@
+package redlockd;
+
+import io.grpc.ChannelCredentials;
+import io.grpc.TlsChannelCredentials;
+import java.io.ByteArrayInputStream;
+import java.io.FileInputStream;
+import java.io.IOException;
+import java.io.InputStream;
+import java.nio.charset.StandardCharsets;
+import java.nio.file.Path;
+import java.security.cert.CertificateException;
+import java.security.cert.CertificateFactory;
+
+/**
+ * The TLS and token settings, each of which may be null. The files are read on each use, so they
+ * can be rotated without a restart.
+ */
+record Credentials(Path caFile, Path certFile, Path keyFile, Path tokenFile, String serverName) {
+  private static final int MAX_FILE_SIZE = 1 << 20;
+
+  ChannelCredentials tls() {
+    if ((certFile == null) != (keyFile == null)) {
+      throw new InvalidException("a client certificate requires both certFile and keyFile");
+    }
+    TlsChannelCredentials.Builder builder = TlsChannelCredentials.newBuilder();
+    try {
+      if (caFile != null) {
+        builder.trustManager(readCertificates("caFile", caFile));
+      }
+      if (certFile != null) {
+        byte[] key = read("keyFile", keyFile);
+        if (!new String(key, StandardCharsets.US_ASCII).contains("BEGIN PRIVATE KEY")) {
+          throw new InvalidException(
+              "keyFile: "
+                  + keyFile
+                  + " is not an unencrypted PKCS #8 key;"
+                  + " convert it with `openssl pkcs8 -topk8 -nocrypt`");
+        }
+        builder.keyManager(readCertificates("certFile", certFile), new ByteArrayInputStream(key));
+      }
+    } catch (IOException e) {
+      throw new AssertionError("reading from memory cannot fail", e);
+    }
+    return builder.build();
+  }
+
+  /** Returns the bearer token, or an empty string if none is configured. */
+  String token() {
+    if (tokenFile == null) {
+      return "";
+    }
+    String text = new String(read("tokenFile", tokenFile), StandardCharsets.UTF_8);
+    String token = text.replace("\ufeff", "").strip(); // Editors may add a byte order mark.
+    if (token.isEmpty() || !token.chars().allMatch(c -> c > ' ' && c <= '~')) {
+      throw new InvalidException(
+          "tokenFile: " + tokenFile + " must contain one token of printable ASCII without spaces");
+    }
+    return token;
+  }
+
+  private static InputStream readCertificates(String option, Path path) {
+    byte[] pem = read(option, path);
+    boolean hasCertificate;
+    try {
+      CertificateFactory factory = CertificateFactory.getInstance("X.509");
+      hasCertificate = factory.generateCertificate(new ByteArrayInputStream(pem)) != null;
+    } catch (CertificateException e) {
+      hasCertificate = false;
+    }
+    if (!hasCertificate) {
+      throw new InvalidException(option + ": " + path + " must start with a PEM certificate");
+    }
+    return new ByteArrayInputStream(pem);
+  }
+
+  private static byte[] read(String option, Path path) {
+    try (InputStream file = new FileInputStream(path.toFile())) {
+      byte[] content = file.readNBytes(MAX_FILE_SIZE + 1);
+      if (content.length > MAX_FILE_SIZE) {
+        throw new InvalidException(option + ": " + path + " is larger than 1 MiB; check the path");
+      }
+      return content;
+    } catch (IOException e) {
+      throw new InvalidException(option + ": cannot read " + e.getMessage() + "; check the path");
+    }
+  }
+}

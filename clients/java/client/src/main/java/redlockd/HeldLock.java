@@ -1,0 +1,381 @@
+package redlockd;
+
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
+import static redlockd.Durations.FOREVER;
+import static redlockd.Durations.MILLISECOND;
+import static redlockd.LockOptions.require;
+
+import java.time.Duration;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Future;
+import java.util.function.BiConsumer;
+import redlock.v1.Lock.Lost;
+import redlock.v1.Lock.RenewRequest;
+import redlock.v1.Lock.RenewResponse;
+import redlock.v1.Lock.Renewed;
+import redlock.v1.LockServiceGrpc;
+import redlockd.Proxy.Reply;
+
+/** The state and renewal of one grant, which all of its re-entrant {@link Lease} handles share. */
+final class HeldLock {
+  /** The longest sleep. Timers stop while the host is suspended, but leases still expire. */
+  private static final long MAX_TICK_INTERVAL = 500 * MILLISECOND;
+
+  /** The growth of the minimum hold below which {@link #extend} does not store a new one. */
+  private static final long HOLD_TOLERANCE = 100 * MILLISECOND;
+
+  final Grant grant;
+
+  /** Completes when nothing is left to renew or release automatically. */
+  final CompletableFuture<Void> ended = new CompletableFuture<>();
+
+  /** Completes when the application has closed or detached its last handle. */
+  final CompletableFuture<Void> unreferenced = new CompletableFuture<>();
+
+  private final ProxyRing ring;
+  private final BiConsumer<String, RedlockdException> onRenewalFailure;
+  private final CompletableFuture<LostException> signal = new CompletableFuture<>();
+  private final CompletionStage<LostException> publicSignal = signal.minimalCompletionStage();
+  private final ProxyErrors errors = new ProxyErrors();
+  private final long notice;
+
+  private LockOptions options;
+  private long expiry;
+  private long renewalDue;
+  private long holdEnd;
+
+  /** The time of the automatic release, and of the loss signal that precedes it. */
+  private long releaseAt;
+
+  private long signalAt;
+
+  /** The proxy that granted or last renewed the lease, and the one that gets the next renewal. */
+  private Proxy lastProxy;
+
+  private Proxy nextProxy;
+
+  private int handles = 1;
+  private Thread worker;
+  private Future<?> timer;
+  private LostException loss;
+  private boolean isDetached;
+
+  /** The outcome of the release, or null if none has started. */
+  private CompletableFuture<Boolean> release;
+
+  /** Starts renewing a grant. Runs on the event loop. */
+  HeldLock(
+      ProxyRing ring,
+      Grant grant,
+      LockOptions options,
+      BiConsumer<String, RedlockdException> onRenewalFailure) {
+    this.ring = ring;
+    this.grant = grant;
+    this.options = options;
+    this.onRenewalFailure = onRenewalFailure;
+    notice = options.effectiveNotice();
+    expiry = grant.expiry();
+    holdEnd = grant.holdEnd();
+    limitHold(options.atMostFor);
+    scheduleRenewal(grant.proxy());
+    tick();
+  }
+
+  private void limitHold(long atMostFor) {
+    releaseAt = LeaseClock.now() + atMostFor;
+    signalAt = releaseAt - Math.min(notice, atMostFor / 2);
+  }
+
+  private void scheduleRenewal(Proxy proxy) {
+    lastProxy = proxy;
+    nextProxy = proxy;
+    errors.clear();
+    long now = LeaseClock.now();
+    renewalDue = now + Math.min(options.ttl / 3, (expiry - notice - now) / 2);
+  }
+
+  /** Does whatever is due, and schedules the next call. Runs on the event loop. */
+  private synchronized void tick() {
+    if (timer != null) {
+      timer.cancel(false);
+    }
+    long now = LeaseClock.now();
+    long wakeAt;
+    if (isHeld()) {
+      if (now >= renewalDue) {
+        renew(nextProxy);
+        // If this proxy has not responded by the new due time, the next one is tried as well.
+        nextProxy = nextProxy.next;
+        long timeout = Math.max(options.ttl / 20, (expiry - notice - now) / 4);
+        renewalDue = now + Math.min(timeout, options.ttl / 3);
+      }
+      wakeAt = Math.min(renewalDue, Math.min(expiry - notice, signalAt));
+    } else if (release != null) {
+      return;
+    } else if (releaseAt >= FOREVER) {
+      ended.complete(null);
+      return;
+    } else if (now >= releaseAt) {
+      startRelease(holdEnd);
+      return;
+    } else {
+      wakeAt = releaseAt;
+    }
+    timer = ring.loop.schedule(Math.min(wakeAt - now, MAX_TICK_INTERVAL), this::tick);
+  }
+
+  private RenewRequest.Builder renewRequest() {
+    return RenewRequest.newBuilder().setLockId(grant.lockId()).setTtl(Durations.proto(options.ttl));
+  }
+
+  private void renew(Proxy proxy) {
+    proxy
+        .call(LockServiceGrpc.getRenewMethod(), renewRequest().build())
+        .whenComplete(
+            (reply, error) -> {
+              if (error instanceof RedlockdException failure) {
+                onRenewalError(proxy, failure);
+              } else {
+                onRenewalReply(reply);
+              }
+            });
+  }
+
+  private synchronized void onRenewalReply(Reply<RenewResponse> reply) {
+    if (!isHeld()) {
+      return;
+    }
+    if (reply.response().hasRenewed()) {
+      Renewed renewed = reply.response().getRenewed();
+      expiry = Math.max(expiry, reply.expiry(renewed.getServedFor(), renewed.getValidity()));
+      scheduleRenewal(reply.proxy());
+      tick();
+    } else if (reply.response().hasLost()) {
+      Lost lost = reply.response().getLost();
+      expiry = Math.min(expiry, reply.expiry(lost.getServedFor(), lost.getValidity()));
+      lose(lost.getRevoked() ? "an operator revoked it" : "a quorum of nodes no longer stores it");
+    } else {
+      onRenewalError(reply.proxy(), reply.proxy().unavailable("the response has no outcome"));
+    }
+  }
+
+  private synchronized void onRenewalError(Proxy proxy, RedlockdException error) {
+    if (!isHeld()) {
+      return;
+    }
+    errors.add(proxy, error);
+    ring.skip(proxy);
+    onRenewalFailure.accept(grant.name(), error);
+    if (nextProxy != lastProxy) {
+      renewalDue = 0;
+      tick();
+    }
+  }
+
+  /** Returns whether the lock is held. Fires the loss signal if that is overdue. */
+  private boolean isHeld() {
+    if (loss == null && release == null) {
+      long now = LeaseClock.now();
+      if (now >= expiry - notice) {
+        signalLoss(
+            "no proxy renewed it in time" + (errors.isEmpty() ? "" : ": " + errors), FOREVER);
+      } else if (now >= signalAt) {
+        signalLoss("the atMostFor limit was reached", releaseAt);
+      }
+    }
+    return loss == null && release == null;
+  }
+
+  /** Marks the lease as lost for good, and releases it at the given time unless that is FOREVER. */
+  private void signalLoss(String detail, long releaseTime) {
+    releaseAt = releaseTime;
+    long left = Math.max(0, Math.min(expiry, releaseAt) - LeaseClock.now());
+    loss = new LostException(grant.name(), detail, Duration.ofNanos(left));
+    if (worker != null) {
+      worker.interrupt();
+    }
+    LostException copy = loss.copy();
+    ring.loop.callbacks.execute(() -> signal.complete(copy));
+    if (!isDetached) {
+      ring.loop.logs.execute(() -> EventLoop.LOG.warn("{}", copy.getMessage()));
+    }
+    ring.loop.execute(this::tick);
+  }
+
+  synchronized void lose(String detail) {
+    if (isHeld()) {
+      signalLoss(detail, FOREVER);
+    }
+  }
+
+  /** Fires the loss signal, and releases the lock after the notice unless its holder does so. */
+  synchronized void onClientClosed() {
+    if (isHeld()) {
+      signalLoss("the client was closed", Math.min(releaseAt, LeaseClock.now() + notice));
+    }
+  }
+
+  long notice() {
+    return notice;
+  }
+
+  CompletionStage<LostException> signal() {
+    return publicSignal;
+  }
+
+  synchronized void interruptOnLoss(Thread thread) {
+    worker = thread;
+    if (loss != null) {
+      thread.interrupt();
+    }
+  }
+
+  synchronized long validFor() {
+    return isHeld() ? Math.max(1, Math.min(expiry, releaseAt) - LeaseClock.now()) : 0;
+  }
+
+  /** Returns a new exception that describes the loss, or null if the lease was not lost. */
+  synchronized LostException loss() {
+    return isHeld() || loss == null || isDetached ? null : loss.copy();
+  }
+
+  private void requireHeld() {
+    if (!isHeld()) {
+      throw loss != null
+          ? loss.copy()
+          : new InvalidException("the lease was released; acquire the lock again");
+    }
+  }
+
+  /** Adds a handle for a re-entrant call. Returns false if the last handle is already closed. */
+  synchronized boolean reenter(LockOptions inner) {
+    if (handles == 0) {
+      return false;
+    }
+    requireHeld();
+    boolean isCovered =
+        (inner.shared || !options.shared)
+            && (options.subtree || !inner.subtree)
+            && inner.slots == options.slots
+            && Set.copyOf(options.and).containsAll(inner.and);
+    require(
+        isCovered,
+        "reentrant: this thread holds "
+            + grant.name()
+            + " with other values of shared, subtree, slots or and; release that lease first");
+    handles++;
+    if (inner.interruptOnLoss) {
+      worker = Thread.currentThread();
+    }
+    return true;
+  }
+
+  /** Closes one handle, and releases the lock if it was the last. Fails if the lease was lost. */
+  synchronized CompletableFuture<Void> closeHandle(boolean keepHold) {
+    LostException earlierLoss = loss();
+    CompletableFuture<Boolean> outcome = CompletableFuture.completedFuture(true);
+    if (!isDetached && --handles == 0) {
+      unreferenced.complete(null);
+      outcome = release == null ? startRelease(keepHold ? holdEnd : 0) : release;
+    }
+    if (earlierLoss != null) {
+      // Report the loss even if no proxy confirms the release.
+      return outcome
+          .handle((wasHeld, error) -> true)
+          .completeOnTimeout(true, Proxy.CALL_TIMEOUT, NANOSECONDS)
+          .thenCompose(ignored -> CompletableFuture.failedFuture(earlierLoss));
+    }
+    return outcome.thenAccept(
+        wasHeld -> {
+          if (!wasHeld) {
+            throw new LostException(
+                grant.name(), "the nodes no longer stored it at the release", Duration.ZERO);
+          }
+        });
+  }
+
+  private CompletableFuture<Boolean> startRelease(long until) {
+    // After any other loss, a new request could acquire a lock that is no longer this holder's.
+    boolean isStillStored = loss == null || releaseAt < FOREVER;
+    boolean needsLongerHold =
+        isStillStored && until > Math.max(grant.holdEnd(), LeaseClock.now()) + HOLD_TOLERANCE;
+    Proxy proxy = lastProxy;
+    long end = expiry;
+    Future<?> pendingTick = timer;
+    release =
+        ring.loop.submit(
+            () -> {
+              pendingTick.cancel(false);
+              return needsLongerHold
+                  ? releaseWithLongerHold(proxy, end, until)
+                  : ring.release(proxy, grant.lockId(), end, Math.min(until, grant.holdEnd()));
+            });
+    release.whenComplete((wasHeld, error) -> ended.complete(null));
+    ring.loop.addCleanup(release);
+    return release;
+  }
+
+  /**
+   * Stores a minimum hold that {@link #extend} has lengthened. Only an Acquire call can do that: a
+   * higher attempt replaces the lease without freeing the lock. It also replaces the fencing token,
+   * so it has to wait until the work is over.
+   */
+  private CompletableFuture<Boolean> releaseWithLongerHold(Proxy proxy, long end, long until) {
+    Duration rest = Duration.ofNanos(Math.max(1, until - LeaseClock.now()));
+    LockOptions longer =
+        LockOptions.defaults().ttl(Duration.ofNanos(options.ttl)).atMostEvery(rest);
+    return new Acquisition(ring, grant.request(), longer)
+        .start()
+        .thenCompose(next -> ring.release(next.proxy(), next.lockId(), next.expiry(), until))
+        .exceptionallyCompose(
+            error ->
+                ring.release(proxy, grant.lockId(), end, grant.holdEnd())
+                    .thenCompose(
+                        wasHeld ->
+                            wasHeld
+                                ? CompletableFuture.failedFuture(error)
+                                : CompletableFuture.completedFuture(false)));
+  }
+
+  synchronized void extend(long atMostFor, long atMostEvery) {
+    require(
+        atMostEvery == 0
+            || (options.isSingleExclusive() && options.slots == 1 && grant.request() != null),
+        "atMostEvery requires an exclusive lock on one name that this client acquired; pass zero");
+    requireHeld();
+    limitHold(atMostFor);
+    holdEnd = atMostEvery == 0 ? 0 : LeaseClock.now() + atMostEvery;
+    ring.loop.execute(this::tick);
+  }
+
+  synchronized CompletableFuture<Void> downgrade() {
+    require(holdEnd == 0, "downgrade cannot be combined with atMostEvery; omit one");
+    require(handles == 1, "downgrade requires the only open lease; close the nested leases first");
+    requireHeld();
+    RenewRequest request = renewRequest().setDowngrade(true).build();
+    // Even a request that fails may take effect, so the lock no longer counts as exclusive.
+    options = options.shared(true);
+    return ring.loop.submit(() -> ring.renew(request).thenAccept(this::onDowngradeReply));
+  }
+
+  private synchronized void onDowngradeReply(Reply<RenewResponse> reply) {
+    onRenewalReply(reply);
+    requireHeld();
+  }
+
+  synchronized String detach() {
+    require(holdEnd == 0, "detach cannot be combined with atMostEvery; omit one");
+    require(handles <= 1, "detach requires the only open lease; close the nested leases first");
+    requireHeld();
+    isDetached = true;
+    handles = 0;
+    if (worker == Thread.currentThread()) {
+      worker = null;
+    }
+    signalLoss("it was detached", FOREVER);
+    unreferenced.complete(null);
+    return grant.lockId();
+  }
+}

@@ -1,0 +1,64 @@
+package redlockd;
+
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+
+/**
+ * A test double for a redlockd cluster. Its clients are ordinary {@link LockClient}s that compete
+ * for locks in this object, without a network. Waiters are not served in order of arrival.
+ */
+public final class InMemoryLocks implements AutoCloseable {
+  private final InMemoryProxy proxy = new InMemoryProxy();
+  private final List<LockClient> clients = new CopyOnWriteArrayList<>();
+
+  /** Creates a cluster in which all locks are free. */
+  public InMemoryLocks() {}
+
+  /** Returns a new client. */
+  public LockClient client() {
+    return client(LockClient.builder());
+  }
+
+  /** Returns a new client with the builder's owner label and hook. Its addresses are not used. */
+  public LockClient client(LockClient.Builder builder) {
+    LockClient client = builder.buildWith(proxy);
+    clients.add(client);
+    return client;
+  }
+
+  /** Simulates contention: another process holds the lock until {@link #lose} is called. */
+  public void hold(String name, String owner) {
+    lose(name);
+    proxy.hold(name, owner);
+  }
+
+  /** Simulates loss: frees the lock, and fires the loss signal of each lease that covers it. */
+  public void lose(String name) {
+    List<String> lockIds = proxy.remove(name);
+    for (LockClient client : clients) {
+      client.heldLocks().stream()
+          .filter(held -> lockIds.contains(held.grant.lockId()))
+          .forEach(held -> held.lose("the test simulated a loss"));
+    }
+  }
+
+  /**
+   * Simulates an outage, or ends it. As with real proxies, a call is retried for 10 s before it
+   * fails, and a lease is lost shortly before it expires.
+   */
+  public void setAvailable(boolean isAvailable) {
+    proxy.setAvailable(isAvailable);
+  }
+
+  /** Returns whether a lease or a minimum hold covers the name. */
+  public boolean isLocked(String name) {
+    return proxy.isLocked(name);
+  }
+
+  /** Closes all clients. */
+  @Override
+  public void close() {
+    setAvailable(true);
+    clients.forEach(LockClient::close);
+  }
+}

@@ -1,0 +1,192 @@
+package redlockd;
+
+import static redlockd.Durations.SECOND;
+
+import com.google.protobuf.Any;
+import com.google.protobuf.Descriptors.FieldDescriptor;
+import com.google.protobuf.Empty;
+import com.google.protobuf.InvalidProtocolBufferException;
+import com.google.protobuf.Message;
+import com.google.rpc.BadRequest;
+import com.google.rpc.RetryInfo;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import io.grpc.protobuf.ProtoUtils;
+import io.grpc.protobuf.StatusProto;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Future;
+import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.AcquireResponse;
+import redlock.v1.LockServiceGrpc;
+
+/** Single calls to one proxy. Methods and their futures run on the event loop. */
+final class Proxy {
+  /** The timeout of a call that does not wait for a lock, and the interval of health checks. */
+  static final long CALL_TIMEOUT = 2 * SECOND;
+
+  /** The standard health check. Any response counts as alive, so its fields are not decoded. */
+  private static final MethodDescriptor<Empty, Empty> HEALTH_CHECK =
+      MethodDescriptor.newBuilder(
+              ProtoUtils.marshaller(Empty.getDefaultInstance()),
+              ProtoUtils.marshaller(Empty.getDefaultInstance()))
+          .setType(MethodDescriptor.MethodType.UNARY)
+          .setFullMethodName("grpc.health.v1.Health/Check")
+          .build();
+
+  /** A response, its sender, and the time just before the request was sent. */
+  record Reply<R>(R response, Proxy proxy, long sentAt) {
+    /** Returns the expiry time that the response's durations describe. */
+    long expiry(com.google.protobuf.Duration servedFor, com.google.protobuf.Duration validity) {
+      return sentAt + Durations.nanos(servedFor) + Durations.nanos(validity);
+    }
+  }
+
+  /** The proxy to try if this one fails. The proxies form a ring. */
+  Proxy next = this;
+
+  private final String address;
+  private final EventLoop loop;
+  private final Transport calls;
+
+  /** A separate connection for waiters, so that they cannot use up the streams for renewals. */
+  private final Transport waits;
+
+  private final Set<CompletableFuture<?>> waiters = new HashSet<>();
+  private Future<?> nextHealthCheck;
+
+  Proxy(String address, EventLoop loop, Transport calls, Transport waits) {
+    this.address = address;
+    this.loop = loop;
+    this.calls = calls;
+    this.waits = waits;
+  }
+
+  /** Starts a call that does not wait for a lock. It fails with a {@link RedlockdException}. */
+  <Q extends Message, R> CompletableFuture<Reply<R>> call(
+      MethodDescriptor<Q, R> method, Q request) {
+    return send(calls, method, request, CALL_TIMEOUT);
+  }
+
+  /** Starts an Acquire call. A waiting call fails early if the proxy stops responding. */
+  CompletableFuture<Reply<AcquireResponse>> acquire(AcquireRequest request) {
+    long wait = Durations.nanos(request.getWait());
+    if (wait == 0) {
+      return call(LockServiceGrpc.getAcquireMethod(), request);
+    }
+    CompletableFuture<Reply<AcquireResponse>> reply =
+        send(waits, LockServiceGrpc.getAcquireMethod(), request, wait + CALL_TIMEOUT);
+    if (waiters.isEmpty()) {
+      nextHealthCheck = loop.schedule(CALL_TIMEOUT, this::checkHealth);
+    }
+    waiters.add(reply);
+    reply.whenComplete(
+        (result, error) -> {
+          waiters.remove(reply);
+          if (waiters.isEmpty()) {
+            nextHealthCheck.cancel(false);
+          }
+        });
+    return reply;
+  }
+
+  private void checkHealth() {
+    nextHealthCheck = loop.schedule(CALL_TIMEOUT, this::checkHealth);
+    List<CompletableFuture<?>> affected = List.copyOf(waiters);
+    call(HEALTH_CHECK, Empty.getDefaultInstance())
+        .whenComplete(
+            (reply, error) -> {
+              if (error instanceof UnavailableException failure && !failure.isFromProxy) {
+                affected.forEach(waiter -> waiter.completeExceptionally(failure));
+              }
+            });
+  }
+
+  private <Q extends Message, R> CompletableFuture<Reply<R>> send(
+      Transport transport, MethodDescriptor<Q, R> method, Q request, long timeout) {
+    CompletableFuture<Reply<R>> reply = new CompletableFuture<>();
+    long sentAt = LeaseClock.now();
+    try {
+      CompletableFuture<R> call = transport.call(method, request, timeout);
+      call.whenComplete(
+          (response, error) ->
+              loop.execute(
+                  () -> {
+                    if (error == null) {
+                      reply.complete(new Reply<>(response, this, sentAt));
+                    } else {
+                      reply.completeExceptionally(convert(error, transport, request));
+                    }
+                  }));
+      reply.whenComplete((result, error) -> call.cancel(false));
+    } catch (RuntimeException e) {
+      loop.execute(() -> reply.completeExceptionally(convert(e, transport, request)));
+    }
+    return reply;
+  }
+
+  /** Converts a gRPC error, and redacts any secret that the server has echoed. */
+  private RedlockdException convert(Throwable error, Transport transport, Message request) {
+    Status status = Status.fromThrowable(error);
+    String text =
+        status.getDescription() == null ? status.getCode().name() : status.getDescription();
+    if (status.getCause() != null) {
+      text += ": " + status.getCause().getMessage();
+    }
+    FieldDescriptor lockId = request.getDescriptorForType().findFieldByName("lock_id");
+    if (lockId != null && request.hasField(lockId)) {
+      text = text.replace((String) request.getField(lockId), "***");
+    }
+    text = transport.redact(text);
+    List<Any> details = details(status, Status.trailersFromThrowable(error));
+    return switch (status.getCode()) {
+      case INVALID_ARGUMENT, FAILED_PRECONDITION -> {
+        BadRequest bad = find(details, BadRequest.getDefaultInstance());
+        boolean hasField = bad.getFieldViolationsCount() > 0;
+        yield new InvalidException(text, hasField ? bad.getFieldViolations(0).getField() : "");
+      }
+      case UNAUTHENTICATED, PERMISSION_DENIED -> new NotAllowedException(text);
+      case DEADLINE_EXCEEDED -> unavailable("the request timed out");
+      default -> {
+        // A load balancer that routes only the lock service rejects health checks as unimplemented.
+        boolean isFromProxy = !details.isEmpty() || status.getCode() == Status.Code.UNIMPLEMENTED;
+        long delay = Durations.nanos(find(details, RetryInfo.getDefaultInstance()).getRetryDelay());
+        yield new UnavailableException(address + ": " + text, isFromProxy, delay);
+      }
+    };
+  }
+
+  private static List<Any> details(Status status, Metadata trailers) {
+    try {
+      return StatusProto.fromStatusAndTrailers(status, trailers).getDetailsList();
+    } catch (IllegalArgumentException e) {
+      return List.of();
+    }
+  }
+
+  /** Returns the error detail that has the type of {@code empty}, or else {@code empty}. */
+  private static <T extends Message> T find(List<Any> details, T empty) {
+    try {
+      for (Any detail : details) {
+        if (detail.isSameTypeAs(empty)) {
+          return detail.unpackSameTypeAs(empty);
+        }
+      }
+      return empty;
+    } catch (InvalidProtocolBufferException e) {
+      return empty;
+    }
+  }
+
+  UnavailableException unavailable(String problem) {
+    return new UnavailableException(address + ": " + problem);
+  }
+
+  void close() {
+    calls.close();
+    waits.close();
+  }
+}

@@ -1,0 +1,162 @@
+package redlockd;
+
+import static redlockd.Durations.SECOND;
+
+import com.google.protobuf.Message;
+import io.grpc.MethodDescriptor;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Predicate;
+import java.util.function.Supplier;
+import redlock.v1.Lock.ReleaseOutcome;
+import redlock.v1.Lock.ReleaseRequest;
+import redlock.v1.Lock.ReleaseResponse;
+import redlock.v1.Lock.RenewRequest;
+import redlock.v1.Lock.RenewResponse;
+import redlock.v1.LockServiceGrpc;
+import redlockd.Proxy.Reply;
+
+/** Calls that fail over between a client's proxies. Methods run on the event loop. */
+final class ProxyRing {
+  /** How long a call is retried while no proxy can serve it. */
+  static final long RETRY_TIMEOUT = 10 * SECOND;
+
+  final EventLoop loop;
+
+  private final List<Proxy> proxies;
+  private Proxy preferred;
+  private volatile boolean isClosed;
+
+  ProxyRing(EventLoop loop, List<Proxy> proxies) {
+    this.loop = loop;
+    this.proxies = proxies;
+    for (int i = 0; i < proxies.size(); i++) {
+      proxies.get(i).next = proxies.get((i + 1) % proxies.size());
+    }
+    preferred = proxies.get(0);
+  }
+
+  /** Returns the proxy that new requests try first. */
+  Proxy preferred() {
+    return preferred;
+  }
+
+  /** Makes new requests skip a proxy that has failed, and returns the proxy after it. */
+  Proxy skip(Proxy failed) {
+    if (preferred == failed) {
+      preferred = failed.next;
+    }
+    return failed.next;
+  }
+
+  /** Sends a request until a response satisfies {@code hasOutcome}, or for the retry timeout. */
+  <Q extends Message, R> CompletableFuture<Reply<R>> call(
+      MethodDescriptor<Q, R> method, Q request, Predicate<R> hasOutcome) {
+    long deadline = LeaseClock.now() + RETRY_TIMEOUT;
+    return new RetriedCall<>(method, () -> request, hasOutcome, deadline).send(preferred);
+  }
+
+  CompletableFuture<Reply<RenewResponse>> renew(RenewRequest request) {
+    return call(
+        LockServiceGrpc.getRenewMethod(),
+        request,
+        response -> response.hasRenewed() || response.hasLost());
+  }
+
+  /**
+   * Releases a lease, and keeps its lock unavailable until the time {@code holdEnd}. The result is
+   * false if the lease had already ended.
+   */
+  CompletableFuture<Boolean> release(Proxy first, String lockId, long expiry, long holdEnd) {
+    long start = LeaseClock.now();
+    Supplier<ReleaseRequest> request =
+        () -> {
+          ReleaseRequest.Builder builder = ReleaseRequest.newBuilder().setLockId(lockId);
+          long keepFor = holdEnd - LeaseClock.now();
+          return (keepFor > 0 ? builder.setKeepFor(Durations.proto(keepFor)) : builder).build();
+        };
+    // Release an expired lease too, because a renewal whose response was lost may have extended it.
+    RetriedCall<ReleaseRequest, ReleaseResponse> call =
+        new RetriedCall<>(
+            LockServiceGrpc.getReleaseMethod(),
+            request,
+            response ->
+                isReleased(response)
+                    || response.getOutcome() == ReleaseOutcome.RELEASE_OUTCOME_NOT_HELD,
+            Math.max(expiry, start + Proxy.CALL_TIMEOUT));
+    return call.send(first)
+        .thenApply(
+            reply -> {
+              // The work finished under the lock even if the lease expired during the release, or
+              // if an
+              // attempt whose response was lost has released it.
+              boolean endedLater = LeaseClock.now() >= expiry || !call.errors.isEmpty();
+              return isReleased(reply.response()) || (start < expiry && endedLater);
+            });
+  }
+
+  private static boolean isReleased(ReleaseResponse response) {
+    return response.getOutcome() == ReleaseOutcome.RELEASE_OUTCOME_RELEASED;
+  }
+
+  boolean isClosed() {
+    return isClosed;
+  }
+
+  /** Closes all connections and ends all retries. May be called from any thread. */
+  void close() {
+    isClosed = true;
+    proxies.forEach(Proxy::close);
+  }
+
+  /** One request that is sent to each proxy in turn until its deadline. */
+  private final class RetriedCall<Q extends Message, R> {
+    private final MethodDescriptor<Q, R> method;
+    private final Supplier<Q> request;
+    private final Predicate<R> hasOutcome;
+    private final long deadline;
+    private final ProxyErrors errors = new ProxyErrors();
+    private final CompletableFuture<Reply<R>> result = new CompletableFuture<>();
+
+    RetriedCall(
+        MethodDescriptor<Q, R> method,
+        Supplier<Q> request,
+        Predicate<R> hasOutcome,
+        long deadline) {
+      this.method = method;
+      this.request = request;
+      this.hasOutcome = hasOutcome;
+      this.deadline = deadline;
+    }
+
+    CompletableFuture<Reply<R>> send(Proxy proxy) {
+      proxy
+          .call(method, request.get())
+          .whenComplete(
+              (reply, error) -> {
+                if (error == null && hasOutcome.test(reply.response())) {
+                  result.complete(reply);
+                } else if (error == null) {
+                  retry(proxy, proxy.unavailable("the response has no outcome"));
+                } else if (error instanceof UnavailableException) {
+                  retry(proxy, error);
+                } else {
+                  result.completeExceptionally(error);
+                }
+              });
+      return result;
+    }
+
+    private void retry(Proxy failed, Throwable error) {
+      long delay = errors.add(failed, error);
+      Proxy next = skip(failed);
+      if (isClosed) {
+        result.completeExceptionally(UnavailableException.closed());
+      } else if (LeaseClock.now() + delay >= deadline) {
+        result.completeExceptionally(new UnavailableException(errors.toString()));
+      } else {
+        loop.schedule(delay, () -> send(next));
+      }
+    }
+  }
+}

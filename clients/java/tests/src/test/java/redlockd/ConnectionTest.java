@@ -1,0 +1,146 @@
+package redlockd;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static redlockd.Await.LONG;
+
+import io.grpc.Grpc;
+import io.grpc.InsecureChannelCredentials;
+import io.grpc.ManagedChannel;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+import redlock.v1.Lock.GetRequest;
+import redlock.v1.LockServiceGrpc;
+import redlockd.TestCluster.Server;
+
+/** Failover, cancellation, TLS and Unix sockets, on real servers. */
+class ConnectionTest {
+  private static final LockOptions WAITING = LONG.waitFor(LockOptions.FOREVER);
+
+  private final String name = TestCluster.uniqueName();
+
+  private void awaitWaiters(String address, int count) {
+    ManagedChannel channel =
+        Grpc.newChannelBuilder(address, InsecureChannelCredentials.create()).build();
+    GetRequest request = GetRequest.newBuilder().setName(name).build();
+    try {
+      Await.until(
+          count + " waiters",
+          () -> LockServiceGrpc.newBlockingStub(channel).get(request).getWaiters() == count);
+    } finally {
+      channel.shutdownNow();
+    }
+  }
+
+  @Test
+  void leaseSurvivesKilledProxy() throws Exception {
+    try (Server doomed = TestCluster.addProxy();
+        LockClient client =
+            LockClient.builder().servers(doomed.address(), TestCluster.address()).build();
+        Lease lease = client.lock(name, WAITING.ttl(Duration.ofSeconds(8)))) {
+      doomed.signal("KILL");
+      Thread.sleep(8_500);
+      assertThat(lease.isValid()).isTrue();
+      assertThat(client.tryLock(name)).isEmpty();
+    }
+  }
+
+  @Test
+  void waiterLeavesSuspendedProxy() throws Exception {
+    try (Server hung = TestCluster.addProxy();
+        LockClient client =
+            LockClient.builder().servers(hung.address(), TestCluster.address()).build();
+        LockClient holder = TestCluster.client()) {
+      final Lease held = holder.lock(name, WAITING);
+      final CompletableFuture<Lease> waiter = client.lockAsync(name, WAITING);
+      awaitWaiters(hung.address(), 1);
+      hung.signal("STOP");
+      awaitWaiters(TestCluster.address(), 1);
+      held.close();
+      Await.result(waiter).release();
+    }
+  }
+
+  @Test
+  void interruptedWaiterLeavesTheQueue() throws Exception {
+    try (LockClient client = TestCluster.client()) {
+      try (Lease held = client.lock(name, WAITING)) {
+        Await.Background<Lease> waiter = Await.background(() -> client.lock(name, WAITING));
+        awaitWaiters(TestCluster.address(), 1);
+        waiter.thread().interrupt();
+        assertThat(waiter.failure()).isInstanceOf(InterruptedException.class);
+        awaitWaiters(TestCluster.address(), 0);
+      }
+      Await.until("a free lock", () -> client.leader(name).isEmpty());
+    }
+  }
+
+  @Test
+  void connectsToUnixSocketOnceTheProxyStarts(@TempDir Path directory) throws Exception {
+    Path socket = directory.resolve("socket");
+    TestCluster.address();
+    try (LockClient client = LockClient.builder().servers("unix:" + socket).build()) {
+      CompletableFuture<Lease> pending = client.lockAsync(name, WAITING);
+      try (Server late = TestCluster.addProxy("--socket", socket.toString())) {
+        Await.result(pending).release();
+      }
+    }
+  }
+
+  @Test
+  void usesMutualTlsAndRereadsTheToken(@TempDir Path directory) throws Exception {
+    TestCluster.address();
+    TestCluster.run(
+        directory,
+        """
+        for name in proxy client; do
+          openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=$name \\
+            -addext subjectAltName=DNS:$name.test -addext basicConstraints=critical,CA:FALSE \\
+            -keyout $name.key -out $name.crt
+        done
+        "$REDLOCKD" token app > valid.token 2> instructions
+        printf '[app]\\ntokens = [%s]\\nlock = ["*"]\\n' "$(grep -o '"sha256:[^"]*"' instructions)" \\
+          > access.toml
+        echo unknown-token > current.token
+        """);
+    try (Server proxy =
+        TestCluster.addProxy(
+            "--tls-cert-file",
+            directory + "/proxy.crt",
+            "--tls-key-file",
+            directory + "/proxy.key",
+            "--tls-client-ca-file",
+            directory + "/client.crt",
+            "--access-file",
+            directory + "/access.toml")) {
+      Map<String, String> environment =
+          Map.of(
+              "REDLOCKD_SERVER", "https://" + proxy.address(),
+              "REDLOCKD_SERVER_NAME", "proxy.test",
+              "REDLOCKD_CA_FILE", directory + "/proxy.crt",
+              "REDLOCKD_CERT_FILE", directory + "/client.crt",
+              "REDLOCKD_KEY_FILE", directory + "/client.key",
+              "REDLOCKD_TOKEN_FILE", directory + "/current.token");
+      try (LockClient client = LockClient.builder().environment(environment).build()) {
+        assertThatThrownBy(() -> client.lock(name))
+            .isInstanceOf(NotAllowedException.class)
+            .hasMessageNotContaining("unknown-token");
+        Files.write(
+            directory.resolve("current.token"),
+            Files.readAllBytes(directory.resolve("valid.token")));
+        client.lock(name, WAITING).release();
+      }
+      try (LockClient client =
+          LockClient.builder().environment(environment).serverName("other.test").build()) {
+        assertThatThrownBy(() -> client.lock(name))
+            .isInstanceOf(UnavailableException.class)
+            .hasMessageContaining("other.test");
+      }
+    }
+  }
+}

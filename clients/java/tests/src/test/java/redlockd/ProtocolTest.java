@@ -1,0 +1,181 @@
+package redlockd;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static redlockd.Await.LONG;
+
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Semaphore;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.LockMode;
+import redlock.v1.Lock.ReleaseRequest;
+import redlock.v1.Lock.RenewRequest;
+
+/** The requests that the client sends when proxies fail, hang or are older. */
+class ProtocolTest {
+  private final InMemoryProxy locks = new InMemoryProxy();
+  private final ScriptedProxy first = new ScriptedProxy(locks);
+  private final ScriptedProxy second = new ScriptedProxy(locks);
+  private final LockClient client = LockClient.builder().buildWith(first, second);
+
+  @AfterEach
+  void closeClient() {
+    client.close();
+  }
+
+  private static boolean isPlainAcquire(Object request) {
+    return request instanceof AcquireRequest acquire && !acquire.getAbandon();
+  }
+
+  @Test
+  void retriesAtTheNextProxyWithTheSameRequestId() throws Exception {
+    first.reject = request -> ScriptedProxy.noQuorum();
+    client.lock("a", LONG).close();
+    AcquireRequest rejected = first.requests(AcquireRequest.class).get(0);
+    assertThat(rejected.getRequestId().size()).isEqualTo(16);
+    assertThat(second.requests(AcquireRequest.class))
+        .containsExactly(rejected.toBuilder().setAttempt(2).build());
+    assertThat(client.leader("a")).isEmpty();
+    assertThat(first.requests(Object.class)).hasSize(1);
+  }
+
+  @Test
+  void splitsLongWaitsAtOneProxy() throws Exception {
+    locks.hold("a", "other");
+    CompletableFuture<Lease> waiter = client.lockAsync("a", LONG.waitFor(LockOptions.FOREVER));
+    Await.until("a second request", () -> first.requests(AcquireRequest.class).size() > 1);
+    locks.remove("a");
+    Await.result(waiter).close();
+    List<AcquireRequest> requests = first.requests(AcquireRequest.class);
+    assertThat(requests).allMatch(request -> request.getWait().getSeconds() == 20);
+    assertThat(requests.get(0).hasWaited()).isFalse();
+    assertThat(Durations.nanos(requests.get(1).getWaited())).isPositive();
+    assertThat(second.requests(Object.class)).isEmpty();
+  }
+
+  @Test
+  void cancellationReleasesGrantWhoseResponseWasLost() throws Exception {
+    first.dropResponse = ProtocolTest::isPlainAcquire;
+    CompletableFuture<Lease> pending = client.lockAsync("a", LONG.waitFor(Await.TIMEOUT));
+    Await.until("the grant", () -> locks.isLocked("a"));
+    pending.cancel(false);
+    Await.until("the release", () -> !locks.isLocked("a"));
+    List<AcquireRequest> requests = first.requests(AcquireRequest.class);
+    assertThat(requests.get(1))
+        .isEqualTo(requests.get(0).toBuilder().setAttempt(2).clearWait().setAbandon(true).build());
+  }
+
+  @Test
+  void closeAbandonsPendingAcquires() throws Exception {
+    first.dropResponse = ProtocolTest::isPlainAcquire;
+    final Await.Background<Lease> pending = Await.background(() -> client.lock("a", LONG));
+    Await.until("the grant", () -> locks.isLocked("a"));
+    client.close();
+    assertThat(locks.isLocked("a")).isFalse();
+    assertThat(pending.failure()).isInstanceOf(UnavailableException.class);
+  }
+
+  @Test
+  void givingUpAbandonsAttemptsWithUnknownResults() {
+    locks.hold("a", "other");
+    first.reject = request -> isPlainAcquire(request) ? ScriptedProxy.brokenConnection() : null;
+    assertThatThrownBy(() -> client.lock("a")).isInstanceOf(ContendedException.class);
+    Await.until(
+        "the abandon request",
+        () -> first.requests(AcquireRequest.class).stream().anyMatch(AcquireRequest::getAbandon));
+  }
+
+  @Test
+  void unreachableServiceIsNotReportedAsContention() {
+    first.reject = request -> ScriptedProxy.noQuorum();
+    second.reject = request -> ScriptedProxy.brokenConnection();
+    assertThatThrownBy(() -> client.tryLock("a"))
+        .isInstanceOf(UnavailableException.class)
+        .hasMessageContainingAll("no quorum", "connection reset");
+  }
+
+  @Test
+  void longHoldFollowsRejectedTtl() throws Exception {
+    first.reject =
+        request ->
+            request instanceof AcquireRequest acquire && acquire.getTtl().getSeconds() > 300
+                ? ScriptedProxy.invalid("ttl")
+                : null;
+    Duration period = Duration.ofDays(35);
+    client.lock("a", LONG.atMostEvery(period)).close();
+    AcquireRequest hold = first.requests(AcquireRequest.class).get(1);
+    assertThat(hold.getMode()).isEqualTo(LockMode.LOCK_MODE_HOLD);
+    assertThat(hold.getHoldFor().getSeconds()).isEqualTo(period.toSeconds());
+    assertThat(hold.getTtl().getSeconds()).isEqualTo(240);
+    assertThat(first.requests(ReleaseRequest.class).get(0).getKeepFor().getSeconds())
+        .isBetween(period.minusHours(1).toSeconds(), period.toSeconds());
+  }
+
+  @Test
+  void longHoldAtOlderProxyAdvisesAnUpgrade() {
+    first.reject =
+        request -> ScriptedProxy.invalid(((AcquireRequest) request).hasHoldFor() ? "mode" : "ttl");
+    assertThatThrownBy(() -> client.lock("a", LONG.atMostEvery(Duration.ofHours(1))))
+        .isInstanceOf(InvalidException.class)
+        .hasMessageContainingAll("ttl: out of range", "upgrade the proxies");
+  }
+
+  @Test
+  void renewalsContinueDespiteHangingProxyAndBlockedHook() throws Exception {
+    CountDownLatch hookCalled = new CountDownLatch(1);
+    Semaphore hookMayReturn = new Semaphore(0);
+    ScriptedProxy third = new ScriptedProxy(locks);
+    first.dropResponse = RenewRequest.class::isInstance;
+    second.reject = request -> ScriptedProxy.noQuorum();
+    LockClient.Builder builder =
+        LockClient.builder()
+            .onRenewalFailure(
+                (name, error) -> {
+                  hookCalled.countDown();
+                  hookMayReturn.acquireUninterruptibly();
+                });
+    try (LockClient hooked = builder.buildWith(first, second, third);
+        Lease lease = hooked.lock("a", LONG.ttl(Duration.ofSeconds(8)))) {
+      hookCalled.await();
+      Await.until("two renewals", () -> third.requests(RenewRequest.class).size() >= 2);
+      assertThat(lease.isValid()).isTrue();
+    } finally {
+      hookMayReturn.release();
+    }
+    assertThat(third.requests(ReleaseRequest.class)).hasSize(1);
+  }
+
+  @Test
+  void errorsDoNotContainTheLockId() throws Exception {
+    Lease lease = client.lock("a", LONG);
+    String lockId = lease.held.grant.lockId();
+    first.reject =
+        request ->
+            Status.PERMISSION_DENIED
+                .withDescription("no access\nto " + lockId)
+                .asRuntimeException();
+    assertThatThrownBy(lease::release)
+        .isInstanceOf(NotAllowedException.class)
+        .hasMessage("no access; to ***");
+    assertThat(lease.toString()).doesNotContain(lockId);
+  }
+
+  @Test
+  void releaseErrorDoesNotHideTheFailureOfTheWork() {
+    first.reject =
+        request -> request instanceof ReleaseRequest ? ScriptedProxy.invalid("lock_id") : null;
+    assertThatThrownBy(() -> client.withLock("a", LONG, lease -> Integer.parseInt("x")))
+        .isInstanceOf(NumberFormatException.class)
+        .satisfies(
+            error ->
+                assertThat(error.getSuppressed())
+                    .hasOnlyElementsOfType(InvalidException.class)
+                    .hasSize(1));
+  }
+}

@@ -1,0 +1,70 @@
+package redlockd;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static org.assertj.core.api.Assertions.catchThrowableOfType;
+
+import java.time.Duration;
+import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
+import net.javacrumbs.shedlock.test.support.AbstractExtensibleLockProviderIntegrationTest;
+import org.junit.jupiter.api.AfterAll;
+import org.junit.jupiter.api.BeforeAll;
+import org.junit.jupiter.api.Test;
+import redlockd.shedlock.RedlockdLockProvider;
+
+/** ShedLock's own provider tests on real servers, and holds of several hours. */
+class ShedLockProviderTest extends AbstractExtensibleLockProviderIntegrationTest {
+  private static LockClient client;
+
+  private final String prefix = TestCluster.uniqueName() + "/";
+
+  @BeforeAll
+  static void connect() {
+    client = TestCluster.client();
+  }
+
+  @AfterAll
+  static void disconnect() {
+    if (client != null) {
+      client.close();
+    }
+  }
+
+  @Override
+  protected ExtensibleLockProvider getLockProvider() {
+    return new RedlockdLockProvider(client, prefix, Await.LONG);
+  }
+
+  @Override
+  protected void assertUnlocked(String name) {
+    Await.until("a free lock", () -> client.leader(prefix + name).isEmpty());
+  }
+
+  @Override
+  protected void assertLocked(String name) {
+    try {
+      assertThat(client.leader(prefix + name)).isPresent();
+    } catch (InterruptedException e) {
+      throw new AssertionError(e);
+    }
+  }
+
+  @Test
+  void lockAtLeastForLastsHours() {
+    getLockProvider()
+        .lock(lockConfig("daily", Duration.ofHours(24), Duration.ofHours(23)))
+        .orElseThrow()
+        .unlock();
+    assertThat(getLockProvider().lock(lockConfig("daily"))).isEmpty();
+    ContendedException refusal =
+        catchThrowableOfType(ContendedException.class, () -> client.lock(prefix + "daily"));
+    assertThat(refusal.holdLeft().orElseThrow()).isGreaterThan(Duration.ofHours(22));
+  }
+
+  @Test
+  void configurationErrorDoesNotSkipTheJobSilently() {
+    Duration tooLong = Duration.ofDays(400);
+    assertThatThrownBy(() -> getLockProvider().lock(lockConfig("yearly", tooLong, tooLong)))
+        .isInstanceOf(InvalidException.class);
+  }
+}
