@@ -16,6 +16,7 @@ import io.grpc.protobuf.ProtoUtils;
 import io.grpc.protobuf.StatusProto;
 import java.util.HashSet;
 import java.util.List;
+import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
@@ -131,11 +132,7 @@ final class Proxy {
   /** Converts a gRPC error, and redacts any secret that the server has echoed. */
   private RedlockdException convert(Throwable error, Transport transport, Message request) {
     Status status = Status.fromThrowable(error);
-    String text =
-        status.getDescription() == null ? status.getCode().name() : status.getDescription();
-    if (status.getCause() != null) {
-      text += ": " + status.getCause().getMessage();
-    }
+    String text = describe(status);
     FieldDescriptor lockId = request.getDescriptorForType().findFieldByName("lock_id");
     if (lockId != null && request.hasField(lockId)) {
       text = text.replace((String) request.getField(lockId), "***");
@@ -157,6 +154,18 @@ final class Proxy {
         yield new UnavailableException(address + ": " + text, isFromProxy, delay);
       }
     };
+  }
+
+  /** Returns a status's message. For a connection error, only the root cause is informative. */
+  private static String describe(Status status) {
+    Throwable cause = status.getCause();
+    if (cause == null) {
+      return Objects.requireNonNullElse(status.getDescription(), status.getCode().name());
+    }
+    while (cause.getCause() != null) {
+      cause = cause.getCause();
+    }
+    return Objects.requireNonNullElse(cause.getMessage(), cause.toString());
   }
 
   private static List<Any> details(Status status, Metadata trailers) {

@@ -131,6 +131,9 @@ class LockTypesTest {
     @Test
     void extendedMinimumHoldIsStoredByTheRelease() throws Exception {
       try (Lease lease = client.lock(name, LONG.atMostEvery(Duration.ofSeconds(1)))) {
+        // A waiter must not get the lock while the release replaces the lease.
+        other.lockAsync(name, WAITING);
+        assertThat(other.tryLock(name, LONG.waitFor(Duration.ofMillis(500)))).isEmpty();
         lease.extend(Duration.ofHours(4), Duration.ofHours(3));
       }
       ContendedException refusal =
