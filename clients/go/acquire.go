@@ -4,15 +4,17 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"sync/atomic"
 	"time"
 )
 
 const (
 	// retryTimeout is how long an acquire is retried after its wait has ended while no proxy can
-	// serve it. It also bounds how long Release and Close block.
+	// serve it. It also bounds how long Release and Close wait for a release.
 	retryTimeout = 10 * time.Second
-	// maxWait is the longest wait that a proxy accepts. A longer wait takes several requests.
-	maxWait = time.Hour
+	// maxRequestWait is the longest wait of one request. It is below the default timeouts of common
+	// load balancers. A longer wait takes several requests.
+	maxRequestWait = 20 * time.Second
 )
 
 // grant is a newly granted lease and the proxy that granted it.
@@ -23,28 +25,56 @@ type grant struct {
 	sent, end time.Duration
 }
 
-// acquire acquires a lock, retrying and failing over between proxies until its deadline.
+// acquisition is the series of Acquire requests that share one request ID.
+type acquisition struct {
+	client  *Client
+	options Options
+	// request holds the fields that all attempts have in common.
+	request acquireRequest
+	// attempts counts the requests. Abandon requests to several proxies increment it concurrently.
+	attempts atomic.Int32
+	// ttlError is the rejection of the stretched TTL that caused the switch to a long hold.
+	ttlError *Invalid
+	// omitsWaited is set once an older proxy has rejected the waited field.
+	omitsWaited bool
+	// unanswered holds, for each proxy, an attempt that may still be queued or hold the lock.
+	unanswered map[*proxy]*attempt
+}
+
+// acquire acquires a lock. If it fails, it abandons all attempts whose result is unknown. The caller
+// must have called c.enter.
 func (c *Client) acquire(ctx context.Context, name string, options Options) (*grant, error) {
-	request := acquireRequest{
+	a := &acquisition{client: c, options: options, request: acquireRequest{
 		// Copy the names: an abandoned request may still be in flight when the caller modifies
 		// them.
-		Name: name, MoreNames: append([]string(nil), options.And...), Subtree: options.Subtree, Mode: options.mode(), Slots: options.Slots,
-		TTL: jsonDuration(options.firstTTL()), Owner: options.Owner, Reason: options.Reason, RequestID: make([]byte, 16),
-	}
-	if _, err := rand.Read(request.RequestID); err != nil {
+		Name: name, MoreNames: append([]string(nil), options.And...), Subtree: options.Subtree,
+		Mode: options.mode(), Slots: options.Slots, TTL: jsonDuration(options.firstTTL()),
+		Owner: options.Owner, Reason: options.Reason, RequestID: make([]byte, 16),
+	}}
+	if _, err := rand.Read(a.request.RequestID); err != nil {
 		return nil, fmt.Errorf("redlockd: failed to generate a request ID: %w", err)
 	}
-	started := now()
-	waitDeadline, deadline := saturatingAdd(started, options.Wait), saturatingAdd(started, saturatingAdd(options.Wait, retryTimeout))
+	grant, err := a.run(ctx)
+	if err != nil {
+		// Never abandon after a success: the abandon request would replace the caller's lease.
+		a.abandonUnanswered()
+	}
+	return grant, err
+}
+
+// run sends attempts, failing over between proxies, until one is granted or the deadline passes.
+func (a *acquisition) run(ctx context.Context) (*grant, error) {
+	c, started := a.client, now()
+	waitDeadline := saturatingAdd(started, a.options.Wait)
+	deadline := saturatingAdd(waitDeadline, retryTimeout)
 	var errs proxyErrors
 	var last error
-	for {
-		request.Attempt++
-		request.Wait = jsonDuration(ceilMillis(atMost(maxWait, atLeast(0, waitDeadline-now()))))
-		proxy := c.first.Load()
-		grant, err := c.tryAcquire(ctx, proxy, request, atMost(callTimeout, deadline-now()))
+	for proxy := c.first.Load(); ; {
+		sent := now()
+		request := a.nextRequest(waitDeadline-sent, sent-started)
+		grant, err := a.try(ctx, proxy, request, atMost(callTimeout, deadline-sent))
 		if err == nil {
-			if err = c.checkGrant(ctx, grant, options.Notice); err == nil {
+			if err = c.checkGrant(ctx, grant, a.options.Notice); err == nil {
 				return grant, nil
 			}
 		}
@@ -52,21 +82,31 @@ func (c *Client) acquire(ctx context.Context, name string, options Options) (*gr
 		switch failed := err.(type) {
 		case *Contended:
 			if failed.Name == "" {
-				failed.Name = name
+				failed.Name = request.Name
 			}
 			if now() >= waitDeadline {
 				return nil, failed
 			}
-			delay = atMost(waitDeadline-now(), backoff(failed.RetryAfter))
+			errs = proxyErrors{}
+			// A pause would cost the caller its queue position, so pause only if the proxy did not
+			// queue the request.
+			if now()-sent < maxBackoff {
+				delay = atMost(waitDeadline-now(), backoff(failed.RetryAfter))
+			}
 		case *Unavailable:
-			c.first.CompareAndSwap(proxy, proxy.next)
-			delay = errs.add(proxy, failed)
 			if c.open.Err() != nil {
 				return nil, errClosed()
 			}
-			if now()+delay >= deadline {
+			delay = errs.add(proxy, failed)
+			proxy = c.passOver(proxy)
+			if now()+delay >= deadline || c.skipsRetries && now() >= waitDeadline {
 				return nil, errs.combined()
 			}
+		case *Invalid:
+			if err := a.fallBack(request, failed); err != nil {
+				return nil, err
+			}
+			continue
 		default:
 			if last != nil && ctx.Err() != nil {
 				err = fmt.Errorf("redlockd: %w; previous error: %v", err, last)
@@ -76,6 +116,36 @@ func (c *Client) acquire(ctx context.Context, name string, options Options) (*gr
 		last = err
 		sleep(ctx, delay)
 	}
+}
+
+// nextRequest returns the next attempt, given the remaining and the elapsed part of the wait.
+func (a *acquisition) nextRequest(remaining, elapsed time.Duration) acquireRequest {
+	request := a.request
+	request.Attempt = a.attempts.Add(1)
+	request.Wait = jsonDuration(ceilMillis(atMost(maxRequestWait, atLeast(0, remaining))))
+	if request.Attempt > 1 && request.Wait > 0 && !a.omitsWaited {
+		request.Waited = jsonDuration(elapsed.Truncate(time.Millisecond))
+	}
+	return request
+}
+
+// fallBack changes the following attempts so that they avoid a rejected field. It returns the error
+// for the caller if there is no alternative.
+func (a *acquisition) fallBack(rejected acquireRequest, failed *Invalid) error {
+	switch {
+	case failed.field == "waited" && rejected.Waited > 0:
+		a.omitsWaited = true
+	case failed.field == "ttl" && time.Duration(rejected.TTL) > a.options.TTL:
+		a.ttlError = failed
+		a.request.Mode, a.request.HoldFor = modeHold, jsonDuration(a.options.AtMostEvery)
+		a.request.TTL = jsonDuration(a.options.TTL)
+	case a.ttlError != nil && (failed.field == "mode" || failed.field == "holdFor"):
+		// A proxy that knows the field reports it by its protobuf name, hold_for.
+		return &Invalid{Detail: a.ttlError.Detail + "; AtMostEvery needs a long hold, which this proxy does not support: upgrade the proxies"}
+	default:
+		return failed
+	}
+	return nil
 }
 
 // ceilMillis rounds up to whole milliseconds, so that a wait does not end slightly early.
@@ -91,60 +161,9 @@ func (c *Client) checkGrant(ctx context.Context, grant *grant, notice time.Durat
 		err = grant.from.unavailable("the lease had expired, or was about to, when the grant arrived")
 	}
 	if err != nil {
-		c.spawn(func() { _ = c.release(grant.from, grant.LockID, grant.end, 0) })
+		c.run(func() { c.discard(grant) })
 	}
 	return err
-}
-
-// tryAcquire makes one attempt at one proxy. It abandons the attempt if ctx is done, the client is
-// closed, a health check fails, or the request's wait plus margin elapses. A grant that arrives
-// after that is released.
-func (c *Client) tryAcquire(ctx context.Context, proxy *proxy, request acquireRequest, margin time.Duration) (*grant, error) {
-	type result struct {
-		grant *grant
-		err   error
-	}
-	if ctx.Err() != nil {
-		return nil, ctx.Err()
-	}
-	var conn halfCloser
-	sending := conn.trace(c.calls)
-	results, unhealthy, abandoned := make(chan result), make(chan error, 1), make(chan struct{})
-	defer close(abandoned)
-	isStarted := c.spawn(func() {
-		defer conn.cancel()
-		grant, err := proxy.acquire(sending, request)
-		select {
-		case results <- result{grant, err}:
-		case <-abandoned:
-			if grant != nil {
-				_ = c.release(proxy, grant.LockID, grant.end, 0)
-			}
-		}
-	})
-	if !isStarted {
-		conn.cancel()
-		return nil, errClosed()
-	}
-	if request.Wait > 0 {
-		c.spawn(func() { unhealthy <- proxy.monitor(c.calls, abandoned) })
-	}
-	timeout := time.NewTimer(time.Duration(request.Wait) + margin)
-	defer timeout.Stop()
-	var err error
-	select {
-	case result := <-results:
-		return result.grant, result.err
-	case err = <-unhealthy:
-	case <-timeout.C:
-		err = proxy.transportError(context.DeadlineExceeded)
-	case <-ctx.Done():
-		err = ctx.Err()
-	case <-c.open.Done():
-		err = errClosed()
-	}
-	conn.abandon()
-	return nil, err
 }
 
 // acquire sends one Acquire request.
@@ -162,7 +181,7 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 	case granted != nil && granted.LockID != "" && granted.Token > 0:
 		return &grant{granted: granted, from: p, sent: sent, end: granted.end(sent)}, nil
 	case contended != nil:
-		return nil, &Contended{Name: contended.Name, Owner: contended.Owner, RetryAfter: time.Duration(contended.RetryAfter)}
+		return nil, contended.toError()
 	}
 	return nil, p.unavailable("the response contains neither a valid grant nor a holder")
 }

@@ -33,7 +33,7 @@ func parseAddresses(servers []string) ([]address, error) {
 	for _, entry := range entries {
 		// Check all entries before any error quotes one, because a comma can split a password.
 		if strings.Contains(entry, "@") && !strings.HasPrefix(trimmed(entry), unix) {
-			return nil, &Invalid{"a proxy address must not contain a user name or password"}
+			return nil, &Invalid{Detail: "a proxy address must not contain a user name or password"}
 		}
 	}
 	for _, entry := range entries {
@@ -42,12 +42,12 @@ func parseAddresses(servers []string) ([]address, error) {
 		}
 		address, reason := parseAddress(entry)
 		if reason != "" {
-			return nil, &Invalid{sanitize(entry) + ": " + reason + "; expected a URL such as " + defaultServer}
+			return nil, &Invalid{Detail: sanitize(entry) + ": " + reason + "; expected a URL such as " + defaultServer}
 		}
 		addresses = append(addresses, address)
 	}
 	if len(addresses) == 0 {
-		return nil, &Invalid{"no proxy address was given"}
+		return nil, &Invalid{Detail: "no proxy address was given"}
 	}
 	return addresses, nil
 }

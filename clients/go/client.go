@@ -42,23 +42,37 @@ type Config struct {
 	ServerName string
 	// Owner is the label that identifies this client as a lock's holder. Default: user@host:pid.
 	Owner string
+	// OnRenewalError is called for each failed renewal attempt, for example to log it. The client
+	// keeps retrying until the lease is lost. The error contains no secret. Each call runs in its own
+	// goroutine, and a panic in it is ignored. Default: none.
+	OnRenewalError func(name string, err error)
 }
 
 // Client acquires locks through a list of proxies. It is safe for concurrent use.
 type Client struct {
-	// first is the proxy that new requests try first. It advances when an acquire fails there.
+	// first is the proxy that new requests try first. It advances when a request fails there.
 	first atomic.Pointer[proxy]
 	owner string
+	// skipsRetries makes calls fail at the first error. Only the test double sets it.
+	skipsRetries bool
 
-	// open is canceled when Close starts, and calls when Close finishes or times out. Pending
-	// releases complete in between.
-	open, calls             context.Context
-	cancelOpen, cancelCalls context.CancelFunc
+	onRenewalError func(name string, err error)
+	// runningHooks counts the calls of onRenewalError that have not returned.
+	runningHooks atomic.Int32
 
-	mu       sync.Mutex
-	isClosed bool
-	work     sync.WaitGroup
-	leases   map[*Lease]struct{}
+	// Close cancels open when it starts, acquires 2 s later, and calls when it finishes or times out.
+	// Abandon requests complete within acquires, and releases within calls.
+	open, acquires, calls                   context.Context
+	cancelOpen, cancelAcquires, cancelCalls context.CancelFunc
+	closeOnce                               sync.Once
+	// renewer tracks renewLoop, and work tracks all other calls and goroutines that Close waits for.
+	renewer, work sync.WaitGroup
+
+	// mu must be locked before the mutex of a heldLock.
+	mu sync.Mutex
+	// isClosed rejects new leases. isStopped is set later, and also rejects releases.
+	isClosed, isStopped bool
+	leases              map[*heldLock]struct{}
 	// isRenewing reports whether renewLoop is running. Its next tick is at nextCheck.
 	isRenewing bool
 	nextCheck  time.Duration
@@ -96,12 +110,16 @@ func New(config Config) (*Client, error) {
 	if err := credentials.check(); err != nil {
 		return nil, err
 	}
-	client := &Client{owner: config.Owner, leases: make(map[*Lease]struct{}), wake: make(chan struct{}, 1)}
+	client := &Client{
+		owner: config.Owner, onRenewalError: config.OnRenewalError,
+		leases: make(map[*heldLock]struct{}), wake: make(chan struct{}, 1),
+	}
 	if client.owner == "" {
 		client.owner = defaultOwner()
 	}
 	client.open, client.cancelOpen = context.WithCancel(context.Background())
 	client.calls, client.cancelCalls = context.WithCancel(context.Background())
+	client.acquires, client.cancelAcquires = context.WithCancel(client.calls)
 	client.first.Store(newProxyRing(addresses, credentials))
 	return client, nil
 }
@@ -110,18 +128,41 @@ func New(config Config) (*Client, error) {
 // when ctx is done. Canceling ctx does not release the lease. On error, Lock returns ctx itself.
 //
 // The error is a *Contended, *Unavailable, *NotAllowed or *Invalid, or it matches ctx.Err()
-// according to errors.Is.
+// according to errors.Is. With [Options.Reentrant], it is a *Lost if the enclosing lease is lost.
 func (c *Client) Lock(ctx context.Context, name string, options Options) (context.Context, *Lease, error) {
 	if err := options.check(name); err != nil {
 		return ctx, nil, err
 	}
+	if options.Reentrant {
+		if nested, lease, err := c.reenter(ctx, name, options); lease != nil || err != nil {
+			return nested, lease, err
+		}
+	}
+	if !c.enter() {
+		return ctx, nil, errClosed()
+	}
+	defer c.work.Done()
 	options = options.withDefaults(c.owner)
 	grant, err := c.acquire(ctx, name, options)
 	if err != nil {
 		return ctx, nil, err
 	}
-	ctx, lease := c.newLease(ctx, grant, name, options)
-	return ctx, lease, nil
+	held, lease := c.newLease(ctx, grant, name, options)
+	if lease == nil {
+		c.run(func() { c.discard(grant) })
+		return ctx, nil, errClosed()
+	}
+	return withLease(held, lease, options.And), lease, nil
+}
+
+// TryLock is like [Client.Lock], but returns ok = false and no error if another client holds the
+// lock. An unreachable service is still an error.
+func (c *Client) TryLock(ctx context.Context, name string, options Options) (held context.Context, lease *Lease, ok bool, err error) {
+	held, lease, err = c.Lock(ctx, name, options)
+	if _, isContended := err.(*Contended); isContended {
+		return held, nil, false, nil
+	}
+	return held, lease, err == nil, err
 }
 
 // Do runs work while holding a lock and then releases the lock. If work fails, the lock is freed
@@ -148,52 +189,5 @@ func (c *Client) Do(ctx context.Context, name string, options Options, work func
 	return err
 }
 
-// Close shuts the client down, waiting up to 10 s for pending releases. Stop all work first: a
-// lease that is still held is marked as lost but not released, because its holder may still be
-// running. Its lock stays unavailable until the TTL expires.
-func (c *Client) Close() {
-	c.mu.Lock()
-	c.isClosed = true
-	for lease := range c.leases {
-		lease.lose("the client was closed")
-	}
-	c.mu.Unlock()
-	c.cancelOpen()
-	c.wakeRenewer()
-	timeout := time.AfterFunc(retryTimeout, c.cancelCalls)
-	defer timeout.Stop()
-	c.work.Wait()
-	c.cancelCalls()
-	first := c.first.Load()
-	first.closeIdle()
-	for other := first.next; other != first; other = other.next {
-		other.closeIdle()
-	}
-}
-
 // Format implements fmt.Formatter. For every verb, it prints only the current proxy's address.
 func (c *Client) Format(to fmt.State, _ rune) { fmt.Fprint(to, "client of "+c.first.Load().String()) }
-
-// spawn starts a goroutine that Close waits for. If the client is closed, spawn returns false
-// without starting it.
-func (c *Client) spawn(task func()) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if !c.isClosed {
-		c.run(task)
-	}
-	return !c.isClosed
-}
-
-// run starts a goroutine that Close waits for, even if the client is already closed.
-func (c *Client) run(task func()) {
-	c.work.Add(1)
-	go func() {
-		defer c.work.Done()
-		task()
-	}()
-}
-
-func errClosed() error {
-	return &Unavailable{Detail: "the client was closed"}
-}

@@ -8,6 +8,9 @@ import (
 // Times in this package are durations on the lease clock, which keeps running while the host is
 // suspended if the platform allows that.
 
+// never is a time that the lease clock does not reach.
+const never time.Duration = math.MaxInt64
+
 // now reads the lease clock. Tests replace it with a virtual clock.
 var now = systemNow
 

@@ -24,10 +24,10 @@ type credentials struct {
 // check loads all files once, so that New reports errors that would make every call fail.
 func (c *credentials) check() error {
 	if _, err := c.tlsConfig(); err != nil {
-		return &Invalid{sanitize(err.Error())}
+		return &Invalid{Detail: sanitize(err.Error())}
 	}
 	if _, err := c.bearer(); err != nil {
-		return &Invalid{sanitize(err.Error())}
+		return &Invalid{Detail: sanitize(err.Error())}
 	}
 	return nil
 }

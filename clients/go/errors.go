@@ -13,6 +13,14 @@ type Contended struct {
 	Owner string
 	// RetryAfter is the time until the lock expires if its holder neither renews nor releases it.
 	RetryAfter time.Duration
+	// HoldLeft is the remaining time of a hold that blocks the lock, such as that of
+	// [Options.AtMostEvery], or 0 if there is none.
+	HoldLeft time.Duration
+	// Reason is the reason that was given for the hold, or empty if there is none.
+	Reason string
+
+	// holdEnd is the wall-clock time at which the hold ends.
+	holdEnd time.Time
 }
 
 func (e *Contended) Error() string {
@@ -20,12 +28,19 @@ func (e *Contended) Error() string {
 	if e.Owner != "" {
 		owner = sanitize(e.Owner)
 	}
-	return fmt.Sprintf("redlockd: %s is held by %s", sanitize(e.Name), owner)
+	text := fmt.Sprintf("redlockd: %s is held by %s", sanitize(e.Name), owner)
+	if !e.holdEnd.IsZero() {
+		text += " until " + e.holdEnd.UTC().Format(time.RFC3339)
+	}
+	if e.Reason != "" {
+		text += ": " + sanitize(e.Reason)
+	}
+	return text
 }
 
 // Lost reports that a lease ended before it was released. Another client may now hold the lock.
 type Lost struct {
-	// Name is the lock name.
+	// Name is the lock name. It is empty if [Client.Attach] found no lease.
 	Name string
 	// Detail is the reason that the lease was lost.
 	Detail string
@@ -35,6 +50,9 @@ type Lost struct {
 }
 
 func (e *Lost) Error() string {
+	if e.Name == "" {
+		return "redlockd: the lease is lost: " + e.Detail
+	}
 	return fmt.Sprintf("redlockd: the lease of %s is lost: %s", sanitize(e.Name), e.Detail)
 }
 
@@ -44,8 +62,10 @@ type Unavailable struct {
 	Detail string
 
 	retryAfter time.Duration
-	// isTransportError is set if the proxy sent no complete response.
+	// isTransportError is set if the connection failed, including one behind a load balancer.
 	isTransportError bool
+	// isProxyResponse is set if a proxy reported the error, so that the request's result is known.
+	isProxyResponse bool
 }
 
 func (e *Unavailable) Error() string {
@@ -67,6 +87,9 @@ func (e *NotAllowed) Error() string {
 type Invalid struct {
 	// Detail describes the invalid value and what is allowed.
 	Detail string
+
+	// field is the request field that a proxy rejected, or empty.
+	field string
 }
 
 func (e *Invalid) Error() string {

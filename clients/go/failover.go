@@ -13,6 +13,34 @@ const (
 	maxBackoff     = time.Second
 )
 
+// passOver makes new requests skip a proxy that has failed, and returns the next proxy.
+func (c *Client) passOver(failed *proxy) *proxy {
+	c.first.CompareAndSwap(failed, failed.next)
+	return failed.next
+}
+
+// callAnyProxy runs call at one proxy after another, starting with first, until it returns anything
+// but an *Unavailable. It gives up once every proxy has failed and the timeout has passed.
+func (c *Client) callAnyProxy(ctx context.Context, first *proxy, timeout time.Duration, call func(*proxy) error) error {
+	deadline := now() + timeout
+	var errs proxyErrors
+	for proxy := first; ; proxy = c.passOver(proxy) {
+		err := call(proxy)
+		failed, isRetryable := err.(*Unavailable)
+		if !isRetryable {
+			return err
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+		delay := errs.add(proxy, failed)
+		if delay > 0 && (now()+delay >= deadline || c.skipsRetries) {
+			return errs.combined()
+		}
+		sleep(ctx, delay)
+	}
+}
+
 // proxyErrors records the last error from each proxy that one operation has tried.
 type proxyErrors struct {
 	proxies []*proxy

@@ -6,19 +6,19 @@ import (
 	"net"
 	"net/http/httptrace"
 	"sync"
-	"time"
 )
 
-// halfCloser abandons an Acquire request by closing only the sending side of its connection. The
+// halfCloser interrupts an Acquire request by closing only the sending side of its connection. The
 // proxy then cancels the request, but the client can still read a grant that was in transit and
 // release it. A full close would lose that grant and leave the lock held.
 type halfCloser struct {
 	cancel context.CancelFunc
 
-	mu          sync.Mutex
-	connection  net.Conn
-	hasResponse bool
-	isAbandoned bool
+	mu sync.Mutex
+	// connection is nil as long as no byte of the request can have been sent.
+	connection    net.Conn
+	hasResponse   bool
+	isInterrupted bool
 }
 
 // trace returns the context for the request. The context records which connection the request uses.
@@ -30,11 +30,13 @@ func (h *halfCloser) trace(ctx context.Context) context.Context {
 func (h *halfCloser) gotConn(info httptrace.GotConnInfo) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.connection = info.Conn
-	if h.isAbandoned {
-		// Nothing has been sent yet, so canceling the request is safe.
+	if h.isInterrupted {
+		// The transport writes a request even if its context is done, so close the connection too.
 		h.cancel()
+		_ = info.Conn.Close()
+		return
 	}
+	h.connection = info.Conn
 }
 
 func (h *halfCloser) gotResponse() {
@@ -43,19 +45,24 @@ func (h *halfCloser) gotResponse() {
 	h.hasResponse = true
 }
 
-// abandon half-closes the connection and allows callTimeout for a late response.
-func (h *halfCloser) abandon() {
+// wasSent reports whether the proxy may have received the request.
+func (h *halfCloser) wasSent() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.isAbandoned = true
+	return h.connection != nil
+}
+
+// interrupt half-closes the connection, or prevents the request from being sent if it has none yet.
+func (h *halfCloser) interrupt() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.isInterrupted = true
 	switch {
 	case h.connection == nil:
 		h.cancel()
-		return
 	case !h.hasResponse:
 		closeWrite(h.connection)
 	}
-	time.AfterFunc(callTimeout, h.cancel)
 }
 
 // closeWrite closes the sending side of a connection.

@@ -10,10 +10,12 @@ import (
 // time. work should run until its context is canceled. If it returns earlier, another process can
 // become the leader.
 //
-// Lead returns when ctx is done or work fails, or with a *NotAllowed or *Invalid. It ignores
-// [Options.Wait].
+// Lead waits for the lock again after the lease is lost, and after work returns nil unless
+// [Options.NoRepeat] is set. It returns when ctx is done, work fails or the client is closed, or
+// with a *NotAllowed or *Invalid. It ignores [Options.Wait] and [Options.Reentrant].
 func (c *Client) Lead(ctx context.Context, name string, options Options, work func(context.Context, *Lease) error) error {
-	options.Wait = Forever
+	// Re-entering an enclosing lease that is lost would fail forever.
+	options.Wait, options.Reentrant = Forever, false
 	for {
 		err := c.Do(ctx, name, options, work)
 		var lost *Lost
@@ -22,6 +24,9 @@ func (c *Client) Lead(ctx context.Context, name string, options Options, work fu
 		}
 		if ctx.Err() != nil {
 			return ctx.Err()
+		}
+		if err == nil && options.NoRepeat {
+			return nil
 		}
 		sleep(ctx, defaultBackoff)
 	}
@@ -32,26 +37,17 @@ func (c *Client) Leader(ctx context.Context, name string) (owner string, isLed b
 	if err := (Options{}).check(name); err != nil {
 		return "", false, err
 	}
-	var errs proxyErrors
-	for proxy := c.first.Load(); ; proxy = proxy.next {
+	err = c.callAnyProxy(ctx, c.first.Load(), 0, func(proxy *proxy) error {
 		var response getResponse
-		err := proxy.call(ctx, lockService+"Get", getRequest{Name: name}, &response)
-		switch {
-		case err == nil && response.Held != nil:
-			return response.Held.Owner, true, nil
-		case err == nil && response.Free != nil:
-			return "", false, nil
-		case err == nil:
-			err = proxy.unavailable("the Get response has no lock state")
-		case ctx.Err() != nil:
-			return "", false, ctx.Err()
+		switch err := proxy.call(ctx, lockService+"Get", getRequest{Name: name}, &response); {
+		case err != nil:
+			return err
+		case response.Held != nil:
+			owner, isLed = response.Held.Owner, true
+		case response.Free == nil:
+			return proxy.unavailable("the Get response has no lock state")
 		}
-		failed, isRetryable := err.(*Unavailable)
-		if !isRetryable {
-			return "", false, err
-		}
-		if errs.add(proxy, failed) > 0 {
-			return "", false, errs.combined()
-		}
-	}
+		return nil
+	})
+	return owner, isLed, err
 }

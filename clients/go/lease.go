@@ -3,53 +3,18 @@ package redlockd
 import (
 	"context"
 	"fmt"
-	"sync"
 	"time"
 )
 
 // Lease is a lock held by this program. It is renewed in the background until it is released or
-// lost.
+// lost, even if the program keeps no reference to it.
 type Lease struct {
-	client *Client
-	name   string
-	token  uint64
-	slot   int
-	// lockID is secret. It is a pointer so that fmt does not print it with the struct.
-	lockID *string
-	// minHoldUntil is the end of the AtMostEvery period, or 0 if there is none.
-	ttl, notice, minHoldUntil time.Duration
-	// calls is the context for renewals. cancel cancels it and the holder's context.
-	calls  context.Context
-	cancel func()
-
-	mu sync.Mutex
-	// end is the expiry time, and due is the time of the next renewal.
-	end, due time.Duration
-	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
-	last, next *proxy
-	errs       proxyErrors
-	lost       *Lost
-	// released is nil until a release starts, and is closed once its outcome is set.
-	released chan struct{}
-	outcome  error
-}
-
-// newLease creates the lease for a grant, with the holder's context, and starts renewing it.
-func (c *Client) newLease(ctx context.Context, grant *grant, name string, options Options) (context.Context, *Lease) {
-	ctx, cancelHolder := context.WithCancel(ctx)
-	calls, cancelCalls := context.WithCancel(c.calls)
-	lease := &Lease{
-		client: c, name: name, token: grant.Token, slot: grant.Slot, lockID: &grant.LockID,
-		ttl: options.TTL, notice: options.Notice,
-		calls: calls, cancel: func() { cancelHolder(); cancelCalls() },
-		end: grant.end,
-	}
-	if options.AtMostEvery > 0 {
-		lease.minHoldUntil = saturatingAdd(grant.sent, options.AtMostEvery)
-	}
-	lease.scheduleRenewal(grant.from)
-	c.startRenewing(lease)
-	return ctx, lease
+	name  string
+	token uint64
+	slot  int
+	// held is the lock's state, which the nested leases of [Options.Reentrant] share.
+	held     *heldLock
+	isNested bool
 }
 
 // Name returns the lock name, or the first name of a multi-key lease.
@@ -67,16 +32,17 @@ func (l *Lease) Slot() int { return l.slot }
 // fields are secret or change concurrently.
 func (l *Lease) Format(to fmt.State, _ rune) { fmt.Fprint(to, "lease of "+sanitize(l.name)) }
 
-// Err returns a *Lost if the lease was lost. It returns nil while the lease is held and after a
-// normal release.
+// Err returns a *Lost if the lease was lost. It returns nil while the lease is held, after a normal
+// release and after [Lease.Detach].
 func (l *Lease) Err() error {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.checkHeld(now())
-	if l.lost == nil {
+	h := l.held
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.checkHeld(now())
+	if h.lost == nil {
 		return nil
 	}
-	return l.lost
+	return h.lost
 }
 
 // IsValid reports whether the lock is still held. Once false, it never becomes true again.
@@ -85,66 +51,91 @@ func (l *Lease) IsValid() bool { return l.ValidFor() > 0 }
 // ValidFor returns the time until the lease expires unless it is renewed, or 0 if it is lost or
 // released.
 func (l *Lease) ValidFor() time.Duration {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if !l.checkHeld(now()) {
+	h := l.held
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	at := now()
+	if _, isHolder := h.holders[l]; !isHolder || !h.checkHeld(at) {
 		return 0
 	}
-	return l.end - now()
+	return h.validFor(at)
 }
 
-// Release cancels the lease's context, releases the lock and waits for confirmation.
+// Release cancels the lease's context, releases the lock and waits for confirmation. A lock with
+// nested leases ([Options.Reentrant]) is released together with the last of its leases.
 //
 // It returns a *Lost if the lease had already ended, in which case another client may have held the
 // lock. It returns an *Unavailable if no proxy confirms the release within 10 s; the lock then
 // expires after its TTL. Later calls only wait for the result of the first.
-func (l *Lease) Release() error { return l.releaseOnce(l.minHoldUntil) }
+func (l *Lease) Release() error { return l.release(false) }
 
 // ReleaseAtOnce is like [Lease.Release], but frees the lock immediately despite
 // [Options.AtMostEvery]. Use it after the work has failed.
-func (l *Lease) ReleaseAtOnce() error { return l.releaseOnce(0) }
+func (l *Lease) ReleaseAtOnce() error { return l.release(true) }
 
-func (l *Lease) releaseOnce(minHoldUntil time.Duration) error {
-	l.mu.Lock()
-	isFirst := l.released == nil
-	if isFirst {
-		l.checkHeld(now())
-		l.released = make(chan struct{})
-		l.cancel()
-	}
-	l.mu.Unlock()
-	if isFirst && !l.client.spawn(func() { l.finishRelease(l.client.release(l.last, *l.lockID, l.end, minHoldUntil)) }) {
-		l.finishRelease(errClosed())
+func (l *Lease) release(hasFailed bool) error {
+	h := l.held
+	if !h.removeHolder(l, hasFailed) {
+		return l.Err()
 	}
 	timeout := time.NewTimer(retryTimeout)
 	defer timeout.Stop()
 	select {
-	case <-l.released:
-		return l.outcome
+	case <-h.released:
+		return h.outcome
 	case <-timeout.C:
 		return &Unavailable{Detail: "no proxy has confirmed the release yet; the lock is freed when its TTL expires"}
 	}
 }
 
-// lose marks the lease as lost unless it is already lost or released.
-func (l *Lease) lose(reason string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.checkHeld(now()) {
-		l.markLost(reason)
+// Downgrade converts an exclusive lock to a shared lock, without letting a writer in between. The
+// lease keeps its token. Stop writing before the call, and do not write again even if it fails,
+// because the downgrade may still have taken effect.
+//
+// The error is a *Lost, *Unavailable, *NotAllowed or *Invalid, or ctx.Err().
+func (l *Lease) Downgrade(ctx context.Context) error {
+	h := l.held
+	h.mu.Lock()
+	err := h.checkSoleHolder(l, "Downgrade")
+	if err == nil && h.isSubtree {
+		err = &Invalid{Detail: "Downgrade: a Subtree lock cannot be shared; release it instead"}
 	}
+	if err == nil {
+		h.isShared = true
+	}
+	first := h.last
+	h.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	return h.client.callAnyProxy(ctx, first, retryTimeout, func(via *proxy) error {
+		result, err := via.renew(ctx, renewRequest{LockID: *h.lockID, TTL: jsonDuration(h.ttl), Downgrade: true})
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		if err == nil && h.checkHeld(now()) {
+			h.applyRenewal(via, result)
+		}
+		if !h.checkHeld(now()) {
+			return h.endedError()
+		}
+		return err
+	})
 }
 
-// finishRelease stores the outcome of the release and wakes the callers that wait for it.
-func (l *Lease) finishRelease(outcome error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if outcome == errNotHeld {
-		if l.lost == nil {
-			l.lost = &Lost{Name: l.name, Detail: outcome.Error()}
-		}
-		outcome = l.lost
+// Detach stops renewing the lease without releasing it, so that another process can continue it
+// with [Client.Attach] before its TTL expires. It cancels the lease's context, and a later Release
+// does nothing. Keep the returned lock ID secret: anyone who has it can release the lock.
+//
+// The error is a *Lost or an *Invalid.
+func (l *Lease) Detach() (lockID string, err error) {
+	h := l.held
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if err := h.checkSoleHolder(l, "Detach"); err != nil {
+		return "", err
 	}
-	l.outcome = outcome
-	close(l.released)
+	h.isEnded = true
+	h.cancelContexts()
+	close(h.released)
+	return *h.lockID, nil
 }

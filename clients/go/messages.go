@@ -3,6 +3,7 @@ package redlockd
 import (
 	"encoding/json"
 	"fmt"
+	"strings"
 	"time"
 )
 
@@ -28,13 +29,19 @@ type acquireRequest struct {
 	Mode      string       `json:"mode,omitempty"`
 	Slots     int          `json:"slots,omitempty"`
 	TTL       jsonDuration `json:"ttl"`
-	Wait      jsonDuration `json:"wait"`
+	Wait      jsonDuration `json:"wait,omitempty"`
 	Owner     string       `json:"owner"`
 	Reason    string       `json:"reason,omitempty"`
 	// RequestID is secret, as is the LockID of other messages.
 	RequestID []byte `json:"requestId"`
-	Attempt   int    `json:"attempt"`
+	Attempt   int32  `json:"attempt"`
+	// Older proxies reject the fields below as unknown.
+	HoldFor jsonDuration `json:"holdFor,omitempty"`
+	Waited  jsonDuration `json:"waited,omitempty"`
+	Abandon bool         `json:"abandon,omitempty"`
 }
+
+const modeHold = "LOCK_MODE_HOLD"
 
 type acquireResponse struct {
 	Granted   *granted   `json:"granted"`
@@ -53,6 +60,19 @@ type contended struct {
 	Name       string       `json:"name"`
 	Owner      string       `json:"owner"`
 	RetryAfter jsonDuration `json:"retryAfter"`
+	HoldLeft   jsonDuration `json:"holdLeft"`
+	Reason     string       `json:"reason"`
+}
+
+func (c *contended) toError() *Contended {
+	err := &Contended{
+		Name: c.Name, Owner: c.Owner, RetryAfter: time.Duration(c.RetryAfter),
+		HoldLeft: time.Duration(c.HoldLeft), Reason: c.Reason,
+	}
+	if err.HoldLeft > 0 {
+		err.holdEnd = time.Now().Add(err.HoldLeft)
+	}
+	return err
 }
 
 // leaseTerm is the validity of a lease, which starts ServedFor after the proxy received the
@@ -62,15 +82,21 @@ type leaseTerm struct {
 	ServedFor jsonDuration `json:"servedFor"`
 }
 
-// end returns the expiry time on the lease clock for a request that was sent at sent. The validity
-// never starts in the future, whatever ServedFor the proxy reports.
+// start returns the time on the lease clock at which the validity starts, for a request that was
+// sent at sent. It is never in the future, whatever ServedFor the proxy reports.
+func (t leaseTerm) start(sent time.Duration) time.Duration {
+	return atMost(saturatingAdd(sent, time.Duration(t.ServedFor)), now())
+}
+
+// end returns the expiry time on the lease clock for a request that was sent at sent.
 func (t leaseTerm) end(sent time.Duration) time.Duration {
-	return saturatingAdd(atMost(saturatingAdd(sent, time.Duration(t.ServedFor)), now()), time.Duration(t.Validity))
+	return saturatingAdd(t.start(sent), time.Duration(t.Validity))
 }
 
 type renewRequest struct {
-	LockID string       `json:"lockId"`
-	TTL    jsonDuration `json:"ttl"`
+	LockID    string       `json:"lockId"`
+	TTL       jsonDuration `json:"ttl"`
+	Downgrade bool         `json:"downgrade,omitempty"`
 }
 
 type renewResponse struct {
@@ -104,6 +130,28 @@ const (
 	outcomeNotHeld  = "RELEASE_OUTCOME_NOT_HELD"
 )
 
+type checkRequest struct {
+	LockID string `json:"lockId"`
+}
+
+type checkResponse struct {
+	Held *struct {
+		Name  string `json:"name"`
+		Token uint64 `json:"fencingToken,string"`
+	} `json:"held"`
+	NotHeld *struct{} `json:"notHeld"`
+}
+
+type healthRequest struct {
+	Service string `json:"service"`
+}
+
+type healthResponse struct {
+	Status string `json:"status"`
+}
+
+const statusNotServing = "NOT_SERVING"
+
 type getRequest struct {
 	Name string `json:"name"`
 }
@@ -136,4 +184,17 @@ func (r *errorResponse) retryAfter() time.Duration {
 		}
 	}
 	return 0
+}
+
+// invalidField returns the request field that the proxy rejected. Without a BadRequest detail, it
+// returns the first word of the message, where proxies also name the field.
+func (r *errorResponse) invalidField() string {
+	for _, detail := range r.Details {
+		var info struct{ FieldViolations []struct{ Field string } }
+		if detail.Type == "google.rpc.BadRequest" && json.Unmarshal(detail.Debug, &info) == nil && len(info.FieldViolations) > 0 {
+			return info.FieldViolations[0].Field
+		}
+	}
+	word, _, _ := strings.Cut(r.Message, " ")
+	return strings.TrimSuffix(word, ":")
 }

@@ -30,14 +30,26 @@ type Options struct {
 	Slots int
 	// AtMostEvery keeps the lock unavailable for this long after the request, even if it is
 	// released earlier, unless the work failed ([Lease.ReleaseAtOnce]). Use it to run a periodic
-	// job once across hosts whose clocks differ. Default: 0, which frees the lock on release.
+	// job once across hosts whose clocks differ. The maximum is the proxy's limits.max_hold, 35
+	// days by default. Default: 0, which frees the lock on release.
 	AtMostEvery time.Duration
+	// AtMostFor is the maximum time to hold the lock, counted from the grant. The lease is reported as
+	// lost Notice before that time, but no earlier than halfway, and is released at that time.
+	// Default: 0, which sets no limit.
+	AtMostFor time.Duration
 	// Notice is how long before expiry a lease that could not be renewed is reported as lost, which
 	// gives the holder time to stop. It is capped at half the TTL. Default: 5% of the TTL, at most
 	// 500 ms.
 	Notice time.Duration
 	// Reason is a description of the work, shown to clients that inspect the lock.
 	Reason string
+	// Reentrant returns a nested lease immediately if the context derives from one that the same
+	// client returned for this lock. The nested lease has the token and the time limits of the
+	// enclosing one. Goroutines that share such a context do not exclude each other.
+	Reentrant bool
+	// NoRepeat makes [Client.Lead] return once its work has returned nil, instead of competing for
+	// the lock again. Other methods ignore it.
+	NoRepeat bool
 }
 
 const (
@@ -52,15 +64,15 @@ const (
 func (o Options) check(name string) error {
 	for _, text := range append([]string{name, o.Owner, o.Reason}, o.And...) {
 		if !utf8.ValidString(text) {
-			return &Invalid{"lock names, Owner and Reason must be valid UTF-8"}
+			return &Invalid{Detail: "lock names, Owner and Reason must be valid UTF-8"}
 		}
 	}
-	if o.TTL < 0 || o.Wait < 0 || o.AtMostEvery < 0 || o.Notice < 0 || o.Slots < 0 {
-		return &Invalid{"TTL, Wait, AtMostEvery, Notice and Slots must not be negative"}
+	if o.TTL < 0 || o.Wait < 0 || o.AtMostEvery < 0 || o.AtMostFor < 0 || o.Notice < 0 || o.Slots < 0 {
+		return &Invalid{Detail: "TTL, Wait, AtMostEvery, AtMostFor, Notice and Slots must not be negative; use 0 for the default"}
 	}
 	if o.AtMostEvery > 0 && (o.Shared || len(o.And) > 0 || o.Subtree) {
 		// The proxy would grant the lock and reject only the release, leaving the lock held.
-		return &Invalid{"AtMostEvery requires an exclusive lock on one name; omit Shared, And and Subtree"}
+		return &Invalid{Detail: "AtMostEvery requires an exclusive lock on one name; omit Shared, And and Subtree"}
 	}
 	return nil
 }
@@ -94,7 +106,8 @@ func (o Options) withDefaults(owner string) Options {
 
 // firstTTL returns the TTL of the Acquire request. It covers AtMostEvery plus clock drift, so the
 // period holds even if this program crashes. Renewals use the plain TTL, so that a late crash does
-// not block other clients for a second period.
+// not block other clients for a second period. If the proxy rejects the TTL as too long, the
+// client requests a long hold instead.
 func (o Options) firstTTL() time.Duration {
 	if o.AtMostEvery == 0 {
 		return o.TTL

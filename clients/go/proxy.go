@@ -26,7 +26,6 @@ const (
 	maxResponseSize = 4 << 20
 
 	lockService = "redlock.v1.LockService/"
-	healthCheck = "grpc.health.v1.Health/Check"
 )
 
 // proxy holds the connection pools and health state of one proxy.
@@ -40,6 +39,7 @@ type proxy struct {
 	// healthMu guards the time and the result of the last health check.
 	healthMu  sync.Mutex
 	checkedAt time.Duration
+	isServing bool
 	healthErr error
 }
 
@@ -59,9 +59,10 @@ func newProxyRing(addresses []address, credentials *credentials) *proxy {
 
 func transport(at address, credentials *credentials, connections int) *http.Transport {
 	transport := &http.Transport{
-		DialTLSContext:         credentials.dial,
-		MaxConnsPerHost:        connections,
-		MaxIdleConnsPerHost:    maxCallConns,
+		DialTLSContext:  credentials.dial,
+		MaxConnsPerHost: connections,
+		// With a lower idle limit, concurrent callers would keep closing and opening connections.
+		MaxIdleConnsPerHost:    connections,
 		IdleConnTimeout:        time.Minute,
 		MaxResponseHeaderBytes: 64 << 10,
 		DisableCompression:     true,
@@ -90,13 +91,18 @@ func (p *proxy) call(ctx context.Context, method string, request, response inter
 func (p *proxy) send(ctx context.Context, via *http.Transport, method string, request, response interface{}) error {
 	body, err := json.Marshal(request)
 	if err != nil {
-		return &Invalid{sanitize(err.Error())}
+		return &Invalid{Detail: sanitize(err.Error())}
 	}
 	post, err := http.NewRequestWithContext(ctx, http.MethodPost, p.base+"/"+method, bytes.NewReader(body))
 	if err != nil {
-		return &Invalid{sanitize(err.Error())}
+		return &Invalid{Detail: sanitize(err.Error())}
 	}
 	post.Header.Set("Content-Type", "application/json")
+	if method != lockService+"Acquire" && method != lockService+"Release" {
+		// This entry sends no header. It makes the transport repeat the request if a load balancer
+		// has closed the pooled connection. Acquire and Release must count their own retries.
+		post.Header["Idempotency-Key"] = nil
+	}
 	bearer, err := p.credentials.bearer()
 	if err != nil {
 		return p.unavailable(err.Error())
@@ -140,7 +146,10 @@ func (p *proxy) decode(reply *http.Response, text []byte, response interface{}, 
 	if isOK || json.Unmarshal(text, &failure) != nil || failure.Code == "" {
 		kind := reply.Header.Get("Content-Type")
 		const format = "not a redlockd response (HTTP %s, %q); check the address and any load balancer"
-		return p.unavailable(fmt.Sprintf(format, reply.Status, kind))
+		failed := p.unavailable(fmt.Sprintf(format, reply.Status, kind))
+		// A load balancer sends 502, 503 or 504 if its own connection to the proxy fails.
+		failed.isTransportError = reply.StatusCode >= http.StatusBadGateway && reply.StatusCode <= http.StatusGatewayTimeout
+		return failed
 	}
 	for _, secret := range secrets() {
 		if secret != "" {
@@ -149,13 +158,13 @@ func (p *proxy) decode(reply *http.Response, text []byte, response interface{}, 
 	}
 	message := sanitize(joinLines(failure.Message))
 	switch failure.Code {
-	case "invalid_argument":
-		return &Invalid{message}
+	case "invalid_argument", "failed_precondition":
+		return &Invalid{Detail: message, field: failure.invalidField()}
 	case "unauthenticated", "permission_denied":
 		return &NotAllowed{message}
 	}
 	failed := p.unavailable(failure.Code + ": " + failure.Message)
-	failed.retryAfter = failure.retryAfter()
+	failed.retryAfter, failed.isProxyResponse = failure.retryAfter(), true
 	return failed
 }
 
@@ -175,37 +184,4 @@ func (p *proxy) transportError(err error) *Unavailable {
 	failed := p.unavailable(reason)
 	failed.isTransportError = true
 	return failed
-}
-
-// checkHealth returns an error if the proxy does not respond to a health check. Any response counts
-// as alive. The result is cached briefly, so that all waiting requests share one check.
-func (p *proxy) checkHealth(ctx context.Context) error {
-	p.healthMu.Lock()
-	defer p.healthMu.Unlock()
-	if p.checkedAt == 0 || now()-p.checkedAt > callTimeout/2 {
-		var failed *Unavailable
-		err := p.call(ctx, healthCheck, struct{}{}, new(struct{}))
-		p.healthErr = nil
-		if errors.As(err, &failed) && failed.isTransportError {
-			p.healthErr = failed
-		}
-		p.checkedAt = now()
-	}
-	return p.healthErr
-}
-
-// monitor runs periodic health checks until one fails or done is closed.
-func (p *proxy) monitor(ctx context.Context, done <-chan struct{}) error {
-	ticker := time.NewTicker(callTimeout)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ticker.C:
-			if err := p.checkHealth(ctx); err != nil {
-				return err
-			}
-		case <-done:
-			return nil
-		}
-	}
 }

@@ -15,7 +15,7 @@ func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil tim
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
 	deadline = atLeast(saturatingAdd(now(), callTimeout), deadline)
 	var errs proxyErrors
-	for proxy := first; ; proxy = proxy.next {
+	for proxy := first; ; proxy = c.passOver(proxy) {
 		var response releaseResponse
 		request := releaseRequest{LockID: lockID, KeepFor: jsonDuration(atLeast(0, minHoldUntil-now()))}
 		err := proxy.call(c.calls, lockService+"Release", request, &response)
@@ -37,7 +37,7 @@ func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil tim
 			return err
 		}
 		delay := errs.add(proxy, failed)
-		if now()+delay >= deadline || c.calls.Err() != nil {
+		if now()+delay >= deadline || c.calls.Err() != nil || c.skipsRetries {
 			return errs.combined()
 		}
 		sleep(c.calls, delay)

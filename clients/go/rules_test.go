@@ -27,9 +27,9 @@ func mustLock(t testing.TB, client *Client, options Options) (context.Context, *
 }
 
 func expiryOf(lease *Lease) time.Duration {
-	lease.mu.Lock()
-	defer lease.mu.Unlock()
-	return lease.end
+	lease.held.mu.Lock()
+	defer lease.held.mu.Unlock()
+	return lease.held.end
 }
 
 func TestRule1OnlyASuccessfulRenewalExtendsTheLease(t *testing.T) {
@@ -246,8 +246,8 @@ func TestRule9SecretsAreNotPrinted(t *testing.T) {
 	}
 	defer client.Close()
 	_, lease := mustLock(t, client, Options{})
-	holder := struct{ lease Lease }{}
-	holder.lease.lockID = lease.lockID
+	// fmt cannot call Format on an unexported field, and prints the lease's own fields instead.
+	holder := struct{ lease Lease }{Lease{held: &heldLock{lockID: lease.held.lockID}}}
 	texts := []string{}
 	for _, verb := range []string{"%v", "%+v", "%#v", "%s", "%q", "%d", "%x"} {
 		texts = append(texts, fmt.Sprintf(verb, lease), fmt.Sprintf(verb, client), fmt.Sprintf(verb, &holder))

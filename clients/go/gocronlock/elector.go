@@ -3,16 +3,22 @@ package gocronlock
 import (
 	"context"
 	"errors"
+	"log"
 	"sync"
 
 	redlockd "redlockd/clients/go"
 )
 
-var errNotLeader = errors.New("gocronlock: this scheduler is not the leader")
+var (
+	errNotLeader = errors.New("gocronlock: this scheduler is not the leader")
+	errNoLeader  = errors.New("gocronlock: no scheduler is the leader yet")
+)
 
 // Elector implements gocron.Elector. Of all schedulers that use the same lock name, only the leader
 // runs jobs. Another scheduler takes over if the leader stops.
 type Elector struct {
+	client *redlockd.Client
+	name   string
 	resign context.CancelFunc
 	ended  chan struct{}
 
@@ -25,12 +31,15 @@ type Elector struct {
 // until it is closed.
 func NewElector(client *redlockd.Client, name string, options redlockd.Options) *Elector {
 	ctx, resign := context.WithCancel(context.Background())
-	e := &Elector{resign: resign, ended: make(chan struct{}), err: errNotLeader}
+	e := &Elector{client: client, name: name, resign: resign, ended: make(chan struct{}), err: errNotLeader}
 	go func() {
 		defer close(e.ended)
 		err := client.Lead(ctx, name, options, func(ctx context.Context, lease *redlockd.Lease) error {
 			e.set(lease, errNotLeader)
 			<-ctx.Done()
+			if lost := lease.Err(); lost != nil {
+				log.Printf("gocronlock: no longer the leader: %v", lost)
+			}
 			return nil
 		})
 		e.set(nil, err)
@@ -45,7 +54,28 @@ func (e *Elector) set(lease *redlockd.Lease, err error) {
 }
 
 // IsLeader returns nil if this scheduler is the leader. gocron calls it before each job.
-func (e *Elector) IsLeader(context.Context) error {
+func (e *Elector) IsLeader(ctx context.Context) error {
+	err := e.state()
+	if err == errNotLeader {
+		// The election retries forever, so only this lookup reveals a wrong address or an outage.
+		switch _, isLed, lookupErr := e.client.Leader(ctx, e.name); {
+		case e.state() != errNotLeader:
+			err = e.state()
+		case errors.As(lookupErr, new(*redlockd.Unavailable)):
+			err = lookupErr
+		case lookupErr == nil && !isLed:
+			err = errNoLeader
+		}
+	}
+	if err != nil && err != errNotLeader && !errors.Is(err, context.Canceled) {
+		log.Printf("gocronlock: skipping a job in election %q: %v", e.name, err)
+	}
+	return err
+}
+
+// state returns nil while this scheduler is the leader, errNotLeader while it waits, and the
+// election's error after that has ended.
+func (e *Elector) state() error {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if e.lease != nil && e.lease.IsValid() {
@@ -54,7 +84,8 @@ func (e *Elector) IsLeader(context.Context) error {
 	return e.err
 }
 
-// Close leaves the election and waits for the lock to be released.
+// Close leaves the election and waits for the lock to be released. Shut the scheduler down first,
+// so that no job is still running when another scheduler takes over.
 func (e *Elector) Close() {
 	e.resign()
 	<-e.ended

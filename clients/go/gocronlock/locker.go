@@ -1,10 +1,16 @@
 // Package gocronlock makes github.com/go-co-op/gocron/v2 schedulers on several hosts run each job
 // only once. It does not import gocron.
+//
+// gocron skips a job without logging if its locker or elector returns an error. This package
+// therefore writes every error to the standard logger, except that another scheduler has the job.
 package gocronlock
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"log"
+	"sync"
 
 	redlockd "redlockd/clients/go"
 )
@@ -19,32 +25,79 @@ type Lock interface {
 type Locker[L Lock] struct {
 	client  *redlockd.Client
 	options redlockd.Options
+
+	mu sync.Mutex
+	// running holds the lock of the latest run of each running job.
+	running map[string]*jobLock
 }
 
 // NewLocker returns a locker for gocron.WithDistributedLocker. The type argument must be
 // gocron.Lock:
 //
-//	gocronlock.NewLocker[gocron.Lock](client, redlockd.Options{AtMostEvery: 50 * time.Second})
+//	gocronlock.NewLocker[gocron.Lock](client, redlockd.Options{AtMostEvery: 59 * time.Minute})
 //
 // Set AtMostEvery to slightly less than the interval between runs. Without it, a host whose clock
-// is behind can run a short job a second time.
+// is behind can run a short job a second time. The period also applies after a job has failed,
+// because gocron does not pass the job's result to the locker.
 func NewLocker[L Lock](client *redlockd.Client, options redlockd.Options) *Locker[L] {
-	if _, ok := Lock(jobLock{}).(L); !ok {
+	if _, ok := Lock(&jobLock{}).(L); !ok {
 		panic(fmt.Sprintf("gocronlock: the type argument of NewLocker must be gocron.Lock, not %T", *new(L)))
 	}
-	return &Locker[L]{client, options}
+	return &Locker[L]{client: client, options: options, running: make(map[string]*jobLock)}
 }
 
 // Lock acquires the lock for a job. gocron calls it before each run.
 func (l *Locker[L]) Lock(ctx context.Context, key string) (L, error) {
-	_, lease, err := l.client.Lock(ctx, key, l.options)
+	held, lease, err := l.client.Lock(ctx, key, l.options)
 	if err != nil {
+		if !errors.As(err, new(*redlockd.Contended)) && ctx.Err() == nil {
+			log.Printf("gocronlock: skipping job %q: %v", key, err)
+		}
 		return *new(L), err
 	}
-	return Lock(jobLock{lease}).(L), nil
+	lock := &jobLock{held: held, lease: lease}
+	lock.forget = func() {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		if l.running[key] == lock {
+			delete(l.running, key)
+		}
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.running[key] = lock
+	return Lock(lock).(L), nil
 }
 
-type jobLock struct{ lease *redlockd.Lease }
+// Lease returns the lease of a running job, and a context that is canceled if the lease is lost.
+// gocron cannot pass either to the job, so call Lease at the start of the job, with the job's name.
+// ok is false if no job with that name is running under this locker.
+func (l *Locker[L]) Lease(name string) (held context.Context, lease *redlockd.Lease, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	lock, ok := l.running[name]
+	if !ok {
+		return nil, nil, false
+	}
+	return lock.held, lock.lease, true
+}
+
+type jobLock struct {
+	held  context.Context
+	lease *redlockd.Lease
+	// forget removes the lock from its locker's running jobs.
+	forget func()
+}
 
 // Unlock releases the lock after a job. It ignores the context, which may already be canceled.
-func (h jobLock) Unlock(context.Context) error { return h.lease.Release() }
+func (j *jobLock) Unlock(context.Context) error {
+	j.forget()
+	err := j.lease.Release()
+	if lost := j.lease.Err(); lost != nil {
+		err = lost
+	}
+	if err != nil {
+		log.Printf("gocronlock: after job %q: %v", j.lease.Name(), err)
+	}
+	return err
+}

@@ -4,41 +4,43 @@ import (
 	"context"
 	"errors"
 	"testing"
-	"time"
 
 	redlockd "redlockd/clients/go"
-	"redlockd/clients/go/internal/testcluster"
+	"redlockd/clients/go/redlockdtest"
 )
 
-func connect(t *testing.T, url string) *redlockd.Client {
-	client, err := redlockd.New(redlockd.Config{Servers: []string{url}})
+// The tests with gocron itself are in the separate module in the integration directory.
+
+func TestJobSeesTheLossOfItsLease(t *testing.T) {
+	service := redlockdtest.New(t)
+	locker := NewLocker[Lock](service.Client(), redlockd.Options{})
+	lock, err := locker.Lock(context.Background(), "job")
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(client.Close)
-	return client
+	held, lease, ok := locker.Lease("job")
+	if !ok || held.Err() != nil || lease.Token() == 0 {
+		t.Fatal("the running job has no valid lease")
+	}
+	service.Lose("job")
+	if held.Err() == nil {
+		t.Error("the job's context was not canceled")
+	}
+	if err := lock.Unlock(context.Background()); !errors.As(err, new(*redlockd.Lost)) {
+		t.Errorf("expected Lost, got %v", err)
+	}
+	if _, _, ok := locker.Lease("job"); ok {
+		t.Error("the finished job still has a lease")
+	}
 }
 
-func TestAJobRunsOnceForAllSchedulers(t *testing.T) {
-	t.Parallel()
-	url := testcluster.Start(t).URL
-	options := redlockd.Options{AtMostEvery: time.Minute}
-	var first, second gocronLocker = NewLocker[gocronLock](connect(t, url), options), NewLocker[gocronLock](connect(t, url), options)
-	lock, err := first.Lock(context.Background(), "job")
-	if err != nil {
-		t.Fatal(err)
-	}
-	ended, cancel := context.WithCancel(context.Background())
+func TestUnlockIgnoresACanceledContext(t *testing.T) {
+	service := redlockdtest.New(t)
+	ctx, cancel := context.WithCancel(context.Background())
+	lock, err := NewLocker[Lock](service.Client(), redlockd.Options{}).Lock(ctx, "job")
 	cancel()
-	if err := lock.Unlock(ended); err != nil {
-		t.Error(err)
-	}
-	var contended *redlockd.Contended
-	if lock, err := second.Lock(context.Background(), "job"); !errors.As(err, &contended) || lock != nil {
-		t.Errorf("expected Contended for the same job on another host, got %v", err)
-	}
-	if _, err := second.Lock(context.Background(), "another job"); err != nil {
-		t.Error(err)
+	if err != nil || lock.Unlock(ctx) != nil || service.IsHeld("job") {
+		t.Errorf("the lock was not acquired and released: %v", err)
 	}
 }
 

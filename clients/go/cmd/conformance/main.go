@@ -33,6 +33,9 @@ type command struct {
 	Subtree     bool     `json:"subtree"`
 	Slots       int      `json:"slots"`
 	AtMostEvery millis   `json:"at_most_every"`
+	AtMostFor   millis   `json:"at_most_for"`
+	Try         bool     `json:"try"`
+	LockID      string   `json:"lock_id"`
 	Notice      millis   `json:"notice"`
 	Reason      string   `json:"reason"`
 	Failed      bool     `json:"failed"`
@@ -43,7 +46,8 @@ func (c command) options() redlockd.Options {
 	return redlockd.Options{
 		TTL: c.TTL.duration(), Wait: c.Wait.duration(), Owner: c.Owner,
 		Shared: c.Shared, And: c.And, Subtree: c.Subtree, Slots: c.Slots,
-		AtMostEvery: c.AtMostEvery.duration(), Notice: c.Notice.duration(), Reason: c.Reason,
+		AtMostEvery: c.AtMostEvery.duration(), AtMostFor: c.AtMostFor.duration(),
+		Notice: c.Notice.duration(), Reason: c.Reason,
 	}
 }
 
@@ -58,7 +62,9 @@ type driver struct {
 	mu      sync.Mutex
 	leases  map[int]*redlockd.Lease
 	cancels map[int]context.CancelFunc
-	work    sync.WaitGroup
+	// watchers has one channel per lease, which is closed after its last event.
+	watchers []chan struct{}
+	work     sync.WaitGroup
 }
 
 func main() {
@@ -92,7 +98,7 @@ func (d *driver) read(input io.Reader) error {
 			return err
 		}
 		switch c.Do {
-		case "lock", "lead":
+		case "lock", "attach", "lead":
 			// Register the context before reading on, so that a following cancel command finds it.
 			ctx := d.begin(c.ID)
 			work := d.lock
@@ -100,8 +106,10 @@ func (d *driver) read(input io.Reader) error {
 				work = d.lead
 			}
 			d.run(func() { work(ctx, c) })
-		case "release":
-			d.run(func() { d.release(c) })
+		case "release", "downgrade", "detach":
+			d.run(func() { d.useLease(c) })
+		case "close":
+			d.run(func() { d.closeClient(c) })
 		case "cancel":
 			d.cancel(c.ID)
 		case "valid":
@@ -125,13 +133,31 @@ func (d *driver) read(input io.Reader) error {
 	return lines.Err()
 }
 
+// obtain returns the lease for a lock or attach command, or no lease if a try finds the lock held.
+func (d *driver) obtain(ctx context.Context, c command) (context.Context, *redlockd.Lease, error) {
+	switch {
+	case c.Do == "attach":
+		return d.client.Attach(ctx, c.LockID, c.options())
+	case c.Try:
+		held, lease, _, err := d.client.TryLock(ctx, c.Name, c.options())
+		return held, lease, err
+	}
+	return d.client.Lock(ctx, c.Name, c.options())
+}
+
 func (d *driver) lock(ctx context.Context, c command) {
-	held, lease, err := d.client.Lock(ctx, c.Name, c.options())
+	held, lease, err := d.obtain(ctx, c)
 	if err != nil {
 		d.fail(c.ID, err)
 		return
 	}
-	if !d.storeLease(c.ID, lease, ctx) {
+	if lease == nil {
+		d.emit(c.ID, "busy", nil)
+		return
+	}
+	watcher := make(chan struct{})
+	defer close(watcher)
+	if !d.storeLease(ctx, c.ID, lease, watcher) {
 		_ = lease.Release()
 		d.fail(c.ID, ctx.Err())
 		return
@@ -144,21 +170,43 @@ func (d *driver) lock(ctx context.Context, c command) {
 	}
 }
 
-func (d *driver) release(c command) {
+// useLease runs a release, downgrade or detach command.
+func (d *driver) useLease(c command) {
 	lease := d.lease(c.ID)
 	if lease == nil {
 		d.emit(c.ID, "not_held", nil)
 		return
 	}
-	release := lease.Release
-	if c.Failed {
-		release = lease.ReleaseAtOnce
+	var err error
+	is, more := "released", event{}
+	switch {
+	case c.Do == "downgrade":
+		is, err = "downgraded", lease.Downgrade(context.Background())
+	case c.Do == "detach":
+		is = "detached"
+		more["lock_id"], err = lease.Detach()
+	case c.Failed:
+		err = lease.ReleaseAtOnce()
+	default:
+		err = lease.Release()
 	}
-	if err := release(); err != nil {
+	if err != nil {
 		d.fail(c.ID, err)
 		return
 	}
-	d.emit(c.ID, "released", nil)
+	d.emit(c.ID, is, more)
+}
+
+// closeClient closes the client, and emits its event after the lost events of all leases.
+func (d *driver) closeClient(c command) {
+	d.client.Close()
+	d.mu.Lock()
+	watchers := d.watchers
+	d.mu.Unlock()
+	for _, watcher := range watchers {
+		<-watcher
+	}
+	d.emit(c.ID, "closed", nil)
 }
 
 func (d *driver) lead(ctx context.Context, c command) {
@@ -192,7 +240,11 @@ func (d *driver) fail(id int, err error) {
 	var invalid *redlockd.Invalid
 	switch {
 	case errors.As(err, &contended):
-		d.emit(id, "contended", event{"owner": contended.Owner, "detail": err.Error()})
+		more := event{"owner": contended.Owner, "detail": err.Error(), "reason": contended.Reason, "hold_left": nil}
+		if contended.HoldLeft > 0 {
+			more["hold_left"] = contended.HoldLeft.Milliseconds()
+		}
+		d.emit(id, "contended", more)
 	case errors.As(err, &lost):
 		d.emit(id, "not_held", event{"detail": lost.Detail})
 	case errors.As(err, &unavailable):
@@ -227,13 +279,14 @@ func (d *driver) lease(id int) *redlockd.Lease {
 
 // storeLease records a lease, after which its command can no longer be canceled. It returns false
 // if the command has already been canceled.
-func (d *driver) storeLease(id int, lease *redlockd.Lease, ctx context.Context) bool {
+func (d *driver) storeLease(ctx context.Context, id int, lease *redlockd.Lease, watcher chan struct{}) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if ctx.Err() != nil {
 		return false
 	}
 	d.leases[id] = lease
+	d.watchers = append(d.watchers, watcher)
 	delete(d.cancels, id)
 	return true
 }

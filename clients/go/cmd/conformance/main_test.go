@@ -10,6 +10,7 @@ import (
 
 	redlockd "redlockd/clients/go"
 	"redlockd/clients/go/internal/testcluster"
+	"redlockd/clients/go/redlockdtest"
 )
 
 func TestDriverExecutesEachCommand(t *testing.T) {
@@ -41,14 +42,14 @@ func TestDriverExecutesEachCommand(t *testing.T) {
 		{`{"do": "lock", "id": 7, "name": "a", "wait": 60000}` + "\n" + `{"do": "cancel", "id": 7}`, `"id":7,"is":"cancelled"`},
 		{`{"do": "release", "id": 1}`, `"id":1,"is":"released"`},
 		{`{"do": "valid", "id": 1}`, `"id":1,"is":"valid","valid_for":0`},
+		{`{"do": "lock", "id": 9, "name": "c"}`, `"id":9,"is":"held"`},
+		{`{"do": "lock", "id": 10, "name": "c", "try": true}`, `"id":10,"is":"busy"`},
+		{`{"do": "downgrade", "id": 9}`, `"id":9,"is":"downgraded"`},
+		{`{"do": "detach", "id": 9}`, `"id":9,"is":"detached","lock_id":"rl`},
+		{`{"do": "attach", "id": 11, "lock_id": "malformed"}`, `"id":11,"is":"invalid"`},
 		{`{"do": "lock", "id": 8, "name": "a"}`, `"id":8,"is":"held"`},
 	} {
-		if step[0] != "" {
-			fmt.Fprintln(commands, step[0])
-		}
-		if !lines.Scan() || !strings.Contains(lines.Text(), step[1]) {
-			t.Fatalf("%s: %s", step[0], lines.Text())
-		}
+		exchange(t, commands, lines, step[0], step[1])
 	}
 	commands.Close()
 	if lines.Scan() {
@@ -59,5 +60,33 @@ func TestDriverExecutesEachCommand(t *testing.T) {
 	}
 	if _, isLed, err := client.Leader(context.Background(), "a"); isLed || err != nil {
 		t.Errorf("the lock was not released at shutdown: %v", err)
+	}
+}
+
+func TestDriverReportsLossesBeforeTheClose(t *testing.T) {
+	input, commands := io.Pipe()
+	events, output := io.Pipe()
+	defer commands.Close()
+	client := redlockdtest.New(t).Client()
+	go func() { _ = runDriver(client, input, output) }()
+	lines := bufio.NewScanner(events)
+	for _, step := range [][2]string{
+		{`{"do": "lock", "id": 1, "name": "a"}`, `"id":1,"is":"held"`},
+		{`{"do": "close", "id": 2}`, `"id":1,"is":"lost"`},
+		{"", `"id":2,"is":"closed"`},
+		{`{"do": "lock", "id": 3, "name": "a"}`, `"id":3,"is":"unavailable"`},
+	} {
+		exchange(t, commands, lines, step[0], step[1])
+	}
+}
+
+// exchange sends a command unless it is empty, and checks that the next event contains want.
+func exchange(t *testing.T, commands io.Writer, events *bufio.Scanner, command, want string) {
+	t.Helper()
+	if command != "" {
+		fmt.Fprintln(commands, command)
+	}
+	if !events.Scan() || !strings.Contains(events.Text(), want) {
+		t.Fatalf("%s: %s", command, events.Text())
 	}
 }

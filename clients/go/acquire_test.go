@@ -1,0 +1,208 @@
+//go:build go1.25
+
+package redlockd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+)
+
+// Tests of long holds, long waits, cancellation and failover, on a virtual clock.
+
+func rejects(field string) http.HandlerFunc {
+	const body = `{"code": "invalid_argument", "message": "bad %[1]s", "details": [
+		{"type": "google.rpc.BadRequest", "debug": {"fieldViolations": [{"field": %[1]q}]}}]}`
+	return respondWith(400, fmt.Sprintf(body, field))
+}
+
+// onAcquire makes the mock choose its response from the fields of the latest Acquire request.
+func (m *mock) onAcquire(choose func(recordedRequest) http.HandlerFunc) {
+	m.on("Acquire", func(w http.ResponseWriter, r *http.Request) {
+		all := m.requests("Acquire")
+		choose(all[len(all)-1])(w, r)
+	})
+}
+
+// staysContended responds when the request's wait has ended.
+func staysContended(request recordedRequest) http.HandlerFunc {
+	return delayed(request.duration("wait"), respondOK(`{"contended": {"retryAfter": "5s"}}`))
+}
+
+// lockAndCancel waits for a lock and cancels the wait after one second.
+func lockAndCancel(t *testing.T, client *Client) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+	defer cancel()
+	_, _, err := client.Lock(ctx, "a", Options{Wait: time.Minute, And: []string{"b"}})
+	expectEqual(t, "canceled", errors.Is(err, context.DeadlineExceeded), true)
+}
+
+func TestLongAtMostEveryFallsBackToAHold(t *testing.T) {
+	const period = 35 * 24 * time.Hour
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+			if request.duration("ttl") > 5*time.Minute {
+				return rejects("ttl")
+			}
+			return grants("10s", "0s")
+		})
+		_, lease := mustLock(t, client, Options{AtMostEvery: period})
+		hold := proxy.requests("Acquire")[1]
+		expectEqual(t, "mode", hold.text("mode"), modeHold)
+		expectEqual(t, "holdFor", hold.duration("holdFor"), period)
+		expectEqual(t, "ttl", hold.duration("ttl"), defaultTTL)
+		time.Sleep(time.Minute)
+		expectEqual(t, "release error", lease.Release(), nil)
+		expectEqual(t, "keepFor", proxy.requests("Release")[0].duration("keepFor"), period-time.Minute)
+	})
+}
+
+func TestRejectedHoldExplainsTheRemedy(t *testing.T) {
+	for field, want := range map[string]string{"mode": "bad ttl; ", "holdFor": "upgrade the proxies", "hold_for": "bad hold_for", "ttl": "bad ttl"} {
+		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+			proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+				if request.text("mode") == modeHold {
+					return rejects(field)
+				}
+				return rejects("ttl")
+			})
+			_, _, err := client.Lock(context.Background(), "a", Options{AtMostEvery: time.Hour})
+			if !errors.As(err, new(*Invalid)) || !strings.Contains(err.Error(), want) {
+				t.Errorf("%s: %v", field, err)
+			}
+			expectEqual(t, "requests", len(proxy.requests("Acquire")), 2)
+		})
+	}
+}
+
+func TestLongWaitIsSplitWithoutPauses(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.onAcquire(staysContended)
+		_, _, err := client.Lock(context.Background(), "a", Options{Wait: 50 * time.Second})
+		expectEqual(t, "contended", errors.As(err, new(*Contended)), true)
+		var got []string
+		for _, request := range proxy.requests("Acquire") {
+			got = append(got, fmt.Sprint(request.fields["attempt"], request.at, request.duration("waited"), request.duration("wait")))
+		}
+		expectEqual(t, "attempt, time, waited and wait", strings.Join(got, ", "), "1 0s 0s 20s, 2 20s 20s 20s, 3 40s 40s 10s")
+	})
+}
+
+func TestLongWaitOmitsWaitedForAnOlderProxy(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+			if request.fields["waited"] != nil {
+				return rejects("waited")
+			}
+			return staysContended(request)
+		})
+		_, _, err := client.Lock(context.Background(), "a", Options{Wait: time.Minute})
+		expectEqual(t, "contended", errors.As(err, new(*Contended)), true)
+		expectEqual(t, "elapsed", now(), time.Minute)
+		expectEqual(t, "requests", len(proxy.requests("Acquire")), 4)
+	})
+}
+
+// The in-memory connections cannot be half-closed, like a load balancer that hides the disconnect.
+func TestCanceledWaitIsAbandoned(t *testing.T) {
+	for _, isOlderProxy := range []bool{false, true} {
+		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+			proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+				switch {
+				case request.duration("wait") > 0:
+					return hangs
+				case isOlderProxy && request.fields["abandon"] != nil:
+					return rejects("abandon")
+				}
+				return grants("60s", "0s")
+			})
+			lockAndCancel(t, client)
+			time.Sleep(5 * time.Second)
+			waiting, abandon := proxy.requests("Acquire")[0], proxy.requests("Acquire")[1]
+			expectEqual(t, "abandon time", abandon.at, 2*time.Second)
+			expectEqual(t, "fields", fmt.Sprint(abandon.fields["abandon"], abandon.fields["attempt"], abandon.fields["wait"]), "true 2 <nil>")
+			for _, field := range []string{"name", "moreNames", "mode", "requestId"} {
+				expectEqual(t, field, fmt.Sprint(abandon.fields[field]), fmt.Sprint(waiting.fields[field]))
+			}
+			expectEqual(t, "releases", len(proxy.requests("Release")), 1)
+		})
+	}
+}
+
+func TestGrantLongAfterTheCancellationIsReleased(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.onAcquire(func(request recordedRequest) http.HandlerFunc {
+			if request.duration("wait") > 0 {
+				return delayed(21*time.Second, grants("60s", "21s"))
+			}
+			return staysContended(request)
+		})
+		lockAndCancel(t, client)
+		time.Sleep(time.Minute)
+		expectEqual(t, "release time", proxy.requests("Release")[0].at, 21*time.Second)
+	})
+}
+
+func TestCloseSendsPendingAbandonsAndWaitsTwoSeconds(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.on("Acquire", hangs)
+		lockAndCancel(t, client)
+		client.Close()
+		expectEqual(t, "abandon time", proxy.requests("Acquire")[1].at, time.Second)
+		expectEqual(t, "end of Close", now(), 3*time.Second)
+	})
+}
+
+func TestUnknownResultIsAbandonedOnlyIfTheAcquireFails(t *testing.T) {
+	for response, want := range map[string]int{`{"contended": {}}`: 1, `{"granted": {"lockId": "x", "fencingToken": "1", "validity": "60s"}}`: 0} {
+		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+			first.onAcquire(func(request recordedRequest) http.HandlerFunc {
+				if request.fields["abandon"] != nil {
+					return staysContended(request)
+				}
+				return respondWith(http.StatusGatewayTimeout, "<html>")
+			})
+			second.on("Acquire", respondOK(response))
+			_, _, ok, err := client.TryLock(context.Background(), "a", Options{})
+			expectEqual(t, "result", err == nil && ok == (want == 0), true)
+			time.Sleep(5 * time.Second)
+			expectEqual(t, "abandon requests", len(first.requests("Acquire"))-1, want)
+		})
+	}
+}
+
+func TestWaiterLeavesAnUnhealthyProxyOnlyForABetterOne(t *testing.T) {
+	notServing := respondOK(`{"status": "NOT_SERVING"}`)
+	for _, test := range []struct {
+		first, second http.HandlerFunc
+		grantTime     time.Duration
+	}{
+		{notServing, nil, 2 * time.Second},
+		{respondWith(http.StatusBadGateway, "<html>"), nil, 2 * time.Second},
+		{notServing, notServing, 15 * time.Second},
+	} {
+		simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+			first.on("Acquire", delayed(15*time.Second, grants("10s", "15s")))
+			first.on("Check", test.first)
+			second.on("Check", test.second)
+			mustLock(t, client, Options{Wait: time.Minute})
+			expectEqual(t, "grant time", now(), test.grantTime)
+		})
+	}
+}
+
+func TestLookupPassesOverAProxyWithoutAQuorum(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+		first.on("Get", noQuorum)
+		second.on("Get", respondOK(`{"held": {"owner": "b"}}`))
+		for i := 0; i < 2; i++ {
+			owner, _, _ := client.Leader(context.Background(), "a")
+			expectEqual(t, "owner", owner, "b")
+		}
+		expectEqual(t, "requests at the first proxy", len(first.requests("Get")), 1)
+	})
+}

@@ -1,0 +1,98 @@
+package redlockd
+
+import (
+	"context"
+	"time"
+)
+
+// attempt is one Acquire request in flight.
+type attempt struct {
+	halfCloser
+	// done is closed once the request has ended and grant and err are set.
+	done  chan struct{}
+	grant *grant
+	err   error
+}
+
+// try makes one attempt at one proxy. It interrupts the attempt if ctx is done, the client is
+// closed, a health check fails, or the request's wait plus margin elapses. A grant that arrives
+// after that is released.
+func (a *acquisition) try(ctx context.Context, proxy *proxy, request acquireRequest, margin time.Duration) (*grant, error) {
+	c := a.client
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
+	if c.open.Err() != nil {
+		return nil, errClosed()
+	}
+	current := &attempt{done: make(chan struct{})}
+	sending, waitEnd := current.trace(c.acquires), now()+time.Duration(request.Wait)
+	c.run(func() {
+		defer close(current.done)
+		defer current.cancel()
+		current.grant, current.err = proxy.acquire(sending, request)
+	})
+	err := c.await(ctx, current, proxy, time.Duration(request.Wait), margin)
+	if err == nil {
+		if current.isResultUnknown() {
+			a.recordUnanswered(proxy, current)
+		}
+		return current.grant, current.err
+	}
+	current.interrupt()
+	if current.wasSent() {
+		a.recordUnanswered(proxy, current)
+	}
+	c.run(func() {
+		// A load balancer may hide the half-close, so a grant can arrive until the wait ends.
+		timeout := time.AfterFunc(atLeast(0, waitEnd-now())+callTimeout, current.cancel)
+		defer timeout.Stop()
+		<-current.done
+		c.discard(current.grant)
+	})
+	return nil, err
+}
+
+// await returns nil when the attempt has ended, or the reason to stop waiting for it.
+func (c *Client) await(ctx context.Context, current *attempt, proxy *proxy, wait, margin time.Duration) error {
+	timeout := time.NewTimer(wait + margin)
+	defer timeout.Stop()
+	var checkDue <-chan time.Time
+	if wait > 0 {
+		ticker := time.NewTicker(callTimeout)
+		defer ticker.Stop()
+		checkDue = ticker.C
+	}
+	// checked is nil while no health check is in flight.
+	var checked chan error
+	for {
+		select {
+		case <-current.done:
+			return nil
+		case <-checkDue:
+			if checked == nil {
+				result := make(chan error, 1)
+				checked = result
+				c.run(func() { result <- proxy.checkUsable(c.open) })
+			}
+		case err := <-checked:
+			if err != nil {
+				return err
+			}
+			checked = nil
+		case <-timeout.C:
+			return proxy.transportError(context.DeadlineExceeded)
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-c.open.Done():
+			return errClosed()
+		}
+	}
+}
+
+// isResultUnknown reports whether an attempt that has ended may have reached a proxy without its
+// response reaching the client.
+func (t *attempt) isResultUnknown() bool {
+	failed, ok := t.err.(*Unavailable)
+	return ok && !failed.isProxyResponse && t.wasSent()
+}

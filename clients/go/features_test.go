@@ -1,0 +1,233 @@
+package redlockd_test
+
+import (
+	"context"
+	"errors"
+	"runtime"
+	"strings"
+	"testing"
+	"time"
+
+	redlockd "redlockd/clients/go"
+	"redlockd/clients/go/internal/testcluster"
+	"redlockd/clients/go/redlockdtest"
+)
+
+// Tests of the public API. Each runs on a real proxy and on the test double, which keeps the two
+// consistent.
+
+type options = redlockd.Options
+
+var background = context.Background()
+
+// pair is two clients of one service.
+type pair struct {
+	*testing.T
+	client, other *redlockd.Client
+}
+
+func (p pair) lock(ctx context.Context, name string, options options) (context.Context, *redlockd.Lease) {
+	p.Helper()
+	held, lease, err := p.client.Lock(ctx, name, options)
+	p.succeeds(err)
+	return held, lease
+}
+
+func (p pair) succeeds(err error) {
+	p.Helper()
+	if err != nil {
+		p.Fatal(err)
+	}
+}
+
+// expectFree checks whether the other client can acquire a lock.
+func (p pair) expectFree(name string, options options, want bool) {
+	p.Helper()
+	_, lease, ok, err := p.other.TryLock(background, name, options)
+	if err != nil || ok != want || ok != (lease != nil) {
+		p.Fatalf("TryLock(%q, %+v) returned ok = %v and the error %v", name, options, ok, err)
+	}
+	if ok {
+		p.succeeds(lease.ReleaseAtOnce())
+	}
+}
+
+func expectError[E error](p pair, err error) (typed E) {
+	p.Helper()
+	if !errors.As(err, &typed) {
+		p.Fatalf("expected %T, got %v", typed, err)
+	}
+	return typed
+}
+
+func TestFeatures(t *testing.T) {
+	t.Parallel()
+	for _, isReal := range []bool{false, true} {
+		isReal := isReal
+		t.Run(map[bool]string{false: "double", true: "proxy"}[isReal], func(t *testing.T) {
+			t.Parallel()
+			connect := redlockdtest.New(t).Client
+			if isReal {
+				url := testcluster.Start(t, "--nodes-timeout", "2s", "--fencing-timeout", "2s").URL
+				connect = func() *redlockd.Client {
+					client, err := redlockd.New(redlockd.Config{Servers: []string{url}})
+					if err != nil {
+						t.Error(err)
+					}
+					t.Cleanup(client.Close)
+					return client
+				}
+			}
+			for name, test := range features {
+				test := test
+				t.Run(name, func(t *testing.T) {
+					t.Parallel()
+					test(pair{t, connect(), connect()})
+				})
+			}
+		})
+	}
+}
+
+var features = map[string]func(pair){
+	"lock types": func(p pair) {
+		p.lock(background, "//tree", options{Subtree: true})
+		p.expectFree("//tree/leaf", options{}, false)
+		p.expectFree("//trees", options{}, true)
+		p.lock(background, "first", options{And: []string{"second"}})
+		p.expectFree("second", options{Shared: true}, false)
+		p.lock(background, "slots", options{Slots: 2})
+		p.expectFree("slots", options{Slots: 2}, true)
+		p.lock(background, "slots", options{Slots: 2})
+		p.expectFree("slots", options{Slots: 2}, false)
+	},
+	"an unreferenced lease stays held": func(p pair) {
+		p.lock(background, "dropped", options{TTL: 3 * time.Second})
+		runtime.GC()
+		time.Sleep(4 * time.Second)
+		p.expectFree("dropped", options{}, false)
+	},
+	"close releases": func(p pair) {
+		held, _ := p.lock(background, "closed", options{TTL: time.Minute})
+		p.client.Close()
+		if held.Err() == nil {
+			p.Error("the holder was not signaled")
+		}
+		p.expectFree("closed", options{}, true)
+	},
+	"long hold": func(p pair) {
+		daily := options{AtMostEvery: 23 * time.Hour, Reason: "nightly report"}
+		p.expectFree("daily", daily, true)
+		_, lease := p.lock(background, "daily", daily)
+		_, err := lease.Detach()
+		expectError[*redlockd.Invalid](p, err)
+		expectError[*redlockd.Invalid](p, lease.Downgrade(background))
+		p.succeeds(lease.Release())
+		_, _, err = p.other.Lock(background, "daily", daily)
+		contended := expectError[*redlockd.Contended](p, err)
+		if contended.HoldLeft < 22*time.Hour || contended.Reason != daily.Reason || !strings.Contains(err.Error(), "Z: nightly report") {
+			p.Errorf("%v, with a hold of %v", err, contended.HoldLeft)
+		}
+	},
+	"maximum hold": func(p pair) {
+		held, _ := p.lock(background, "limited", options{TTL: 5 * time.Minute, AtMostFor: time.Second})
+		_, _, err := p.other.Lock(background, "limited", options{Wait: time.Minute})
+		if err != nil || held.Err() == nil {
+			p.Errorf("expected a signal and then a grant to the waiter, got %v", err)
+		}
+	},
+	"downgrade": func(p pair) {
+		_, lease := p.lock(background, "downgraded", options{TTL: 3 * time.Second})
+		p.expectFree("downgraded", options{Shared: true}, false)
+		p.succeeds(lease.Downgrade(background))
+		time.Sleep(4 * time.Second)
+		p.expectFree("downgraded", options{Shared: true}, true)
+		p.expectFree("downgraded", options{}, false)
+		p.succeeds(lease.Release())
+		p.expectFree("downgraded", options{}, true)
+		expectError[*redlockd.Lost](p, lease.Downgrade(background))
+	},
+	"detach and attach": func(p pair) {
+		_, lease := p.lock(background, "passed", options{TTL: 3 * time.Second})
+		lockID, err := lease.Detach()
+		p.succeeds(err)
+		p.succeeds(lease.Release())
+		_, attached, err := p.other.Attach(background, lockID, options{TTL: 3 * time.Second})
+		p.succeeds(err)
+		if attached.Name() != "passed" || attached.Token() != lease.Token() {
+			p.Errorf("attached %v with token %d", attached, attached.Token())
+		}
+		time.Sleep(4 * time.Second)
+		p.expectFree("passed", options{}, false)
+		p.succeeds(attached.Release())
+		_, _, err = p.other.Attach(background, lockID, options{})
+		expectError[*redlockd.Lost](p, err)
+	},
+	"nested leases": func(p pair) {
+		nested := options{Reentrant: true}
+		held, outer := p.lock(background, "nested", nested)
+		_, inner := p.lock(held, "nested", nested)
+		expectError[*redlockd.Invalid](p, inner.Downgrade(background))
+		p.succeeds(inner.Release())
+		p.succeeds(inner.Release())
+		if inner.Token() != outer.Token() || inner.IsValid() || held.Err() != nil {
+			p.Error("the nested lease has another token, or its release affected the wrong lease")
+		}
+		_, _, err := p.client.Lock(background, "nested", nested)
+		expectError[*redlockd.Contended](p, err)
+		_, _, err = p.other.Lock(held, "nested", nested)
+		expectError[*redlockd.Contended](p, err)
+
+		_, straggler := p.lock(held, "nested", nested)
+		p.succeeds(outer.Release())
+		p.expectFree("nested", options{}, false)
+		p.succeeds(straggler.Release())
+		p.expectFree("nested", options{}, true)
+	},
+	"a nested lease is never stronger": func(p pair) {
+		held, _ := p.lock(background, "//weak", options{Shared: true, And: []string{"//also"}})
+		p.lock(held, "//also", options{Shared: true, Reentrant: true})
+		for _, stronger := range []options{{}, {Shared: true, And: []string{"//more"}}} {
+			stronger.Reentrant = true
+			_, _, err := p.client.Lock(held, "//weak", stronger)
+			expectError[*redlockd.Invalid](p, err)
+		}
+	},
+	"lead without repeating": func(p pair) {
+		terms := 0
+		p.succeeds(p.client.Lead(background, "once", options{NoRepeat: true}, func(context.Context, *redlockd.Lease) error {
+			terms++
+			return nil
+		}))
+		if terms != 1 {
+			p.Errorf("the work ran %d times", terms)
+		}
+	},
+}
+
+func TestDoubleSimulatesContentionLossAndOutages(t *testing.T) {
+	service := redlockdtest.New(t)
+	p := pair{t, service.Client(), service.Client()}
+	release := service.Hold("a", "another host")
+	_, _, err := p.client.Lock(background, "a", options{})
+	if expectError[*redlockd.Contended](p, err).Owner != "another host" {
+		t.Error(err)
+	}
+	time.AfterFunc(10*time.Millisecond, release)
+	held, lease := p.lock(background, "a", options{Wait: time.Minute})
+	nested, _ := p.lock(held, "a", options{Reentrant: true})
+
+	service.Lose("a")
+	expectError[*redlockd.Lost](p, lease.Err())
+	_, _, err = p.client.Lock(held, "a", options{Reentrant: true})
+	expectError[*redlockd.Lost](p, err)
+	if held.Err() == nil || nested.Err() == nil || service.IsHeld("a") {
+		t.Error("the loss did not signal all holders and free the lock")
+	}
+
+	service.SetUnavailable(true)
+	_, _, _, err = p.client.TryLock(background, "a", options{})
+	expectError[*redlockd.Unavailable](p, err)
+	service.SetUnavailable(false)
+	p.expectFree("a", options{}, true)
+}

@@ -1,0 +1,17 @@
+// A separate module, so that the client itself does not depend on gocron.
+module redlockd/clients/go/gocronlock/integration
+
+go 1.22
+
+require (
+	github.com/go-co-op/gocron/v2 v2.23.2
+	github.com/google/uuid v1.6.0
+	redlockd/clients/go v0.0.0
+)
+
+require (
+	github.com/jonboulle/clockwork v0.5.0 // indirect
+	github.com/robfig/cron/v3 v3.0.1 // indirect
+)
+
+replace redlockd/clients/go => ../..

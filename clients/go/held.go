@@ -1,0 +1,205 @@
+package redlockd
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"time"
+)
+
+// heldLock is the state of one grant. It has one Lease, plus one for each re-entry.
+type heldLock struct {
+	client *Client
+	name   string
+	token  uint64
+	slot   int
+	// lockID is secret. It is a pointer so that fmt does not print it with the struct.
+	lockID      *string
+	ttl, notice time.Duration
+	// maxHoldEnd is the end of AtMostFor, and maxHoldSignal is the time of its loss signal.
+	maxHoldSignal, maxHoldEnd time.Duration
+	slots                     int
+	isSubtree                 bool
+	// calls is the context for renewals.
+	calls       context.Context
+	cancelCalls context.CancelFunc
+	// released is closed once outcome is set.
+	released chan struct{}
+	outcome  error
+
+	mu sync.Mutex
+	// holders maps each lease that has not been released to the function that cancels its context.
+	holders  map[*Lease]context.CancelFunc
+	isShared bool
+	// minHoldUntil is the end of the AtMostEvery period, or 0 if there is none or the work failed.
+	minHoldUntil time.Duration
+	// end is the expiry time, and due is the time of the next renewal.
+	end, due time.Duration
+	// releaseAt is the time at which the client releases the lock for a holder that was signaled.
+	releaseAt time.Duration
+	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
+	last, next *proxy
+	errs       proxyErrors
+	lost       *Lost
+	// isEnded is set once the release has started or the lease is detached.
+	isEnded bool
+}
+
+// newLease creates the lease for a grant, with the holder's context, and starts renewing it. It
+// returns no lease if the client is closed.
+func (c *Client) newLease(ctx context.Context, grant *grant, name string, options Options) (context.Context, *Lease) {
+	h := &heldLock{
+		client: c, name: name, token: grant.Token, slot: grant.Slot, lockID: &grant.LockID,
+		ttl: options.TTL, notice: options.Notice, maxHoldSignal: never, maxHoldEnd: never,
+		slots: options.Slots, isSubtree: options.Subtree, isShared: options.Shared,
+		released: make(chan struct{}), holders: make(map[*Lease]context.CancelFunc, 1),
+		end: grant.end, releaseAt: never,
+	}
+	h.calls, h.cancelCalls = context.WithCancel(c.calls)
+	if options.AtMostEvery > 0 {
+		h.minHoldUntil = saturatingAdd(grant.sent, options.AtMostEvery)
+	}
+	if options.AtMostFor > 0 {
+		h.maxHoldEnd = saturatingAdd(grant.start(grant.sent), options.AtMostFor)
+		h.maxHoldSignal = h.maxHoldEnd - atMost(options.AtMostFor/2, options.Notice)
+	}
+	h.scheduleRenewal(grant.from)
+	ctx, lease := h.addHolder(ctx, name)
+	if !c.startRenewing(h) {
+		h.cancelContexts()
+		return ctx, nil
+	}
+	return ctx, lease
+}
+
+// removeHolder ends one lease, and starts the release if it was the last. It reports whether the
+// lock has ended, so that h.released will be closed.
+func (h *heldLock) removeHolder(lease *Lease, hasFailed bool) (isEnded bool) {
+	c := h.client
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.checkHeld(now())
+	if cancel, isHolder := h.holders[lease]; isHolder {
+		cancel()
+		delete(h.holders, lease)
+		if hasFailed && !lease.isNested {
+			h.minHoldUntil = 0
+		}
+	}
+	if len(h.holders) == 0 && !h.isEnded {
+		h.startRelease(false)
+		if c.isClosed {
+			c.wakeRenewer()
+		}
+	}
+	return h.isEnded
+}
+
+// releaseAfterNotice marks a held lease as lost, and schedules its release for the time at which
+// its holder must have stopped.
+func (h *heldLock) releaseAfterNotice(reason string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if at := now(); h.checkHeld(at) {
+		h.releaseAt = atMost(h.maxHoldEnd, at+h.notice)
+		h.markLost(reason)
+	}
+}
+
+// finishRelease stores the outcome of the release and wakes the callers that wait for it.
+func (h *heldLock) finishRelease(outcome error, isForced bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if outcome == errNotHeld || isForced {
+		if h.lost == nil {
+			h.lost = &Lost{Name: h.name, Detail: errNotHeld.Error()}
+		}
+		outcome = h.lost
+	}
+	h.outcome = outcome
+	close(h.released)
+}
+
+// The methods below require h.mu to be held.
+
+// addHolder returns a new lease of this lock and its context.
+func (h *heldLock) addHolder(ctx context.Context, name string) (context.Context, *Lease) {
+	lease := &Lease{name: name, token: h.token, slot: h.slot, held: h}
+	ctx, h.holders[lease] = context.WithCancel(ctx)
+	return ctx, lease
+}
+
+// startRelease releases the lock in the background. isForced is set if the holder has not asked for
+// the release. It also requires the client's mutex to be held.
+func (h *heldLock) startRelease(isForced bool) {
+	h.isEnded = true
+	h.cancelContexts()
+	if h.client.isStopped {
+		h.outcome = errClosed()
+		close(h.released)
+		return
+	}
+	first, end, minHoldUntil := h.last, h.end, h.minHoldUntil
+	h.client.run(func() { h.finishRelease(h.client.release(first, *h.lockID, end, minHoldUntil), isForced) })
+}
+
+// lostAt returns the time at which the lease is declared lost unless it is renewed.
+func (h *heldLock) lostAt() time.Duration { return h.end - h.notice }
+
+// validFor returns the time until the lock expires or the client releases it.
+func (h *heldLock) validFor(at time.Duration) time.Duration {
+	return atLeast(0, atMost(h.end, atMost(h.maxHoldEnd, h.releaseAt))-at)
+}
+
+// checkHeld reports whether the lock is held. It marks the lease as lost once that is due.
+func (h *heldLock) checkHeld(at time.Duration) bool {
+	switch {
+	case h.lost != nil || h.isEnded:
+	case at >= h.maxHoldSignal:
+		h.releaseAt = h.maxHoldEnd
+		h.markLost("it reached its maximum hold time (AtMostFor)")
+	case at >= h.lostAt():
+		h.markLost(strings.TrimSuffix("no proxy renewed it in time: "+h.errs.String(), ": "))
+	default:
+		return true
+	}
+	return false
+}
+
+// checkSoleHolder returns an error unless a lease may downgrade or detach the lock.
+func (h *heldLock) checkSoleHolder(lease *Lease, method string) error {
+	_, isHolder := h.holders[lease]
+	switch {
+	case !h.checkHeld(now()) || !isHolder:
+		return h.endedError()
+	case len(h.holders) > 1:
+		return &Invalid{Detail: method + ": other Reentrant leases rely on this lock; release them first"}
+	case h.minHoldUntil > 0:
+		return &Invalid{Detail: method + ": the lock was acquired with AtMostEvery; omit that option"}
+	}
+	return nil
+}
+
+// endedError returns the error for an operation on a lease that has ended.
+func (h *heldLock) endedError() error {
+	if h.lost != nil {
+		return h.lost
+	}
+	return &Lost{Name: h.name, Detail: "it was already released or detached"}
+}
+
+// markLost permanently marks the lease as lost and signals its holders.
+func (h *heldLock) markLost(reason string) {
+	h.lost = &Lost{Name: h.name, Detail: reason, Left: h.validFor(now())}
+	h.cancelContexts()
+}
+
+// cancelContexts cancels the renewals in flight and the contexts of all holders.
+func (h *heldLock) cancelContexts() {
+	h.cancelCalls()
+	for _, cancel := range h.holders {
+		cancel()
+	}
+}

@@ -1,0 +1,113 @@
+//go:build go1.25
+
+package redlockd
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// Tests of when a lease ends, on a virtual clock.
+
+func TestCloseSignalsThenReleasesAfterTheNotice(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		ctx, lease := mustLock(t, client, Options{Notice: 3 * time.Second, AtMostEvery: time.Minute})
+		signaled := make(chan time.Duration, 1)
+		go func() { <-ctx.Done(); signaled <- now() }()
+		client.Close()
+		expectEqual(t, "signal time", <-signaled, 0)
+		release := proxy.requests("Release")[0]
+		expectEqual(t, "release time", release.at, 3*time.Second)
+		expectEqual(t, "keepFor", release.duration("keepFor"), 57*time.Second)
+		var lost *Lost
+		expectEqual(t, "lost", errors.As(lease.Release(), &lost), true)
+		expectEqual(t, "time left", lost.Left, 3*time.Second)
+		expectEqual(t, "releases", len(proxy.requests("Release")), 1)
+	})
+}
+
+func TestCloseEndsOnceTheHolderHasReleased(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		ended := make(chan error)
+		go func() {
+			ended <- client.Lead(context.Background(), "a", Options{Notice: 3 * time.Second}, func(ctx context.Context, _ *Lease) error {
+				<-ctx.Done()
+				time.Sleep(1010 * time.Millisecond)
+				return nil
+			})
+		}()
+		time.Sleep(time.Second)
+		client.Close()
+		expectEqual(t, "end of Close", now(), 2010*time.Millisecond)
+		expectEqual(t, "release time", proxy.requests("Release")[0].at, now())
+		expectEqual(t, "Lead ends", errors.As(<-ended, new(*Unavailable)), true)
+		expectEqual(t, "acquires", len(proxy.requests("Acquire")), 1)
+	})
+}
+
+func TestAtMostForSignalsThenReleases(t *testing.T) {
+	for limit, signal := range map[time.Duration]time.Duration{25 * time.Second: 23 * time.Second, 60 * time.Millisecond: 30 * time.Millisecond} {
+		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+			ctx, lease := mustLock(t, client, Options{AtMostFor: limit, Notice: 2 * time.Second})
+			expectEqual(t, "validity", lease.ValidFor(), atMost(limit, defaultTTL))
+			<-ctx.Done()
+			expectEqual(t, "signal time", now(), signal)
+			time.Sleep(time.Minute)
+			expectEqual(t, "release time", proxy.requests("Release")[0].at, limit)
+			var lost *Lost
+			expectEqual(t, "lost", errors.As(lease.Release(), &lost), true)
+			expectEqual(t, "time left", lost.Left, limit-signal)
+		})
+	}
+}
+
+func TestDetachNeitherRenewsNorReleases(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		err := client.Do(context.Background(), "a", Options{AtMostFor: time.Second}, func(ctx context.Context, lease *Lease) error {
+			lockID, err := lease.Detach()
+			expectEqual(t, "lock ID", lockID, secretID)
+			expectEqual(t, "signaled", ctx.Err() != nil && !lease.IsValid(), true)
+			return err
+		})
+		expectEqual(t, "error", err, nil)
+		time.Sleep(time.Minute)
+		client.Close()
+		expectEqual(t, "requests", len(proxy.requests("Renew"))+len(proxy.requests("Release")), 0)
+	})
+}
+
+func TestBrokenRenewalHookDoesNotStopRenewals(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+		var calls atomic.Int32
+		unblock := make(chan struct{})
+		defer close(unblock)
+		client.onRenewalError = func(name string, err error) {
+			if name != "a" || !strings.Contains(err.Error(), "no quorum for ***") {
+				t.Errorf("unexpected report for %q: %v", name, err)
+			}
+			if calls.Add(1) == 1 {
+				panic("broken hook")
+			}
+			<-unblock
+		}
+		var failures atomic.Int32
+		flaky := func(w http.ResponseWriter, r *http.Request) {
+			if failures.Add(1) <= 3 {
+				respondWith(503, `{"code": "unavailable", "message": "no quorum for `+secretID+`"}`)(w, r)
+				return
+			}
+			respondOK(`{"renewed": {"validity": "10s"}}`)(w, r)
+		}
+		first.on("Renew", flaky)
+		second.on("Renew", flaky)
+		_, lease := mustLock(t, client, Options{})
+		time.Sleep(time.Minute)
+		expectEqual(t, "valid", lease.IsValid(), true)
+		expectEqual(t, "hook calls", calls.Load(), 3)
+	})
+}

@@ -1,0 +1,31 @@
+package redlockd
+
+import (
+	"net/http"
+
+	"redlockd/clients/go/internal/testhook"
+)
+
+func init() {
+	testhook.Connect = func(client any, transport http.RoundTripper) func(string) {
+		c := client.(*Client)
+		c.skipsRetries = true
+		c.first.Load().calls.RegisterProtocol("http", transport)
+		c.first.Load().waits.RegisterProtocol("http", transport)
+		return c.simulateLoss
+	}
+}
+
+// simulateLoss marks the lease with this lock ID as lost, if the client holds it.
+func (c *Client) simulateLoss(lockID string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for h := range c.leases {
+		h.mu.Lock()
+		if at := now(); *h.lockID == lockID && h.checkHeld(at) {
+			h.end = at
+			h.markLost("the test simulated a loss")
+		}
+		h.mu.Unlock()
+	}
+}
