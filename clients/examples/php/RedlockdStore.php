@@ -2,6 +2,7 @@
 
 declare(strict_types=1);
 
+use Symfony\Component\Lock\Exception\InvalidArgumentException;
 use Symfony\Component\Lock\Exception\LockAcquiringException;
 use Symfony\Component\Lock\Exception\LockConflictedException;
 use Symfony\Component\Lock\Exception\LockReleasingException;
@@ -11,7 +12,7 @@ use Symfony\Component\Lock\PersistingStoreInterface;
 /**
  * A store for the Symfony Lock component that uses redlockd's JSON API.
  *
- *     $factory = new LockFactory(new RedlockdStore(['http://127.0.0.1:50051']));
+ *     $factory = new RedlockdLockFactory(new RedlockdStore(['http://127.0.0.1:50051']));
  *     $lock = $factory->createLock('orders/42', ttl: 30);
  *
  * PHP has no background thread to renew a lease. Work that takes longer than the TTL must call
@@ -38,14 +39,26 @@ final class RedlockdStore implements PersistingStoreInterface
         private readonly ?string $tokenFile = null,
         private readonly ?string $caFile = null,
     ) {
+        if ($servers === []) {
+            throw new InvalidArgumentException('servers is empty; pass at least one proxy URL.');
+        }
+        if ($tokenFile !== null && !is_readable($tokenFile)) {
+            throw new InvalidArgumentException("tokenFile: cannot read $tokenFile; check the path and its permissions.");
+        }
     }
 
     public function save(Key $key): void
     {
         if ($key->hasState(self::class)) {
-            $this->putOffExpiration($key, $this->initialTtl);
-            return;
+            try {
+                $this->putOffExpiration($key, $this->initialTtl);
+                return;
+            } catch (LockConflictedException) {
+                // The earlier lease has ended, but the lock may be free.
+            }
         }
+        // Symfony has cleared the key's expiry, and treats a key without one as valid.
+        self::markNotHeld($key);
         // The request ID is secret: anyone who knows it can take over the lock. A retry reuses it
         // with a higher attempt number, so that it is not blocked by its own earlier attempt.
         $requestId = base64_encode(random_bytes(16));
@@ -63,19 +76,25 @@ final class RedlockdStore implements PersistingStoreInterface
         if (!isset($granted['lockId'], $granted['fencingToken'])) {
             throw new LockAcquiringException('The response contains neither a grant nor a holder.');
         }
-        $key->setState(self::class, ['lockId' => $granted['lockId'], 'token' => (int) $granted['fencingToken']]);
-        $key->reduceLifetime(self::remainingValidity($granted, $sent));
+        $key->resetLifetime();
+        self::storeLease($key, ['lockId' => $granted['lockId'], 'token' => (int) $granted['fencingToken']], self::remainingValidity($granted, $sent));
     }
 
     public function putOffExpiration(Key $key, float $ttl): void
     {
         $request = fn (): array => ['lockId' => $this->lockId($key), 'ttl' => self::duration($ttl)];
-        [$response, $sent] = $this->call('Renew', $request, LockAcquiringException::class);
+        try {
+            [$response, $sent] = $this->call('Renew', $request, LockAcquiringException::class);
+        } catch (LockAcquiringException $error) {
+            // Restore the expiry that Symfony cleared: a failed renewal leaves the lease unchanged.
+            $key->reduceLifetime(($key->getState(self::class)['expiry'] ?? 0.0) - microtime(true));
+            throw $error;
+        }
         if (!isset($response['renewed'])) {
-            $key->removeState(self::class);
+            self::markNotHeld($key);
             throw new LockConflictedException('The lock is no longer held.');
         }
-        $key->reduceLifetime(self::remainingValidity($response['renewed'], $sent));
+        self::storeLease($key, $key->getState(self::class), self::remainingValidity($response['renewed'], $sent));
     }
 
     public function delete(Key $key): void
@@ -83,8 +102,10 @@ final class RedlockdStore implements PersistingStoreInterface
         if (!$key->hasState(self::class)) {
             return;
         }
+        // A release that fails may still take effect, so expire the key first.
+        $key->reduceLifetime(-1.0);
         $this->call('Release', fn (): array => ['lockId' => $this->lockId($key)], LockReleasingException::class);
-        $key->removeState(self::class);
+        self::markNotHeld($key);
     }
 
     public function exists(Key $key): bool
@@ -93,6 +114,9 @@ final class RedlockdStore implements PersistingStoreInterface
             return false;
         }
         [$response] = $this->call('Check', fn (): array => ['lockId' => $this->lockId($key)], LockAcquiringException::class);
+        if (!isset($response['held'])) {
+            $key->reduceLifetime(-1.0);
+        }
         return isset($response['held']);
     }
 
@@ -105,9 +129,27 @@ final class RedlockdStore implements PersistingStoreInterface
     private function lockId(Key $key): string
     {
         if (!$key->hasState(self::class)) {
+            self::markNotHeld($key);
             throw new LockConflictedException('The lock is not held.');
         }
         return $key->getState(self::class)['lockId'];
+    }
+
+    /**
+     * @param array{lockId: string, token: int} $lease
+     * @param float                             $validity the remaining validity in seconds
+     */
+    private static function storeLease(Key $key, array $lease, float $validity): void
+    {
+        $key->setState(self::class, ['expiry' => microtime(true) + $validity] + $lease);
+        $key->reduceLifetime($validity);
+    }
+
+    /** Removes the lease from the key, and makes `isExpired()` return true. */
+    private static function markNotHeld(Key $key): void
+    {
+        $key->removeState(self::class);
+        $key->reduceLifetime(-1.0);
     }
 
     /**

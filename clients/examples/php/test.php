@@ -2,15 +2,17 @@
 
 // Usage: php test.php REDLOCKD
 //
-// Calls the store as Symfony does, against a real proxy and real nodes.
+// Tests the store with the real symfony/lock, against a real proxy and real nodes.
 
 declare(strict_types=1);
 
+use Symfony\Component\Lock\Exception\InvalidArgumentException;
 use Symfony\Component\Lock\Exception\LockAcquiringException;
 use Symfony\Component\Lock\Exception\LockConflictedException;
 use Symfony\Component\Lock\Key;
 
 require __DIR__ . '/symfony.php';
+require __DIR__ . '/RedlockdLockFactory.php';
 require __DIR__ . '/RedlockdStore.php';
 
 function check(string $what, bool $holds): void
@@ -40,23 +42,32 @@ function test(string $url): void
     $address = stream_socket_get_name($gone, false);
     fclose($gone);
     $store = new RedlockdStore(["http://$address", $url], initialTtl: 5.0);
-    [$mine, $other] = [new Key('orders/42'), new Key('orders/42')];
-    $store->save($mine);
-    $left = $mine->getRemainingLifetime();
-    check("the lock is acquired at the second proxy if the first is down", $left > 0 && $left <= 5.0 && $store->exists($mine));
-    fails('a second acquire conflicts', LockConflictedException::class, fn () => $store->save($other));
-    $mine->resetLifetime();
-    $store->putOffExpiration($mine, 60.0);
+    $factory = new RedlockdLockFactory($store);
+    [$myKey, $otherKey] = [new Key('orders/42'), new Key('orders/42')];
+    [$mine, $other] = [$factory->createLockFromKey($myKey, 20.0), $factory->createLockFromKey($otherKey, 20.0)];
+    check('the lock is acquired at the second proxy if the first is down', $mine->acquire() && $mine->isAcquired());
+    check('the lifetime is at most the TTL', !$mine->isExpired() && $mine->getRemainingLifetime() <= 20.0);
+    check('a second acquire fails and counts as expired', !$other->acquire() && $other->isExpired());
+    $mine->refresh(60.0);
     check('a refresh extends the lease', $mine->getRemainingLifetime() > 30.0);
-    $store->save($mine);
-    check('saving a held key refreshes it', $store->exists($mine));
-    $token = $store->token($mine);
-    $store->delete($mine);
-    check('the lock is released', !$store->exists($mine));
-    $store->save($other);
-    check('the next holder has a higher token', $store->token($other) > $token);
-    fails('a released lock cannot be refreshed', LockConflictedException::class, fn () => $store->putOffExpiration($mine, 1.0));
-    fails('an invalid name is rejected', LockAcquiringException::class, fn () => $store->save(new Key('redlockd:x')));
+    fails('a refresh beyond the limit fails', LockAcquiringException::class, fn () => $mine->refresh(86400.0));
+    check('a failed refresh keeps the expiry', $mine->getRemainingLifetime() > 20.0 && $mine->getRemainingLifetime() <= 60.0);
+    check('acquiring a held lock again succeeds', $mine->acquire());
+    $token = $store->token($myKey);
+    $mine->release();
+    check('the lock is released', !$mine->isAcquired() && $mine->isExpired());
+    check('the next holder has a higher token', $other->acquire() && !$other->isExpired() && $store->token($otherKey) > $token);
+    fails('a released lock cannot be refreshed', LockConflictedException::class, fn () => $mine->refresh());
+    check('a released lock stays expired', $mine->isExpired());
+
+    [$late, $next] = [$factory->createLock('report', null), $factory->createLock('report')];
+    check('a blocking acquire succeeds once the lease expires', $late->acquire() && $next->acquire(true) && !$next->isExpired());
+    fails('a lost lock cannot be refreshed', LockConflictedException::class, fn () => $late->refresh(20.0));
+    check('a lost lock stays expired', $late->isExpired() && !$late->acquire() && $late->isExpired());
+
+    check('a lock outlives its object', $factory->createLock('unnamed')->acquire() && !$factory->createLock('unnamed')->acquire());
+    fails('an invalid name is an error, not a conflict', LockAcquiringException::class, fn () => $factory->createLock('redlockd:x')->acquire());
+    fails('an empty server list is rejected', InvalidArgumentException::class, fn () => new RedlockdStore([]));
 }
 
 $command = [$argv[1], 'dev', '--nodes', '3', '--listen', '127.0.0.1:0', '--metrics-listen', '127.0.0.1:0', '--nodes-timeout', '2s'];

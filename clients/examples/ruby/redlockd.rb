@@ -29,6 +29,8 @@ module Redlockd
   CALL_TIMEOUT = 2
   # How long to keep retrying while no proxy can serve a request, in seconds.
   RETRY_TIMEOUT = 10
+  # The longest wait of one request, in seconds. It is below the timeouts of common load balancers.
+  MAX_REQUEST_WAIT = 20
   MAX_RESPONSE_BYTES = 4 << 20
   FINAL_ERRORS = %w[invalid_argument unauthenticated permission_denied].freeze
   # A clock that keeps running while the host is suspended, if the system has one.
@@ -43,7 +45,7 @@ module Redlockd
     lease = Lease.new(proxies, ttl, *acquire(proxies, name, ttl, wait))
     begin
       result = yield lease if lease.valid?
-      raise Lost, "the lease of #{name.inspect} is lost" unless lease.valid?
+      raise Lost, "the lease of #{name.inspect} is lost" if lease.lost?
 
       result
     ensure
@@ -55,15 +57,25 @@ module Redlockd
     # The request ID is secret: anyone who knows it can take over the lock. A retry reuses it with a
     # higher attempt number, so that it is not blocked by its own earlier attempt.
     request = { name:, ttl: "#{ttl}s", owner: "#{Socket.gethostname}:#{Process.pid}", requestId: SecureRandom.base64(16), attempt: 0 }
-    deadline = now + wait
+    started = now
+    deadline = started + wait
+    sends_waited = true
     loop do
       response, sent = proxies.call("Acquire", deadline + RETRY_TIMEOUT, wait_deadline: deadline) do |remaining|
         request.merge!(wait: format("%.3fs", remaining), attempt: request[:attempt] + 1)
+        # `waited` keeps the queue position across the requests of a long wait.
+        sends_waited && request[:attempt] > 1 && remaining >= 0.001 ? request.merge(waited: format("%.3fs", now - started)) : request
       end
       return response["granted"], sent if response["granted"]
       raise Contended, "#{name.inspect} is held by #{response.dig("contended", "owner").inspect}" if now + 0.1 >= deadline
 
-      sleep 0.1
+      # Pause only if the proxy did not queue the request.
+      sleep 0.1 if now - sent < 1
+    rescue Refused => error
+      # Older proxies reject `waited` as an unknown field.
+      raise unless sends_waited && error.message.start_with?('"waited')
+
+      sends_waited = false
     end
   end
   private_class_method :acquire
@@ -79,21 +91,29 @@ module Redlockd
       @token = Integer(granted["fencingToken"])
       @lock_id = granted["lockId"]
       @deadline = expiry_of(granted, sent)
+      @pid = Process.pid
       @renewals = Thread.new { renew(sent) }
     end
 
     # Returns the remaining validity in seconds, less a margin for the holder to stop.
-    def valid_for = [@deadline - [@ttl / 20.0, 0.5].min - Redlockd.now, 0].max
+    def valid_for = @lost || @released ? 0 : [@deadline - [@ttl / 20.0, 0.5].min - Redlockd.now, 0].max
 
-    def valid?
-      # A loss is final: a late renewal does not revive the lease.
-      @lost ||= valid_for.zero?
-      !@lost
+    def valid? = !lost? && !@released
+
+    # Returns whether the lease ended before it was released. A late renewal does not revive it.
+    def lost?
+      @lost = true if !@released && valid_for.zero?
+      @lost == true
     end
 
-    # Releases the lock. Ignores errors, because an unreleased lease expires by itself.
+    # Releases the lock. Ignores errors, because an unreleased lease expires by itself. Does nothing
+    # in a forked child, whose parent is still inside its block.
     def release
+      return if @released || Process.pid != @pid
+
       @renewals.kill.join
+      @lost = lost?
+      @released = true
       @proxies.call("Release", @deadline) { { lockId: @lock_id } }
     rescue Error
       nil
@@ -131,7 +151,7 @@ module Redlockd
     # message for each attempt.
     def call(method, deadline, wait_deadline: 0, timeout: CALL_TIMEOUT)
       loop do
-        wait = [wait_deadline - Redlockd.now, 0].max
+        wait = (wait_deadline - Redlockd.now).clamp(0, MAX_REQUEST_WAIT)
         message = JSON.generate(yield(wait))
         sent = Redlockd.now
         return decode(post(@servers.first, "/redlock.v1.LockService/#{method}", message, wait + timeout)), sent

@@ -53,6 +53,37 @@ class RedlockdTest < Minitest::Test
     assert_equal %i[holder waiter], [order.pop, order.pop]
   end
 
+  def test_long_wait_is_split_into_several_requests
+    limit = replace_max_request_wait(0.3)
+    requests = 0
+    waiter = nil
+    lock(ttl: 60) do
+      waiter = Thread.new do
+        counter = TracePoint.new(:call) { |call| requests += 1 if call.method_id == :post }
+        counter.enable(target_thread: Thread.current) { lock(wait: 60, &:valid?) }
+      end
+      Timeout.timeout(30) { sleep 0.05 while requests < 4 && waiter.alive? }
+    end
+    assert waiter.value
+  ensure
+    replace_max_request_wait(limit)
+  end
+
+  # Returns the previous limit.
+  def replace_max_request_wait(seconds)
+    Redlockd.send(:remove_const, :MAX_REQUEST_WAIT).tap { Redlockd.const_set(:MAX_REQUEST_WAIT, seconds) }
+  end
+
+  def test_only_the_holder_ends_its_lease
+    lock do |held|
+      Process.wait(fork { exit!(held.release.nil?) })
+      assert_raises(Redlockd::Contended) { lock { flunk } }
+      held.release
+      refute held.valid?
+      assert lock(&:valid?)
+    end
+  end
+
   def test_lost_lease_block_error_and_invalid_name_are_raised
     assert_raises(Redlockd::Lost) do
       lock(ttl: 1) do |held|
