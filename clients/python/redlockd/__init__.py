@@ -7,7 +7,7 @@
 
 The module-level functions connect to the proxies in `REDLOCKD_SERVER` (default:
 http://127.0.0.1:50051). Create a `Client` to use other proxies. `redlockd.aio` provides the
-equivalent API for asyncio.
+equivalent API for asyncio, and `redlockd.testing` an in-memory service for tests.
 """
 
 from __future__ import annotations
@@ -27,11 +27,14 @@ __all__ = [
     "NotAllowed",
     "Options",
     "Unavailable",
+    "attach",
     "lead",
     "leader",
     "lock",
     "locked",
+    "try_lock",
 ]
 
 _client = Client.from_environment()
 lock, locked, lead, leader = _client.lock, _client.locked, _client.lead, _client.leader
+try_lock, attach = _client.try_lock, _client.attach

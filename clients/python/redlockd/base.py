@@ -6,10 +6,12 @@ import os
 from collections.abc import Sequence
 from typing import Callable, TypeVar
 
-from . import engine
+from .background import Task
+from .callbacks import OnRenewalError
 from .config import DEFAULT_SERVER, Address, Credentials, from_environment, parse
-from .engine import Engine
+from .engine import CLOSED, Engine, inherited
 from .errors import Invalid
+from .proxy import Proxy
 from .renewer import RenewalProcess
 
 Settings = tuple[list[Address], Credentials]
@@ -29,6 +31,7 @@ class BaseClient:
         token_file: str | None = None,
         server_name: str | None = None,
         renew_in: str = "thread",
+        on_renewal_error: OnRenewalError | None = None,
     ) -> None:
         """Creates a client without connecting.
 
@@ -37,24 +40,34 @@ class BaseClient:
         `host:port`.
 
         By default a thread renews the leases. A C extension that holds the GIL for longer than the
-        TTL blocks that thread. With `renew_in="process"`, a child process renews instead, and exits
-        with the program. Use this only if necessary, because a hung program then keeps its locks.
-        It is not available on Windows.
+        TTL blocks that thread. So does, under gevent, any code that does not yield. With
+        `renew_in="process"`, a child process renews instead, and exits with the program. Use this
+        only if necessary, because a hung program then keeps its locks. It is not available on
+        Windows, under uWSGI or in frozen programs.
+
+        `on_renewal_error(name, error)` is called on another thread after each failed renewal. The
+        client keeps retrying, so such a failure does not yet mean that the lease is lost.
         """
         settings = parse(servers), Credentials(ca_file, cert_file, key_file, token_file, server_name)
         self._settings: Callable[[], Settings] = lambda: settings
         if renew_in not in ("thread", "process"):
             raise Invalid(f"renew_in must be 'thread' or 'process', got {renew_in!r}")
         self._has_renewer = renew_in == "process"
-        self._engine: Engine | None = None
+        self._on_renewal_error = _checked_hook(on_renewal_error)
+        self._is_closed = False
+        #: A replacement for the network, which `testing` sets.
+        self._engine_factory: Callable[[], Engine] | None = None
+        # The key is a process ID. There is no mutex, because a forked child could inherit it locked.
+        self._engines: dict[int, Engine] = {}
 
     def __del__(self) -> None:
-        engine = getattr(self, "_engine", None)
-        if engine is not None:
-            engine.is_client_dropped = True
+        for running in list(getattr(self, "_engines", {}).values()):
+            running.is_client_dropped = True
 
     @classmethod
-    def from_environment(cls: type[S], renew_in: str = "thread") -> S:
+    def from_environment(
+        cls: type[S], renew_in: str = "thread", *, on_renewal_error: OnRenewalError | None = None
+    ) -> S:
         """Creates a client for the proxies in `REDLOCKD_SERVER`.
 
         `REDLOCKD_CA_FILE`, `REDLOCKD_CERT_FILE`, `REDLOCKD_KEY_FILE`, `REDLOCKD_TOKEN_FILE` and
@@ -62,12 +75,44 @@ class BaseClient:
         """
         client = cls(renew_in=renew_in)
         client._settings = lambda: from_environment(os.environ)
+        client._on_renewal_error = _checked_hook(on_renewal_error)
         return client
 
+    def _create_engine(self) -> Engine:
+        if self._engine_factory is not None:
+            return self._engine_factory()
+        addresses, credentials = self._settings()
+        return Engine(
+            lambda scheduler: [Proxy(address, credentials, scheduler) for address in addresses],
+            RenewalProcess(addresses, credentials) if self._has_renewer else None,
+            self._on_renewal_error,
+        )
+
     def _ensure_engine(self) -> Engine:
-        """Returns the engine. Starts a new one on first use, after a fork and after `close`."""
-        with engine.start_lock:
-            if self._engine is None or not self._engine.is_running:
-                settings = self._settings()
-                self._engine = Engine(*settings, RenewalProcess(*settings) if self._has_renewer else None)
-            return self._engine
+        """Returns this process's engine. Starts one on first use and after a fork."""
+        pid = os.getpid()
+        engine = self._engines.get(pid)
+        # An engine also closes at exit, after which other exit handlers may still need locks.
+        if not self._is_closed and (engine is None or engine.manager.is_closing):
+            for key, stale in self._engines.copy().items():
+                if key != pid:
+                    inherited.append(stale)
+                if stale.is_closed():
+                    self._engines.pop(key, None)
+            engine = self._engines.setdefault(pid, self._create_engine())
+        if self._is_closed or engine is None:
+            raise Invalid(f"{CLOSED}; create a new Client")
+        engine.start()
+        return engine
+
+    def _begin_close(self) -> Task[None] | None:
+        """Starts to close the client. Returns `None` if this process has never used it."""
+        self._is_closed = True
+        engine = self._engines.get(os.getpid())
+        return engine.close() if engine else None
+
+
+def _checked_hook(hook: OnRenewalError | None) -> OnRenewalError | None:
+    if hook is not None and not callable(hook):
+        raise Invalid(f"on_renewal_error must be a function that takes a lock name and an error, got {hook!r}")
+    return hook

@@ -1,49 +1,65 @@
-"""Runs `on_lost` callbacks one at a time on a dedicated thread, so they cannot delay renewals."""
+"""Runs the application's callbacks on dedicated threads, so that they cannot delay renewals."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import os
+import queue
 import threading
-from queue import SimpleQueue
-from typing import Callable
+from typing import Any, Callable
 
-from .errors import Lost
+from .errors import Error, Lost
 
 OnLost = Callable[[Lost], object]
+OnRenewalError = Callable[[str, Error], object]
 
 _log = logging.getLogger("redlockd")
 
 
-class _CallbackThread:
-    def __init__(self) -> None:
-        self._calls: SimpleQueue[tuple[OnLost, Lost]] = SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="redlockd-lost", daemon=True)
-        self._thread.start()
+class CallbackThread:
+    """A thread that runs callbacks one at a time. Calls beyond `capacity` are dropped."""
 
-    @property
-    def is_alive(self) -> bool:
-        return self._thread.is_alive()
+    def __init__(self, name: str, capacity: float) -> None:
+        self._name = name
+        self._capacity = capacity
+        # The key is a process ID, because a forked child inherits this object but not its thread.
+        self._queues: dict[int, queue.SimpleQueue[Any]] = {}
 
-    def put(self, on_lost: OnLost, lost: Lost) -> None:
-        self._calls.put((on_lost, lost))
+    def start(self) -> None:
+        """Starts the thread, unless this process already has it."""
+        pid = os.getpid()
+        if pid not in self._queues:
+            calls: queue.SimpleQueue[Any] = queue.SimpleQueue()
+            threading.Thread(target=self._run, args=(calls,), name=f"redlockd-{self._name}", daemon=True).start()
+            if self._queues.setdefault(pid, calls) is not calls:
+                calls.put(None)  # Another thread was faster.
 
-    def _run(self) -> None:
-        while True:
-            on_lost, lost = self._calls.get()
+    def put(self, callback: Callable[..., object], *arguments: object) -> None:
+        """Queues a call without blocking."""
+        with contextlib.suppress(RuntimeError):  # No thread can start while the interpreter exits.
+            self.start()
+            calls = self._queues[os.getpid()]
+            if calls.qsize() < self._capacity:
+                calls.put((callback, arguments))
+
+    def _run(self, calls: queue.SimpleQueue[Any]) -> None:
+        while call := calls.get():
             try:
-                on_lost(lost)
-            except Exception:
-                _log.exception("the on_lost callback raised an exception")
+                call[0](*call[1])
+            except (Exception, SystemExit):
+                _log.exception("the %s callback raised an exception", self._name)
+            del call
 
 
-_callback_thread: _CallbackThread | None = None
+# There are two threads, so that a blocked log handler cannot delay a loss signal.
+loss_thread = CallbackThread("on_lost", float("inf"))
+_report_thread = CallbackThread("on_renewal_error", 1_000)
 
 
-def on_callback_thread(on_lost: OnLost) -> Callable[[Lost], None]:
-    """Wraps `on_lost` so that calling it only queues it for the callback thread."""
-    global _callback_thread
-    # A forked child inherits the object but not its thread.
-    if _callback_thread is None or not _callback_thread.is_alive:
-        _callback_thread = _CallbackThread()
-    thread = _callback_thread
-    return lambda lost: thread.put(on_lost, lost)
+def report_renewal_error(hook: OnRenewalError | None, name: str, error: Error) -> None:
+    """Passes a failed renewal to the application's hook and to the log, without blocking."""
+    if hook is not None:
+        _report_thread.put(hook, name, error)
+    if _log.getEffectiveLevel() <= logging.INFO:
+        _report_thread.put(_log.info, "%s: failed to renew the lease, retrying: %s", name, error)

@@ -1,23 +1,25 @@
-"""The synchronous lock client, for single-threaded and multi-threaded programs."""
+"""The synchronous lock client. Its calls block the calling thread and use no event loop."""
 
 from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import math
 import threading
-from concurrent.futures import CancelledError
-from concurrent.futures import TimeoutError as FutureTimeoutError
+from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 
 from .base import BaseClient
-from .callbacks import OnLost, on_callback_thread
-from .engine import BaseLease
-from .errors import Error, Lost, Unavailable
-from .manager import RELEASE_UNCONFIRMED, RETRY_TIMEOUT
-from .options import LockRequest, Options
+from .base_lock import BaseLock, attach_request
+from .blocks import calling_block
+from .callbacks import OnLost
+from .coroutines import run_blocking
+from .decorators import Name, checked_result, reject_async_function, reject_generator_function, resolve_name
+from .engine import CLOSED
+from .errors import Contended, Error, Lost, Unavailable
+from .lease import BaseLease, is_failure
+from .options import Options, create_request
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -25,96 +27,107 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 
-_log = logging.getLogger("redlockd")
-
 
 class Lease(BaseLease):
-    """A lock held by this program. A background thread renews it until it is released."""
+    """A lock held by this program. A background thread renews it until it is released.
+
+    Dropping the last reference does not release the lock. `with lease:` releases it at the end of
+    the block.
+    """
 
     def release(self, *, failed: bool = False) -> None:
-        """Releases the lock. Later calls do nothing.
+        """Releases the lock. Any thread may call this. Later calls do nothing.
 
         Pass `failed=True` to free the lock immediately despite `at_most_every`.
 
         Raises `Lost` if the lease had already ended. Raises `Unavailable` if no proxy confirms the
-        release within 10 s; the lock then expires after its TTL.
+        release within 10 s; the client then keeps trying until the lease expires.
         """
-        if self._is_released:
+        sending = self._begin_release(failed)
+        if sending is None:
             return
-        self._is_released = True
-        try:
-            lost = self._engine.release(self._state, failed).result(RETRY_TIMEOUT)
-        except FutureTimeoutError:
-            raise Unavailable(RELEASE_UNCONFIRMED) from None
-        if lost:
-            raise lost
+        if self._engine.scheduler.is_current_thread:
+            # The garbage collector is closing a generator on the thread that must keep renewing.
+            self._engine.scheduler.spawn(sending)
+        else:
+            run_blocking(sending)
 
+    def downgrade(self) -> None:
+        """Converts the exclusive lock to a shared one, without letting a writer in between.
 
-def reject_coroutine_function(function: Callable[..., Any]) -> None:
-    """Raises `TypeError` for a coroutine function, whose body would run after the release."""
-    if inspect.iscoroutinefunction(function):
-        raise TypeError(f"{function.__qualname__} is a coroutine function; use redlockd.aio instead")
-
-
-class _ThreadLeases(threading.local):
-    """A per-thread stack of the leases acquired through one `Lock`."""
-
-    def __init__(self) -> None:
-        self.all: list[Lease] = []
-
-
-class Lock:
-    """A context manager for a lock. Reusable, and safe to share between threads."""
-
-    def __init__(self, client: Client, request: LockRequest, on_lost: OnLost | None) -> None:
-        self._client = client
-        self._request = request
-        self._on_lost = on_lost
-        self._leases = _ThreadLeases()
-
-    def acquire(self) -> Lease:
-        """Acquires the lock without a `with` block.
-
-        The lock is released by `Lease.release`, or when the lease is garbage collected.
+        Stop writing first, and do not resume if this raises `Unavailable`, because the downgrade
+        may still take effect. Raises `Lost` if the lease has ended, and `Invalid` with `shared`,
+        `subtree` or `at_most_every`.
         """
-        pending = self._client._ensure_engine().acquire(
-            Lease, self._request, self._on_lost and on_callback_thread(self._on_lost)
-        )
-        try:
-            return pending.result()
-        except CancelledError:
-            raise Unavailable("the client was closed") from None
-        except BaseException:
-            pending.cancel()
-            raise
-        finally:
-            # If a grant races with an interrupt, the traceback must not keep the lease alive.
-            del pending
+        self._engine.run(self._begin_downgrade())
 
     def __enter__(self) -> Lease:
-        lease = self.acquire()
-        self._leases.all.append(lease)
+        self._check_enterable()
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        failed = is_failure(error)
+        try:
+            self.release(failed=failed)
+        except Error as release_error:
+            self._handle_release_error(release_error, failed)
+
+
+class Lock(BaseLock[Lease]):
+    """A context manager for a lock. Reusable, and safe to share between threads."""
+
+    _lease_class = Lease
+
+    def acquire(self) -> Lease:
+        """Acquires the lock without a `with` block. Raises `Contended` if it stays held.
+
+        The lock is held until `release` is called on this object or on the lease, the client is
+        closed, or the program exits.
+        """
+        return self._remember(self._acquire(), threading.current_thread())
+
+    def try_acquire(self) -> Lease | None:
+        """Works like `acquire`, but returns `None` if the lock stays held. Other errors are raised."""
+        try:
+            return self.acquire()
+        except Contended:
+            return None
+
+    def release(self, *, failed: bool = False) -> None:
+        """Releases the lease that this thread last got from `acquire`. See `Lease.release`.
+
+        Raises `Invalid` if there is none, so that one thread never releases another's lease.
+        """
+        self._lease_of(threading.current_thread(), lambda thread: not thread.is_alive()).release(failed=failed)
+
+    def _acquire(self, lock_id: str | None = None) -> Lease:
+        thread = threading.current_thread()
+        engine, state = self._prepare(thread)
+        return self._create_lease(engine, state or engine.run(engine.acquire(self._request, thread, lock_id)), thread)
+
+    def __enter__(self) -> Lease:
+        block = calling_block()
+        lease = self._acquire()
+        self._blocks.enter(block, lease)
         return lease
 
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        lease = self._leases.all.pop()
-        try:
-            lease.release(failed=exc_type is not None)
-        except Lost:
-            if exc_type is None:
-                raise
-        except Error as release_error:
-            # Only log the error: the work either completed under the lock or raised its own.
-            _log.warning("%s: failed to release the lock: %s", lease.name, release_error)
+        ended = self._blocks.exit(calling_block())
+        for delayed in ended[1:]:
+            delayed._release_in_background()
+        if ended:
+            ended[0].__exit__(exc_type, error, traceback)
 
 
 class Client(BaseClient):
     """A synchronous, thread-safe lock client.
 
-    One instance is enough for a program. All its leases share one background thread and a small
-    connection pool.
+    One instance is enough for a program, and can be used after a fork. All its leases share one
+    background thread and a connection pool.
     """
 
     def lock(self, name: str, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Lock:
@@ -130,54 +143,100 @@ class Client(BaseClient):
         `lease.is_valid`, wait for `lease.lost`, or pass `on_lost`, which is called on another
         thread. A block that ends normally after losing its lease raises `Lost`.
         """
-        return Lock(self, LockRequest(name, **options), on_lost)
+        return Lock(self, create_request(name, options), on_lost)
 
-    def locked(self, name: str, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Callable[[F], F]:
-        """Returns a decorator that holds the lock during each call of a function."""
+    def try_lock(self, name: str, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Lease | None:
+        """Acquires the lock `name`, or returns `None` if it is held. Other errors are raised.
+
+        Release the lease with `with lease:` or `lease.release()`.
+        """
+        return self.lock(name, on_lost=on_lost, **options).try_acquire()
+
+    def attach(
+        self,
+        lock_id: str,
+        *,
+        ttl: float | timedelta = 10.0,
+        notice: float | timedelta | None = None,
+        at_most_for: float | timedelta | None = None,
+        on_lost: OnLost | None = None,
+    ) -> Lease:
+        """Takes over the lease whose ID `Lease.detach` returned. Raises `Lost` if it has ended."""
+        request = attach_request(lock_id, ttl=ttl, notice=notice, at_most_for=at_most_for)
+        return Lock(self, request, on_lost)._acquire(lock_id)
+
+    def locked(self, name: Name, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Callable[[F], F]:
+        """Returns a decorator that holds the lock during each call of a function.
+
+        `name` can be a function, which receives the call's arguments and returns the lock name. A
+        generator holds the lock from its first step until it finishes or is closed.
+        """
 
         def decorate(function: F) -> F:
-            reject_coroutine_function(function)
+            reject_async_function(function)
 
-            @functools.wraps(function)
             def call(*args: Any, **kwargs: Any) -> Any:
-                with self.lock(name, on_lost=on_lost, **options):
-                    return function(*args, **kwargs)
+                with self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options):
+                    return checked_result(function, function(*args, **kwargs))
 
-            return cast(F, call)
+            def generate(*args: Any, **kwargs: Any) -> Any:
+                with self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options):
+                    return (yield from function(*args, **kwargs))
+
+            return cast(F, functools.wraps(function)(generate if inspect.isgeneratorfunction(function) else call))
 
         return decorate
 
     def lead(
-        self, name: str, work: Callable[[Lease], R], *, on_lost: OnLost | None = None, **options: Unpack[Options]
+        self,
+        name: str,
+        work: Callable[[Lease], R],
+        *,
+        repeat: bool = False,
+        on_lost: OnLost | None = None,
+        **options: Unpack[Options],
     ) -> R:
         """Waits to become the leader, then runs `work` while holding the lock `name`.
 
         `work` must return when its lease is lost. It runs again once this process regains the lock.
-        If `work` finishes while the lease is valid, its result is returned. Exceptions from `work`
-        propagate.
+        If `work` finishes while the lease is valid, the lock is released and the result is
+        returned, or with `repeat=True` the process competes again. Exceptions from `work`
+        propagate. Closing the client ends the call with `Unavailable`.
         """
+        reject_async_function(work)
+        reject_generator_function(work)
         options.setdefault("wait", math.inf)
         while True:
+            lease = self.lock(name, on_lost=on_lost, **options)._acquire()
             error: Lost | None = None
             try:
-                with self.lock(name, on_lost=on_lost, **options) as lease:
+                with lease:
                     try:
-                        return work(lease)
+                        result = checked_result(work, work(lease))
                     except Lost as work_error:
                         error = work_error
                         raise
+                if not repeat:
+                    return result
             except Lost as lost:
                 if lost is error:
                     raise
+            if lease._engine.is_closed():
+                raise Unavailable(CLOSED)
 
     def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""
-        return self._ensure_engine().leader(name).result()
+        engine = self._ensure_engine()
+        return engine.run(engine.manager.leader(name))
 
     def close(self) -> None:
-        """Releases all leases and stops the background thread. Also happens at program exit."""
-        if self._engine is not None:
-            self._engine.shutdown()
+        """Ends all leases and calls. Later calls raise `Invalid`.
+
+        Each lease that is still held first gets its loss signal. It is released when its holder
+        releases it, or after its `notice` time.
+        """
+        if closing := self._begin_close():
+            closing.future.result()
 
     def __enter__(self) -> Client:
         return self

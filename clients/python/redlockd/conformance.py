@@ -18,7 +18,7 @@ from .errors import Contended, Error, Invalid, Lost, NotAllowed
 
 Command = dict[str, Any]
 
-_DURATION_OPTIONS = ("ttl", "wait", "at_most_every", "notice")
+_DURATION_OPTIONS = ("ttl", "wait", "at_most_every", "at_most_for", "notice")
 _PLAIN_OPTIONS = ("owner", "shared", "subtree", "slots", "reason")
 _ERROR_EVENTS = {Contended: "contended", NotAllowed: "not_allowed", Invalid: "invalid", Lost: "not_held"}
 
@@ -29,7 +29,9 @@ class ConformanceDriver:
     def __init__(self) -> None:
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._leases: dict[int, aio.Lease] = {}
-        self._releases: dict[int, asyncio.Future[bool]] = {}
+        #: The leases whose loss is still to be reported.
+        self._watched: dict[int, aio.Lease] = {}
+        self._client = aio.Client.from_environment()
         self._input_closed = False
 
     async def run(self) -> None:
@@ -38,60 +40,99 @@ class ConformanceDriver:
         threading.Thread(target=_read, args=(asyncio.get_running_loop(), commands), daemon=True).start()
         tasks = []
         while (command := await commands.get()) is not None:
-            tasks.append(asyncio.create_task(getattr(self, command["do"])(command)))
+            tasks.append(asyncio.create_task(self._execute(command)))
             if command["do"] in ("lock", "lead"):
                 self._tasks[command["id"]] = tasks[-1]
         self._input_closed = True
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.gather(*(lease.release() for lease in self._leases.values()), return_exceptions=True)
+        await self._client.close()
+
+    async def _execute(self, command: Command) -> None:
+        try:
+            await getattr(self, command["do"])(command)
+        except Error as error:
+            self._fail(command, error)
+        except asyncio.CancelledError:
+            self._emit(command, "cancelled")
 
     def _emit(self, command: Command, event: str, **more: Any) -> None:
         if not self._input_closed:
             print(json.dumps({"id": command["id"], "is": event, **more}), flush=True)
 
     def _fail(self, command: Command, error: Error) -> None:
-        more = {"owner": error.owner} if isinstance(error, Contended) else {}
+        more: dict[str, Any] = {}
+        if isinstance(error, Contended):
+            hold_left = None if error.hold_left is None else round(error.hold_left * 1_000)
+            more = {"owner": error.owner, "reason": error.reason, "hold_left": hold_left}
         self._emit(command, _ERROR_EVENTS.get(type(error), "unavailable"), detail=str(error), **more)
 
     async def lock(self, command: Command) -> None:
-        """Acquires a lock and holds it until it is lost or released."""
+        """Acquires a lock."""
+        lock = self._client.lock(command["name"], **self._lease_options(command))
+        self._hold(command, await (lock.try_acquire() if command.get("try") else lock.acquire()))
+
+    async def attach(self, command: Command) -> None:
+        """Takes over a detached lease."""
+        self._hold(command, await self._client.attach(command["lock_id"], **self._lease_options(command)))
+
+    def _lease_options(self, command: Command) -> dict[str, Any]:
         options = {name: command[name] / 1_000 for name in _DURATION_OPTIONS if name in command}
-        options.update({name: command[name] for name in _PLAIN_OPTIONS if name in command}, and_=command.get("and", []))
-        is_lost = False
-        try:
-            async with aio.lock(command["name"], **options) as lease:
-                release = self._releases[command["id"]] = asyncio.get_running_loop().create_future()
-                self._leases[command["id"]] = lease
-                self._emit(command, "held", token=lease.token, slot=lease.slot)
-                try:
-                    failed = await release
-                except asyncio.CancelledError:
-                    is_lost = not lease.is_valid
-                    if is_lost:
-                        # Report the loss now, because leaving the block waits for the release.
-                        left = round(lease.valid_for * 1_000)
-                        self._emit(command, "lost", detail=str(lease._state.loss), valid_for=left)
-                    raise
-                await lease.release(failed=failed)
-            self._emit(command, "released")
-        except Error as error:
-            if not is_lost:
-                self._fail(command, error)
-        except asyncio.CancelledError:
-            self._emit(command, "cancelled")
+        options.update({name: command[name] for name in _PLAIN_OPTIONS if name in command})
+        if "and" in command:
+            options["and_"] = command["and"]
+        loop = asyncio.get_running_loop()
+        options["on_lost"] = lambda _: loop.is_closed() or loop.call_soon_threadsafe(self._report_loss, command["id"])
+        return options
+
+    def _hold(self, command: Command, lease: aio.Lease | None) -> None:
+        if lease is None:
+            self._emit(command, "busy")
+            return
+        self._leases[command["id"]] = self._watched[command["id"]] = lease
+        self._emit(command, "held", token=lease.token, slot=lease.slot)
+
+    def _report_loss(self, number: int) -> None:
+        lease = self._watched.get(number)
+        if lease is not None and not lease.is_valid:
+            del self._watched[number]
+            self._emit({"id": number}, "lost", detail=str(lease._state.loss), valid_for=round(lease.valid_for * 1_000))
 
     async def release(self, command: Command) -> None:
         """Releases the lease that was acquired under the command's ID."""
-        release = self._releases.get(command["id"])
-        if release is None or release.done():
-            self._emit(command, "not_held", detail="the lease was already released or lost")
-        else:
-            release.set_result(command.get("failed", False))
+        self._report_loss(command["id"])
+        was_held = self._watched.pop(command["id"], None) is not None
+        if command["id"] in self._leases:
+            await self._leases[command["id"]].release(failed=command.get("failed", False))
+        self._emit(command, "released" if was_held else "not_held")
+
+    async def downgrade(self, command: Command) -> None:
+        """Converts an exclusive lease to a shared one."""
+        await self._leases[command["id"]].downgrade()
+        self._emit(command, "downgraded")
+
+    async def detach(self, command: Command) -> None:
+        """Stops renewing a lease and reports its lock ID."""
+        lock_id = self._leases[command["id"]].detach()
+        del self._watched[command["id"]]
+        self._emit(command, "detached", lock_id=lock_id)
+
+    async def close(self, command: Command) -> None:
+        """Closes the client."""
+        await self._client.close()
+        for number in list(self._watched):
+            self._report_loss(number)
+        self._emit(command, "closed")
 
     async def cancel(self, command: Command) -> None:
         """Cancels a `lock` or `lead` command."""
         self._tasks[command["id"]].cancel()
+        # The grant may have arrived first. Cancelling then releases it, as leaving a block would.
+        if lease := self._watched.pop(command["id"], None):
+            await lease.release(failed=True)
+            self._emit(command, "cancelled")
 
     async def valid(self, command: Command) -> None:
         """Reports the remaining validity of a lease."""
@@ -113,19 +154,11 @@ class ConformanceDriver:
             finally:
                 self._emit(command, "follows")
 
-        try:
-            await aio.lead(command["name"], work, ttl=command.get("ttl", 10_000) / 1_000)
-        except Error as error:
-            self._fail(command, error)
-        except asyncio.CancelledError:
-            self._emit(command, "cancelled")
+        await self._client.lead(command["name"], work, ttl=command.get("ttl", 10_000) / 1_000)
 
     async def leader(self, command: Command) -> None:
         """Reports the owner of a lock."""
-        try:
-            self._emit(command, "leader", owner=await aio.leader(command["name"]))
-        except Error as error:
-            self._fail(command, error)
+        self._emit(command, "leader", owner=await self._client.leader(command["name"]))
 
 
 def _read(loop: asyncio.AbstractEventLoop, commands: asyncio.Queue[Command | None]) -> None:

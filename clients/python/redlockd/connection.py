@@ -1,137 +1,146 @@
-"""A minimal asynchronous HTTP/1.1 connection that carries one request at a time.
+"""A minimal HTTP/1.1 connection that carries one request at a time.
 
-The standard library's `http.client` needs a thread for each waiting request. This implementation
-needs none, and can abandon a request without losing a response that is already in transit.
+Unlike `http.client`, it can stop waiting for a response and resume later on another thread, so
+that a cancelled request never loses a grant that is already in transit.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import os
 import socket
-from dataclasses import dataclass
+import ssl
 
 from . import clock
 from .config import Address, Credentials
+from .coroutines import Wait
+from .dialer import Dialer
+from .response import Response, parse_response
 
-MAX_RESPONSE_SIZE = 4 << 20
-_TOO_LONG = "the response is larger than 4 MiB"
-
-# Seconds to wait for one IP address of a host before also trying the next.
-_HAPPY_EYEBALLS_DELAY = 0.25
-
-
-class MalformedResponse(Exception):
-    """The response is not valid HTTP, is too large, or did not come from redlockd."""
-
-
-@dataclass(frozen=True)
-class Response:
-    """An HTTP response."""
-
-    status: int
-    content_type: str
-    body: bytes
+_READ_SIZE = 16 << 10
 
 
 class Connection:
-    """An open HTTP/1.1 connection to a proxy."""
+    """An open connection to a proxy. Only one coroutine may use it at a time."""
 
-    def __init__(self, address: Address, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._host = f"{address.host}:{address.port}" if ":" not in address.host else f"[{address.host}]:{address.port}"
-        if address.socket:
-            self._host = "localhost"
-        self._reader = reader
-        self._writer = writer
+    def __init__(self, address: Address, opened: socket.socket) -> None:
+        host = f"[{address.host}]" if ":" in address.host else address.host
+        self._host = "localhost" if address.socket else f"{host}:{address.port}"
+        self._socket = opened
+        self._pid = os.getpid()
+        self._received = b""
+        # TLS works on memory buffers, because `SSLSocket` cannot read after a half-close.
+        self._tls: ssl.SSLObject | None = None
+        self._tls_input, self._tls_output = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.idle_since = clock.now()
-        #: Whether the connection can carry another request.
-        self.is_open = True
-        self._is_half_closed = False
 
     @classmethod
-    async def open(cls, address: Address, credentials: Credentials) -> Connection:
+    async def open(cls, address: Address, credentials: Credentials, dialer: Dialer, deadline: float) -> Connection:
         """Opens a TCP, TLS or Unix socket connection."""
-        if address.socket:
-            return cls(address, *await asyncio.open_unix_connection(address.socket))
-        tls = credentials.tls() if address.is_encrypted else None
-        name = (credentials.server_name or address.host) if tls else None
-        streams = await asyncio.open_connection(
-            address.host, address.port, ssl=tls, server_hostname=name, happy_eyeballs_delay=_HAPPY_EYEBALLS_DELAY
-        )
-        return cls(address, *streams)
-
-    def is_reusable(self, idle_timeout: float) -> bool:
-        """Returns whether the connection is open and has been idle for less than `idle_timeout`.
-
-        Load balancers silently drop connections that stay idle for long.
-        """
-        is_closed = self._reader.at_eof() or self._writer.transport.is_closing()
-        return self.is_open and not is_closed and clock.now() - self.idle_since < idle_timeout
-
-    async def post(self, path: str, body: bytes, token: str | None) -> Response:
-        """Sends a POST request and reads the response."""
-        lines = [f"POST {path} HTTP/1.1", f"host: {self._host}", "content-type: application/json"]
-        lines += [f"content-length: {len(body)}"] + ([f"authorization: Bearer {token}"] if token else [])
-        self.is_open = False
-        self._writer.write("\r\n".join([*lines, "", ""]).encode("ascii") + body)
-        await self._writer.drain()
+        context = credentials.tls() if address.is_encrypted else None
+        connection = cls(address, await dialer.connect(deadline))
         try:
-            return await self._read()
-        except (ValueError, IndexError, asyncio.LimitOverrunError) as error:
-            raise MalformedResponse("malformed HTTP response") from error
-        finally:
-            self.idle_since = clock.now()
+            if context:
+                await connection._handshake(context, credentials.server_name or address.host, deadline)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
 
-    async def _read(self) -> Response:
-        status = 100
-        while status // 100 == 1:
-            head = (await self._reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
-            version, status = head[0].split(" ")[0], int(head[0].split(" ")[1])
-        fields: dict[str, str] = {}
-        for line in filter(None, head[1:]):
-            name, _, value = line.partition(":")
-            fields[name.lower()] = value.strip()
-        is_chunked = fields.get("transfer-encoding", "").lower() == "chunked"
-        has_end = is_chunked or "content-length" in fields
-        body = await (self._chunks() if is_chunked else self._body(fields.get("content-length")))
-        is_last = self._is_half_closed or version != "HTTP/1.1" or fields.get("connection", "").lower() == "close"
-        self.is_open = has_end and not is_last
-        return Response(status, fields.get("content-type", ""), body)
+    async def _handshake(self, context: ssl.SSLContext, name: str, deadline: float) -> None:
+        self._tls = context.wrap_bio(self._tls_input, self._tls_output, server_hostname=name)
+        while True:
+            try:
+                self._tls.do_handshake()
+                return await self._write(self._tls_output.read(), deadline)
+            except ssl.SSLWantReadError:
+                await self._write(self._tls_output.read(), deadline)
+            data = await self._read(deadline)
+            if data is None:
+                raise TimeoutError("the TLS handshake timed out")
+            if not data:
+                raise ConnectionError("the connection closed during the TLS handshake")
+            self._tls_input.write(data)
 
-    async def _body(self, length: str | None) -> bytes:
-        if length is not None:
-            if int(length) > MAX_RESPONSE_SIZE:
-                raise MalformedResponse(_TOO_LONG)
-            # `readexactly` rejects a negative length.
-            return await self._reader.readexactly(int(length))
-        body = b""
-        while chunk := await self._reader.read(1 << 16):
-            body += chunk
-            if len(body) > MAX_RESPONSE_SIZE:
-                raise MalformedResponse(_TOO_LONG)
-        return body
+    def is_open(self) -> bool:
+        """Returns whether an idle connection is still open. Load balancers close them at any time."""
+        try:
+            self._socket.recv(1)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
 
-    async def _chunks(self) -> bytes:
-        body = b""
-        while length := int((await self._reader.readuntil(b"\r\n")).split(b";")[0], 16):
-            if length < 0 or len(body) + length > MAX_RESPONSE_SIZE:
-                raise MalformedResponse(_TOO_LONG)
-            body += (await self._reader.readexactly(length + 2))[:-2]
-        while await self._reader.readuntil(b"\r\n") != b"\r\n":
+    async def send(self, method: str, body: bytes, token: str | None, deadline: float) -> None:
+        """Sends a POST request."""
+        authorization = f"authorization: Bearer {token}\r\n" if token else ""
+        head = (
+            f"POST /{method} HTTP/1.1\r\nhost: {self._host}\r\ncontent-type: application/json\r\n"
+            f"content-length: {len(body)}\r\n{authorization}\r\n"
+        )
+        data = head.encode("ascii") + body
+        self._received = b""
+        if self._tls:
+            self._tls.write(data)
+            data = self._tls_output.read()
+        await self._write(data, deadline)
+
+    async def receive(self, deadline: float) -> Response | None:
+        """Returns the response, or `None` at `deadline`. A later call continues to read it."""
+        while (data := await self._read(deadline)) is not None:
+            is_closed = not data
+            if self._tls and data:
+                data, is_closed = self._decrypt(self._tls, data)
+            self._received += data
+            if response := parse_response(self._received, is_closed):
+                self._received = b""
+                self.idle_since = clock.now()
+                return response
+            if is_closed:
+                raise ConnectionError("the connection closed before the response was complete")
+            if clock.now() >= deadline:
+                break
+        return None
+
+    def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> tuple[bytes, bool]:
+        """Returns the plaintext that `data` completes, and whether the peer has ended the stream."""
+        self._tls_input.write(data)
+        plaintext = b""
+        try:
+            while chunk := tls.read(_READ_SIZE):
+                plaintext += chunk
+        except ssl.SSLWantReadError:
+            return plaintext, False
+        except ssl.SSLZeroReturnError:
             pass
-        return body
+        return plaintext, True
+
+    async def _read(self, deadline: float) -> bytes | None:
+        """Returns the next bytes, no bytes at the end of the stream, or `None` at `deadline`."""
+        while await Wait(deadline, (self._socket,)):
+            try:
+                return self._socket.recv(_READ_SIZE)
+            except BlockingIOError:
+                continue
+        return None
+
+    async def _write(self, data: bytes, deadline: float) -> None:
+        while data:
+            try:
+                data = data[self._socket.send(data) :]
+            except BlockingIOError:
+                if not await Wait(deadline, (self._socket,), is_write=True):
+                    raise TimeoutError("the request timed out") from None
 
     def half_close(self) -> None:
         """Closes the sending side, which cancels the request. A response can still be read."""
-        self._is_half_closed = True
         self._shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
-        """Closes the connection, even if a forked child has a copy of the socket."""
-        self.is_open = False
+        """Closes the connection. In a forked child, closes only the child's copy of the socket."""
         self._shutdown(socket.SHUT_RDWR)
-        self._writer.transport.abort()
+        self._socket.close()
 
     def _shutdown(self, how: int) -> None:
-        with contextlib.suppress(OSError):  # The peer has already closed the connection.
-            self._writer.get_extra_info("socket").shutdown(how)
+        if self._pid == os.getpid():
+            with contextlib.suppress(OSError):  # The peer has already closed the connection.
+                self._socket.shutdown(how)

@@ -1,251 +1,295 @@
-"""The background thread that performs all network I/O for one client.
-
-The thread has its own event loop, so renewals continue while the application is busy.
-"""
+"""The leases that one client holds in one process: their renewal, and their end at close and exit."""
 
 from __future__ import annotations
 
-import asyncio
 import atexit
-import contextlib
+import logging
 import os
-import selectors
 import threading
 import weakref
 from collections.abc import Coroutine
-from concurrent.futures import Future
 from typing import Any, Callable, TypeVar
 
 from . import clock
-from .config import Address, Credentials
-from .errors import Lost
-from .manager import RETRY_TIMEOUT, LeaseManager
+from .acquisition import Acquisition
+from .background import Scheduler, Task
+from .callbacks import OnRenewalError, report_renewal_error
+from .coroutines import Cancelled, Wait, poll_until, run_blocking
+from .errors import Error, Lost, Unavailable
+from .failover import Failover
+from .manager import LeaseManager, call_timeout
 from .options import LockRequest
+from .proxy import Proxy
 from .renewer import RenewalProcess
 from .state import LeaseState
 
-# Seconds between wake-ups while leases are held. Bounds how late timers fire after the host resumes
-# from a suspend.
-_TICK_INTERVAL = 0.1
-
-C = TypeVar("C", bound="BaseLease")
 T = TypeVar("T")
 
+CLOSED = "the client was closed"
 
-class _LeaseClockLoop(asyncio.SelectorEventLoop):
-    """An event loop whose timers include the time for which the host was suspended."""
+# Seconds between wake-ups of the background thread with and without leases. The first bounds how
+# late timers fire after the host resumes from a suspend.
+_TICK_INTERVAL, _IDLE_TICK_INTERVAL = 0.1, 1.0
 
-    def __init__(self) -> None:
-        #: The loop's selector, which a forked child uses to find inherited sockets.
-        self.selector = selectors.DefaultSelector()
-        super().__init__(self.selector)
-        # Debug mode logs slow callbacks with their results, which contain secret lock IDs.
-        self.set_debug(False)
-        self._dns_cache: Any = {}
+# Seconds for which closing waits for abandon requests, and for releases.
+_ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
 
-    def time(self) -> float:
-        return clock.now()
-
-    async def getaddrinfo(self, host: Any, port: Any, **kwargs: Any) -> Any:
-        """Resolves a host, falling back to the last result so that leases survive DNS outages."""
-        try:
-            self._dns_cache[host, port] = await super().getaddrinfo(host, port, **kwargs)
-        except (OSError, RuntimeError):
-            if (host, port) not in self._dns_cache:
-                raise
-        return self._dns_cache[host, port]
+_log = logging.getLogger("redlockd")
 
 
 class Engine:
-    """Runs a `LeaseManager` on a dedicated thread and provides thread-safe access to it."""
+    """Keeps every lease until its holder releases it or has received the loss signal.
+
+    Any thread may call the public methods. An acquire only adds its lease to a dictionary, which
+    the background thread reads on its next tick, so a short-lived lease never involves that thread.
+    """
 
     def __init__(
-        self, addresses: list[Address], credentials: Credentials, renewer: RenewalProcess | None = None
+        self,
+        create_proxies: Callable[[Scheduler], list[Proxy]],
+        renewer: RenewalProcess | None = None,
+        on_renewal_error: OnRenewalError | None = None,
     ) -> None:
-        self.is_running = True
-        #: Whether the client was garbage collected. The thread then exits after its last lease.
+        self.pid = os.getpid()
+        self.scheduler = Scheduler(self._on_tick)
+        self.manager = LeaseManager(create_proxies(self.scheduler), self.scheduler)
+        #: The held leases, each with the fraction of its TTL after which this process renews it.
+        self.leases: dict[LeaseState, float] = {}
+        #: Whether the client was garbage collected. The engine then closes after its last lease.
         self.is_client_dropped = False
-        self._loop = _LeaseClockLoop()
-        self._thread = threading.Thread(target=self._run, args=(addresses, credentials), name="redlockd", daemon=True)
         self._renewer = renewer
-        self.manager: LeaseManager
-        #: Requests that callers are waiting for. Shutdown cancels them.
-        self._pending: weakref.WeakSet[Future[Any]] = weakref.WeakSet()
-        is_ready = threading.Event()
-        self._loop.call_soon(is_ready.set)
-        self._thread.start()
-        is_ready.wait()
-        _engines.add(self)
+        self._on_renewal_error = on_renewal_error
+        self._new_leases: dict[LeaseState, None] = {}
+        self._renewals: dict[LeaseState, Task[None]] = {}
+        #: The background calls that closing cancels.
+        self._requests: set[Task[Any]] = set()
+        self._lifecycle_lock = threading.RLock()
+        self._is_started = False
+        self._closing: Task[None] | None = None
 
-    def _run(self, addresses: list[Address], credentials: Credentials) -> None:
-        asyncio.set_event_loop(self._loop)
-        self.manager = LeaseManager(addresses, credentials, self._renewer)
-        if self._renewer:
-            self._loop.create_task(self._renewer.start())
-        self._tick()
-        self._loop.run_forever()
-        self._loop.close()
+    def start(self) -> None:
+        """Starts the background thread and the renewal process, unless they are running."""
+        if not self._is_started:
+            with self._lifecycle_lock:
+                if not self._is_started:
+                    if self._renewer:
+                        self._renewer.start()
+                    self.scheduler.wake()
+                    _engines.add(self)
+                    self._is_started = True
 
-    def _tick(self) -> None:
-        if self.is_client_dropped and not self.manager.leases:
-            self.is_running = False
-            self._loop.create_task(self.manager.shutdown(lambda state: False)).add_done_callback(
-                lambda _: self._loop.stop()
-            )
-            return
-        self._loop.call_later(_TICK_INTERVAL if self.manager.leases else 10 * _TICK_INTERVAL, self._tick)
-        if self._renewer:
-            self.manager.notify_all_losses()
+    def is_closed(self) -> bool:
+        """Returns whether the engine is closing, or belongs to the parent of this process."""
+        return self.manager.is_closing or self.pid != os.getpid()
 
-    def call_soon(self, function: Callable[..., object], *arguments: Any) -> None:
-        """Schedules a function call on the engine thread."""
-        self._loop.call_soon_threadsafe(function, *arguments)
+    # Running calls
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        return asyncio.run_coroutine_threadsafe(work, self._loop)
-
-    def _submit_cancellable(self, work: Coroutine[Any, Any, T]) -> Future[T]:
-        future = self._submit(work)
-        self._pending.add(future)
-        return future
-
-    def acquire(self, lease_class: type[C], request: LockRequest, on_lost: Callable[[Lost], None] | None) -> Future[C]:
-        """Acquires a lock for the calling thread. `on_lost` must not block the engine thread."""
-        holder = threading.current_thread()
-
-        async def acquire() -> C:
-            state = await self.manager.acquire(request)
-            state.holder, state.on_lost = holder, on_lost
-            self.manager.start_renewing(state)
-            return lease_class(self, state)
-
-        return self._submit_cancellable(acquire())
-
-    def release(self, state: LeaseState, failed: bool) -> Future[Lost | None]:
-        """Starts a release. The future yields the `Lost` error if the lease had been lost."""
-        if not self.is_running:
-            done: Future[Lost | None] = Future()
-            done.set_result(state.loss)
-            return done
-        return self._submit(self.manager.release(state, failed))
-
-    def release_dropped(self, state: LeaseState) -> None:
-        """Releases a lease that was garbage collected. May be called at any time."""
-        if self.is_running:
-            with contextlib.suppress(RuntimeError):  # The thread has exited and released all leases.
-                self.call_soon(lambda: self.manager.spawn(self.manager.release(state, False)))
-
-    def leader(self, name: str) -> Future[str | None]:
-        """Starts a request for the owner of a lock."""
-        return self._submit_cancellable(self.manager.leader(name))
-
-    def shutdown(self, skip_release: Callable[[LeaseState], bool] = lambda state: False) -> None:
-        """Releases all leases that `skip_release` does not select, and stops the thread."""
-        if not self.is_running:
-            return
-        self.is_running = False
-        for future in list(self._pending):
-            future.cancel()
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs a call on this thread. Raises `Unavailable` if the client is closed meanwhile."""
         try:
-            self._submit(self.manager.shutdown(skip_release)).result(RETRY_TIMEOUT)
-        finally:
-            self.call_soon(self._loop.stop)
-        self._thread.join(RETRY_TIMEOUT)
+            return run_blocking(work, self.is_closed)
+        except Cancelled:
+            raise Unavailable(CLOSED) from None
+
+    def submit(self, work: Coroutine[Any, Any, T]) -> Task[T]:
+        """Starts a call on the background thread. Closing the client cancels it."""
+        task = self.scheduler.spawn(work)
+        self._requests.add(task)
+        task.future.add_done_callback(lambda _: self._requests.discard(task))
+        if self.is_closed():
+            self.scheduler.cancel(task)
+        return task
+
+    # Starting and ending leases
+
+    async def acquire(self, request: LockRequest, holder: threading.Thread, lock_id: str | None = None) -> LeaseState:
+        """Acquires a lock, or attaches the lease `lock_id`, and arranges for its renewal."""
+        state = await (self.manager.attach(lock_id, request) if lock_id else Acquisition(self.manager, request).run())
+        state.holder = holder
+        try:
+            self.keep(state)
+            # Closing sets its flag before it reads the leases, so one of the two sees the other.
+            if self.is_closed():
+                raise Unavailable(CLOSED)
+        except BaseException:
+            self.release_in_background(state, failed=True)
+            raise
+        return state
+
+    def keep(self, state: LeaseState) -> None:
+        """Renews a lease until it is lost or `forget` is called."""
+        # With a renewal process, the background thread renews only if that process is late.
+        self.leases[state] = fraction = 1 / 2 if self._renewer and self._renewer.start_renewing(state) else 1 / 3
+        self._new_leases[state] = None
+        if state.next_event(fraction) < self.scheduler.next_tick:
+            self.scheduler.wake()
+
+    def forget(self, state: LeaseState) -> bool:
+        """Stops renewing a lease. Returns false if that had already happened."""
+        if self.pid != os.getpid() or self.leases.pop(state, None) is None:
+            return False
+        self._new_leases.pop(state, None)
         if self._renewer:
-            self._renewer.wait()
+            self._renewer.stop_renewing(state)
+        if renewal := self._renewals.get(state):
+            self.scheduler.end_sleep(renewal)
+        return True
 
-    def abandon(self) -> None:
-        """Disables the engine in a forked child, because the parent owns its leases and sockets.
+    def release(self, state: LeaseState, failed: bool) -> Coroutine[Any, Any, None] | None:
+        """Ends a lease. Returns the coroutine that sends the release, unless none is needed.
 
-        The child's copies of the sockets are replaced with /dev/null, so that a connection ends
-        when the parent closes it. The descriptor numbers stay in use because the loop's objects
-        still refer to them.
+        This method or the coroutine raises `Lost` if the lease had been lost.
         """
-        self.is_running = False
-        devnull = os.open(os.devnull, os.O_RDWR)
-        for key in list((self._loop.selector.get_map() or {}).values()):
-            os.dup2(devnull, key.fd, inheritable=False)
-        os.close(devnull)
-        for state in list(self.manager.leases):
-            # Replace the event: another thread may have held its lock at the time of the fork.
-            state.lost = threading.Event()
-            state.mark_lost("the lease belongs to the parent of this forked process")
-        _abandoned.append(self)
+        loss, expiry = state.loss, state.end
+        state.listeners.clear()
+        state.mark_lost("it was released")
+        if self.forget(state) and clock.now() < expiry:
+            hold_until = 0.0 if failed else state.min_hold_until
+            sending = self.manager.release(state.lock_id, self.manager.proxies[state.proxy], expiry, hold_until)
+            return _confirm_release(sending, state.name, loss)
+        if loss:
+            raise loss
+        return None
 
+    def release_in_background(self, state: LeaseState, failed: bool) -> None:
+        """Releases a lease without reporting the result. The lease expires if that fails."""
+        try:
+            sending = self.release(state, failed)
+        except Lost:
+            return
+        if sending:
+            self.scheduler.spawn(sending)
 
-class BaseLease:
-    """Base class of the public `Lease` types. Releases the lock when garbage collected."""
+    # Renewing
 
-    def __init__(self, engine: Engine, state: LeaseState) -> None:
-        self._engine = engine
-        self._state = state
-        self._is_released = False
+    def _on_tick(self) -> float | None:
+        for state in list(self._new_leases):
+            self._new_leases.pop(state, None)
+            self._renewals[state] = self.scheduler.spawn(self._maintain(state))
+        for proxy in self.manager.proxies:
+            proxy.close_idle()
+        if self._renewer:
+            self._renewer.flush()
+        if self.leases:
+            return _TICK_INTERVAL
+        if self.is_client_dropped:
+            self.close()
+        return None if self.is_closed() else _IDLE_TICK_INTERVAL
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.name!r} token={self.token}>"
+    async def _maintain(self, state: LeaseState) -> None:
+        """Renews a lease until it ends, and enforces `at_most_for`."""
+        try:
+            await self._renew(state)
+            # The holder may still release a lost lease, until it expires.
+            while state in self.leases and clock.now() < state.valid_until:
+                await Wait(state.valid_until)
+            if state in self.leases:
+                self.release_in_background(state, failed=False)
+        except Exception:
+            state.mark_lost("its renewal failed unexpectedly")
+            self.forget(state)
+            _log.exception("%s: failed to renew the lease", state.name)
+        finally:
+            del self._renewals[state]
 
-    def __del__(self) -> None:
-        if not self._is_released:
-            self._engine.release_dropped(self._state)
+    async def _renew(self, state: LeaseState) -> None:
+        proxies = self.manager.proxies
+        failover = Failover(proxies, proxies[state.proxy])
+        while (fraction := self.leases.get(state)) and state.loss is None:
+            due = state.next_event(fraction)
+            if clock.now() < due:
+                # A loss that the renewal process finds is visible only in shared memory.
+                await Wait(min(due, clock.now() + _TICK_INTERVAL) if self._renewer else due)
+                continue
+            if state.loss:
+                return
+            proxy = failover.next()
+            try:
+                await self.manager.renew_at(
+                    proxy, state, min(call_timeout(state.expiry_signal_at), state.lost_at - clock.now())
+                )
+                failover = Failover(proxies, proxy)
+            except Error as error:
+                state.last_error = str(error)
+                if state in self.leases:
+                    report_renewal_error(self._on_renewal_error, state.name, error.with_traceback(None))
+                delay = min(failover.record_failure(proxy, error), max((state.lost_at - clock.now()) / 4, 0.005))
+                await Wait(min(clock.now() + delay, state.lost_at))
 
-    @property
-    def name(self) -> str:
-        """The lock name, or the first name of a multi-key lease."""
-        return self._state.name
+    # Closing
 
-    @property
-    def token(self) -> int:
-        """The fencing token. Send it to the protected resource with every write.
+    def close(self, is_exit: bool = False) -> Task[None]:
+        """Signals the loss of every lease and starts to release them. Later calls do nothing.
 
-        The token is higher than that of every earlier holder, except holders that share the lock or
-        use another slot.
+        At exit, holders get no time to stop. The leases of running daemon threads are not released,
+        because their work continues until the process ends.
         """
-        return self._state.token
+        with self._lifecycle_lock:
+            if self._closing is None:
+                self.manager.is_closing = True
+                ending = [state for state in list(self.leases) if not (is_exit and _has_daemon_holder(state))]
+                for state in ending:
+                    state.mark_lost("the program is exiting" if is_exit else CLOSED)
+                self._closing = self.scheduler.spawn(self._close(ending, is_exit))
+            return self._closing
 
-    @property
-    def slot(self) -> int:
-        """The zero-based index of the slot that this lease holds. See the `slots` option."""
-        return self._state.slot
+    async def _close(self, ending: list[LeaseState], is_exit: bool) -> None:
+        started = clock.now()
+        for task in list(self._requests):
+            self.scheduler.cancel(task)
+        for state in sorted(ending, key=lambda state: state.notice):
+            if not is_exit:
+                await poll_until(lambda state=state: state not in self.leases, started + state.notice)  # type: ignore[misc]
+            self.release_in_background(state, failed=False)
+        await poll_until(lambda: not self.manager.acquires, started + _ABANDON_TIMEOUT)
+        await poll_until(lambda: not self.manager.releases, clock.now() + _RELEASE_TIMEOUT)
+        for proxy in self.manager.proxies:
+            proxy.close()
+        if self._renewer:
+            await self._renewer.stop()
 
-    @property
-    def is_valid(self) -> bool:
-        """Whether the lock is still held. Once false, this never becomes true again."""
-        return self._state.loss is None
+    def close_inherited(self) -> None:
+        """Signals the loss of the parent's leases in a forked child, and closes inherited files."""
+        for state in list(self.leases):
+            state.disown()
+        for proxy in self.manager.proxies:
+            proxy.close_inherited()
+        if self._renewer:
+            self._renewer.close_pipe()
 
-    @property
-    def valid_for(self) -> float:
-        """The seconds until the lease expires if no further renewal succeeds."""
-        return max(self._state.end - clock.now(), 0.0)
 
-    @property
-    def lost(self) -> threading.Event:
-        """An event that is set when the lease is lost or released.
+async def _confirm_release(sending: Coroutine[Any, Any, bool], name: str, loss: Lost | None) -> None:
+    try:
+        if not await sending and loss is None:
+            loss = Lost(name, "the nodes no longer stored it at the time of the release")
+    except Error:
+        if loss is None:
+            raise
+    if loss:
+        raise loss
 
-        If renewals fail, the event is set `notice` seconds before the lease expires.
-        """
-        return self._state.lost
+
+def _has_daemon_holder(state: LeaseState) -> bool:
+    return state.holder is not None and state.holder.daemon and state.holder.is_alive()
 
 
 _engines: weakref.WeakSet[Engine] = weakref.WeakSet()
-# Keeps inherited engines alive in a forked child. Their destructors would otherwise act on the
-# parent's resources.
-_abandoned: list[Engine] = []
-#: Held while an engine is being started.
-start_lock = threading.Lock()
+
+#: The engines of parent processes. They stay referenced, so that their finalizers never run here.
+inherited: list[Engine] = []
 
 
 def _after_fork() -> None:
-    global start_lock
-    start_lock = threading.Lock()
+    """Cleans up early after `os.fork`. A fork from C skips this and is detected by process ID."""
+    inherited.extend(_engines)
     for engine in list(_engines):
-        engine.abandon()
+        engine.close_inherited()
     _engines.clear()
 
 
 def _at_exit() -> None:
-    """Releases leases at exit, except those of running daemon threads, which expire instead."""
-    for engine in list(_engines):
-        engine.shutdown(lambda state: state.holder.daemon and state.holder.is_alive())
+    for closing in [engine.close(is_exit=True) for engine in list(_engines) if engine.pid == os.getpid()]:
+        closing.future.exception()
 
 
 if hasattr(os, "register_at_fork"):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 # Text from a server is truncated to this many characters to keep errors readable.
 _MAX_MESSAGE_LENGTH = 2_000
 
@@ -13,7 +15,9 @@ class Error(Exception):
 class Contended(Error):
     """Another client still held the lock when the wait ended."""
 
-    def __init__(self, name: str, owner: str = "", retry_after: float = 0.0) -> None:
+    def __init__(
+        self, name: str, owner: str = "", retry_after: float = 0.0, *, reason: str = "", hold_left: float | None = None
+    ) -> None:
         super().__init__(name, owner, retry_after)
         #: The contended lock. For a multi-key request, this is the name that was unavailable.
         self.name = name
@@ -21,9 +25,17 @@ class Contended(Error):
         self.owner = owner
         #: The seconds until the lock expires if its holder neither renews nor releases it.
         self.retry_after = retry_after
+        #: The holder's reason for a long or minimum hold, or an empty string.
+        self.reason = reason
+        #: The remaining seconds of a long or minimum hold, or `None` for a plain lease.
+        self.hold_left = hold_left
+        self._hold_end = None if hold_left is None else time.time() + hold_left
 
     def __str__(self) -> str:
-        return f"{sanitize(self.name)}: {self.owner or 'an unnamed client'} holds the lock"
+        text = f"{sanitize(self.name)}: {self.owner or 'an unnamed client'} holds the lock"
+        if self._hold_end is not None:
+            text += time.strftime(" until %Y-%m-%d %H:%M:%S UTC", time.gmtime(self._hold_end))
+        return f"{text} ({self.reason})" if self.reason else text
 
 
 class Lost(Error):
@@ -58,6 +70,9 @@ class NotAllowed(Error):
 
 class Invalid(Error, ValueError):
     """An argument or setting is invalid. Retrying the same request will fail again."""
+
+    #: The request field that a proxy rejected, if it named one.
+    _field = ""
 
 
 def sanitize(text: str) -> str:

@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+import functools
 import getpass
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, TypedDict
 
 from .errors import Invalid
-from .proxy import format_duration
+from .messages import Message, format_duration
 
 # Margin in seconds for corrections of the nodes' clocks.
 _CLOCK_STEP_MARGIN = 0.02
 
-# The longest wait in seconds that a proxy accepts. A longer wait takes several requests.
-_MAX_WAIT = 3_600.0
+_REQUIRED_DURATIONS = ("ttl", "wait")
+_DURATIONS = (*_REQUIRED_DURATIONS, "at_most_every", "at_most_for", "notice")
 
 
 class Options(TypedDict, total=False):
-    """Keyword arguments for acquiring a lock. All durations are in seconds.
+    """Keyword arguments for acquiring a lock. A duration is a number of seconds or a `timedelta`.
 
     - `ttl`: How long the lease lasts without a renewal, and so how soon the lock of a crashed
       program becomes free. Default: 10.
@@ -33,26 +35,32 @@ class Options(TypedDict, total=False):
     - `slots`: The number of clients that may hold the name at once. Default: 1.
     - `at_most_every`: Keep the lock unavailable for this long after the request, even if it is
       released earlier, unless the work fails.
+    - `at_most_for`: The maximum hold. The lease is reported as lost `notice` before this time has
+      passed since the grant, and is released when it has passed.
+    - `reentrant`: Let the thread or task that holds this lock with `reentrant=True` acquire it
+      again. The first acquire sets the lease's options, and the last release frees the lock.
     - `notice`: How long before expiry a lease that could not be renewed is reported as lost.
       Default: 5 % of the TTL, at most 0.5.
     - `reason`: A description of the work, shown to clients that inspect the lock.
     """
 
-    ttl: float
-    wait: float
+    ttl: float | timedelta
+    wait: float | timedelta
     owner: str | None
     shared: bool
     and_: Sequence[str]
     subtree: bool
     slots: int
-    at_most_every: float | None
-    notice: float | None
+    at_most_every: float | timedelta | None
+    at_most_for: float | timedelta | None
+    reentrant: bool
+    notice: float | timedelta | None
     reason: str
 
 
-@dataclass(frozen=True)
+@dataclass
 class LockRequest:
-    """A validated lock name with its `Options`."""
+    """A validated lock name with its `Options`. Durations are converted to seconds."""
 
     name: str
     ttl: float = 10.0
@@ -63,6 +71,8 @@ class LockRequest:
     subtree: bool = False
     slots: int = 1
     at_most_every: float | None = None
+    at_most_for: float | None = None
+    reentrant: bool = False
     notice: float | None = None
     reason: str = ""
 
@@ -73,11 +83,18 @@ class LockRequest:
             raise Invalid(f"and_ must be a list of names, got {self.and_!r}")
         if not isinstance(self.slots, int) or self.slots < 1:
             raise Invalid(f"slots must be an integer of at least 1, got {self.slots!r}")
-        for field in ("ttl", "wait", "at_most_every", "notice"):
+        for field in _DURATIONS:
             value = getattr(self, field)
+            if value is None and field not in _REQUIRED_DURATIONS:
+                continue
+            if isinstance(value, timedelta):
+                value = value.total_seconds()
+                setattr(self, field, value)
             is_number = isinstance(value, (int, float)) and value >= 0 and (value < float("inf") or field == "wait")
-            if not is_number and (value is not None or field in ("ttl", "wait")):
-                raise Invalid(f"{field} must be a non-negative number of seconds, got {value!r}")
+            if not is_number:
+                raise Invalid(f"{field} must be a non-negative number of seconds or a timedelta, got {value!r}")
+        if self.at_most_for == 0:
+            raise Invalid("at_most_for must be greater than 0; omit it to hold the lock without a limit")
         if self.at_most_every and (self.shared or self.and_ or self.subtree):
             # The proxy would grant the lock and reject only the release, leaving the lock held.
             raise Invalid("at_most_every requires an exclusive lock on one name; omit shared, and_ and subtree")
@@ -93,25 +110,24 @@ class LockRequest:
 
     @property
     def effective_notice(self) -> float:
-        """The `notice` option with its default applied, capped at half the TTL."""
-        return min(min(self.ttl / 20, 0.5) if self.notice is None else self.notice, self.ttl / 2)
+        """The `notice` option with its default applied, capped at half of `ttl` and `at_most_for`."""
+        limit = min(self.ttl, self.at_most_for or self.ttl) / 2
+        return min(min(self.ttl / 20, 0.5) if self.notice is None else self.notice, limit)
 
-    def message(self, request_id: str, attempt: int, wait: float) -> dict[str, Any]:
-        """Builds the JSON message for one Acquire attempt."""
-        message: dict[str, Any] = {
-            "name": self.name,
-            "ttl": format_duration(self.first_ttl),
-            "requestId": request_id,
-            "attempt": attempt,
-        }
-        message["owner"] = _default_owner() if self.owner is None else self.owner
-        if wait > 0:
-            message["wait"] = format_duration(min(wait, _MAX_WAIT))
+    def message(self, request_id: str) -> Message:
+        """Builds the fields that all Acquire attempts have in common."""
+        message: Message = {"name": self.name, "ttl": format_duration(self.first_ttl), "requestId": request_id}
+        message["owner"] = _default_owner(os.getpid()) if self.owner is None else self.owner
         if self.slots > 1:
             message["slots"] = self.slots
         optional = {"mode": self._mode, "moreNames": self.and_, "subtree": self.subtree, "reason": self.reason}
         message.update({field: value for field, value in optional.items() if value})
         return message
+
+    def long_hold_fields(self) -> Message:
+        """Returns the fields that replace `first_ttl` if it exceeds the proxy's maximum TTL."""
+        hold_for = format_duration(self.at_most_every or 0.0)
+        return {"mode": "LOCK_MODE_HOLD", "holdFor": hold_for, "ttl": format_duration(self.ttl)}
 
     @property
     def _mode(self) -> str | None:
@@ -121,12 +137,18 @@ class LockRequest:
         return "LOCK_MODE_ALL" if self.and_ or self.subtree or self.at_most_every is not None else None
 
 
-def _default_owner() -> str:
+def create_request(name: str, options: Mapping[str, Any]) -> LockRequest:
+    """Validates a lock name and its `Options`. Raises `TypeError` for an unknown option."""
+    return LockRequest(name, **options)
+
+
+@functools.lru_cache(maxsize=1)
+def _default_owner(pid: int) -> str:
     """Returns `user@host:pid`, cleaned and truncated to be a valid owner label."""
     try:
         user = getpass.getuser()
     except (ImportError, KeyError, OSError):
         # Containers often run under a user ID that has no name.
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
-    label = f"{user}@{socket.gethostname()}:{os.getpid()}"
+    label = f"{user}@{socket.gethostname()}:{pid}"
     return "".join(c for c in label if c.isprintable() and c != ";").encode()[:128].decode(errors="ignore")

@@ -2,224 +2,219 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
-from typing import Any, Callable
+from collections import deque
+from typing import Callable
 
 from . import clock
+from .background import Permits, Scheduler
 from .config import Address, Credentials
-from .connection import Connection, MalformedResponse, Response
-from .errors import Error, Invalid, NotAllowed, Unavailable, sanitize
-
-Message = dict[str, Any]
+from .connection import Connection
+from .dialer import Dialer
+from .errors import Error, Unavailable, sanitize
+from .messages import RELEASE, RENEW, Message, decode, parse_error
+from .response import MalformedResponse, Response
 
 #: Timeout in seconds for a call that does not wait for a lock. Also the interval between health
 #: checks while a call waits.
 CALL_TIMEOUT = 2.0
 
+#: Maximum number of requests that wait at a proxy, each on its own connection. Further requests
+#: poll.
+MAX_WAITERS = 256
+
+# Maximum number of background calls of one kind that are in flight without waiting for a lock.
 _MAX_CONCURRENT_CALLS = 32
 
-# Seconds for which an idle connection may be reused.
+_MAX_IDLE_CONNECTIONS = MAX_WAITERS + 2 * _MAX_CONCURRENT_CALLS
+
+# Seconds for which an idle connection is kept. Some load balancers drop older ones silently.
 _IDLE_TIMEOUT = 30.0
 
-# Upper bound in seconds for a duration in a response. No valid lease or wait is this long.
-_MAX_DURATION = 1e9
-
-# Seconds for which a proxy that failed to respond is tried last.
+# Seconds for which a proxy that failed is tried last.
 _AVOID_DURATION = 5.0
+
+# Seconds between a waiting call's checks for the result of a health check.
+_HEALTH_POLL_INTERVAL = 0.25
+
+_HEALTH = "grpc.health.v1.Health/Check"
+_CONNECTION_ERRORS = (OSError, UnicodeError, MalformedResponse)
+
+#: Receives a request that was sent but has no known result: its connection, or `None` if that broke.
+OnUnknownResult = Callable[["Proxy", "Connection | None"], None]
 
 
 class Proxy:
-    """The connection pool and health state of one proxy. Used only on the engine thread."""
+    """The connection pool and health state of one proxy.
 
-    def __init__(self, address: Address, credentials: Credentials) -> None:
+    Any thread may make calls. Shared state changes only through single atomic operations, so there
+    is no mutex that an interrupt could leave locked.
+    """
+
+    def __init__(self, address: Address, credentials: Credentials, scheduler: Scheduler) -> None:
         self._address = address
         self._credentials = credentials
-        # Separate concurrency limits, so that acquires cannot starve renewals and releases.
-        self.request_permits, self.lease_permits = (
-            asyncio.Semaphore(_MAX_CONCURRENT_CALLS),
-            asyncio.Semaphore(_MAX_CONCURRENT_CALLS),
-        )
-        self._idle: list[Connection] = []
-        self._health_check: asyncio.Task[bool] | None = None
-        self._last_response = self._last_failure = float("-inf")
+        self._scheduler = scheduler
+        self._dialer = Dialer(address)
+        # Separate limits, so that acquires cannot starve renewals and releases.
+        self._request_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
+        self._lease_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
+        self._connections: set[Connection] = set()
+        self._idle: deque[Connection] = deque()
+        self._is_closed = self._is_checking_health = False
+        self._last_response = self._last_success = self._last_failure = self._last_not_serving = float("-inf")
 
     def __str__(self) -> str:
         return sanitize(self._address.url)
 
     @property
     def is_avoided(self) -> bool:
-        """Whether the proxy recently failed to respond."""
+        """Whether the proxy recently failed to respond, or responded that it is unavailable."""
         return clock.now() - self._last_failure < _AVOID_DURATION
+
+    def invalid_response(self) -> Unavailable:
+        """Returns the error for a response whose fields cannot be read."""
+        return Unavailable(f"{self}: the response has missing or invalid fields")
 
     async def call(
         self,
-        permits: asyncio.Semaphore,
         method: str,
         message: Message,
         timeout: float,
-        on_late_response: Callable[[Message], None] | None = None,
+        on_unknown_result: OnUnknownResult | None = None,
+        has_alternative: Callable[[], bool] = bool,
     ) -> tuple[float, Message]:
         """Calls a method. Returns the time just before the request was sent, and the response.
 
-        The call is abandoned after `timeout` seconds, when a health check gets no response, or on
-        cancellation. A response that still arrives is passed to `on_late_response`.
+        The call ends after `timeout` seconds, on cancellation, or when a health check gets no
+        response. It also ends if the proxy is not serving and `has_alternative` returns true.
+        `on_unknown_result` must pass the connection that it receives to `receive_late`.
         """
         deadline = clock.now() + timeout
-        request = _InFlightCall(self, permits, method, message)
-        try:
-            while not await _wait_done(request.task, min(CALL_TIMEOUT, deadline - clock.now())):
-                if timeout <= CALL_TIMEOUT or clock.now() >= deadline or not await self._is_alive(request.task):
-                    self._last_failure = clock.now()
-                    raise Unavailable(f"{self}: the request timed out")
-            return request.sent, request.task.result()
-        except BaseException:
-            request.abandon(on_late_response)
-            raise
-
-    async def _is_alive(self, request: asyncio.Task[Message]) -> bool:
-        """Returns whether the proxy responds, or true if `request` completes first.
-
-        All waiting calls share one health check.
-        """
-        if clock.now() - self._last_response < CALL_TIMEOUT / 2:
-            return True
-        if self._health_check is None or self._health_check.done():
-            self._health_check = asyncio.create_task(self._check_health())
-        await asyncio.wait({self._health_check, request}, return_when=asyncio.FIRST_COMPLETED)
-        return request.done() or self._health_check.result()
-
-    async def _check_health(self) -> bool:
-        started = clock.now()
-        with contextlib.suppress(Error):  # An error response also proves that the proxy is alive.
-            await self.call(asyncio.Semaphore(), "grpc.health.v1.Health/Check", {}, CALL_TIMEOUT)
-        return self._last_response >= started
-
-    async def connect(self) -> Connection:
-        """Returns an idle connection, or opens a new one."""
-        while self._idle:
-            connection = self._idle.pop()
-            if connection.is_reusable(_IDLE_TIMEOUT):
-                return connection
-            connection.close()
-        return await Connection.open(self._address, self._credentials)
-
-    async def send(self, connection: Connection, method: str, message: Message) -> Message:
-        """Sends one request on a connection and returns the decoded response."""
         token = self._credentials.token()
-        body = json.dumps(message).encode()
-        response = await connection.post(f"/{method}", body, token)
-        return self._parse_response(response, [token, message.get("lockId"), message.get("requestId")])
-
-    def recycle(self, connection: Connection) -> None:
-        """Returns a connection to the pool, or closes it if it is unusable or the pool is full."""
-        if connection.is_reusable(_IDLE_TIMEOUT) and len(self._idle) < _MAX_CONCURRENT_CALLS:
-            self._idle.append(connection)
-        else:
-            connection.close()
-
-    def connection_error(self, error: Exception) -> Unavailable:
-        """Records a failed or broken connection and returns the error for the caller."""
-        self._last_failure = clock.now()
-        if isinstance(error, EOFError):
-            return Unavailable(f"{self}: the connection closed before the response was complete")
-        return Unavailable(f"{self}: {sanitize(str(error)) or type(error).__name__}")
-
-    def _parse_response(self, response: Response, secrets: list[str | None]) -> Message:
+        permits = None
+        if self._scheduler.is_current_thread and "wait" not in message and method != _HEALTH:
+            permits = self._lease_permits if method in (RENEW, RELEASE) else self._request_permits
+            if not await permits.acquire(deadline):
+                raise Unavailable(f"{self}: the request timed out behind other requests of this client")
+        connection = None
         try:
-            message = json.loads(response.body)
-        except (ValueError, RecursionError):
-            message = None
-        if not isinstance(message, dict) or (response.status != 200 and "code" not in message):
-            content_type = sanitize(response.content_type) or "no content type"
-            what = f"not a redlockd response (HTTP {response.status}, {content_type})"
-            raise MalformedResponse(f"{what}; check the address and any load balancer in front of the proxy")
+            connection = self._take_idle() or await self._connect(min(deadline, clock.now() + CALL_TIMEOUT))
+            sent = clock.now()
+            await connection.send(method, json.dumps(message).encode(), token, min(deadline, sent + CALL_TIMEOUT))
+            response = await connection.receive(min(deadline, sent + CALL_TIMEOUT))
+            response = response or await self._keep_waiting(connection, deadline, has_alternative)
+            result = decode(response)
+        except BaseException as error:
+            is_broken = isinstance(error, _CONNECTION_ERRORS)
+            if connection is not None:
+                if is_broken or on_unknown_result is None:
+                    self._discard(connection)
+                if on_unknown_result is not None:
+                    on_unknown_result(self, None if is_broken else connection)
+            if is_broken:
+                raise self._fail(sanitize(str(error)) or type(error).__name__) from None
+            raise
+        finally:
+            if permits is not None:
+                permits.release()
+        self._recycle(connection, response)
         self._last_response = clock.now()
-        self._last_failure = float("-inf")
-        if response.status == 200:
-            return message
-        raise _parse_error(message, [secret for secret in secrets if secret])
+        if response.status != 200:
+            if result["code"] == "unavailable":
+                self._last_failure = self._last_response
+            raise parse_error(result, message, token)
+        if method != _HEALTH:
+            self._last_success, self._last_failure = self._last_response, float("-inf")
+        return sent, result
+
+    async def receive_late(self, connection: Connection, deadline: float) -> Message | None:
+        """Reads the response to a cancelled request, if any, and closes its connection."""
+        try:
+            response = await connection.receive(deadline)
+            return decode(response) if response else None
+        except _CONNECTION_ERRORS:
+            return None
+        finally:
+            self._discard(connection)
+
+    async def _keep_waiting(
+        self, connection: Connection, deadline: float, has_alternative: Callable[[], bool]
+    ) -> Response:
+        """Waits for a response for as long as the proxy passes health checks."""
+        while (started := clock.now()) < deadline:
+            is_known_healthy = started - self._last_success < CALL_TIMEOUT / 2
+            if not is_known_healthy and not self._is_checking_health:
+                self._is_checking_health = True
+                self._scheduler.spawn(self._check_health())
+            next_check = min(started + CALL_TIMEOUT, deadline)
+            while clock.now() < next_check:
+                until = clock.now() + _HEALTH_POLL_INTERVAL if self._is_checking_health else next_check
+                if response := await connection.receive(min(until, next_check)):
+                    return response
+                if self._last_not_serving >= started and has_alternative():
+                    raise self._fail("the proxy is not serving: it has no quorum or is shutting down")
+            if not is_known_healthy and self._last_response < started:
+                break
+        raise self._fail("the request timed out")
+
+    async def _check_health(self) -> None:
+        """Sends the one health check that all waiting calls share."""
+        try:
+            with contextlib.suppress(Error):  # An error response also proves that the proxy is alive.
+                _, response = await self.call(_HEALTH, {}, CALL_TIMEOUT)
+                if response.get("status") == "NOT_SERVING":
+                    self._last_not_serving = self._last_failure = clock.now()
+                else:
+                    self._last_success = clock.now()
+        finally:
+            self._is_checking_health = False
+
+    def _fail(self, detail: str) -> Unavailable:
+        self._last_failure = clock.now()
+        return Unavailable(f"{self}: {detail}")
+
+    async def _connect(self, deadline: float) -> Connection:
+        connection = await Connection.open(self._address, self._credentials, self._dialer, deadline)
+        self._connections.add(connection)
+        return connection
+
+    def _take_idle(self) -> Connection | None:
+        """Returns the most recently used connection that is still open, if there is one."""
+        while True:
+            try:
+                connection = self._idle.pop()
+            except IndexError:
+                return None
+            if clock.now() - connection.idle_since < _IDLE_TIMEOUT and connection.is_open():
+                return connection
+            self._discard(connection)
+
+    def _recycle(self, connection: Connection, response: Response) -> None:
+        if response.keeps_alive and len(self._idle) < _MAX_IDLE_CONNECTIONS:
+            self._idle.append(connection)
+            if self._is_closed:
+                self.close_idle()
+        else:
+            self._discard(connection)
+
+    def _discard(self, connection: Connection) -> None:
+        self._connections.discard(connection)
+        connection.close()
+
+    def close_idle(self) -> None:
+        """Closes the connections that have been idle for too long, or all after `close`."""
+        with contextlib.suppress(IndexError):  # No idle connection is left.
+            while self._is_closed or clock.now() - self._idle[0].idle_since >= _IDLE_TIMEOUT:
+                self._discard(self._idle.popleft())
 
     def close(self) -> None:
-        """Closes all idle connections."""
-        while self._idle:
-            self._idle.pop().close()
+        """Closes the idle connections, and each other connection when its call ends."""
+        self._is_closed = True
+        self.close_idle()
 
-
-class _InFlightCall:
-    """A request that runs in its own task, so that cancelling the caller does not cancel it."""
-
-    def __init__(self, proxy: Proxy, permits: asyncio.Semaphore, method: str, message: Message) -> None:
-        self.sent = 0.0
-        self._connection: Connection | None = None
-        self.task = asyncio.create_task(self._run(proxy, permits, method, message))
-
-    async def _run(self, proxy: Proxy, permits: asyncio.Semaphore, method: str, message: Message) -> Message:
-        async with permits:
-            try:
-                self._connection = connection = await proxy.connect()
-                self.sent = clock.now()
-                try:
-                    return await proxy.send(connection, method, message)
-                finally:
-                    proxy.recycle(connection)
-            except (OSError, EOFError, UnicodeError, MalformedResponse) as error:
-                raise proxy.connection_error(error) from None
-
-    def abandon(self, on_late_response: Callable[[Message], None] | None) -> None:
-        """Half-closes the connection. A response already in transit goes to `on_late_response`."""
-        if self._connection is None or on_late_response is None:
-            self.task.cancel()
-        elif not self.task.done():
-            self._connection.half_close()
-            asyncio.get_running_loop().call_later(CALL_TIMEOUT, self.task.cancel)
-
-        def on_done(task: asyncio.Task[Message]) -> None:
-            if not task.cancelled() and task.exception() is None and on_late_response is not None:
-                on_late_response(task.result())
-
-        self.task.add_done_callback(on_done)
-
-
-async def _wait_done(task: asyncio.Task[Any], timeout: float) -> bool:
-    """Returns whether a task finishes in time. Unlike `wait_for`, this never loses a result."""
-    await asyncio.wait({task}, timeout=max(timeout, 0))
-    return task.done()
-
-
-def _parse_error(message: Message, secrets: list[str]) -> Error:
-    code, text = str(message["code"]), str(message.get("message", ""))
-    for secret in secrets:
-        text = text.replace(secret, "***")
-    text = sanitize(text) or sanitize(code)
-    if code in ("invalid_argument", "out_of_range"):
-        return Invalid(text)
-    if code in ("unauthenticated", "permission_denied"):
-        return NotAllowed(text)
-    return Unavailable(text, _retry_after(message))
-
-
-def _retry_after(message: Message) -> float | None:
-    details = message.get("details")
-    for detail in details if isinstance(details, list) else []:
-        try:
-            return parse_duration(detail["debug"]["retryDelay"])
-        except (KeyError, TypeError, ValueError):
-            continue
-    return None
-
-
-def parse_duration(duration: str | None) -> float:
-    """Converts a protobuf JSON duration such as "1.5s" to seconds. A missing value is 0."""
-    if duration is None:
-        return 0.0
-    length = float(duration[:-1])
-    if not duration.endswith("s") or not 0 <= length < _MAX_DURATION:
-        raise ValueError("invalid duration")
-    return length
-
-
-def format_duration(length: float) -> str:
-    """Formats seconds as a protobuf JSON duration."""
-    return f"{length:.6f}s"
+    def close_inherited(self) -> None:
+        """Closes a forked child's copies of the sockets, so that they end with the parent."""
+        for connection in list(self._connections):
+            connection.close()

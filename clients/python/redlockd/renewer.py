@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import mmap
+import os
 import subprocess
 import sys
 import tempfile
+import threading
 from collections import deque
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from . import clock
 from .config import Address, Credentials
+from .coroutines import poll_until
+from .errors import Invalid
 from .state import ROW_WIDTH, LeaseState
 
-# Maximum number of leases in shared memory. Further leases are renewed only by the engine thread.
+# Maximum number of leases in shared memory. Further leases are renewed only by the background thread.
 _MAX_ROWS = 16_384
 SHARED_MEMORY_SIZE = 8 * ROW_WIDTH * _MAX_ROWS
 
@@ -30,57 +34,102 @@ _BOOTSTRAP = (
     "import sys; sys.path.append(sys.argv[1]); from redlockd.renewer_main import serve; serve(int(sys.argv[2]))"
 )
 
+# Seconds to wait for the process to exit before killing it.
+_EXIT_TIMEOUT = 2.0
+
 
 class RenewalProcess:
-    """The renewal process. It exits when its standard input closes, so even if the parent dies."""
+    """The renewal process. It exits when its standard input closes or its parent dies."""
 
     def __init__(self, addresses: list[Address], credentials: Credentials) -> None:
-        with tempfile.TemporaryFile() as file:
-            file.truncate(SHARED_MEMORY_SIZE)
-            self._table = memoryview(mmap.mmap(file.fileno(), SHARED_MEMORY_SIZE)).cast("d")
-            command = [sys.executable, "-I", "-c", _BOOTSTRAP, str(Path(__file__).parent.parent), str(file.fileno())]
-            self._process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, pass_fds=[file.fileno()]
+        if getattr(sys, "frozen", False) or not sys.executable or "uwsgi" in Path(sys.executable).name:
+            raise Invalid(
+                f"renew_in='process' needs a Python interpreter, but sys.executable is {sys.executable!r}, "
+                "a frozen or embedding program; use renew_in='thread'"
             )
-        self._settings = {"addresses": [asdict(address) for address in addresses], "credentials": asdict(credentials)}
-        self._pipe: asyncio.WriteTransport | None = None
+        self._settings = {
+            "addresses": [asdict(address) for address in addresses],
+            "credentials": asdict(credentials),
+            "parent": os.getpid(),
+        }
+        self._lock = threading.RLock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._pipe: int | None = None
+        self._unsent = bytearray()
         self._free = deque(range(_MAX_ROWS))
         self._rows: dict[LeaseState, int] = {}
 
-    async def start(self) -> None:
-        """Opens a non-blocking pipe to the process and sends it the settings."""
-        loop = asyncio.get_running_loop()
-        self._pipe, _ = await loop.connect_write_pipe(asyncio.BaseProtocol, self._process.stdin)
+    def start(self) -> None:
+        """Starts the process and sends it the settings, unless that has already happened."""
+        if self._process is not None:
+            return
+        reader, writer = os.pipe()
+        try:
+            with tempfile.TemporaryFile() as file:
+                file.truncate(SHARED_MEMORY_SIZE)
+                self._table = memoryview(mmap.mmap(file.fileno(), SHARED_MEMORY_SIZE)).cast("d")
+                package = str(Path(__file__).parent.parent)
+                command = [sys.executable, "-I", "-c", _BOOTSTRAP, package, str(file.fileno())]
+                self._process = subprocess.Popen(
+                    command, stdin=reader, stdout=subprocess.DEVNULL, pass_fds=[file.fileno()]
+                )
+        except BaseException:
+            os.close(writer)
+            raise
+        finally:
+            os.close(reader)
+        os.set_blocking(writer, False)
+        self._pipe = writer
         self._send(self._settings)
 
     def start_renewing(self, state: LeaseState) -> bool:
         """Hands a lease to the process. Returns false if it is not running or no row is free."""
-        is_running = self._pipe is not None and not self._pipe.is_closing()
-        if not is_running or not self._free or self._table[self._free[0] * ROW_WIDTH] > 0:
-            return False
-        row = self._rows[state] = self._free.popleft()
-        state.move_to(self._table[row * ROW_WIDTH : (row + 1) * ROW_WIDTH])
-        request = {"name": state.name, "ttl": state.ttl, "notice": state.notice}
-        self._send({"row": row, "request": request, "lock_id": state.lock_id})
-        return True
+        with self._lock:
+            if self._pipe is None or not self._free or self._table[self._free[0] * ROW_WIDTH] > 0:
+                return False
+            row = self._rows[state] = self._free.popleft()
+            state.move_to(self._table[row * ROW_WIDTH : (row + 1) * ROW_WIDTH])
+            request = {"name": state.name, "ttl": state.ttl, "notice": state.notice}
+            holds = state.min_hold_until, state.max_hold_until
+            self._send({"row": row, "request": request, "lock_id": state.lock_id, "holds": holds})
+            return True
 
     def stop_renewing(self, state: LeaseState) -> None:
         """Makes the process stop renewing a lease."""
-        row = self._rows.pop(state, None)
-        if row is not None:
-            state.move_to([0.0] * ROW_WIDTH)
-            self._free.append(row)
-            self._send({"row": row})
-
-    def close(self) -> None:
-        """Closes the pipe, which makes the process exit."""
-        if self._pipe is not None:
-            self._pipe.close()
-
-    def wait(self) -> None:
-        """Waits for the process to exit."""
-        self._process.wait()
+        with self._lock:
+            row = self._rows.pop(state, None)
+            if row is not None:
+                state.move_to([0.0] * ROW_WIDTH)
+                self._free.append(row)
+                self._send({"row": row})
 
     def _send(self, message: dict[str, Any]) -> None:
-        if self._pipe is not None and not self._pipe.is_closing():
-            self._pipe.write(json.dumps(message).encode() + b"\n")
+        if self._pipe is not None:
+            self._unsent += json.dumps(message).encode() + b"\n"
+            self.flush()
+
+    def flush(self) -> None:
+        """Writes as much of the queued messages as the pipe accepts without blocking."""
+        with self._lock:
+            try:
+                if self._unsent and self._pipe is not None:
+                    del self._unsent[: os.write(self._pipe, bytes(self._unsent))]
+            except BlockingIOError:
+                pass
+            except OSError:  # The process has died, so the background thread renews instead.
+                self.close_pipe()
+
+    def close_pipe(self) -> None:
+        """Closes this process's end of the pipe."""
+        pipe, self._pipe = self._pipe, None
+        if pipe is not None:
+            os.close(pipe)
+
+    async def stop(self) -> None:
+        """Makes the process exit and waits for it."""
+        with self._lock:
+            self.close_pipe()
+        process = self._process
+        if process and not await poll_until(lambda: process.poll() is not None, clock.now() + _EXIT_TIMEOUT):
+            process.kill()
+            process.wait()

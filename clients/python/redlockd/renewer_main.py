@@ -8,11 +8,18 @@ import os
 import signal
 import sys
 
+from . import clock
 from .config import Address, Credentials
+from .coroutines import Wait
 from .engine import Engine
+from .messages import Message
 from .options import LockRequest
+from .proxy import Proxy
 from .renewer import ROW_FREE, SHARED_MEMORY_SIZE
 from .state import ROW_WIDTH, LeaseState
+
+# Seconds between checks that the parent is still running.
+_PARENT_CHECK_INTERVAL = 0.1
 
 
 def serve(memory: int) -> None:
@@ -22,22 +29,36 @@ def serve(memory: int) -> None:
     table = memoryview(mmap.mmap(memory, SHARED_MEMORY_SIZE)).cast("d")
     settings = json.loads(sys.stdin.readline())
     addresses = [Address(**address) for address in settings["addresses"]]
-    engine = Engine(addresses, Credentials(**settings["credentials"]))
+    credentials = Credentials(**settings["credentials"])
+    engine = Engine(lambda scheduler: [Proxy(address, credentials, scheduler) for address in addresses])
+    engine.start()
+    engine.scheduler.spawn(_exit_with(settings["parent"]))
     held: dict[int, LeaseState] = {}
 
-    def stop_renewing(row: int) -> None:
-        engine.manager.stop_renewing(held.pop(row))
-        table[row * ROW_WIDTH] = ROW_FREE
-
-    for line in sys.stdin:
-        message = json.loads(line)
+    async def apply(message: Message) -> None:
+        """Runs on the background thread, so that no renewal writes to a row after it is freed."""
         row = message["row"]
         if "request" in message:
-            state = LeaseState(LockRequest(**message["request"]), table[row * ROW_WIDTH : (row + 1) * ROW_WIDTH])
+            columns = table[row * ROW_WIDTH : (row + 1) * ROW_WIDTH]
+            state = held[row] = LeaseState(LockRequest(**message["request"]), columns, granted=clock.now())
             state.lock_id = message["lock_id"]
-            held[row] = state
-            engine.call_soon(engine.manager.start_renewing, state)
+            state.min_hold_until, state.max_hold_until = message["holds"]
+            engine.keep(state)
         else:
-            engine.call_soon(stop_renewing, row)
+            state = held.pop(row)
+            engine.forget(state)
+            state.move_to([0.0] * ROW_WIDTH)
+            table[row * ROW_WIDTH] = ROW_FREE
+
+    for line in sys.stdin:
+        if line.endswith("\n"):
+            engine.scheduler.spawn(apply(json.loads(line)))
     # The parent has exited. Do not release its leases: work that it started may still be running.
+    os._exit(0)
+
+
+async def _exit_with(parent: int) -> None:
+    """Exits when the parent dies, even if a child that it forked from C keeps the pipe open."""
+    while os.getppid() == parent:
+        await Wait(clock.now() + _PARENT_CHECK_INTERVAL)
     os._exit(0)

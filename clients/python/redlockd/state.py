@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
+import os
 import threading
 from typing import TYPE_CHECKING, Callable, Union
 
@@ -23,13 +26,13 @@ _REASONS = {NOT_HELD: "the nodes no longer store it", REVOKED: "an operator revo
 
 
 class LeaseState:
-    """The state of one lease. The renewing thread writes it, and any thread may read it.
+    """The state of one lease. Any thread may use it.
 
     There is no mutex, because a forked child could inherit it locked. Instead, `_losses` is
     append-only, and its first entry marks the lease as permanently lost.
     """
 
-    def __init__(self, request: LockRequest, row: Row) -> None:
+    def __init__(self, request: LockRequest, row: Row, granted: float) -> None:
         self.name = request.name
         self.ttl = request.ttl
         self.notice = request.effective_notice
@@ -37,23 +40,35 @@ class LeaseState:
         self.slot = 0
         #: The secret lock ID. Anyone who knows it can release the lock.
         self.lock_id = ""
+        self.has_min_hold = bool(request.at_most_every)
         #: The end of the `at_most_every` period, which applies if the work succeeds.
         self.min_hold_until = row[_RENEWED] + (request.at_most_every or 0.0)
+        #: The time at which `at_most_for` ends the lease.
+        self.max_hold_until = granted + (request.at_most_for or math.inf)
+        self.is_downgraded = False
         #: The error from the last failed renewal. A successful renewal clears it.
         self.last_error = ""
         #: Set when the lease is lost or released.
         self.lost = threading.Event()
-        #: Called once on the engine thread when the lease is lost.
-        self.on_lost: Callable[[Lost], None] | None = None
+        #: Functions that are called once, on any thread, when the lease is lost. They must not block.
+        self.listeners: dict[object, Callable[[Lost], None]] = {}
+        #: One key for each unreleased handle. Only a reentrant lock has several.
+        self.handles: set[object] = set()
         #: The thread that acquired the lease.
-        self.holder = threading.current_thread()
+        self.holder: threading.Thread | None = None
+        self._pid = os.getpid()
         self._row = row
         self._losses: list[Lost] = []
 
     @property
     def end(self) -> float:
-        """The time at which the lease expires."""
+        """The time at which the lease expires on the nodes."""
         return self._row[_END]
+
+    @property
+    def valid_until(self) -> float:
+        """The time at which the lease expires or reaches `at_most_for`."""
+        return min(self._row[_END], self.max_hold_until)
 
     @property
     def renewed(self) -> float:
@@ -66,33 +81,83 @@ class LeaseState:
         return int(self._row[_PROXY])
 
     @property
+    def expiry_signal_at(self) -> float:
+        """The time by which a renewal must succeed."""
+        return self._row[_END] - self.notice
+
+    @property
     def lost_at(self) -> float:
         """The time at which the lease is declared lost unless it is renewed."""
-        return self.end - self.notice
+        return self.valid_until - self.notice
+
+    def next_event(self, fraction: float) -> float:
+        """Returns when to renew, `fraction` of the TTL after the last renewal, or to signal the loss."""
+        # The proxy shortens renewals after an operator has lowered the maximum TTL.
+        delay = min(self.ttl * fraction, (self.expiry_signal_at - self.renewed) * 2 / 3)
+        return min(self.renewed + delay, self.lost_at)
 
     @property
     def loss(self) -> Lost | None:
-        """The `Lost` error, if any. Reading this detects expiry and losses reported by a proxy."""
-        if not self._losses and self._row[_LOST]:
-            self.mark_lost(_REASONS[self._row[_LOST]])
-        elif not self._losses and clock.now() >= self.lost_at:
-            self.mark_lost(f"no proxy renewed it in time{self.last_error and ': '}{self.last_error}")
+        """The `Lost` error, if any. Reading this also detects a loss."""
+        self.detect_loss()
         return self._losses[0] if self._losses else None
+
+    def raise_if_lost(self) -> None:
+        """Raises `Lost` if the lease has ended."""
+        if loss := self.loss:
+            raise loss
+
+    def detect_loss(self) -> None:
+        """Signals a loss that follows from a fork, a proxy's response or the time."""
+        if self._pid != os.getpid():
+            self.disown()
+        elif self._losses:
+            return
+        elif self._row[_LOST]:
+            self.mark_lost(_REASONS[self._row[_LOST]])
+        elif clock.now() >= self.lost_at:
+            if self.max_hold_until <= self.end:
+                self.mark_lost("it reached its at_most_for limit")
+            else:
+                self.mark_lost(f"no proxy renewed it in time{self.last_error and ': '}{self.last_error}")
 
     def extend(self, proxy: int, sent: float, end: float) -> None:
         """Records a successful renewal. Never shortens the lease or revives a lost one."""
         if self.loss is None:
-            self._row[_PROXY], self._row[_RENEWED], self._row[_END] = proxy, sent, max(self.end, end)
+            self._row[_END], self._row[_RENEWED], self._row[_PROXY] = max(self.end, end), sent, proxy
             self.last_error = ""
 
     def record_loss(self, end: float, reason: float) -> None:
         """Records that a proxy reported the lease as lost, with an expiry of at most `end`."""
-        self._row[_END], self._row[_LOST] = min(self.end, end), reason
+        self._row[_LOST], self._row[_END] = reason, min(self.end, end)
+        self.detect_loss()
 
     def mark_lost(self, detail: str) -> None:
-        """Marks the lease as permanently lost."""
-        self._losses.append(Lost(self.name, detail))
+        """Marks the lease as permanently lost and fires the loss signal."""
+        if not self._losses:
+            self._losses.append(Lost(self.name, detail))
         self.lost.set()
+        self._notify()
+
+    def add_listener(self, key: object, listener: Callable[[Lost], None]) -> None:
+        """Registers a listener. Calls it at once if the lease is already lost."""
+        self.listeners[key] = listener
+        if self._losses:
+            self._notify()
+
+    def _notify(self) -> None:
+        while self.listeners:
+            with contextlib.suppress(KeyError):  # Another thread took the last listener.
+                self.listeners.popitem()[1](self._losses[0])
+
+    def disown(self) -> None:
+        """Marks the lease as lost in a forked child, without calling the parent's listeners."""
+        self._pid = os.getpid()
+        # Replace the event: another thread may have held its lock at the time of the fork.
+        self.lost = threading.Event()
+        self.listeners.clear()
+        self.move_to([0.0] * ROW_WIDTH)
+        self.mark_lost("the lease belongs to the parent of this forked process")
 
     def move_to(self, row: Row) -> None:
         """Copies the state to another row and uses that row from now on."""

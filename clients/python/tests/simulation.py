@@ -1,67 +1,90 @@
-"""An event loop with a virtual clock, and in-memory connections to scripted proxies."""
+"""A scheduler with a virtual clock, and in-memory connections to scripted proxies."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-import selectors
-from collections.abc import Awaitable
-from typing import Any, Callable
+from typing import Any, Callable, Optional, TypeVar
 
-from redlockd.connection import Response
-from redlockd.proxy import Message
+from redlockd import clock
+from redlockd.background import Scheduler, Task
+from redlockd.coroutines import Wait
+from redlockd.messages import Message
+from redlockd.response import Response
+
+T = TypeVar("T")
+
+#: A delay in seconds and the response that follows it. `None` is a load balancer's 502 page.
+Reply = tuple[float, Optional[Message]]
 
 MAX_VIRTUAL_SECONDS = 1_000
 
 
-class VirtualClock(selectors.SelectSelector):
-    """A selector that advances the time to the next timer instead of blocking."""
+class VirtualScheduler(Scheduler):
+    """A scheduler without a thread, whose time advances only while all tasks are waiting."""
 
     now = 0.0
 
-    def select(self, timeout: float | None = None) -> list[Any]:
-        if timeout is None or self.now > MAX_VIRTUAL_SECONDS:
+    def wake(self) -> None:
+        pass
+
+    def _select(self, timeout: float) -> list[Any]:
+        if self.now > MAX_VIRTUAL_SECONDS:
             raise AssertionError(f"still waiting after {self.now} virtual seconds")
-        self.now += timeout
+        if not self._is_finished():
+            self.now += timeout
         return []
 
+    def finish(self, task: Task[T]) -> T:
+        """Runs all tasks until one has finished, and returns its result."""
+        self._is_finished = task.future.done
+        while not task.future.done():
+            self._run_once()
+        return task.future.result()
 
-class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop whose time starts at zero and advances only while all tasks are blocked."""
+    def advance(self, seconds: float) -> None:
+        async def sleep() -> None:
+            await Wait(self.now + seconds)
 
-    def __init__(self) -> None:
-        self._virtual = VirtualClock()
-        super().__init__(self._virtual)
+        self.finish(self.spawn(sleep()))
 
-    def time(self) -> float:
-        return self._virtual.now
-
-    def close(self) -> None:
-        while tasks := asyncio.all_tasks(self):
-            for task in tasks:
-                task.cancel()
-            self.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))
-        super().close()
+    def cancel_all(self) -> None:
+        while self._suspended or self._inbox:
+            while self._inbox:
+                action, task = self._inbox.popleft()
+                action(task)
+            for task in list(self._suspended.values()):
+                task.work.close()
+            self._suspended.clear()
+            for _, task in self._inbox:
+                task.work.close()
+            self._inbox.clear()
 
 
 class MemoryConnection:
     """A replacement for `connection.Connection` that passes one call to a handler."""
 
-    def __init__(self, handler: Callable[[str, Message], Awaitable[Message]]) -> None:
+    def __init__(self, handler: Callable[[str, Message], Reply]) -> None:
         self._handler = handler
         #: When the client closed its sending side, or None if it has not.
         self.shut_down_at: float | None = None
 
-    async def post(self, path: str, body: bytes, token: str | None) -> Response:
-        response = await self._handler(path.rpartition("/")[2], json.loads(body))
-        status = 503 if "code" in response else 200
-        return Response(status, "application/json", json.dumps(response).encode())
+    async def send(self, method: str, body: bytes, token: str | None, deadline: float) -> None:
+        delay, self._message = self._handler(method.rpartition("/")[2], json.loads(body))
+        self._arrival = clock.now() + delay
 
-    def is_reusable(self, idle_timeout: float) -> bool:
-        return False
+    async def receive(self, deadline: float) -> Response | None:
+        while clock.now() < min(self._arrival, deadline):
+            await Wait(min(self._arrival, deadline))
+        if clock.now() < self._arrival:
+            return None
+        if self._message is None:
+            return Response(502, "text/html", b"<html>", False)
+        return Response(
+            503 if "code" in self._message else 200, "application/json", json.dumps(self._message).encode(), False
+        )
 
     def half_close(self) -> None:
-        self.shut_down_at = asyncio.get_running_loop().time()
+        self.shut_down_at = clock.now()
 
     def close(self) -> None:
         pass

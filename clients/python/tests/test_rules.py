@@ -11,50 +11,17 @@ import traceback
 import unittest
 from unittest.mock import patch
 
-from mock_proxy import Mock, granted, lock_service, until
+from mock_case import BUSY, CONTENDED, UNAVAILABLE, MockTestCase, override
+from mock_proxy import granted, until
 
 import redlockd
 import redlockd.aio
 from redlockd import clock, manager, proxy
 
-UNAVAILABLE = 503, {"code": "unavailable", "message": "no quorum"}
-BUSY = 429, {"code": "resource_exhausted", "message": "too many"}
-CONTENDED = 200, {"contended": {"owner": "somebody", "retryAfter": "0.010s"}}
 LOCK_TYPE_FIELDS = {"mode", "moreNames", "subtree", "reason"}
-RENEWED = 200, {"renewed": {"validity": "3s"}}
 
 
-def override(**overrides):
-    """Returns a handler that overrides some methods. The last response in a list repeats."""
-
-    def handler(call, message):
-        response = overrides.get(call.lower())
-        if isinstance(response, list):
-            response = response.pop(0) if len(response) > 1 else response[0]
-        return (
-            lock_service(call, message) if response is None else response(message) if callable(response) else response
-        )
-
-    return handler
-
-
-class RuleTest(unittest.TestCase):
-    def start(self, handler=lock_service):
-        return self.enter(Mock(handler))
-
-    def client(self, *servers, kind=redlockd.Client):
-        client = kind([server.url for server in servers])
-        if kind is redlockd.Client:
-            self.addCleanup(client.close)
-        return client
-
-    def enter(self, context):
-        value = context.__enter__()
-        self.addCleanup(context.__exit__, None, None, None)
-        return value
-
-
-class LeaseExpiry(RuleTest):
+class LeaseExpiry(MockTestCase):
     def test_counts_from_before_the_request_and_only_a_renewal_extends_it(self):
         arrivals = []
 
@@ -81,7 +48,7 @@ class LeaseExpiry(RuleTest):
             self.assertGreater(lease.valid_for, 30)
 
 
-class LossSignal(RuleTest):
+class LossSignal(MockTestCase):
     def test_fires_before_expiry_and_is_final(self):
         renewals, losses = [UNAVAILABLE], []
         server = self.start(override(renew=renewals))
@@ -115,7 +82,7 @@ class LossSignal(RuleTest):
             with patch.object(clock, "now", lambda now=clock.now: now() + 1_000):
                 self.assertTrue(lease.lost.wait(20))
 
-    def test_expiry_is_detected_without_the_engine_thread(self):
+    def test_expiry_is_detected_without_the_background_thread(self):
         server = self.start()
         with contextlib.suppress(redlockd.Lost), self.client(server).lock("a", ttl=60) as lease:
             with patch.object(clock, "now", lambda now=clock.now: now() + 100):
@@ -123,7 +90,7 @@ class LossSignal(RuleTest):
             self.assertFalse(lease.is_valid, "a lost lease must stay lost")
 
 
-class AcquireRequests(RuleTest):
+class AcquireRequests(MockTestCase):
     def test_retries_keep_the_request_id_and_increment_the_attempt(self):
         first = self.start(override(acquire=[UNAVAILABLE, (0, b"HTTP/1.1 oops\r\n\r\n"), None]))
         second = self.start(override(acquire=BUSY))
@@ -174,14 +141,14 @@ class AcquireRequests(RuleTest):
         self.assertEqual(raised.exception.name, "b")
 
 
-class HungProxy(RuleTest):
+class HungProxy(MockTestCase):
     def test_acquire_fails_over(self):
         silent, other = self.start(lambda call, message: None), self.start()
         with self.client(silent, other).lock("a") as lease:
             self.assertTrue(lease.is_valid)
 
 
-class Release(RuleTest):
+class Release(MockTestCase):
     def test_starts_at_the_last_renewing_proxy_and_fails_over(self):
         first, second = self.start(override(renew=UNAVAILABLE)), self.start(override(release=UNAVAILABLE))
         with self.client(first, second).lock("a", ttl=3):
@@ -226,18 +193,19 @@ class Release(RuleTest):
         self.assertIn("keepFor", kept)
         self.assertNotIn("keepFor", failed)
 
-    def test_garbage_collection_releases_the_lease(self):
-        server, threads = self.start(), threading.active_count()
-        # No reference to the client is kept either.
-        lease = redlockd.Client(server.url).lock("a", ttl=1.5).acquire()
-        until("renewals", lambda: len(server.messages("Renew")) > 2)
-        self.assertTrue(lease.is_valid)
-        del lease
-        until("a release", lambda: server.messages("Release"))
-        until("the engine thread to exit", lambda: threading.active_count() <= threads)
+    def test_continues_in_the_background_after_its_timeout(self):
+        responses = [UNAVAILABLE]
+        server = self.start(override(release=responses))
+        with patch.object(manager, "RETRY_TIMEOUT", 0):
+            lease = self.client(server).lock("a", ttl=120).acquire()
+        with self.assertRaisesRegex(redlockd.Unavailable, "no proxy has confirmed"):
+            lease.release()
+        attempts = len(server.messages("Release"))
+        responses[0] = None
+        until("another attempt", lambda: len(server.messages("Release")) > attempts)
 
 
-class Cancellation(RuleTest):
+class Cancellation(MockTestCase):
     def cancel(self, server):
         async def main():
             async def hold():
@@ -254,7 +222,7 @@ class Cancellation(RuleTest):
         asyncio.run(main())
 
     def test_closes_its_connection(self):
-        server = self.start(override(acquire=lambda message: None))
+        server = self.start(override(acquire=lambda message: CONTENDED if "abandon" in message else None))
         # The connection must close at once, not when the call times out.
         with patch.object(proxy, "CALL_TIMEOUT", 60):
             self.cancel(server)
@@ -273,7 +241,7 @@ class Cancellation(RuleTest):
         until("a release", lambda: server.messages("Release"))
 
 
-class BlockedEventLoop(RuleTest):
+class BlockedEventLoop(MockTestCase):
     def test_renewals_continue(self):
         server = self.start()
 
@@ -286,7 +254,7 @@ class BlockedEventLoop(RuleTest):
         self.assertGreaterEqual(len(server.messages("Renew")), 2)
 
 
-class Secrets(RuleTest):
+class Secrets(MockTestCase):
     def test_never_appear_in_errors_or_logs(self):
         def echo(message):
             secrets = f"{message.get('lockId')} {message.get('requestId')} are wrong\x1b[2J\nno"

@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import asyncio
-import functools
+import threading
 import unittest
 from typing import Any
 from unittest.mock import patch
 
-from simulation import MemoryConnection, VirtualLoop
+from simulation import MemoryConnection, Reply, VirtualScheduler
 
-from redlockd import Unavailable, clock
+from redlockd import Contended, Invalid, Unavailable, clock, engine
+from redlockd.background import Task
 from redlockd.config import Address, Credentials, parse
 from redlockd.connection import Connection
-from redlockd.manager import LeaseManager
+from redlockd.messages import Message, parse_duration
 from redlockd.options import LockRequest
-from redlockd.proxy import Message
+from redlockd.proxy import Proxy
 from redlockd.state import LeaseState
-
-#: A delay in seconds, and the response that follows it.
-Reply = tuple[float, Message]
 
 GRANTED = {"granted": {"lockId": "rl1_secret", "fencingToken": "7", "validity": "3s"}}
 HANG: Reply = 3_600, {}
 NO_QUORUM: Reply = 0, {"code": "unavailable", "message": "no quorum"}
-DEFAULTS: dict[str, Reply] = {
+CONTENDED: Message = {"contended": {"owner": "other"}}
+DEFAULTS: dict[str, Reply | list[Reply]] = {
     "Acquire": (0, GRANTED),
     "Renew": (0, {"renewed": {"validity": "3s"}}),
     "Release": (0, {"outcome": "RELEASE_OUTCOME_RELEASED"}),
@@ -32,42 +30,57 @@ DEFAULTS: dict[str, Reply] = {
 }
 
 
-class Timing(unittest.TestCase):
+def rejected(field: str, problem: str = "the field is unknown") -> Reply:
+    return 0, {"code": "invalid_argument", "message": f"{field}: {problem}"}
+
+
+class TimingTestCase(unittest.TestCase):
+    """Two scripted proxies. A list of replies is used in order, and its last reply repeats."""
+
     def setUp(self) -> None:
-        self.loop = VirtualLoop()
-        asyncio.set_event_loop(self.loop)
-        patch.object(clock, "now", self.loop.time).start()
-        patch.object(Connection, "open", self.connect).start()
         self.addCleanup(patch.stopall)
-        self.addCleanup(asyncio.set_event_loop, None)
-        self.addCleanup(self.loop.close)
+        patch.object(engine, "Scheduler", VirtualScheduler).start()
+        patch.object(clock, "now", lambda: self.scheduler.now).start()
+        patch.object(Connection, "open", self.connect).start()
         self.first, self.second = dict(DEFAULTS), dict(DEFAULTS)
         self.calls: list[tuple[str, str, float, Message]] = []
         self.connections: list[MemoryConnection] = []
         self.loss_times: list[float] = []
-        self.manager = LeaseManager(parse("first,second"), Credentials(), None)
+        self.engine = engine.Engine(
+            lambda scheduler: [Proxy(address, Credentials(), scheduler) for address in parse("first,second")]
+        )
+        assert isinstance(self.engine.scheduler, VirtualScheduler)
+        self.scheduler: VirtualScheduler = self.engine.scheduler
+        self.advance = self.scheduler.advance
+        self.addCleanup(self.scheduler.cancel_all)
 
-    async def connect(self, address: Address, credentials: Credentials) -> MemoryConnection:
-        self.connections.append(MemoryConnection(functools.partial(self.respond, address.host)))
+    async def connect(self, address: Address, *unused: object) -> MemoryConnection:
+        self.connections.append(MemoryConnection(lambda method, message: self.respond(address.host, method, message)))
         return self.connections[-1]
 
-    async def respond(self, host: str, method: str, message: Message) -> Message:
-        self.calls.append((host, method, clock.now(), message))
-        delay, response = (self.first if host == "first" else self.second)[method]
-        return await asyncio.sleep(delay, response)
+    def respond(self, host: str, method: str, message: Message) -> Reply:
+        self.calls.append((host, method, round(clock.now(), 6), message))
+        reply = (self.first if host == "first" else self.second)[method]
+        if isinstance(reply, list):
+            return reply.pop(0) if len(reply) > 1 else reply[0]
+        return reply
 
     def times(self, host: str, method: str) -> list[float]:
         return [call[2] for call in self.calls if call[:2] == (host, method)]
 
+    def messages(self, method: str) -> list[Message]:
+        return [call[3] for call in self.calls if call[1] == method]
+
+    def start_acquire(self, **options: Any) -> Task[LeaseState]:
+        return self.engine.submit(self.engine.acquire(LockRequest("a", ttl=3, **options), threading.current_thread()))
+
     def acquire(self, **options: Any) -> LeaseState:
-        state = self.loop.run_until_complete(self.manager.acquire(LockRequest("a", ttl=3, **options)))
-        state.on_lost = lambda _: self.loss_times.append(clock.now())
-        self.loop.call_soon(self.manager.start_renewing, state)
+        state = self.scheduler.finish(self.start_acquire(**options))
+        state.add_listener(self, lambda _: self.loss_times.append(round(clock.now(), 6)))
         return state
 
-    def advance(self, seconds: float) -> None:
-        self.loop.run_until_complete(asyncio.sleep(seconds))
 
+class Timing(TimingTestCase):
     def test_renewal_starts_a_third_of_the_ttl_after_the_last_one_was_sent(self) -> None:
         self.first["Renew"] = 0.25, {"renewed": {"validity": "3s"}}
         self.acquire()
@@ -135,15 +148,155 @@ class Timing(unittest.TestCase):
         self.assertEqual(self.times("first", "Check"), [2, 4])
         self.assertEqual(self.times("second", "Acquire"), [])
 
+    def test_waiter_leaves_a_proxy_without_a_quorum(self) -> None:
+        self.first["Acquire"], self.first["Check"] = HANG, (0, {"status": "NOT_SERVING"})
+        self.acquire(wait=60)
+        self.assertEqual(self.times("second", "Acquire"), [2.25])
+
+    def test_every_call_avoids_a_proxy_that_responded_unavailable(self) -> None:
+        self.first["Acquire"] = NO_QUORUM
+        self.second["Get"] = 0, {"free": {}}
+        self.acquire()
+        self.acquire()
+        self.scheduler.finish(self.engine.submit(self.engine.manager.leader("a")))
+        self.assertEqual([call[0] for call in self.calls], ["first", "second", "second", "second"])
+
     def test_release_requests_the_remainder_of_at_most_every(self) -> None:
         state = self.acquire(at_most_every=20)
         self.advance(0.5)
-        self.loop.run_until_complete(self.manager.release(state, failed=False))
-        self.assertEqual(float(self.calls[-1][3]["keepFor"][:-1]), 19.5)
+        self.engine.release_in_background(state, failed=False)
+        self.advance(0.1)
+        self.assertEqual(self.messages("Release")[0]["keepFor"], "19.500000s")
 
-    def test_cancellation_shuts_the_connection_down_immediately(self) -> None:
-        self.first["Acquire"] = HANG
-        task = self.loop.create_task(self.manager.acquire(LockRequest("a", wait=60)))
-        self.loop.call_later(1, task.cancel)
+    def test_at_most_for_signals_and_then_releases(self) -> None:
+        state = self.acquire(at_most_for=5, notice=0.5)
+        self.advance(10)
+        self.assertEqual((self.loss_times, self.times("first", "Release")), ([4.5], [5]))
+        self.assertIn("at_most_for", str(state.loss))
+
+    def test_at_most_for_is_signalled_on_time_during_a_hung_renewal(self) -> None:
+        self.first["Renew"] = self.second["Renew"] = HANG
+        self.acquire(at_most_for=1.5, notice=0.25)
+        self.advance(10)
+        self.assertEqual((self.loss_times, len(self.messages("Release"))), ([1.25], 1))
+
+    def test_close_signals_and_releases_after_the_notice(self) -> None:
+        self.acquire(notice=1, at_most_every=20)
+        self.scheduler.finish(self.engine.close())
+        self.assertEqual((self.loss_times, self.times("first", "Release")), ([0], [1]))
+        self.assertEqual(self.messages("Release")[0]["keepFor"], "19.000000s")
+
+    def test_close_ends_when_the_holder_releases(self) -> None:
+        state = self.acquire(notice=1.5)
+        closing = self.engine.close()
+        self.advance(0.25)
+        self.engine.release_in_background(state, failed=False)
+        self.scheduler.finish(closing)
+        self.assertLess(clock.now(), 0.5)
+        self.assertEqual(len(self.messages("Release")), 1)
+
+
+class LongWaits(TimingTestCase):
+    def test_wait_is_sliced_without_pauses_at_one_proxy(self) -> None:
+        self.first["Acquire"] = [(20, CONTENDED), (20, CONTENDED), (5, CONTENDED)]
+        with self.assertRaises(Contended):
+            self.acquire(wait=45)
+        self.assertEqual(self.times("first", "Acquire"), [0, 20, 40])
+        requests = self.messages("Acquire")
+        slices = [
+            (each["attempt"], parse_duration(each["wait"]), parse_duration(each.get("waited"))) for each in requests
+        ]
+        self.assertEqual(slices, [(1, 20, 0), (2, 20, 20), (3, 5, 40)])
+        self.assertEqual(len({each["requestId"] for each in requests}), 1)
+
+    def test_waited_is_omitted_for_an_older_proxy(self) -> None:
+        self.first["Acquire"] = [(20, CONTENDED), rejected("waited"), (0, GRANTED)]
+        self.acquire(wait=60)
+        self.assertEqual(["waited" in each for each in self.messages("Acquire")], [False, True, False])
+        self.assertEqual(self.times("first", "Acquire"), [0, 20, 20])
+
+
+class LongHolds(TimingTestCase):
+    def test_rejected_ttl_is_repeated_as_a_hold(self) -> None:
+        self.first["Acquire"] = [rejected("ttl", "too long"), (0, GRANTED)]
+        state = self.acquire(at_most_every=3_024_000)
+        stretched, hold = self.messages("Acquire")
+        self.assertNotIn("holdFor", stretched)
+        self.assertEqual(
+            (hold["mode"], hold["holdFor"], hold["ttl"]), ("LOCK_MODE_HOLD", "3024000.000000s", "3.000000s")
+        )
+        self.advance(10)
+        self.engine.release_in_background(state, failed=False)
+        self.advance(0.1)
+        self.assertEqual(self.messages("Release")[0]["keepFor"], "3023990.000000s")
+
+    def test_older_proxy_gets_the_advice_to_upgrade(self) -> None:
+        for refusal in (rejected("holdFor"), rejected("mode", "the value must be one of LOCK_MODE_ALL")):
+            self.first["Acquire"] = [rejected("ttl", "too long"), refusal]
+            with self.assertRaisesRegex(Invalid, "ttl: too long; .*upgrade the proxies"):
+                self.acquire(at_most_every=3_600)
+
+    def test_other_errors_are_unchanged(self) -> None:
+        self.first["Acquire"] = [rejected("ttl", "too long"), rejected("hold_for", "above max_hold")]
+        with self.assertRaisesRegex(Invalid, "^hold_for: above max_hold$"):
+            self.acquire(at_most_every=1e7)
+        self.first["Acquire"] = rejected("ttl", "too long")
+        with self.assertRaisesRegex(Invalid, "^ttl: too long$"):
+            self.acquire()
+        self.assertEqual(len(self.messages("Acquire")), 3)
+
+
+class Cancellation(TimingTestCase):
+    def cancel_after_one_second(self, *replies: Reply) -> None:
+        self.first["Acquire"] = list(replies)
+        task = self.start_acquire(wait=60, shared=True, and_=["b"])
+        self.advance(1)
+        self.scheduler.cancel(task)
+
+    def test_silent_connection_is_half_closed_and_then_abandoned(self) -> None:
+        self.cancel_after_one_second(HANG, (0, GRANTED))
         self.advance(5)
-        self.assertEqual(self.connections[0].shut_down_at, 1)
+        self.assertEqual((self.connections[0].shut_down_at, self.times("first", "Acquire")), (1, [0, 2]))
+        cancelled, abandon = self.messages("Acquire")
+        del cancelled["wait"]
+        self.assertEqual(abandon, {**cancelled, "attempt": 2, "abandon": True})
+        self.assertEqual(len(self.messages("Release")), 1)
+
+    def test_response_makes_the_abandon_request_unnecessary(self) -> None:
+        self.cancel_after_one_second((1.5, GRANTED))
+        self.advance(5)
+        self.assertEqual((self.times("first", "Acquire"), self.times("first", "Release")), ([0], [1.5]))
+
+    def test_late_grant_of_an_older_proxy_is_released(self) -> None:
+        self.cancel_after_one_second((19, GRANTED), rejected("abandon"), (0, CONTENDED))
+        self.advance(30)
+        self.assertEqual(["abandon" in each for each in self.messages("Acquire")], [False, True, False])
+        self.assertEqual(self.times("first", "Release"), [19])
+
+    def test_close_sends_the_abandon_request_at_once(self) -> None:
+        self.cancel_after_one_second(HANG)
+        self.scheduler.finish(self.engine.close())
+        self.assertLess(self.times("first", "Acquire")[1], 1.1)
+        self.assertLess(clock.now(), 3.1)
+
+    def test_giving_up_abandons_attempts_with_unknown_results(self) -> None:
+        self.first["Acquire"], self.second["Acquire"] = [(0, None), (0, GRANTED)], (0, CONTENDED)
+        with self.assertRaises(Contended):
+            self.acquire()
+        self.advance(1)
+        sent = [(host, method, "abandon" in message) for host, method, _, message in self.calls]
+        self.assertEqual(
+            sent,
+            [
+                ("first", "Acquire", False),
+                ("second", "Acquire", False),
+                ("first", "Acquire", True),
+                ("first", "Release", False),
+            ],
+        )
+
+    def test_successful_acquire_is_never_abandoned(self) -> None:
+        self.first["Acquire"] = HANG
+        self.acquire()
+        self.advance(30)
+        self.assertEqual(len(self.messages("Acquire")), 2)

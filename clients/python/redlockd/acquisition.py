@@ -1,0 +1,187 @@
+"""One acquire: its attempts, its sliced wait, and the cleanup of attempts with unknown results."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+
+from . import clock
+from .connection import Connection
+from .coroutines import Wait, poll_until
+from .errors import Contended, Error, Invalid, Unavailable, sanitize
+from .failover import Failover, backoff
+from .manager import LeaseManager
+from .messages import ACQUIRE, FIELD_ERRORS, Message, format_duration, parse_duration, parse_expiry
+from .options import LockRequest
+from .proxy import CALL_TIMEOUT, MAX_WAITERS, Proxy
+from .state import LeaseState
+
+# Longest wait of one request in seconds. Load balancers commonly time out after 30 s or more.
+_MAX_WAIT_SLICE = 20.0
+
+# Seconds to wait for the response to a cancelled request before sending an abandon request.
+_ABANDON_DELAY = 1.0
+
+
+class Acquisition:
+    """The attempts that share one request ID."""
+
+    def __init__(self, manager: LeaseManager, request: LockRequest) -> None:
+        self._manager = manager
+        self._request = request
+        self._message = request.message(base64.b64encode(os.urandom(16)).decode())
+        self._attempt = 0
+        self._started = clock.now()
+        #: The time after which the latest attempt can no longer get a response.
+        self._response_deadline = 0.0
+        #: The proxy of each attempt that was sent but whose result is unknown.
+        self._unresolved: dict[int, Proxy] = {}
+        #: The cancelled attempts whose connections are still being read.
+        self._lingering: set[int] = set()
+        #: The error that rejected the stretched TTL, once this acquire has switched to a long hold.
+        self._ttl_error: Invalid | None = None
+
+    async def run(self) -> LeaseState:
+        """Acquires the lock. If this fails or is cancelled, no attempt leaves the lock held."""
+        self._manager.acquires.add(self)
+        try:
+            state = await self._acquire()
+        except BaseException:
+            # Never abandon earlier: the request would replace the lease of a later attempt.
+            if self._unresolved:
+                self._manager.scheduler.spawn(self._abandon())
+            else:
+                self._manager.acquires.discard(self)
+            raise
+        self._manager.acquires.discard(self)
+        return state
+
+    async def _acquire(self) -> LeaseState:
+        manager = self._manager
+        wait_deadline = self._started + self._request.wait
+        failover = Failover(manager.proxies)
+        early_refusals = 0
+        while True:
+            proxy, began = failover.next(), clock.now()
+            wait = min(max(wait_deadline - began, 0.0), _MAX_WAIT_SLICE) if len(manager.waiters) < MAX_WAITERS else 0.0
+            try:
+                outcome = await self._try_at(proxy, wait)
+            except Unavailable as error:
+                retry_at = clock.now() + failover.record_failure(proxy, error)
+                if retry_at >= wait_deadline + manager.retry_timeout:
+                    raise
+                await Wait(retry_at)
+                continue
+            if isinstance(outcome, LeaseState):
+                return outcome
+            if clock.now() >= wait_deadline:
+                raise outcome
+            failover = Failover(manager.proxies, proxy)
+            # The next slice of a wait follows at once, so that the caller keeps its queue position.
+            if not wait or clock.now() - began < min(wait / 2, 1.0):
+                early_refusals += 1
+                await Wait(min(clock.now() + backoff(early_refusals), wait_deadline))
+
+    async def _try_at(self, proxy: Proxy, wait: float) -> LeaseState | Contended:
+        fields: Message = {}
+        if wait:
+            fields["wait"] = format_duration(wait)
+            if self._attempt:
+                fields["waited"] = format_duration(clock.now() - self._started)
+            self._manager.waiters.add(self)
+        try:
+            sent, response = await self._send(proxy, fields, wait)
+        finally:
+            self._manager.waiters.discard(self)
+        try:
+            if "contended" in response:
+                return _parse_contended(response["contended"], self._request)
+            state = _parse_grant(response["granted"], self._request, sent, self._manager.proxies.index(proxy))
+        except FIELD_ERRORS:
+            self._manager.release_unwanted(proxy, response)
+            raise proxy.invalid_response() from None
+        if state.loss:
+            self._manager.release_unwanted(proxy, response)
+            raise Unavailable(f"{proxy}: the lease had expired, or was about to, when the grant arrived")
+        return state
+
+    async def _send(self, proxy: Proxy, fields: Message, wait: float) -> tuple[float, Message]:
+        """Sends an attempt, and repeats it in another form if the proxy rejects this one."""
+        while True:
+            self._attempt += 1
+            self._response_deadline = clock.now() + wait + CALL_TIMEOUT
+            message = {**self._message, "attempt": self._attempt, **fields}
+            try:
+                return await proxy.call(
+                    ACQUIRE, message, wait + CALL_TIMEOUT, self._on_unknown_result, self._has_healthy_proxy
+                )
+            except Invalid as error:
+                if error._field in ("waited", "abandon") and error._field in fields:
+                    del fields[error._field]  # An older proxy does not know the field.
+                elif error._field == "ttl" and not self._ttl_error and self._request.first_ttl > self._request.ttl:
+                    self._ttl_error = error
+                    self._message.update(self._request.long_hold_fields())
+                elif self._ttl_error and _is_unknown_hold(error):
+                    advice = "this at_most_every needs long holds; upgrade the proxies or choose a shorter period"
+                    raise Invalid(f"{self._ttl_error}; {advice}") from None
+                else:
+                    raise
+
+    def _has_healthy_proxy(self) -> bool:
+        return not all(proxy.is_avoided for proxy in self._manager.proxies)
+
+    def _on_unknown_result(self, proxy: Proxy, connection: Connection | None) -> None:
+        self._unresolved[self._attempt] = proxy
+        if connection is not None:
+            connection.half_close()
+            self._lingering.add(self._attempt)
+            deadline = max(self._response_deadline, clock.now() + CALL_TIMEOUT)
+            self._manager.scheduler.spawn(self._read_late(proxy, connection, self._attempt, deadline))
+
+    async def _read_late(self, proxy: Proxy, connection: Connection, attempt: int, deadline: float) -> None:
+        """Releases the lease that a cancelled attempt may still be granted."""
+        response = await proxy.receive_late(connection, deadline)
+        if response is not None:
+            self._manager.release_unwanted(proxy, response)
+            del self._unresolved[attempt]
+        self._lingering.discard(attempt)
+
+    async def _abandon(self) -> None:
+        """Withdraws unresolved attempts, because a load balancer may have hidden the disconnect."""
+        try:
+            await poll_until(lambda: not self._lingering or self._manager.is_closing, clock.now() + _ABANDON_DELAY)
+            # A hung proxy must not delay the requests to responsive ones.
+            for proxy in sorted(set(self._unresolved.values()), key=lambda proxy: proxy.is_avoided):
+                with contextlib.suppress(Error):  # A lease that remains expires after its TTL.
+                    _, response = await self._send(proxy, {"abandon": True}, 0.0)
+                    self._manager.release_unwanted(proxy, response)
+        finally:
+            self._manager.acquires.discard(self)
+
+
+def _is_unknown_hold(error: Invalid) -> bool:
+    """Returns whether an error comes from a proxy that has no long holds."""
+    # Such a proxy repeats the JSON name of the field, or lists the modes that it knows.
+    if error._field == "mode":
+        return "LOCK_MODE_HOLD" not in str(error)
+    return error._field == "holdFor" and "unknown" in str(error)
+
+
+def _parse_contended(other: Message, request: LockRequest) -> Contended:
+    return Contended(
+        str(other.get("name") or request.name),
+        sanitize(str(other.get("owner", ""))),
+        parse_duration(other.get("retryAfter")),
+        reason=sanitize(str(other.get("reason", ""))),
+        hold_left=parse_duration(other["holdLeft"]) if "holdLeft" in other else None,
+    )
+
+
+def _parse_grant(granted: Message, request: LockRequest, sent: float, proxy: int) -> LeaseState:
+    token, slot, lock_id = int(granted["fencingToken"]), int(granted.get("slot", 0)), granted["lockId"]
+    if not isinstance(lock_id, str):
+        raise TypeError("lockId is not a string")
+    state = LeaseState(request, [parse_expiry(granted, sent), sent, proxy, 0.0], granted=clock.now())
+    state.token, state.slot, state.lock_id = token, slot, lock_id
+    return state

@@ -1,0 +1,241 @@
+"""The background thread, which runs renewals, cleanup and the calls of the asyncio client.
+
+The thread does not use asyncio. Under gevent it is a greenlet, and an asyncio loop in it would be
+visible to the whole program, which makes Django refuse database queries.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import itertools
+import os
+import selectors
+import socket
+import threading
+from collections import deque
+from collections.abc import Coroutine, Sequence
+from concurrent.futures import Future
+from typing import Any, Callable, Generic, TypeVar
+
+from . import clock
+from .coroutines import Cancelled, Wait
+from .errors import Unavailable
+
+T = TypeVar("T")
+
+
+class Task(Generic[T]):
+    """A coroutine on the background thread."""
+
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        self.work = work
+        self.future: Future[T] = Future()
+        #: The wait on which the task is suspended, and the number of that wait's timer.
+        self.wait: Wait | None = None
+        self.timer = 0
+
+
+class Scheduler:
+    """Runs coroutines that await `Wait` on one daemon thread. Public methods are thread-safe.
+
+    `on_tick` runs on that thread whenever it wakes up. It returns the longest time in seconds for
+    which the thread may sleep, or `None` to let it exit after its last task. A later `spawn` starts
+    a new thread.
+    """
+
+    def __init__(self, on_tick: Callable[[], float | None]) -> None:
+        #: The latest time at which `on_tick` runs next.
+        self.next_tick = 0.0
+        #: The task that is running. Meaningful only on the background thread.
+        self.current: Task[Any] | None = None
+        self._on_tick = on_tick
+        self._pid = os.getpid()
+        # Reentrant, because a signal handler or a finalizer may release a lease at any point.
+        self._lock = threading.RLock()
+        self._inbox: deque[tuple[Callable[[Task[Any]], None], Task[Any]]] = deque()
+        self._suspended: dict[int, Task[Any]] = {}
+        self._timers: list[tuple[float, int]] = []
+        self._timer_numbers = itertools.count(1)
+        self._waker: socket.socket | None = None
+        self._thread_id: int | None = None
+        self._selector: selectors.BaseSelector
+
+    @property
+    def is_current_thread(self) -> bool:
+        """Whether the caller runs on the background thread."""
+        return self._thread_id == threading.get_ident()
+
+    def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
+        """Starts a coroutine. Its future fails with `Unavailable` if there can be no thread."""
+        task = Task(work)
+        self._inbox.append((self._resume, task))
+        try:
+            self.wake()
+        except Unavailable as error:
+            work.close()
+            task.future.set_exception(error)
+        return task
+
+    def cancel(self, task: Task[Any]) -> None:
+        """Raises `Cancelled` inside a task, unless it has finished."""
+        self._submit(self._cancel, task)
+
+    def end_sleep(self, task: Task[Any]) -> None:
+        """Resumes a task early if it is waiting for a time only."""
+        self._submit(self._end_sleep, task)
+
+    def _submit(self, action: Callable[[Task[Any]], None], task: Task[Any]) -> None:
+        if self._pid == os.getpid() and not task.future.done():
+            self._inbox.append((action, task))
+            self.wake()
+
+    def wake(self) -> None:
+        """Wakes the thread, or starts it. Raises `Unavailable` if that is not possible."""
+        if self._pid != os.getpid():
+            raise Unavailable("the call belongs to the parent of this forked process")
+        with self._lock:
+            if self._waker is None:
+                self._start()
+            elif not self.is_current_thread:
+                with contextlib.suppress(BlockingIOError):  # Enough wake-ups are already queued.
+                    self._waker.send(b"\0")
+
+    def _start(self) -> None:
+        try:
+            with contextlib.ExitStack() as resources:
+                self._selector = resources.enter_context(selectors.DefaultSelector())
+                alarm, waker = map(resources.enter_context, socket.socketpair())
+                waker.setblocking(False)
+                alarm.setblocking(False)
+                self._selector.register(alarm, selectors.EVENT_READ)
+                threading.Thread(target=self._run, args=(alarm, waker), name="redlockd", daemon=True).start()
+                self._waker = waker
+                resources.pop_all()
+        except (OSError, RuntimeError) as error:
+            raise Unavailable(f"failed to start the thread that renews leases: {error}") from None
+
+    def _run(self, alarm: socket.socket, waker: socket.socket) -> None:
+        self._thread_id = threading.get_ident()
+        # Under gevent this thread is a greenlet, which also continues in a forked child.
+        while self._pid == os.getpid():
+            if self._run_once():
+                continue
+            with self._lock:
+                if not self._inbox:
+                    self._waker = self._thread_id = None
+                    self._selector.close()
+                    alarm.close()
+                    waker.close()
+                    return
+
+    def _run_once(self) -> bool:
+        """Runs everything that is due. Returns false if the thread has nothing left to do."""
+        for _ in range(len(self._inbox)):
+            action, task = self._inbox.popleft()
+            action(task)
+        # While `on_tick` runs, other threads cannot know whether it sees their changes.
+        self.next_tick = float("inf")
+        interval = self._on_tick()
+        if interval is None and not self._suspended:
+            return False
+        self.next_tick = deadline = clock.now() + (interval or 1.0)
+        if len(self._timers) > 2 * len(self._suspended) + 64:
+            self._timers = sorted(timer for timer in self._timers if timer[1] in self._suspended)
+        if self._timers:
+            deadline = min(deadline, self._timers[0][0])
+        events = self._select(0.0 if self._inbox else max(deadline - clock.now(), 0.0))
+        if self._pid != os.getpid():
+            return True
+        # Sockets come first, so that a response that arrived during a stall is not a timeout.
+        now = clock.now()
+        for timer, ready in events:
+            if timer in self._suspended:
+                self._resume(self._suspended[timer], [ready])
+        due = []
+        while self._timers and self._timers[0][0] <= now:
+            due.append(heapq.heappop(self._timers)[1])
+        for timer in due:
+            if timer in self._suspended:
+                self._resume(self._suspended[timer])
+        return True
+
+    def _select(self, timeout: float) -> list[tuple[int, socket.socket]]:
+        """Blocks for at most `timeout` seconds. Returns each ready socket with its timer number."""
+        events: list[tuple[int, Any]] = [(key.data, key.fileobj) for key, _ in self._selector.select(timeout)]
+        for timer, ready in events:
+            if timer is None and self._pid == os.getpid():
+                with contextlib.suppress(BlockingIOError):
+                    ready.recv(4_096)
+        return events
+
+    def _cancel(self, task: Task[Any]) -> None:
+        self._resume(task, None)
+
+    def _end_sleep(self, task: Task[Any]) -> None:
+        if task.wait is not None and not task.wait.sockets:
+            self._resume(task)
+
+    def _resume(self, task: Task[Any], ready: Sequence[socket.socket] | None = ()) -> None:
+        """Runs a task until its next wait. If `ready` is `None`, raises `Cancelled` in it."""
+        if task.future.done():
+            return
+        previous, task.wait = task.wait, None
+        if previous is not None:
+            del self._suspended[task.timer]
+            for each in previous.sockets:
+                self._selector.unregister(each)
+        self.current = task
+        try:
+            wait = task.work.throw(Cancelled()) if ready is None else task.work.send(previous and ready)
+        except StopIteration as finished:
+            task.future.set_result(finished.value)
+        except (Exception, Cancelled) as error:
+            task.future.set_exception(error)
+        else:
+            task.wait, task.timer = wait, next(self._timer_numbers)
+            self._suspended[task.timer] = task
+            heapq.heappush(self._timers, (wait.deadline, task.timer))
+            for each in wait.sockets:
+                self._selector.register(
+                    each, selectors.EVENT_WRITE if wait.is_write else selectors.EVENT_READ, task.timer
+                )
+        finally:
+            self.current = None
+
+
+class Permits:
+    """A first-come, first-served limit on concurrent calls. Used only on the background thread."""
+
+    def __init__(self, scheduler: Scheduler, count: int) -> None:
+        self._scheduler = scheduler
+        self._free = count
+        self._queue: dict[Task[Any], None] = {}
+
+    async def acquire(self, deadline: float) -> bool:
+        """Takes a permit. Returns false if none became free before `deadline`."""
+        if self._free:
+            self._free -= 1
+            return True
+        task = self._scheduler.current
+        assert task is not None, "permits are only for background tasks"
+        self._queue[task] = None
+        try:
+            while task in self._queue and clock.now() < deadline:
+                await Wait(deadline)
+            return task not in self._queue
+        except BaseException:
+            if task not in self._queue:
+                self.release()
+            raise
+        finally:
+            self._queue.pop(task, None)
+
+    def release(self) -> None:
+        """Passes a permit to the task that has waited longest, if there is one."""
+        if self._queue:
+            task = next(iter(self._queue))
+            del self._queue[task]
+            self._scheduler.end_sleep(task)
+        else:
+            self._free += 1

@@ -1,0 +1,57 @@
+"""Cancels an asyncio task when the lease that protects its work is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from typing import Any
+
+from .errors import Lost
+from .lease import BaseLease
+
+
+def current_task() -> asyncio.Task[Any]:
+    """Returns the running task."""
+    task = asyncio.current_task()
+    assert task is not None, "a lock must be used from within an asyncio task"
+    return task
+
+
+class CancelScope:
+    """A stretch of the current task's work, from this object's creation until `exit`."""
+
+    def __init__(self, lease: BaseLease) -> None:
+        self._lease = lease
+        self._task = current_task()
+        self._cancelled_before = _cancelling(self._task)
+        self._is_active = True
+        self._cause: Lost | None = None
+        lease._state.add_listener(self, self._on_lost)
+
+    def _on_lost(self, lost: Lost) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop, and so the task, has already ended.
+            self._task.get_loop().call_soon_threadsafe(self._cancel, lost)
+
+    def _cancel(self, lost: Lost) -> None:
+        if self._is_active and not self._lease._is_released:
+            self._cause = lost
+            self._task.cancel()
+
+    def exit(self, error: BaseException | None) -> Lost | None:
+        """Ends the scope. Returns the `Lost` error if its cancellation alone caused `error`."""
+        self._is_active = False
+        self._lease._state.listeners.pop(self, None)
+        if self._cause is None:
+            return None
+        if sys.version_info >= (3, 11):
+            self._task.uncancel()
+        is_own = isinstance(error, asyncio.CancelledError) and _cancelling(self._task) <= self._cancelled_before
+        return self._cause if is_own else None
+
+
+def _cancelling(task: asyncio.Task[Any]) -> int:
+    """Returns the task's pending cancellation count. Always 0 before Python 3.11."""
+    if sys.version_info >= (3, 11):
+        return task.cancelling()
+    return 0

@@ -1,0 +1,100 @@
+"""The I/O primitive of the protocol code, and the driver that runs that code on the caller's thread.
+
+The protocol is written once, as coroutines that await only `Wait`. They do not use asyncio.
+`run_blocking` serves each `Wait` with a blocking system call, and `background.Scheduler` serves
+many of them at once.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import time
+from collections.abc import Coroutine, Generator, Sequence
+from typing import Any, Callable, TypeVar, cast
+
+from . import clock
+
+T = TypeVar("T")
+
+# Longest blocking system call in seconds. Bounds how late a caller notices `close()` or the host
+# resuming from a suspend.
+_POLL_INTERVAL = 0.2
+
+
+class Cancelled(BaseException):
+    """Raised inside a coroutine whose result is no longer wanted."""
+
+
+class Wait:
+    """Suspends a coroutine until `deadline` on the lease clock, or until a socket is ready.
+
+    Awaiting returns the ready sockets. A wait without sockets may end early, so callers must check
+    their condition again.
+    """
+
+    __slots__ = ("deadline", "is_write", "sockets")
+
+    def __init__(self, deadline: float, sockets: Sequence[socket.socket] = (), is_write: bool = False) -> None:
+        self.deadline = deadline
+        self.sockets = sockets
+        self.is_write = is_write
+
+    def __await__(self) -> Generator[Wait, Sequence[socket.socket], Sequence[socket.socket]]:
+        return (yield self)
+
+
+async def poll_until(condition: Callable[[], object], deadline: float) -> bool:
+    """Returns whether `condition` becomes true before `deadline`. Checks at least every 50 ms."""
+    interval = 0.001
+    while not condition():
+        if clock.now() >= deadline:
+            return False
+        await Wait(min(clock.now() + interval, deadline))
+        interval = min(2 * interval, 0.05)
+    return True
+
+
+def run_blocking(work: Coroutine[Any, Any, T], is_cancelled: Callable[[], bool] = bool) -> T:
+    """Runs a coroutine to its end on this thread.
+
+    An interrupt, such as `KeyboardInterrupt` or a gevent timeout, is raised inside the coroutine so
+    that it can clean up. So is `Cancelled`, once `is_cancelled` returns true.
+    """
+    try:
+        wait = work.send(None)
+        while True:
+            try:
+                ready = _block(wait, is_cancelled)
+            except BaseException as interrupt:
+                wait = work.throw(interrupt)
+            else:
+                wait = work.send(ready)
+    except StopIteration as finished:
+        return cast(T, finished.value)
+    finally:
+        work.close()
+
+
+def _block(wait: Wait, is_cancelled: Callable[[], bool]) -> Sequence[socket.socket]:
+    while not is_cancelled():
+        ready = _select(wait, min(max(wait.deadline - clock.now(), 0.0), _POLL_INTERVAL))
+        if ready or clock.now() >= wait.deadline:
+            return ready
+    raise Cancelled
+
+
+def _select(wait: Wait, timeout: float) -> Sequence[socket.socket]:
+    # The functions are looked up on each call, because gevent may patch them after this import.
+    if not wait.sockets:
+        time.sleep(timeout)
+        return ()
+    if not hasattr(select, "poll"):
+        readers, writers = ((), wait.sockets) if wait.is_write else (wait.sockets, ())
+        return [each for ready in select.select(readers, writers, writers, timeout) for each in ready]
+    # Unlike `select`, `poll` accepts descriptors above 1,023.
+    poll = select.poll()
+    for each in wait.sockets:
+        poll.register(each, select.POLLOUT if wait.is_write else select.POLLIN)
+    events = dict(poll.poll(timeout * 1_000))
+    return [each for each in wait.sockets if each.fileno() in events]

@@ -1,0 +1,67 @@
+"""Checks that keep a decorated function's body from running after its lock is released."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import AsyncGenerator, Generator
+from typing import Any, Callable, TypeVar, Union
+
+R = TypeVar("R")
+
+#: A lock name, or a function that receives the decorated function's arguments and returns one.
+Name = Union[str, Callable[..., str]]
+
+_DEFERRED_BODIES = (
+    Generator,
+    AsyncGenerator,
+    contextlib.AbstractContextManager,
+    contextlib.AbstractAsyncContextManager,
+)
+
+
+def resolve_name(name: Name, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    """Returns the lock name for one call of a decorated function."""
+    return name(*args, **kwargs) if callable(name) else name
+
+
+def reject_async_function(function: Callable[..., Any]) -> None:
+    """Raises `TypeError` for an `async def` function, whose body would run after the release."""
+    if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+        raise TypeError(f"{_describe(function)} is a coroutine function or async generator; use redlockd.aio instead")
+
+
+def reject_generator_function(function: Callable[..., Any]) -> None:
+    """Raises `TypeError` for a generator function, whose body would run after the release."""
+    if _is_generator_function(function):
+        raise TypeError(f"{_describe(function)} is a generator function; pass a function that iterates over it")
+
+
+def checked_result(function: Callable[..., Any], result: R) -> R:
+    """Returns `result`, or raises `TypeError` if it is the function's body, which has yet to run.
+
+    This happens when another decorator, such as `contextmanager`, hides the kind of the function.
+    """
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            f"{_describe(function)} returned a coroutine, which would run without the lock; "
+            "await it under a lock from redlockd.aio"
+        )
+    if isinstance(result, _DEFERRED_BODIES):
+        inner = inspect.unwrap(function)
+        # The second check covers an object whose `__call__` is a generator.
+        if _is_generator_function(inner) or _is_generator_function(type(inner).__call__):
+            raise TypeError(
+                f"the body of the generator {_describe(function)} would run without the lock; "
+                "apply `locked` directly to the generator function, below other decorators"
+            )
+    return result
+
+
+def _is_generator_function(function: Callable[..., Any]) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _describe(function: Callable[..., Any]) -> str:
+    return getattr(function, "__qualname__", type(function).__name__)

@@ -1,0 +1,35 @@
+"""The choice of proxy and retry delay for the attempts of one operation."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+from .errors import Error, Unavailable
+from .proxy import Proxy
+
+
+class Failover:
+    """Counts one operation's failures at each proxy."""
+
+    def __init__(self, proxies: Sequence[Proxy], first: Proxy | None = None) -> None:
+        self._failures = dict.fromkeys(proxies, 0)
+        self._first = first
+
+    def next(self) -> Proxy:
+        """Returns the proxy with the fewest failures. Ties favor responsive ones, then `first`."""
+        return min(
+            self._failures, key=lambda proxy: (self._failures[proxy], proxy.is_avoided, proxy is not self._first)
+        )
+
+    def record_failure(self, proxy: Proxy, error: Error) -> float:
+        """Counts a failure and returns the retry delay, which is 0 until every proxy has failed."""
+        self._failures[proxy] += 1
+        rounds = min(self._failures.values())
+        hint = error.retry_after if isinstance(error, Unavailable) else None
+        return max(backoff(rounds), min(hint or 0.0, 1.0)) if rounds else 0.0
+
+
+def backoff(attempts: int) -> float:
+    """Returns an exponential backoff delay with jitter, at most one second."""
+    return float(min(0.05 * 2 ** min(attempts - 1, 10), 1.0) * random.uniform(0.5, 1.0))

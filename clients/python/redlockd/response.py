@@ -1,0 +1,82 @@
+"""Parses HTTP/1.1 responses."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+_MAX_BODY_SIZE = 4 << 20
+_MAX_HEAD_SIZE = 64 << 10
+_TOO_LONG = "the response is larger than 4 MiB"
+
+
+class MalformedResponse(Exception):
+    """The response is not valid HTTP, is too large, or did not come from redlockd."""
+
+
+class Response(NamedTuple):
+    """An HTTP response."""
+
+    status: int
+    content_type: str
+    body: bytes
+    #: Whether the connection can carry another request.
+    keeps_alive: bool
+
+
+def parse_response(data: bytes, is_closed: bool) -> Response | None:
+    """Parses all bytes received so far. Returns `None` if the response is incomplete."""
+    if len(data) > _MAX_HEAD_SIZE + _MAX_BODY_SIZE:
+        raise MalformedResponse(_TOO_LONG)
+    try:
+        return _parse(data, is_closed)
+    except (ValueError, IndexError) as error:
+        raise MalformedResponse("malformed HTTP response") from error
+
+
+def _parse(data: bytes, is_closed: bool) -> Response | None:
+    status, start = 100, 0
+    while status // 100 == 1:
+        end = data.find(b"\r\n\r\n", start, _MAX_HEAD_SIZE)
+        if end < 0:
+            if len(data) >= _MAX_HEAD_SIZE:
+                raise ValueError("the headers are too long")
+            return None
+        first, *lines = data[start:end].decode("latin-1").lower().split("\r\n")
+        words = first.split(" ")
+        status, start = int(words[1]), end + 4
+    fields = {}
+    for line in lines:
+        name, _, value = line.partition(":")
+        fields[name] = value.strip()
+    keeps_alive = not is_closed and words[0] == "http/1.1" and fields.get("connection") != "close"
+    if fields.get("transfer-encoding") == "chunked":
+        body, end = _parse_chunks(data, start)
+    elif "content-length" in fields:
+        end = start + _checked_length(int(fields["content-length"]))
+        body = data[start:end] if len(data) >= end else None
+    else:
+        body = data[start:] if is_closed else None
+    if body is None:
+        return None
+    return Response(status, fields.get("content-type", ""), body, keeps_alive and end == len(data))
+
+
+def _parse_chunks(data: bytes, start: int) -> tuple[bytes | None, int]:
+    """Returns a chunked body, or `None` if it is incomplete, and the offset at which it ends."""
+    chunks: list[bytes] = []
+    while (end := data.find(b"\r\n", start)) >= 0:
+        length = _checked_length(int(data[start:end].split(b";")[0], 16))
+        if length == 0:
+            end = data.find(b"\r\n\r\n", end)
+            return (None if end < 0 else b"".join(chunks)), end + 4
+        start = end + 2 + length + 2
+        chunks.append(data[end + 2 : start - 2])
+    return None, 0
+
+
+def _checked_length(length: int) -> int:
+    if length < 0:
+        raise ValueError("negative length")
+    if length > _MAX_BODY_SIZE:
+        raise MalformedResponse(_TOO_LONG)
+    return length

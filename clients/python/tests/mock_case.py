@@ -1,0 +1,38 @@
+"""A base class and common responses for tests against mock proxies."""
+
+import unittest
+
+from mock_proxy import Mock, lock_service
+
+import redlockd
+
+UNAVAILABLE = 503, {"code": "unavailable", "message": "no quorum"}
+BUSY = 429, {"code": "resource_exhausted", "message": "too many"}
+CONTENDED = 200, {"contended": {"owner": "somebody", "retryAfter": "0.010s"}}
+
+
+def override(**overrides):
+    """Returns a handler that overrides some methods. The last response in a list repeats."""
+
+    def handler(call, message):
+        response = overrides.get(call.lower())
+        if isinstance(response, list):
+            response = response.pop(0) if len(response) > 1 else response[0]
+        return (
+            lock_service(call, message) if response is None else response(message) if callable(response) else response
+        )
+
+    return handler
+
+
+class MockTestCase(unittest.TestCase):
+    def start(self, handler=lock_service):
+        return self.enter(Mock(handler))
+
+    def client(self, *servers, **settings):
+        return self.enter(redlockd.Client([server.url for server in servers], **settings))
+
+    def enter(self, context):
+        value = context.__enter__()
+        self.addCleanup(context.__exit__, None, None, None)
+        return value
