@@ -41,8 +41,8 @@ type acquisition struct {
 	unanswered map[*proxy]*attempt
 }
 
-// acquire acquires a lock. If it fails, it abandons all attempts whose result is unknown. The caller
-// must have called c.enter.
+// acquire acquires a lock. If it fails, it abandons all attempts whose result is unknown. The
+// caller must have called c.enter.
 func (c *Client) acquire(ctx context.Context, name string, options Options) (*grant, error) {
 	a := &acquisition{client: c, options: options, request: acquireRequest{
 		// Copy the names: an abandoned request may still be in flight when the caller modifies

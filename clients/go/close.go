@@ -6,8 +6,8 @@ import "time"
 // canceled requests complete.
 //
 // Close first marks every held lease as lost, which cancels its context. It releases each lock once
-// its holder does or its [Options.Notice] has passed, and waits up to 10 s for the releases. Running
-// Lock and Lead calls end, and later ones fail with an *Unavailable.
+// its holder does or its [Options.Notice] has passed, and waits up to 10 s for the releases.
+// Running Lock and Lead calls end, and later ones fail with an *Unavailable.
 func (c *Client) Close() { c.closeOnce.Do(c.shutDown) }
 
 func (c *Client) shutDown() {

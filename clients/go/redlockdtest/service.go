@@ -65,8 +65,8 @@ func (s *Service) Hold(name, owner string) (release func()) {
 	}
 }
 
-// Lose simulates a loss: it ends every lease on a name and frees the lock. The holders' contexts are
-// canceled before Lose returns.
+// Lose simulates a loss: it ends every lease on a name and frees the lock. The holders' contexts
+// are canceled before Lose returns.
 func (s *Service) Lose(name string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -86,7 +86,8 @@ func (e *entry) covers(name string) bool {
 	return false
 }
 
-// firstCovered returns the first name of another entry that this one covers, or "" if there is none.
+// firstCovered returns the first name of another entry that this one covers, or "" if there is
+// none.
 func (e *entry) firstCovered(other *entry) string {
 	for _, name := range other.names {
 		if e.covers(name) {
