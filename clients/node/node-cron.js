@@ -1,26 +1,91 @@
-/** Runs each firing of a node-cron task on only one host. See `node-cron.d.ts`. */
+import { Invalid, sanitize } from "./lib/errors.js";
+import { checkKeys } from "./lib/options.js";
+
+/** @import { Client, Lease } from "./index.cjs" */
+/** @import { CoordinatorOptions } from "./node-cron.cjs" */
+
+/** How long the key of a firing is remembered to detect duplicate task names, in milliseconds. */
+const MAX_KEY_AGE = 60_000;
+
+/** @type {NonNullable<CoordinatorOptions["onError"]>} */
+const printError = (error, key) => console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);
+
+/** Runs each firing of a node-cron task on only one host. See `node-cron.d.cts`. */
 export class RedlockdCoordinator {
   #client;
+  #onError;
+  /** @type {Map<string, Lease>} */
   #running = new Map();
+  /**
+   * The keys of recent firings, with the time until which each one is remembered.
+   * @type {Map<string, number>}
+   */
+  #recent = new Map();
 
-  constructor(client) {
+  /**
+   * @param {Client} client
+   * @param {CoordinatorOptions} options
+   */
+  constructor(client, options = {}) {
+    if (typeof client?.tryLock !== "function") throw new Invalid("the first argument must be a redlockd client, such as `new Client()`");
+    checkKeys(options, ["onError"], "{ onError: console.error }");
+    const { onError = printError } = options;
+    if (typeof onError !== "function") throw new Invalid("onError must be a function");
     this.#client = client;
+    this.#onError = onError;
   }
 
-  async shouldRun(key, ttlMs) {
-    try {
+  /** @type {(key: string, ttlMs: number) => Promise<boolean>} */
+  shouldRun(key, ttlMs) {
+    return this.#reportingErrors(key, async () => {
+      if (!(Number.isFinite(ttlMs) && ttlMs > 0)) throw new Invalid("distributedLease must be a positive number of milliseconds");
+      this.#checkUnique(key, ttlMs);
       // Keep the lock for `ttlMs`, so that a host with a late clock cannot repeat a short task.
-      this.#running.set(key, await this.#client.lock(key, { atMostEvery: ttlMs }));
-      return true;
+      const lock = await this.#client.tryLock(key, { atMostEvery: ttlMs });
+      if (lock) this.#running.set(key, lock);
+      return lock !== null;
+    });
+  }
+
+  /** @param {string} key */
+  onComplete(key) {
+    return this.#reportingErrors(key, async () => {
+      const lock = this.#running.get(key);
+      if (!lock) return;
+      this.#running.delete(key);
+      const isLost = !lock.isValid;
+      await lock.release();
+      if (isLost) lock.signal.throwIfAborted();
+    });
+  }
+
+  /** @param {{ date: Date, task?: { name?: string } }} context */
+  lease({ date, task }) {
+    return this.#running.get(`${task?.name}:${date.toISOString()}`);
+  }
+
+  /**
+   * Rejects a second request for one firing, which would look as if another host had won it.
+   * @param {string} key
+   * @param {number} ttlMs
+   */
+  #checkUnique(key, ttlMs) {
+    const now = Date.now();
+    for (const [oldKey, until] of this.#recent) if (until <= now) this.#recent.delete(oldKey);
+    if (this.#recent.has(key)) throw new Invalid("two distributed tasks in this process have the same name; give each task its own `name`");
+    this.#recent.set(key, now + Math.min(ttlMs, MAX_KEY_AGE));
+  }
+
+  /**
+   * Reports and rethrows an error, because node-cron does not log it for a background task.
+   * @type {<T>(key: string, action: () => Promise<T>) => Promise<T>}
+   */
+  async #reportingErrors(key, action) {
+    try {
+      return await action();
     } catch (error) {
-      if (error.name === "Contended") return false;
+      this.#onError(/** @type {Error} */ (error), key);
       throw error;
     }
-  }
-
-  async onComplete(key) {
-    const lock = this.#running.get(key);
-    this.#running.delete(key);
-    await lock?.release();
   }
 }

@@ -5,6 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import * as redlockd from "redlockd";
 
+/** @param {string} worker */
 async function work(worker) {
   await redlockd.using("orders/42", { ttl: 10_000, wait: 30_000, owner: worker }, async (lock) => {
     console.log(`${worker} has the order, with token ${lock.token}`);
@@ -14,4 +15,4 @@ async function work(worker) {
   });
 }
 
-await Promise.all([work("anna"), work("ben")]);
+await Promise.all([work("worker-1"), work("worker-2")]);

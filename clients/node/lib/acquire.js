@@ -3,35 +3,24 @@
 import { randomBytes } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Contended, Unavailable, sanitize } from "./errors.js";
-import { backoff } from "./failover.js";
-import { CALL_TIMEOUT, parseDuration, formatDuration } from "./proxy.js";
+import { leaseExpiry } from "./deadline.js";
+import { Invalid, Unavailable, contendedError } from "./errors.js";
+import { RETRY_TIMEOUT, backoff } from "./failover.js";
+import { CALL_TIMEOUT } from "./proxy.js";
 import { release } from "./release.js";
-import { Deadline } from "./deadline.js";
+import { failureDetails, formatDuration, parseDuration } from "./response.js";
 
-/** How long to keep retrying after the wait has ended while no proxy can serve the request. */
-export const RETRY_TIMEOUT = 10_000;
-/** The longest wait that a proxy accepts. A longer wait takes several requests. */
-const MAX_WAIT = 3_600_000;
+/** @import { RedlockProxy, Reply } from "./proxy.js" */
+/** @import { Context, Grant, LockSpec, Message } from "./types.js" */
 
-/**
- * Returns the time at which a lease expires, measured from just before its request was sent. The
- * validity never starts in the future, whatever `servedFor` the proxy reports.
- */
-export const leaseExpiry = (clock, sent, { servedFor, validity }) =>
-  Math.min(sent + parseDuration(servedFor), clock.now()) + parseDuration(validity);
-
-/** Builds the `Contended` error. For a multi-key request, the response names the held lock. */
-function contended({ owner = "", retryAfter, name }, requestedName) {
-  const error = new Contended(`${sanitize(name || requestedName)} is held by ${sanitize(owner) || "an unnamed client"}`);
-  return Object.assign(error, { owner: sanitize(owner), retryAfter: parseDuration(retryAfter) });
-}
-
-function mode({ shared, and, subtree, atMostEvery }) {
-  if (shared) return "LOCK_MODE_SHARED";
-  // Old proxies would silently ignore these options, but they reject this mode.
-  return and?.length || subtree || atMostEvery > 0 ? "LOCK_MODE_ALL" : undefined;
-}
+/** The longest wait of one request, which is below the default timeouts of load balancers. */
+const MAX_REQUEST_WAIT = 20_000;
+/** The shortest wait after which the next request follows without a backoff. */
+const MIN_QUEUED_TIME = 1_000;
+/** How long a cancelled request may stay unanswered before the client sends `abandon`. */
+const ABANDON_DELAY = 1_000;
+/** The request fields that older proxies reject, and without which a request still works. */
+const OPTIONAL_FIELDS = ["waited", "abandon"];
 
 /** One acquire operation. All its attempts share a request ID. */
 export class AcquireRequest {
@@ -41,9 +30,27 @@ export class AcquireRequest {
   #waitDeadline;
   #requestId = randomBytes(16).toString("base64");
   #attempt = 0;
-  /** Pending releases of grants that may arrive after their attempt was abandoned. */
-  #lateReleases = [];
+  /** @type {number | undefined} */
+  #firstSent;
+  /**
+   * The error with which a proxy rejected the first TTL. Once set, requests ask for a long hold.
+   * @type {Error | undefined}
+   */
+  #ttlError;
+  /** @type {Set<string>} */
+  #unsupportedFields = new Set();
+  /**
+   * The proxies with attempts that got no response in time. Each promise resolves to whether all of
+   * those attempts got a late response.
+   * @type {Map<RedlockProxy, Promise<boolean>>}
+   */
+  #unanswered = new Map();
 
+  /**
+   * @param {Context} context
+   * @param {LockSpec} spec
+   * @param {AbortSignal} signal
+   */
   constructor(context, spec, signal) {
     this.#context = context;
     this.#spec = spec;
@@ -51,68 +58,164 @@ export class AcquireRequest {
     this.#waitDeadline = context.clock.now() + spec.wait;
   }
 
-  /** Resolves to the granted lease: its lock ID, token, slot, deadline, send time and proxy. */
+  /** Resolves to the grant. After a failure, withdraws the attempts whose result is unknown. */
   async acquire() {
-    const { clock, semaphores, proxies } = this.#context;
-    for (;;) {
-      const semaphore = this.#waitDeadline > clock.now() ? semaphores.waits : semaphores.calls;
-      const options = { semaphore, until: this.#waitDeadline + RETRY_TIMEOUT, signal: this.#signal };
-      const response = await proxies.retry((proxy) => this.#tryAcquire(proxy), options);
-      if (response.lockId) return response;
-      const error = contended(response.contended, this.#spec.name);
-      const delay = backoff(error.retryAfter);
-      if (clock.now() + delay >= this.#waitDeadline) throw error;
-      await sleep(delay, undefined, { signal: this.#signal });
-    }
-  }
-
-  /** Waits, after a cancellation, until no grant can arrive and all late ones are released. */
-  async drain() {
-    await Promise.all(this.#lateReleases);
-  }
-
-  async #tryAcquire(proxy) {
-    const wait = Math.min(Math.max(this.#waitDeadline - this.#context.clock.now(), 0), MAX_WAIT);
-    const { sent, response } = await proxy.call("Acquire", this.#message(wait), {
-      timeout: wait + CALL_TIMEOUT,
-      isWaiting: wait > 0,
-      signal: this.#signal,
-      onAbandoned: (late) => this.#lateReleases.push(late.then(({ response }) => this.#releaseUnwanted(response)).catch(() => {})),
-    });
-    if (response.contended) return response;
     try {
-      return { ...this.#parseGrant(sent, response.granted ?? {}), proxy };
+      return await this.#waitForGrant();
     } catch (error) {
-      this.#releaseUnwanted(response).catch(() => {});
+      for (const [proxy, isAnswered] of this.#unanswered) this.#context.cleanup.add(this.#abandon(proxy, isAnswered));
       throw error;
     }
   }
 
-  #message(wait) {
-    const { name, and, subtree, owner, reason, ttl, firstTtl, slots, notice } = this.#spec;
-    return {
-      name, moreNames: and, subtree, mode: mode(this.#spec), owner, reason,
-      ttl: formatDuration(firstTtl), wait: formatDuration(wait), requestId: this.#requestId, attempt: ++this.#attempt,
+  /** @returns {Promise<Grant>} */
+  async #waitForGrant() {
+    const { clock, semaphores, proxies } = this.#context;
+    /** @type {RedlockProxy | undefined} */
+    let first;
+    for (;;) {
+      const semaphore = this.#waitDeadline > clock.now() ? semaphores.waits : semaphores.calls;
+      const options = { semaphore, first, until: this.#waitDeadline + RETRY_TIMEOUT, signal: this.#signal };
+      const result = await proxies.retry((proxy) => this.#tryAcquire(proxy), options);
+      if ("lockId" in result) return result;
+      // Each proxy has its own wait queue, so stay at this one.
+      first = result.proxy;
+      const delay = clock.now() - result.sent >= MIN_QUEUED_TIME ? 0 : backoff(result.error.retryAfter);
+      if (clock.now() + delay >= this.#waitDeadline) throw result.error;
+      if (delay > 0) await sleep(delay, undefined, { signal: this.#signal });
+    }
+  }
+
+  /** @param {RedlockProxy} proxy */
+  async #tryAcquire(proxy) {
+    const { sent, response } = await this.#send(proxy, false);
+    if (response.contended) {
+      const { owner = "", reason = "", name, retryAfter, holdLeft } = response.contended;
+      const times = { retryAfter: parseDuration(retryAfter), holdLeft: holdLeft ? parseDuration(holdLeft) : null };
+      // For a multi-key request, the response names the held lock.
+      return { sent, proxy, error: contendedError({ name: name || this.#spec.name, owner, reason, ...times }) };
+    }
+    try {
+      return this.#parseGrant(proxy, sent, response.granted ?? {});
+    } catch (error) {
+      this.#releaseUnwanted(proxy, response);
+      throw error;
+    }
+  }
+
+  /**
+   * Sends one attempt, and repeats it in another form if the proxy rejects a field.
+   * @param {RedlockProxy} proxy
+   * @param {boolean} isAbandon
+   * @returns {Promise<Reply>}
+   */
+  async #send(proxy, isAbandon) {
+    for (;;) {
+      const now = this.#context.clock.now();
+      const wait = isAbandon ? 0 : Math.min(Math.ceil(Math.max(this.#waitDeadline - now, 0)), MAX_REQUEST_WAIT);
+      const message = this.#message(now, wait, isAbandon);
+      try {
+        return await proxy.call("Acquire", message, {
+          timeout: wait + CALL_TIMEOUT,
+          isWaiting: wait > 0,
+          signal: isAbandon ? undefined : this.#signal,
+          onUnanswered: (late) => this.#watchLateResponse(proxy, late),
+        });
+      } catch (error) {
+        this.#adaptOrThrow(/** @type {Error} */ (error), message);
+      }
+    }
+  }
+
+  /** @type {(now: number, wait: number, isAbandon: boolean) => Message} */
+  #message(now, wait, isAbandon) {
+    const { name, and, subtree, shared, owner, reason, ttl, firstTtl, atMostEvery, slots, notice } = this.#spec;
+    // Old proxies would silently ignore these options, but they reject this mode.
+    const exclusiveMode = and?.length || subtree || atMostEvery > 0 ? "LOCK_MODE_ALL" : undefined;
+    /** @type {Message} */
+    const message = {
+      name, moreNames: and, subtree, mode: shared ? "LOCK_MODE_SHARED" : exclusiveMode, owner, reason,
+      ttl: formatDuration(firstTtl), requestId: this.#requestId, attempt: ++this.#attempt,
       // Reject a grant so short that it would immediately be reported as lost.
       minValidity: formatDuration(Math.min(notice + 1, ttl)),
       ...(slots !== 1 && { slots }),
+      ...(this.#ttlError && { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) }),
+      ...(isAbandon ? { abandon: true } : { wait: formatDuration(wait) }),
+      ...(wait > 0 && this.#firstSent !== undefined && { waited: formatDuration(now - this.#firstSent) }),
     };
+    this.#firstSent ??= now;
+    for (const field of this.#unsupportedFields) delete message[field];
+    return message;
   }
 
-  #parseGrant(sent, granted) {
+  /**
+   * Changes the next request so that it avoids the field that `error` rejects, or throws.
+   * @param {Error} error
+   * @param {Message} message the rejected request
+   */
+  #adaptOrThrow(error, message) {
+    const { field = "" } = failureDetails(error);
+    if (OPTIONAL_FIELDS.includes(field) && field in message) {
+      this.#unsupportedFields.add(field);
+    } else if (field === "ttl" && !message.holdFor && this.#spec.firstTtl > this.#spec.ttl) {
+      this.#ttlError ??= error;
+    } else if (message.holdFor && isLongHoldUnknown(field, error)) {
+      throw new Invalid(`${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL`);
+    } else {
+      throw error;
+    }
+  }
+
+  /** @type {(proxy: RedlockProxy, sent: number, granted: Message) => Grant} */
+  #parseGrant(proxy, sent, granted) {
     const { lockId, fencingToken, slot = 0 } = granted;
     const token = Number(fencingToken);
     if (typeof lockId !== "string" || !Number.isSafeInteger(token) || token < 1) {
       throw new Unavailable("the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy");
     }
     const { clock } = this.#context;
-    const deadline = Deadline.from(clock, this.#spec.notice, leaseExpiry(clock, sent, granted));
-    if (deadline.isLost) throw new Unavailable("the lease had expired, or was about to, when the grant arrived");
-    return { lockId, token, slot, deadline, sent };
+    const expiry = leaseExpiry(clock, sent, granted);
+    if (expiry - this.#spec.notice <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the grant arrived");
+    return { name: this.#spec.name, lockId, token, slot, expiry, sent, proxy };
   }
 
-  async #releaseUnwanted({ granted }) {
+  /** @type {(proxy: RedlockProxy, late: Promise<Reply>) => void} */
+  #watchLateResponse(proxy, late) {
+    const isAnswered = late.then(({ response }) => {
+      this.#releaseUnwanted(proxy, response);
+      return true;
+    }, (error) => Boolean(failureDetails(error).isResponse));
+    this.#unanswered.set(proxy, Promise.all([this.#unanswered.get(proxy) ?? true, isAnswered]).then((all) => all.every(Boolean)));
+  }
+
+  /**
+   * Withdraws the earlier attempts at a proxy, because a load balancer can hide a disconnect.
+   * @param {RedlockProxy} proxy
+   * @param {Promise<boolean>} isAnswered
+   */
+  async #abandon(proxy, isAnswered) {
+    const { cleanup, semaphores } = this.#context;
+    if (await cleanup.waitFor(isAnswered, ABANDON_DELAY)) return;
+    for (;;) {
+      try {
+        return this.#releaseUnwanted(proxy, (await semaphores.calls.run(() => this.#send(proxy, true))).response);
+      } catch (error) {
+        if (!failureDetails(error).isStaleConnection) throw error;
+      }
+    }
+  }
+
+  /** @type {(proxy: RedlockProxy, response: Message) => void} */
+  #releaseUnwanted(proxy, { granted }) {
     if (!granted?.lockId) return;
-    await release(this.#context, { lockId: granted.lockId, until: this.#context.clock.now() + this.#spec.firstTtl });
+    const { cleanup, clock } = this.#context;
+    cleanup.add(release(this.#context, { lockId: granted.lockId, first: proxy, until: clock.now() + this.#spec.firstTtl }));
   }
 }
+
+/**
+ * Returns whether a proxy is too old for long holds. A proxy reports an unknown field under its
+ * JSON name, and a known field with an invalid value under its protobuf name.
+ * @type {(field: string, error: Error) => boolean}
+ */
+const isLongHoldUnknown = (field, error) => field === "holdFor" || (field === "mode" && !error.message.includes("LOCK_MODE_HOLD"));

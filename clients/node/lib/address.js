@@ -6,13 +6,17 @@ import { Invalid, sanitize } from "./errors.js";
 
 const UNIX = "unix:";
 
+/** @param {URL} url */
 function problem(url) {
   if (!["http:", "https:"].includes(url.protocol)) return "the scheme must be http, https or unix";
   if (url.username || url.password) return "a proxy address must not contain a user name or password";
   if (url.pathname !== "/" || url.search || url.hash) return "a proxy address must not contain a path, query or fragment";
 }
 
-/** Returns the canonical form of an address, or throws `Invalid`. */
+/**
+ * Returns the canonical form of an address, or throws `Invalid`.
+ * @param {string} text
+ */
 export function address(text) {
   const trimmed = text.trim();
   if (trimmed.startsWith(UNIX)) {
@@ -27,7 +31,10 @@ export function address(text) {
   throw new Invalid(`${sanitize(trimmed.replace(/\/\/.*@/s, "//***@"))}: ${reason}; expected a URL such as http://127.0.0.1:50051`);
 }
 
-/** Returns the `http.request` options that connect to an address. */
+/**
+ * Returns the `http.request` options that connect to an address.
+ * @param {string} address
+ */
 export function route(address) {
   if (address.startsWith(UNIX)) return { protocol: "http:", socketPath: address.slice(UNIX.length) };
   const { protocol, hostname, port } = urlToHttpOptions(new URL(address));

@@ -1,9 +1,9 @@
 // The lease clock, in milliseconds. All threads share it, and it keeps running while the host is
 // suspended.
 //
-// On Linux, `process.hrtime` stops during a suspend. `os.uptime()` keeps running, but has a
-// resolution of only 10 ms. The clock therefore reads `process.hrtime` and adds the suspended time
-// that it derives from `os.uptime()`. On other platforms, `process.hrtime` includes suspended time.
+// On Linux, the monotonic clock stops during a suspend. `os.uptime()` keeps running, but has a
+// resolution of only 10 ms. This clock therefore reads the monotonic clock and adds the suspended
+// time that it derives from `os.uptime()`. Elsewhere, the monotonic clock includes suspended time.
 
 import os from "node:os";
 
@@ -15,11 +15,24 @@ const MIN_SUSPEND = 60;
 const SUSPEND_MARGIN = 30;
 /** The longest time that sampling both clocks may take. A slower sample is repeated. */
 const MAX_SAMPLE_GAP = 10;
+/**
+ * How long a reading of `os.uptime()` is reused, because each one reads a file. A suspend advances
+ * the wall clock by more than this, so it still causes a new reading at once.
+ */
+const MAX_SAMPLE_AGE = 50;
 
-const awake = () => Number(process.hrtime.bigint()) / 1e6;
-const system = { awake, uptime: () => os.uptime() * 1000, stopsOnSuspend: process.platform === "linux" };
+const system = {
+  // Fake timers in Jest and Vitest replace `process.hrtime` on the main thread, but not this.
+  awake: () => process.uptime() * 1000,
+  uptime: () => os.uptime() * 1000,
+  wall: () => Date.now(),
+  stopsOnSuspend: process.platform === "linux",
+};
 
-/** Returns how far `uptime`, which includes suspended time, is ahead of the monotonic clock. */
+/**
+ * Returns how far `uptime`, which includes suspended time, is ahead of the monotonic clock.
+ * @param {typeof system} source
+ */
 function uptimeOffset({ awake, uptime }) {
   let highest = -Infinity;
   for (let tries = 0; tries < 5; tries++) {
@@ -35,8 +48,9 @@ function uptimeOffset({ awake, uptime }) {
 
 export class Clock {
   #source;
+  #sampledAt = { awake: -Infinity, wall: -Infinity };
 
-  /** @param shared shared memory with the initial clock offset and the suspended time since then */
+  /** @param {BigInt64Array} [shared] the initial clock offset and the suspended time since then */
   constructor(shared, source = system) {
     this.#source = source;
     this.shared = shared ?? new BigInt64Array(new SharedArrayBuffer(16));
@@ -49,6 +63,10 @@ export class Clock {
   /** The total time for which the host has been suspended since the clock was created. */
   get suspended() {
     if (!this.#source.stopsOnSuspend) return 0;
+    const [awake, wall] = [this.#source.awake(), this.#source.wall()];
+    const age = Math.max(awake - this.#sampledAt.awake, Math.abs(wall - this.#sampledAt.wall));
+    if (age < MAX_SAMPLE_AGE) return Number(Atomics.load(this.shared, 1));
+    this.#sampledAt = { awake, wall };
     const suspended = BigInt(Math.ceil(uptimeOffset(this.#source))) - this.shared[0];
     for (;;) {
       const known = Atomics.load(this.shared, 1);

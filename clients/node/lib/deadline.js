@@ -2,25 +2,43 @@
 // The main thread therefore sees the current state even right after it was blocked, and a loss that
 // either thread detects is final for both.
 
+import { parseDuration } from "./response.js";
+
+/** @import { Clock } from "./clock.js" */
+/** @import { Message } from "./types.js" */
+
 /**
  * The index of the time, in whole milliseconds, at which the lease is lost unless it is renewed.
  * The value is negated once the lease is permanently lost.
  */
 const LOST_AT = 0;
 
+/** @param {number} instant */
 const toWholeMs = (instant) => BigInt(Math.floor(instant));
+
+/**
+ * Returns the time at which a lease expires, measured from just before its request was sent. The
+ * validity never starts in the future, whatever `servedFor` the proxy reports.
+ * @type {(clock: Clock, sent: number, response: Message) => number}
+ */
+export const leaseExpiry = (clock, sent, { servedFor, validity }) =>
+  Math.min(sent + parseDuration(servedFor), clock.now()) + parseDuration(validity);
 
 export class Deadline {
   #clock;
   #notice;
 
-  /** @param notice how long before its expiry the lease counts as lost */
+  /**
+   * @param {Clock} clock
+   * @param {number} notice how long before its expiry the lease counts as lost
+   */
   constructor(clock, notice, shared = new BigInt64Array(new SharedArrayBuffer(8))) {
     this.#clock = clock;
     this.#notice = notice;
     this.shared = shared;
   }
 
+  /** @type {(clock: Clock, notice: number, end: number) => Deadline} */
   static from(clock, notice, end) {
     const deadline = new Deadline(clock, notice);
     deadline.shared[LOST_AT] = toWholeMs(end - notice);
@@ -29,7 +47,10 @@ export class Deadline {
 
   get #value() { return Atomics.load(this.shared, LOST_AT); }
 
-  /** Replaces the value. Returns false if the other thread changed it first. */
+  /**
+   * Replaces the value. Returns false if the other thread changed it first.
+   * @type {(from: bigint, to: bigint) => boolean}
+   */
   #compareAndSwap(from, to) { return Atomics.compareExchange(this.shared, LOST_AT, from, to) === from; }
 
   get lostAt() { return Math.abs(Number(this.#value)); }
@@ -49,7 +70,10 @@ export class Deadline {
     }
   }
 
-  /** Extends the expiry to at least `end`, unless the lease is already lost. */
+  /**
+   * Extends the expiry to at least `end`, unless the lease is already lost.
+   * @param {number} end
+   */
   extend(end) {
     for (;;) {
       if (this.isLost) return;

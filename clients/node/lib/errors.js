@@ -1,37 +1,45 @@
-// Error classes. Errors are serialized explicitly between threads, because a structured clone would
-// lose their class.
+// Creates and serializes errors. Errors are serialized explicitly between threads, because a
+// structured clone would lose their class.
 
-/** Another client still held the lock when the wait ended. */
-export class Contended extends Error {
-  get name() { return "Contended"; }
-}
+import { Contended, Invalid, Lost, NotAllowed, Unavailable } from "./error-classes.cjs";
 
-/** The lease ended before the work finished. */
-export class Lost extends Error {
-  get name() { return "Lost"; }
-}
+export { Contended, Invalid, Lost, NotAllowed, Unavailable };
 
-/** No proxy, or no quorum of nodes, responded in time. */
-export class Unavailable extends Error {
-  get name() { return "Unavailable"; }
-}
+/** @typedef {{ kind: string, message: string, fields: object }} SerializedError */
 
-/** The proxy could not authenticate the client, or the client lacks a permission. */
-export class NotAllowed extends Error {
-  get name() { return "NotAllowed"; }
-}
-
-/** An argument or setting is invalid. */
-export class Invalid extends Error {
-  get name() { return "Invalid"; }
-}
-
+/** @type {Record<string, new (message: string) => Error>} */
 const ERROR_CLASSES = { Contended, Lost, Unavailable, NotAllowed, Invalid };
 
+/** @type {(error: Error) => SerializedError} */
 export const serializeError = (error) => ({ kind: error.name, message: error.message, fields: { ...error } });
 
+/** @type {(error: SerializedError) => Error} */
 export const deserializeError = ({ kind, message, fields }) => Object.assign(new (ERROR_CLASSES[kind] ?? Error)(message), fields);
 
-/** Escapes control and invisible characters, so that untrusted text is safe to print or log. */
+/**
+ * Escapes control and invisible characters, so that untrusted text is safe to print or log.
+ * @param {unknown} text
+ */
 export const sanitize = (text) =>
-  String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
+  String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu, (character) => `\\u{${character.codePointAt(0)?.toString(16)}}`);
+
+/** Returns the error for a call that was still pending when its client was closed. */
+export const closedError = () => new Unavailable("the client was closed");
+
+/**
+ * Returns the error for a held lock. `holdLeft` is null unless a minimum hold blocks the lock.
+ * @param {{ name: string, owner: string, retryAfter: number, reason: string, holdLeft: number | null }} holder
+ */
+export function contendedError({ name, retryAfter, holdLeft, ...labels }) {
+  const [owner, reason] = [sanitize(labels.owner), sanitize(labels.reason)];
+  const until = holdLeft === null ? "" : ` until ${new Date(Date.now() + holdLeft).toISOString()}`;
+  const message = `${sanitize(name)} is held by ${owner || "an unnamed client"}${until}${reason && `: ${reason}`}`;
+  return Object.assign(new Contended(message), { owner, retryAfter, reason, holdLeft });
+}
+
+/** @type {(subject: string, reason: string, validFor: number) => Error} */
+export const lostError = (subject, reason, validFor) =>
+  Object.assign(new Lost(`the lease of ${sanitize(subject)} is lost: ${reason}`), { validFor });
+
+/** Returns the error for `attach` with a lease that has ended. */
+export const notAttachedError = () => lostError("the given lock ID", "it expired, or was released or revoked", 0);

@@ -2,7 +2,14 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Contended, Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
+import { Invalid, Lost, NotAllowed, Unavailable, sanitize } from "./errors.js";
+import { failureDetails } from "./response.js";
+
+/** @import { Clock } from "./clock.js" */
+/** @import { RedlockProxy } from "./proxy.js" */
+
+/** How long a call is retried, beyond its wait, while no proxy can serve it, in milliseconds. */
+export const RETRY_TIMEOUT = 10_000;
 
 /** The default retry delay, and the bounds for a delay that a proxy suggests, in milliseconds. */
 const BACKOFF = { min: 10, initial: 100, max: 1_000 };
@@ -16,32 +23,45 @@ export function backoff(after = BACKOFF.initial) {
 /** Limits the number of concurrent operations. Further ones wait in FIFO order. */
 export class Semaphore {
   #free;
+  /** @type {((value?: unknown) => void)[]} */
   #queue = [];
 
+  /** @param {number} permits */
   constructor(permits) {
     this.#free = permits;
   }
 
+  /** @type {<T>(work: () => Promise<T>) => Promise<T>} */
   async run(work) {
     if (this.#free > 0) this.#free--;
     else await new Promise((enter) => this.#queue.push(enter));
     try {
       return await work();
     } finally {
-      if (this.#queue.length > 0) this.#queue.shift()();
+      if (this.#queue.length > 0) this.#queue.shift()?.();
       else this.#free++;
     }
   }
 }
 
-/** Returns whether an error is final, so that retrying at another proxy cannot help. */
-const isFinal = (error) => [Contended, Invalid, NotAllowed].some((kind) => error instanceof kind);
+/**
+ * Returns whether an error is final, so that retrying at another proxy cannot help.
+ * @param {unknown} error
+ */
+const isFinal = (error) => [Invalid, Lost, NotAllowed].some((kind) => error instanceof kind);
+
+/** @type {(proxy: RedlockProxy, error: any) => string} */
+export const describeFailure = (proxy, error) => `${sanitize(proxy.address)}: ${error.message || error.code}`;
 
 export class ProxyPool {
   #all;
   #clock;
   #index = 0;
 
+  /**
+   * @param {RedlockProxy[]} all
+   * @param {Clock} clock
+   */
   constructor(all, clock) {
     this.#all = all;
     this.#clock = clock;
@@ -52,6 +72,7 @@ export class ProxyPool {
 
   /**
    * Switches to the next proxy, unless another operation has already switched away from this one.
+   * @param {RedlockProxy} proxy
    */
   markFailed(proxy) {
     if (this.current === proxy) this.#index = (this.#index + 1) % this.#all.length;
@@ -61,24 +82,29 @@ export class ProxyPool {
    * Runs `attempt` against successive proxies until it succeeds or the time `until` has passed.
    * Always makes at least one attempt, at the proxy `first` if that is given.
    *
-   * @param {(proxy: any) => any} attempt
-   * @param {{ semaphore: Semaphore, until: number, first?: object, signal?: AbortSignal }} options
+   * @template T
+   * @param {(proxy: RedlockProxy) => Promise<T>} attempt
+   * @param {{ semaphore: Semaphore, until: number, first?: RedlockProxy, signal?: AbortSignal }} options
    */
   async retry(attempt, { semaphore, first, until, signal }) {
     const errors = new Map();
-    for (let tries = 1; ; tries++) {
+    for (let failures = 0; ;) {
       let proxy = this.current;
       try {
         return await semaphore.run(() => {
           signal?.throwIfAborted();
-          proxy = (tries === 1 && first) || this.current;
+          proxy = first ?? this.current;
           return attempt(proxy);
         });
       } catch (error) {
         if (signal?.aborted || isFinal(error)) throw error;
-        errors.set(proxy.address, `${sanitize(proxy.address)}: ${error.message || error.code}`);
+        const { isStaleConnection, retryAfter } = failureDetails(error);
+        // A load balancer may close an idle connection at any time, which is not a proxy failure.
+        first = isStaleConnection ? proxy : undefined;
+        if (isStaleConnection) continue;
+        errors.set(proxy.address, describeFailure(proxy, error));
         this.markFailed(proxy);
-        const wait = tries % this.#all.length === 0 ? backoff(error.retryAfter) : 0;
+        const wait = ++failures % this.#all.length === 0 ? backoff(retryAfter) : 0;
         if (this.#clock.now() + wait >= until) {
           throw new Unavailable(`no proxy completed the request in time: ${[...errors.values()].join("; ")}`);
         }

@@ -1,48 +1,59 @@
-import { Lost, sanitize } from "./errors.js";
+import { Invalid, sanitize } from "./errors.js";
 
-/** A lock held by this program. See `index.d.ts`. */
+/** @import { HeldLock } from "./held-lock.js" */
+
+/** One block's handle to a held lock. The last handle to be released releases the lock. */
 export class Lease {
-  #deadline;
-  #sendRelease;
+  #held;
+  #isOutermost;
+  /** @type {Promise<boolean> | undefined} */
   #released;
-  #controller = new AbortController();
 
-  /** @param stopSignal also aborts `signal`, to stop the work without ending the lease */
-  constructor({ name, token, slot }, deadline, sendRelease, stopSignal) {
-    this.name = name;
-    this.token = token;
-    this.slot = slot;
-    this.signal = stopSignal ? AbortSignal.any([this.#controller.signal, stopSignal]) : this.#controller.signal;
-    this.#deadline = deadline;
-    this.#sendRelease = sendRelease;
+  /**
+   * @param {HeldLock} held
+   * @param {AbortSignal} [stopSignal] also aborts `signal`, to stop the work without ending the lease
+   */
+  constructor(held, stopSignal) {
+    this.name = held.name;
+    this.token = held.token;
+    this.slot = held.slot;
+    this.signal = stopSignal ? AbortSignal.any([held.signal, stopSignal]) : held.signal;
+    this.#held = held;
+    this.#isOutermost = held.holders++ === 0;
   }
 
   get isValid() {
-    if (this.#released) return false;
-    // Check the clock, because the worker's loss message may not have been delivered yet.
-    if (this.#deadline.isLost) this.lose("it expired");
-    return !this.#controller.signal.aborted;
+    return !this.#released && this.#held.isValid;
   }
 
   get validFor() {
-    return this.isValid ? this.#deadline.left : 0;
-  }
-
-  /** Marks the lease as lost and aborts its signal, unless it was already released or lost. */
-  lose(reason) {
-    if (this.#released || this.#controller.signal.aborted) return;
-    this.#deadline.lose();
-    const lost = new Lost(`the lease of ${sanitize(this.name)} is lost: ${reason}`);
-    this.#controller.abort(Object.assign(lost, { validFor: this.#deadline.left }));
+    return this.#released ? 0 : this.#held.validFor;
   }
 
   release({ failed = false } = {}) {
-    this.#released ??= this.#sendRelease(failed);
+    if (this.#released) return this.#released;
+    const held = this.#held;
+    if (this.#isOutermost) held.hasFailed = failed;
+    this.#released = --held.holders === 0 ? held.release() : Promise.resolve(held.isValid);
     return this.#released;
+  }
+
+  async downgrade() {
+    await this.#unreleased("downgrade").downgrade();
+  }
+
+  async detach() {
+    return this.#unreleased("detach").detach();
   }
 
   /** Ignores a failed release, which must not mask the block's error. The lease then expires. */
   async [Symbol.asyncDispose]() {
     await this.release().catch(() => {});
+  }
+
+  /** @param {string} action */
+  #unreleased(action) {
+    if (this.#released) throw new Invalid(`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);
+    return this.#held;
   }
 }

@@ -1,23 +1,53 @@
 // Validates the names and types of lock options and applies defaults. The proxy checks the ranges.
 
-import os from "node:os";
-
 import { Invalid, sanitize } from "./errors.js";
 
-const DEFAULTS = { ttl: 10_000, wait: 0, slots: 1, atMostEvery: 0, notice: undefined };
-const KNOWN_OPTIONS = ["ttl", "wait", "owner", "shared", "and", "subtree", "slots", "atMostEvery", "notice", "reason", "signal"];
+/** @import { LockSpec } from "./types.js" */
+
+const DEFAULTS = { ttl: 10_000, wait: 0, slots: 1, atMostEvery: 0, atMostFor: Infinity };
+const LOCK_OPTIONS = ["ttl", "wait", "owner", "shared", "and", "subtree", "slots", "atMostEvery", "atMostFor", "notice", "reason", "signal"];
+/** The options that each method of the client accepts. */
+const METHOD_OPTIONS = {
+  lock: LOCK_OPTIONS,
+  using: [...LOCK_OPTIONS, "reentrant"],
+  lead: [...LOCK_OPTIONS, "repeat"],
+  attach: ["ttl", "notice", "atMostFor"],
+};
 /** The margin for corrections of the nodes' clocks during `atMostEvery`, in milliseconds. */
 const CLOCK_STEP_MARGIN = 20;
-const MAX_OWNER_BYTES = 128;
 
-function check(name, options) {
-  if (typeof name !== "string") throw new Invalid("the lock name must be a string");
-  const unknown = Object.keys(options).find((key) => !KNOWN_OPTIONS.includes(key));
-  if (unknown) throw new Invalid(`unknown option ${sanitize(unknown)}; the options are ${KNOWN_OPTIONS.join(", ")}`);
-  for (const key of ["ttl", "wait", "atMostEvery", "notice"]) {
+/**
+ * Throws `Invalid` unless `options` is a plain object with only the `known` keys.
+ * @param {object} options
+ * @param {string[]} known
+ * @param {string} example a valid value, for the error message
+ */
+export function checkKeys(options, known, example) {
+  // Unlike a prototype comparison, this also accepts objects from another realm, as under Jest.
+  if (Object.prototype.toString.call(options) !== "[object Object]") {
+    throw new Invalid(`the options must be an object, such as ${example}`);
+  }
+  const unknown = Object.keys(options).find((key) => !known.includes(key));
+  if (unknown !== undefined) throw new Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.join(", ")}`);
+}
+
+/** @type {(method: keyof typeof METHOD_OPTIONS, options: Record<string, any>) => void} */
+export function checkOptions(method, options) {
+  if (options?.reentrant !== undefined && method !== "using") {
+    throw new Invalid("reentrant requires a block that defines its scope; call `using` or `wrap`");
+  }
+  checkKeys(options, METHOD_OPTIONS[method], "{ ttl: 10_000 }");
+  for (const key of ["ttl", "wait", "atMostEvery", "atMostFor", "notice"]) {
     const value = options[key];
     const isTime = typeof value === "number" && value >= 0 && (value < Infinity || key === "wait");
     if (value !== undefined && !isTime) throw new Invalid(`${key} must be a non-negative number of milliseconds`);
+  }
+  for (const key of ["reentrant", "repeat"]) {
+    if (![undefined, true, false].includes(options[key])) throw new Invalid(`${key} must be true or false`);
+  }
+  if (options.atMostFor === 0) throw new Invalid("atMostFor must be greater than 0; omit it for an unlimited hold");
+  if (options.signal && typeof options.signal.addEventListener !== "function") {
+    throw new Invalid("signal must be an AbortSignal, such as `controller.signal`");
   }
   // The proxy would grant the lock and reject only the release, leaving the lock held.
   if (options.atMostEvery && (options.shared || options.and?.length || options.subtree)) {
@@ -25,40 +55,17 @@ function check(name, options) {
   }
 }
 
-/** Returns the validated options with defaults applied, in the form that the worker receives. */
-export function lockSpec(name, options, owner) {
-  check(name, options);
+/**
+ * Returns the validated options with defaults applied, in the form that the worker receives.
+ * @type {(method: keyof typeof METHOD_OPTIONS, name: string, options: object, owner: string) => LockSpec}
+ */
+export function lockSpec(method, name, options, owner) {
+  if (typeof name !== "string") throw new Invalid("the lock name must be a string");
+  checkOptions(method, options);
   const given = Object.fromEntries(Object.entries(options).filter(([key, value]) => value !== undefined && key !== "signal"));
   const spec = { name, owner, ...DEFAULTS, ...given };
-  const notice = Math.min(spec.notice ?? Math.min(spec.ttl / 20, 500), spec.ttl / 2);
+  const notice = Math.min(given.notice ?? Math.min(spec.ttl / 20, 500), spec.ttl / 2, spec.atMostFor / 2);
   // The first TTL covers `atMostEvery` plus clock drift, in case this program crashes.
   const firstTtl = spec.atMostEvery && Math.max(spec.ttl, Math.ceil(spec.atMostEvery * 1.01 + CLOCK_STEP_MARGIN));
   return { ...spec, notice, firstTtl: firstTtl || spec.ttl };
-}
-
-function user() {
-  try {
-    return os.userInfo().username;
-  } catch {
-    // Containers often run under a user ID that has no name.
-    return "unknown";
-  }
-}
-
-/** Returns `user@host:pid`, cleaned and truncated to be a valid owner label. */
-export function defaultOwner() {
-  const label = Buffer.from(`${user()}@${os.hostname()}:${process.pid}`.replace(/[\p{C};]/gu, ""));
-  return label.subarray(0, MAX_OWNER_BYTES).toString().replace(/\ufffd+$/, "");
-}
-
-/** Reads client options from the environment variables that the redlockd command line also uses. */
-export function fromEnvironment(env = process.env) {
-  return {
-    servers: env.REDLOCKD_SERVER?.split(",").filter((server) => server.trim()),
-    caFile: env.REDLOCKD_CA_FILE,
-    certFile: env.REDLOCKD_CERT_FILE,
-    keyFile: env.REDLOCKD_KEY_FILE,
-    tokenFile: env.REDLOCKD_TOKEN_FILE,
-    serverName: env.REDLOCKD_SERVER_NAME,
-  };
 }

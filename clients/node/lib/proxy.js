@@ -6,27 +6,35 @@ import https from "node:https";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { route } from "./address.js";
-import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
+import { Unavailable } from "./errors.js";
+import { decodeResponse, failureDetails, readResponse, withFailureDetails } from "./response.js";
+
+/** @import { Clock } from "./clock.js" */
+/** @import { HttpResponse } from "./response.js" */
+/** @import { Credentials, Message } from "./types.js" */
+
+/**
+ * A response, with the time just before its request was sent.
+ * @typedef {{ sent: number, response: Message }} Reply
+ */
+
+/**
+ * One HTTP request in flight.
+ * @typedef {object} Exchange
+ * @property {number} sent the time just before the request was sent
+ * @property {boolean} isConnected whether the request may have reached the proxy
+ * @property {Promise<HttpResponse>} reply
+ * @property {(readFor: number) => void} close ends the request, but keeps reading for `readFor` ms
+ */
 
 /**
  * The timeout for a call that does not wait for a lock, in milliseconds. Also the interval between
  * health checks while a call waits.
  */
 export const CALL_TIMEOUT = 2_000;
-const MAX_RESPONSE_BYTES = 4 << 20;
 const MAX_TOKEN_LENGTH = 16 << 10;
-
-/** Error codes that every proxy would return again, so they are not retried. */
-const FINAL_ERRORS = { invalid_argument: Invalid, unauthenticated: NotAllowed, permission_denied: NotAllowed };
-
-/** Converts a protobuf JSON duration such as "1.5s" to milliseconds. A missing value is 0. */
-export function parseDuration(duration = "0s") {
-  const match = /^(\d+(?:\.\d+)?)s$/.exec(duration);
-  if (!match) throw new Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");
-  return Number(match[1]) * 1000;
-}
-
-export const formatDuration = (ms) => `${(ms / 1000).toFixed(3)}s`;
+/** The statuses with which a load balancer reports that it cannot reach a proxy. */
+const GATEWAY_ERRORS = [502, 503, 504];
 
 /**
  * An HTTPS agent that reads the TLS files for each new connection, so that certificates can be
@@ -35,59 +43,30 @@ export const formatDuration = (ms) => `${(ms / 1000).toFixed(3)}s`;
 class TlsAgent extends https.Agent {
   #files;
 
+  /**
+   * @param {https.AgentOptions} options
+   * @param {Credentials} credentials
+   */
   constructor(options, { caFile: ca, certFile: cert, keyFile: key, serverName: servername }) {
     super({ ...options, maxCachedSessions: 0, ...(servername && { servername }) });
     this.#files = Object.entries({ ca, cert, key }).filter(([, file]) => file);
   }
 
+  /** @type {https.Agent["createConnection"]} */
   createConnection(options, connected) {
-    const texts = this.#files.map(([what, file]) => [what, fs.readFileSync(file)]);
+    const texts = this.#files.map(([what, file]) => [what, fs.readFileSync(/** @type {string} */ (file))]);
     return super.createConnection({ ...options, ...Object.fromEntries(texts) }, connected);
   }
 }
 
+/**
+ * Reads the bearer token. Every call does this, so that the file can be rotated.
+ * @param {string} file
+ */
 function readToken(file) {
   const token = fs.readFileSync(file, "utf8").replace(/^\ufeff/, "").trim();
   if (token.length <= MAX_TOKEN_LENGTH && /^[!-~]+$/.test(token)) return token;
   throw new Error(`${file}: expected one token of printable ASCII without spaces`);
-}
-
-async function read(response) {
-  const chunks = [];
-  let size = 0;
-  for await (const chunk of response) {
-    size += chunk.length;
-    if (size > MAX_RESPONSE_BYTES) throw new Error("the response is larger than 4 MiB; check that the address is a redlockd proxy");
-    chunks.push(chunk);
-  }
-  return { status: response.statusCode, headers: response.headers, text: Buffer.concat(chunks).toString() };
-}
-
-function parseObject(text) {
-  try {
-    const value = JSON.parse(text);
-    return value instanceof Object && !Array.isArray(value) ? value : undefined;
-  } catch {
-    return undefined;
-  }
-}
-
-/**
- * Returns the JSON message of a response, or throws the error that it represents. Any of the
- * request's `secrets` that the server echoes are redacted from the error.
- */
-function decodeResponse({ status, headers, text }, secrets) {
-  const body = parseObject(text);
-  if (status === 200 && body) return body;
-  if (typeof body?.code !== "string") {
-    const kind = sanitize(headers["content-type"] ?? "no content type");
-    throw new Unavailable(`not a redlockd response (HTTP ${status}, ${kind}); check the address and any load balancer`);
-  }
-  const redacted = secrets.reduce((text, secret) => text.replaceAll(secret, "***"), String(body.message ?? body.code));
-  const error = new (FINAL_ERRORS[body.code] ?? Unavailable)(redacted.split("\n").map(sanitize).join("; "));
-  const details = Array.isArray(body.details) ? body.details : [];
-  const delay = details.find((detail) => detail?.type === "google.rpc.RetryInfo")?.debug?.retryDelay;
-  throw Object.assign(error, delay && { retryAfter: parseDuration(delay) });
 }
 
 export class RedlockProxy {
@@ -95,10 +74,18 @@ export class RedlockProxy {
   #http;
   #options;
   #tokenFile;
-  /** One abandon function for each call that is waiting for a lock at this proxy. */
+  /**
+   * One function for each call that is waiting for a lock at this proxy, which fails that call.
+   * @type {Set<(error: unknown) => void>}
+   */
   #waiting = new Set();
-  #healthLoop;
+  #isCheckingHealth = false;
 
+  /**
+   * @param {string} address
+   * @param {Credentials} credentials
+   * @param {Clock} clock
+   */
   constructor(address, credentials, clock) {
     this.address = address;
     this.#clock = clock;
@@ -111,19 +98,21 @@ export class RedlockProxy {
   }
 
   /**
-   * Calls a method. Resolves to the response and the time just before the request was sent.
+   * Calls a method. If `isWaiting` is set, the call also fails when a health check fails.
    *
-   * If `isWaiting` is set, the call also fails when a health check gets no response. If the call
-   * fails or is cancelled, `onAbandoned` receives a promise for a response that may still arrive.
+   * If the call ends without a response although the proxy may have received it, `onUnanswered`
+   * receives a promise for a response that may still arrive.
    *
    * @param {string} method
-   * @param {any} message
+   * @param {Message} message
    * @param {{
    *   timeout?: number, isWaiting?: boolean, signal?: AbortSignal,
-   *   onAbandoned?: (response: Promise<any>) => void,
+   *   onUnanswered?: (response: Promise<Reply>) => void,
    * }} options
+   * @returns {Promise<Reply>}
    */
-  async call(method, message, { timeout = CALL_TIMEOUT, isWaiting = false, signal, onAbandoned = () => {} } = {}) {
+  async call(method, message, { timeout = CALL_TIMEOUT, isWaiting = false, signal, onUnanswered } = {}) {
+    signal?.throwIfAborted();
     const token = this.#tokenFile && readToken(this.#tokenFile);
     const secrets = [message.lockId, message.requestId, token].filter(Boolean);
     const exchange = this.#send(`redlock.v1.LockService/${method}`, message, token);
@@ -131,73 +120,100 @@ export class RedlockProxy {
     try {
       return await this.#withTimeout(pending, timeout, isWaiting, signal);
     } catch (error) {
-      exchange.close();
-      onAbandoned(pending);
+      exchange.close(Math.max(exchange.sent + timeout - this.#clock.now(), CALL_TIMEOUT));
+      if (exchange.isConnected && !failureDetails(error).isResponse) onUnanswered?.(pending);
       throw error;
     }
   }
 
+  /** @type {<T>(pending: Promise<T>, time: number, isWaiting?: boolean, signal?: AbortSignal) => Promise<T>} */
   async #withTimeout(pending, time, isWaiting = false, signal = undefined) {
-    let abandon;
-    const aborted = new Promise((_, reject) => { abandon = reject; });
-    const cancel = () => abandon(signal.reason);
-    const timer = setTimeout(() => abandon(new Unavailable("the request timed out")), Math.min(time, 2 ** 31 - 1));
+    /** @type {(error: unknown) => void} */
+    let fail = () => {};
+    /** @type {Promise<never>} */
+    const failed = new Promise((_, reject) => { fail = reject; });
+    const cancel = () => fail(signal?.reason);
+    const timer = setTimeout(() => fail(new Unavailable("the request timed out")), time);
     signal?.addEventListener("abort", cancel);
-    if (isWaiting) this.#watch(abandon);
+    if (isWaiting) {
+      this.#waiting.add(fail);
+      if (!this.#isCheckingHealth) this.#runHealthChecks();
+    }
     try {
-      return await Promise.race([pending, aborted]);
+      return await Promise.race([pending, failed]);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", cancel);
-      this.#waiting.delete(abandon);
+      this.#waiting.delete(fail);
     }
   }
 
+  /** @type {(path: string, message: Message, token?: string) => Exchange} */
   #send(path, message, token) {
     const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
     const request = this.#http.request({ ...this.#options, path: `/${path}`, headers });
-    const exchange = { sent: 0, reply: undefined, close: undefined };
     let isSettled = false;
-    exchange.reply = new Promise((resolve, reject) => {
-      request.on("socket", () => {
+    /** @type {Promise<HttpResponse>} */
+    const reply = new Promise((resolve, reject) => {
+      request.on("socket", (socket) => {
+        if (socket.connecting) socket.once("connect", () => { exchange.isConnected = true; });
+        else exchange.isConnected = true;
         exchange.sent = this.#clock.now();
         request.end(JSON.stringify(message));
       });
-      request.on("response", (response) => read(response).then(resolve, reject));
-      request.on("error", reject);
-    }).finally(() => { isSettled = true; });
-    exchange.close = () => {
-      // After the response, the connection may already belong to another call.
-      if (isSettled) return;
-      if (!request.socket || request.socket.connecting) return request.destroy();
-      // Half-close, so that a grant in transit is still received and can be released.
-      request.socket.end();
-      const end = setTimeout(() => request.destroy(), CALL_TIMEOUT);
-      exchange.reply.finally(() => clearTimeout(end)).catch(() => {});
+      request.on("response", (response) => readResponse(response).then(resolve, reject));
+      request.on("error", (/** @type {NodeJS.ErrnoException} */ error) => {
+        const isStaleConnection = request.reusedSocket && ["ECONNRESET", "EPIPE"].includes(error.code ?? "");
+        reject(withFailureDetails(error, { isStaleConnection }));
+      });
+    });
+    /** @type {Exchange} */
+    const exchange = {
+      sent: 0,
+      isConnected: false,
+      reply: reply.finally(() => { isSettled = true; }),
+      close(readFor) {
+        // After the response, the connection may already belong to another call.
+        if (isSettled) return;
+        if (!exchange.isConnected) return void request.destroy();
+        // Half-close, so that a grant in transit is still received and can be released.
+        request.socket?.end();
+        const end = setTimeout(() => request.destroy(), readFor);
+        exchange.reply.finally(() => clearTimeout(end)).catch(() => {});
+      },
     };
     return exchange;
   }
 
-  #watch(abandon) {
-    this.#waiting.add(abandon);
-    this.#healthLoop ??= this.#runHealthChecks();
-  }
-
   async #runHealthChecks() {
+    this.#isCheckingHealth = true;
     while (this.#waiting.size > 0) {
       await sleep(CALL_TIMEOUT);
       const waiting = [...this.#waiting];
       if (waiting.length > 0 && !await this.#isAlive()) {
-        for (const abandon of waiting) abandon(new Unavailable("the proxy did not respond to a health check"));
+        for (const fail of waiting) fail(new Unavailable("the proxy did not respond to a health check"));
       }
     }
-    this.#healthLoop = undefined;
+    this.#isCheckingHealth = false;
   }
 
-  /** Sends a health check. Any response counts, because an unhealthy proxy fails its waiters. */
+  /**
+   * Sends a health check. Any response from the proxy counts, because an unhealthy proxy fails its
+   * waiters.
+   * @returns {Promise<boolean>}
+   */
   async #isAlive() {
-    const exchange = this.#send("grpc.health.v1.Health/Check", {});
-    const responded = this.#withTimeout(exchange.reply, CALL_TIMEOUT);
-    return responded.then(() => true, () => false).finally(() => exchange.close());
+    /** @type {Exchange | undefined} */
+    let exchange;
+    try {
+      exchange = this.#send("grpc.health.v1.Health/Check", {});
+      const reply = await this.#withTimeout(exchange.reply, CALL_TIMEOUT);
+      if (GATEWAY_ERRORS.includes(reply.status ?? 0)) decodeResponse(reply, []);
+      return true;
+    } catch (error) {
+      exchange?.close(CALL_TIMEOUT);
+      const { isResponse = false, isStaleConnection } = failureDetails(error);
+      return isStaleConnection ? this.#isAlive() : isResponse;
+    }
   }
 }

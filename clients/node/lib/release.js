@@ -1,21 +1,24 @@
 // Releases a lease, with retries and failover.
 
 import { Unavailable } from "./errors.js";
-import { formatDuration } from "./proxy.js";
+import { formatDuration } from "./response.js";
+
+/** @import { RedlockProxy } from "./proxy.js" */
+/** @import { Context } from "./types.js" */
 
 /**
  * Releases a lease and resolves to whether it was still held. Tries the proxy `first`, then the
  * others, until one responds or the lease expires at `until`. The lock stays unavailable until
  * `minHoldUntil`.
  *
- * @param {{ proxies: any, clock: any, semaphores: any }} context
- * @param {{ lockId: string, until: number, first?: object, minHoldUntil?: number }} lease
+ * @param {Context} context
+ * @param {{ lockId: string, until: number, first?: RedlockProxy, minHoldUntil?: number }} lease
  */
 export async function release({ proxies, clock, semaphores }, { lockId, until, first, minHoldUntil = 0 }) {
   const wasHeld = clock.now() < until;
   // An attempt whose response was lost may have succeeded, in which case the retry finds no lease.
   let mayHaveReleased = false;
-  const attempt = async (proxy) => {
+  const attempt = async (/** @type {RedlockProxy} */ proxy) => {
     const keep = minHoldUntil - clock.now();
     try {
       const { response } = await proxy.call("Release", { lockId, ...(keep > 0 && { keepFor: formatDuration(keep) }) });

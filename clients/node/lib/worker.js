@@ -1,71 +1,123 @@
 // The worker thread, which performs all network I/O so that a blocked event loop cannot lose a
-// lease. Lock IDs, request IDs and bearer tokens never leave this thread.
+// lease. Request IDs and bearer tokens never leave this thread, and lock IDs only through `detach`.
+//
+// The client runs the copy of this module in `../generated`. Run `../check --write` after a change.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { parentPort, workerData } from "node:worker_threads";
 
-import { AcquireRequest, RETRY_TIMEOUT } from "./acquire.js";
-import { Timers } from "./timers.js";
+import { AcquireRequest } from "./acquire.js";
+import { attachLease } from "./attach.js";
+import { CleanupTasks } from "./cleanup.js";
 import { Clock } from "./clock.js";
-import { Unavailable, serializeError } from "./errors.js";
-import { LeaseRenewer } from "./renewer.js";
-import { Semaphore, ProxyPool } from "./failover.js";
+import { Unavailable, lostError, serializeError } from "./errors.js";
+import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
 import { RedlockProxy } from "./proxy.js";
+import { LeaseRenewer } from "./renewer.js";
+import { Timers } from "./timers.js";
 
-const { servers, credentials } = workerData;
+/** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
+
+const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPort);
+/** @type {{ servers: string[], credentials: Credentials, reportsRenewalErrors: boolean }} */
+const { servers, credentials, reportsRenewalErrors } = workerData;
 const clock = new Clock(workerData.clock);
 /** Limits on concurrent calls, each of which uses a connection. Renewals have their own limit. */
 const semaphores = { calls: new Semaphore(64), renewals: new Semaphore(64), waits: new Semaphore(1_000) };
 const proxies = new ProxyPool(servers.map((address) => new RedlockProxy(address, credentials, clock)), clock);
-const context = { timers: new Timers(clock), clock, semaphores, proxies };
+const cleanup = new CleanupTasks();
+/** @type {Context} */
+const context = { timers: new Timers(clock), clock, semaphores, proxies, cleanup };
 
-/** Pending acquires and held leases, by request ID. */
+/** @type {Map<number, { controller: AbortController, result: Promise<unknown> }>} */
 const pending = new Map();
+/**
+ * The held leases, by the ID of the call that acquired them.
+ * @type {Map<number, LeaseRenewer>}
+ */
 const held = new Map();
 
-async function lock({ id, spec }) {
+/** @type {(id: number, spec: LockSpec, obtain: (signal: AbortSignal) => Promise<Grant>) => Promise<Message>} */
+async function startLease(id, spec, obtain) {
   const controller = new AbortController();
-  pending.set(id, controller);
-  const request = new AcquireRequest(context, spec, controller.signal);
-  try {
-    const lease = await request.acquire();
-    const onLost = (reason) => parentPort.postMessage({ id, lost: reason });
-    held.set(id, new LeaseRenewer(context, spec, lease, onLost));
-    return { token: lease.token, slot: lease.slot, shared: lease.deadline.shared, notice: spec.notice };
-  } catch (error) {
-    if (!controller.signal.aborted) throw error;
-    await request.drain();
-    throw controller.signal.reason;
-  } finally {
-    pending.delete(id);
-  }
-}
-
-async function release({ lease, failed }) {
-  const released = held.get(lease).release(failed);
-  held.delete(lease);
-  // The release is retried until the lease expires, but the caller gets an error sooner.
-  const stop = new AbortController();
-  const timeout = sleep(RETRY_TIMEOUT, undefined, { signal: stop.signal }).then(() => {
-    throw new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires");
+  const result = obtain(controller.signal);
+  pending.set(id, { controller, result });
+  const grant = await result.finally(() => pending.delete(id));
+  const renewer = new LeaseRenewer(context, spec, grant, {
+    onLost: (reason) => port.postMessage({ id, lost: reason }),
+    onError: (error) => reportsRenewalErrors && port.postMessage({ id, renewalError: serializeError(error) }),
+    onMaxHold: () => cleanup.add(releaseLease(id, false)),
   });
-  return Promise.race([released, timeout]).finally(() => stop.abort());
+  held.set(id, renewer);
+  return { name: grant.name, token: grant.token, slot: grant.slot, shared: renewer.deadline.shared };
 }
 
-async function leader({ name }) {
-  const attempt = async (proxy) => (await proxy.call("Get", { name })).response;
-  const { held } = await proxies.retry(attempt, { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT });
-  return held ? held.owner ?? "" : null;
+/**
+ * Removes a lease from `held`. Returns `undefined` if it was released at its maximum hold.
+ * @param {number} id
+ */
+function takeLease(id) {
+  const renewer = held.get(id);
+  held.delete(id);
+  return renewer;
 }
 
-const tasks = { lock, release, leader };
+/** @type {(id: number, failed: boolean) => Promise<boolean>} */
+const releaseLease = async (id, failed) => takeLease(id)?.release(failed) ?? false;
 
-parentPort.on("message", async (message) => {
-  // A caller that cancelled with a signal has already been rejected and never sees this error.
-  if (message.cancel) return pending.get(message.cancel)?.abort(new Unavailable("the client was closed"));
+/** @param {number} id */
+function cancel(id) {
+  const call = pending.get(id);
+  call?.controller.abort();
+  // Without a pending call, the grant crossed the cancellation, and the caller never receives it.
+  cleanup.add(call?.result ?? releaseLease(id, true));
+}
+
+/** @type {Record<string, (message: Message) => Promise<unknown>>} */
+const tasks = {
+  lock: ({ id, spec }) => startLease(id, spec, (signal) => new AcquireRequest(context, spec, signal).acquire()),
+
+  attach: ({ id, spec, lockId }) => startLease(id, spec, (signal) => attachLease(context, spec, lockId, signal)),
+
+  async release({ lease, failed }) {
+    // The release is retried until the lease expires, but the caller gets an error sooner.
+    const stop = new AbortController();
+    const timeout = sleep(RETRY_TIMEOUT, undefined, { signal: stop.signal }).then(() => {
+      throw new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires");
+    });
+    return Promise.race([releaseLease(lease, failed), timeout]).finally(() => stop.abort());
+  },
+
+  downgrade: async ({ lease }) => requireLease(held.get(lease)).downgrade(),
+
+  detach: async ({ lease }) => requireLease(takeLease(lease)).detach(),
+
+  async leader({ name }) {
+    const options = { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT };
+    const { response } = await proxies.retry((proxy) => proxy.call("Get", { name }), options);
+    return response.held ? response.held.owner ?? "" : null;
+  },
+
+  /** Finishes the cleanup. The flag `done` wakes a main thread that blocks during process exit. */
+  async flush({ done }) {
+    await cleanup.flush();
+    if (!done) return;
+    Atomics.store(done, 0, 1);
+    Atomics.notify(done, 0);
+  },
+};
+
+/** @param {LeaseRenewer | undefined} renewer */
+function requireLease(renewer) {
+  if (!renewer) throw lostError("this lock", "it reached its maximum hold (atMostFor)", 0);
+  return renewer;
+}
+
+port.on("message", async (/** @type {Message} */ message) => {
+  if (message.cancel) return cancel(message.cancel);
   try {
-    parentPort.postMessage({ id: message.id, response: await tasks[message.task](message) });
+    port.postMessage({ id: message.id, response: await tasks[message.task](message) });
   } catch (error) {
-    parentPort.postMessage({ id: message.id, error: serializeError(error) });
+    port.postMessage({ id: message.id, error: serializeError(/** @type {Error} */ (error)) });
   }
 });

@@ -18,6 +18,7 @@ function machine() {
   const read = {
     stopsOnSuspend: true,
     awake: () => state.awake,
+    wall: () => state.awake + state.suspended,
     uptime: () => Math.floor((state.awake + state.suspended) / 10) * 10 - state.inexact,
   };
   return { state, read };
@@ -55,6 +56,18 @@ test("the clock is monotonic and does not mistake noise for a suspend", () => {
   assert.equal(clock.suspended, 0);
 });
 
+test("the uptime is read rarely, but a suspend that the wall clock hides is still found", () => {
+  const { state, read } = machine();
+  let readings = 0;
+  const clock = new Clock(undefined, { ...read, wall: () => 0, uptime: () => { readings++; return read.uptime(); } });
+  readings = 0;
+  for (let step = 0; step < 40; step++, state.awake++) clock.now();
+  assert.equal(readings, 1);
+  state.suspended += 5_000;
+  state.awake += 10;
+  assert(clock.suspended >= 5_000);
+});
+
 test("a lease that expired during a suspend is lost, and its timer fires", async () => {
   const { state, read } = machine();
   const clock = new Clock(undefined, read);
@@ -72,11 +85,11 @@ test("a program is notified of its lost lease after a suspend", { skip: process.
   const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
   const folder = fs.mkdtempSync(path.join(os.tmpdir(), "redlockd-"));
   t.after(() => fs.rmSync(folder, { recursive: true }));
-  const [file, suspended] = [path.join(folder, "machine.mjs"), path.join(folder, "suspended")];
+  const [file, suspended] = [path.join(folder, "machine.cjs"), path.join(folder, "suspended")];
   // Makes `os.uptime()` jump ahead by an hour once the marker file exists.
   fs.writeFileSync(file, `
-    import fs from "node:fs";
-    import os from "node:os";
+    const fs = require("node:fs");
+    const os = require("node:os");
     const uptime = os.uptime;
     os.uptime = () => uptime() + (fs.existsSync(${JSON.stringify(suspended)}) ? 3600 : 0);
   `);
@@ -86,7 +99,7 @@ test("a program is notified of its lost lease after a suspend", { skip: process.
     console.log("held", lease.isValid);
     lease.signal.addEventListener("abort", () => { console.log("lost", lease.isValid, lease.signal.reason.validFor); process.exit(); });
     setInterval(() => {}, 1_000);
-  `], { REDLOCKD_SERVER: proxy.url, NODE_OPTIONS: `--import ${file}` });
+  `], { REDLOCKD_SERVER: proxy.url, NODE_OPTIONS: `--require ${file}` });
   await program.line("a lease", (line) => line === "held true");
   fs.writeFileSync(suspended, "");
   await program.line("its loss", (line) => line === "lost false 0");

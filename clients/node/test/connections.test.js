@@ -6,20 +6,12 @@ import { once } from "node:events";
 import fs from "node:fs";
 import http from "node:http";
 import https from "node:https";
-import os from "node:os";
-import path from "node:path";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, Invalid, Unavailable } from "../index.js";
-import { granted } from "./mock.js";
-import { Program, client, failure, mock, until } from "./support.js";
-
-function folder(t) {
-  const folder = fs.mkdtempSync(path.join(os.tmpdir(), "redlockd-"));
-  t.after(() => fs.rmSync(folder, { recursive: true }));
-  return (name) => path.join(folder, name);
-}
+import { HANG, granted } from "./mock.js";
+import { Program, client, failure, folder, mock, script, until } from "./support.js";
 
 /** Creates a self-signed certificate for `name`. */
 function certificate(file, name) {
@@ -100,6 +92,39 @@ test("a pending acquire keeps the process alive, but a held lease does not", asy
   assert.equal(await program.line("a token", () => true), "7");
 });
 
+test("a rotated token file is read again", async (t) => {
+  const tokenFile = folder(t)("token");
+  fs.writeFileSync(tokenFile, "first");
+  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
+  await client([proxy], { tokenFile }).lock("a", { ttl: 600 });
+  fs.writeFileSync(tokenFile, "second");
+  await until("the new token", () => proxy.callsTo("Renew").some(({ headers }) => headers.authorization === "Bearer second"));
+});
+
+test("a reused connection that was closed does not cause a failover", async (t) => {
+  const drop = ({ attempt }, { socket }) => (attempt === 1 ? socket.destroy() && HANG : granted());
+  const [first, second] = [await mock(t, { Acquire: drop }), await mock(t)];
+  const one = client([first, second]);
+  await one.leader("a");
+  await one.lock("a");
+  assert.deepEqual([first.callsTo("Acquire").length, second.calls.length], [2, 0]);
+});
+
+for (const [how, ending] of [["runs out of work", "cancel.abort()"], ["calls `process.exit`", "process.exit()"]]) {
+  test(`a process that ${how} withdraws its acquire first`, async (t) => {
+    const proxy = await mock(t, { Acquire: ({ abandon }) => (abandon ? granted() : HANG) });
+    const program = script(t, proxy, `
+      const cancel = new AbortController();
+      redlockd.lock("a", { wait: 60_000, signal: cancel.signal }).catch(() => {});
+      process.stdin.resume().on("end", () => ${ending});
+    `);
+    await until("the request", () => proxy.calls.length > 0);
+    program.child.stdin.end();
+    assert.equal(await program.ended, 0);
+    await until("the release", () => proxy.callsTo("Release").length === 1);
+  });
+}
+
 test("hundreds of concurrent leases use few connections", async (t) => {
   let connections = 0;
   const acquire = ({ name }) => granted({ lockId: name, validity: "9s" });
@@ -112,5 +137,5 @@ test("hundreds of concurrent leases use few connections", async (t) => {
   assert(connections <= 200, `${connections}`);
   await one.close();
   assert.equal(proxy.callsTo("Release").length, 500);
-  assert(leases.every((lease) => !lease.isValid && !lease.signal.aborted));
+  assert(leases.every((lease) => !lease.isValid && lease.signal.aborted));
 });

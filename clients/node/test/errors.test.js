@@ -2,21 +2,12 @@
 
 import assert from "node:assert/strict";
 import fs from "node:fs";
-import os from "node:os";
-import path from "node:path";
 import { test } from "node:test";
 import { inspect } from "node:util";
 
 import { Contended, Invalid, NotAllowed, Unavailable } from "../index.js";
 import { granted, refused } from "./mock.js";
-import { client, failure, mock } from "./support.js";
-
-/** Creates a temporary directory that is removed after the test. */
-function folder(t) {
-  const folder = fs.mkdtempSync(path.join(os.tmpdir(), "redlockd-"));
-  t.after(() => fs.rmSync(folder, { recursive: true }));
-  return folder;
-}
+import { client, failure, folder, mock } from "./support.js";
 
 test("final error codes map to their error classes without a retry", async (t) => {
   const proxy = await mock(t);
@@ -67,7 +58,7 @@ test("control characters are escaped and multi-line messages are joined", async 
 });
 
 test("errors and inspected objects contain no secret, even if the server echoes it", async (t) => {
-  const tokenFile = path.join(folder(t), "token");
+  const tokenFile = folder(t)("token");
   fs.writeFileSync(tokenFile, "\ufeffrlt_token\r\n");
   const secrets = ["rlt_token", "rl1_secret"];
   const echo = (message, { headers }) => {

@@ -4,7 +4,8 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { Conformance, client, until } from "./support.js";
+import { Contended, Invalid, Lost } from "../index.js";
+import { Conformance, Program, client, failure, until } from "./support.js";
 import { cluster } from "./cluster.js";
 
 test("with three nodes and two proxies", async (t) => {
@@ -12,6 +13,11 @@ test("with three nodes and two proxies", async (t) => {
   const program = () => new Conformance(t, proxies);
   const [one, other] = [program(), program()];
   const lock = (id, name, more) => ({ do: "lock", id, name, ttl: 2_000, ...more });
+
+  await t.test("a program written for commit 04e3ea4 still works", async () => {
+    const file = new URL("compatibility/commit-04e3ea4.js", import.meta.url).pathname;
+    assert.equal(await new Program(t, process.execPath, [file], { REDLOCKD_SERVER: proxies[0].url }).ended, 0);
+  });
 
   await t.test("a lock stays exclusive while its holder is blocked, and is handed to the waiter", async () => {
     const held = await one.ask(lock(1, "a", { owner: "the first" }), "held");
@@ -53,6 +59,49 @@ test("with three nodes and two proxies", async (t) => {
     await one.ask(lock(32, "f", { at_most_every: 1_000 }), "held");
     await one.ask({ do: "release", id: 32 }, "released");
     await other.ask(lock(31, "f", { wait: 60_000 }), "held");
+  });
+
+  await t.test("a hold of 35 days outlasts its lease and shows its reason", async () => {
+    const period = 35 * 86_400_000;
+    await one.ask(lock(33, "g", { at_most_every: period }), "held");
+    await one.ask({ do: "release", id: 33, failed: true }, "released");
+    await one.ask(lock(34, "g", { at_most_every: period, reason: "monthly report" }), "held");
+    await one.ask({ do: "release", id: 34 }, "released");
+    const refusal = await other.ask(lock(32, "g"), "contended");
+    assert.equal(refusal.reason, "monthly report");
+    assert(refusal.hold_left > period * 0.9, refusal.detail);
+    const { detail } = await one.ask(lock(35, "h", { at_most_every: 2 * period }), "invalid");
+    assert.match(detail, /max_hold/);
+  });
+
+  await t.test("a downgraded lease admits readers, and is still renewed and released", async () => {
+    await one.ask(lock(36, "d"), "held");
+    await other.ask(lock(36, "d", { shared: true, try: true }), "busy");
+    await one.ask({ do: "downgrade", id: 36 }, "downgraded");
+    await other.ask(lock(37, "d", { shared: true }), "held");
+    await other.ask({ do: "release", id: 37 }, "released");
+    await other.ask(lock(38, "d", { wait: 3_000 }), "contended");
+    await one.ask({ do: "release", id: 36 }, "released");
+    await other.ask(lock(39, "d"), "held");
+  });
+
+  await t.test("a detached lease continues in another process", async () => {
+    const { token } = await one.ask(lock(42, "t", { ttl: 30_000 }), "held");
+    const { lock_id: lockId } = await one.ask({ do: "detach", id: 42 }, "detached");
+    const receiver = client(proxies);
+    const lease = await receiver.attach(lockId);
+    assert.deepEqual([lease.name, lease.token], ["t", token]);
+    assert(await failure(receiver.lock("t")) instanceof Contended);
+    assert.equal(await lease.release(), true);
+    assert(await failure(receiver.attach(lockId)) instanceof Lost);
+    assert(await failure(receiver.attach("malformed")) instanceof Invalid);
+    assert(!one.lines.some((line) => line.includes('"id":42,"is":"lost"')));
+  });
+
+  await t.test("`at_most_for` frees the lock of a holder that never releases it", async () => {
+    await one.ask(lock(43, "m", { ttl: 60_000, at_most_for: 1_000 }), "held");
+    await other.ask(lock(43, "m", { wait: 15_000 }), "held");
+    await one.waitForEvent(43, "lost");
   });
 
   await t.test("an invalid request is rejected with the name of the field", async () => {

@@ -1,4 +1,4 @@
-// Leader election with `lead`, and closing a client.
+// Leader election with `lead`.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -44,17 +44,23 @@ test("an error from the work ends `lead`", async (t) => {
   assert.equal(proxy.callsTo("Release").length, 1);
 });
 
-test("closing a client cancels pending requests and releases its leases", async (t) => {
-  const proxy = await mock(t, { Acquire: ({ name }) => (name === "a" ? granted({ validity: "60s" }) : HANG) });
+test("`repeat: false` competes again after a loss, but not after the work has returned", async (t) => {
+  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: () => ({ lost: {} }) });
+  let terms = 0;
+  await client([proxy]).lead("a", { ttl: 600, repeat: false }, async (lock) => {
+    if (++terms === 1) await once(lock.signal, "abort");
+    proxy.handlers.Renew = () => ({ renewed: { validity: "60s" } });
+  });
+  assert.deepEqual([terms, proxy.callsTo("Release").length], [2, 2]);
+});
+
+test("closing a client ends `lead` for leaders and followers", async (t) => {
+  const proxy = await mock(t, { Acquire: ({ name, abandon }) => (name === "a" || abandon ? granted({ validity: "60s" }) : HANG) });
   const one = client([proxy]);
-  await one.lock("a");
-  const waits = failure(one.lock("b", { wait: 60_000 }));
-  const call = await until("the request", () => proxy.callsTo("Acquire")[1]);
-  const closed = once(call.socket, "end");
+  const terms = [];
+  const calls = ["a", "b"].map((name) => one.lead(name, {}, (lock) => terms.push(name) && once(lock.signal, "abort")));
+  await until("both requests", () => terms.length === 1 && proxy.callsTo("Acquire").length >= 2);
   await one.close();
-  const error = await waits;
-  assert(error instanceof Unavailable && error.message === "the client was closed", `${error}`);
-  await closed;
-  assert.equal(proxy.callsTo("Release").length, 1);
-  await one.lock("a");
+  await Promise.all(calls);
+  assert.deepEqual(terms, ["a"]);
 });

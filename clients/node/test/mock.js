@@ -19,6 +19,9 @@ export const HANG = new Promise(() => {});
 
 export const granted = (more) => ({ granted: { ...LEASE, ...more } });
 export const refused = (status, code, message = code, details = []) => ({ http: status, json: { code, message, details } });
+/** Returns the response that rejects one field of a request. */
+export const invalidField = (field, problem = "the field is unknown") =>
+  refused(400, "invalid_argument", `${field}: ${problem}`, [{ type: "google.rpc.BadRequest", debug: { fieldViolations: [{ field }] } }]);
 
 export class Mock {
   calls = [];

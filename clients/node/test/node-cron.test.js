@@ -1,55 +1,69 @@
-// Tests the node-cron coordinator through a stand-in for node-cron's `RunCoordinator` calls, so
-// that the package does not have to be installed.
+// Tests the coordinator with the real node-cron, which `../check` installs and adds to `NODE_PATH`.
 
 import assert from "node:assert/strict";
+import fs from "node:fs";
+import { createRequire } from "node:module";
 import { test } from "node:test";
 
+import { Invalid, Lost } from "../index.js";
 import { RedlockdCoordinator } from "../node-cron.js";
-import { granted, refused } from "./mock.js";
-import { client, mock } from "./support.js";
+import { FakeService } from "../testing.js";
+import { refused } from "./mock.js";
+import { client, folder, mock, until } from "./support.js";
 
-/** Calls the coordinator as node-cron does when a distributed task fires. */
-async function fire(coordinator, key, task) {
-  let mayRun;
-  try {
-    mayRun = await coordinator.shouldRun(key, 30_000);
-  } catch {
-    return "coordinator-error";
-  }
-  if (!mayRun) return "not-elected";
-  try {
-    await task();
-  } finally {
-    await coordinator.onComplete(key);
-  }
-  return "ran";
+const cron = createRequire(import.meta.url)("node-cron");
+const logger = { info() {}, warn() {}, error() {}, debug() {} };
+
+/** Schedules a task for every second, and returns the reasons for which its runs were skipped. */
+function schedule(t, runCoordinator, work, options) {
+  const task = cron.schedule("* * * * * *", work, { name: "report", distributed: true, runCoordinator, logger, startTimeout: 20_000, ...options });
+  // Stop first, because destroying a running background task can time out in node-cron 4.6.
+  t.after(async () => { await task.stop(); await task.destroy(); });
+  const skips = [];
+  task.on("execution:skipped", ({ reason }) => skips.push(reason));
+  return skips;
+}
+
+/** Returns a coordinator and the errors that it reports. */
+function coordinator(client) {
+  const errors = [];
+  return { errors, host: new RedlockdCoordinator(client, { onError: (error) => errors.push(error) }) };
 }
 
 test("each firing runs on one host, even if the task finishes immediately", async (t) => {
-  // Like a real proxy, keep a lock that is released with `keepFor`.
-  const taken = new Set();
-  const proxy = await mock(t, {
-    Acquire: ({ name }) => {
-      if (taken.has(name)) return { contended: {} };
-      taken.add(name);
-      return granted({ lockId: name, validity: "30s" });
-    },
-    Release: ({ lockId, keepFor }) => {
-      if (!keepFor) taken.delete(lockId);
-      return { outcome: "RELEASE_OUTCOME_RELEASED" };
-    },
+  const service = new FakeService();
+  const runs = [];
+  const skips = [1, 2, 3].map(() => {
+    const { host } = coordinator(service.client());
+    return schedule(t, host, (context) => runs.push([context.date.getTime(), host.lease(context)?.isValid]));
   });
-  const machines = Array.from({ length: 3 }, () => new RedlockdCoordinator(client([proxy])));
-  let runs = 0;
-  for (const key of ["report:2026-01-01T03:00:00.000Z", "report:2026-01-01T03:01:00.000Z"]) {
-    const ends = [];
-    for (const machine of machines) ends.push(await fire(machine, key, () => { runs++; }));
-    assert.deepEqual(ends, ["ran", "not-elected", "not-elected"]);
-  }
-  assert.equal(runs, 2);
+  await until("two firings", () => runs.length >= 2 && skips.flat().length >= 4);
+  assert.equal(new Set(runs.map(([time]) => time)).size, runs.length);
+  assert(runs.every(([, isValid]) => isValid) && skips.flat().every((reason) => reason === "not-elected"));
 });
 
-test("a coordinator error skips the run", async (t) => {
-  const proxy = await mock(t, { Acquire: () => refused(403, "permission_denied") });
-  assert.equal(await fire(new RedlockdCoordinator(client([proxy])), "a:b", () => assert.fail()), "coordinator-error");
+test("a background task's error is printed, although node-cron does not log it", async (t) => {
+  const proxy = await mock(t, { Acquire: () => refused(403, "permission_denied", "no permission") });
+  const printed = t.mock.method(console, "error", () => {}).mock;
+  const file = folder(t)("task.cjs");
+  fs.writeFileSync(file, "exports.task = () => {};");
+  const skips = schedule(t, new RedlockdCoordinator(client([proxy])), file);
+  await until("a skipped run", () => skips.length > 0);
+  assert.equal(skips[0], "coordinator-error");
+  assert.match(printed.calls[0].arguments[0], /report:.*no permission/);
+});
+
+test("duplicate names and an invalid `distributedLease` are reported", async (t) => {
+  const { host, errors } = coordinator(new FakeService().client());
+  const skips = [{}, {}, { name: "other", distributedLease: 0 }].map((options) => schedule(t, host, () => {}, options));
+  await until("both errors", () => [/same name/, /distributedLease/].every((text) => errors.some((error) => text.test(error.message))));
+  assert(skips.flat().every((reason) => reason === "coordinator-error"));
+  assert.throws(() => new RedlockdCoordinator("http://locks.test"), Invalid);
+});
+
+test("a lease that is lost during a run is reported", async (t) => {
+  const service = new FakeService();
+  const { host, errors } = coordinator(service.client());
+  schedule(t, host, (context) => service.lose(host.lease(context).name));
+  assert(await until("the report", () => errors[0]) instanceof Lost);
 });

@@ -29,9 +29,9 @@ test("contention fails immediately without a wait, and is retried during a wait"
   assert.equal(proxy.calls.length, 1);
 
   proxy.handlers.Acquire = ({ attempt }) => (attempt < 3 ? contended() : granted());
-  await client([proxy]).lock("a", { wait: 30_000 });
+  await client([proxy]).lock("a", { wait: 15_000 });
   const waits = proxy.callsTo("Acquire").slice(1).map((call) => parseFloat(call.message.wait));
-  assert(waits.length === 3 && waits[0] <= 30 && waits[1] < waits[0] && waits[2] < waits[1], `${waits}`);
+  assert(waits.length === 3 && waits[0] <= 15 && waits[1] < waits[0] && waits[2] < waits[1], `${waits}`);
 });
 
 test("lock options map to request fields", async (t) => {

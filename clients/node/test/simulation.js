@@ -10,6 +10,7 @@ import threads from "node:worker_threads";
 
 import { Client } from "../lib/client.js";
 import { Clock } from "../lib/clock.js";
+import { DEFAULT_HANDLERS } from "./mock.js";
 
 /** @typedef {Record<string, (message: any) => any>} Handlers Responses by method, as in mock.js. */
 /** @typedef {{ proxy: number, path: string, at: number, message: any }} Call */
@@ -31,19 +32,22 @@ export class Simulation {
 
   /**
    * Replaces the clock, timers, HTTP and threads until `stop`, and returns a client.
-   * @param {Handlers[]} proxies
+   * @param {Handlers[]} handlers for each proxy, the responses that differ from a healthy one
    * @returns {Promise<Client>}
    */
-  async start(proxies) {
+  async start(...handlers) {
+    const proxies = handlers.map((overrides) => ({ ...DEFAULT_HANDLERS, ...overrides }));
     const servers = proxies.map((_, index) => `http://127.0.0.1:${index + 1}`);
     const [worker, parentPort] = [new EventEmitter(), new EventEmitter()];
     for (const [from, to] of [[worker, parentPort], [parentPort, worker]]) {
       from.postMessage = (message) => process.nextTick(() => to.emit("message", message));
     }
+    const terminate = () => worker.emit("exit");
+    this.#cleanups.push(terminate);
     this.#replace(threads, {
       parentPort,
       workerData: { servers, credentials: {} },
-      Worker: function () { return Object.assign(worker, { ref() {}, unref() {} }); },
+      Worker: function () { return Object.assign(worker, { ref() {}, unref() {}, terminate }); },
     });
     this.#replace(Clock.prototype, { now: () => this.now });
     this.#replace(http, { request: ({ port, path }) => this.#request(proxies, port - 1, path) });
@@ -69,6 +73,11 @@ export class Simulation {
   /** @type {(method: string) => Call[]} */
   calls(method) {
     return this.#calls.filter(({ path }) => path.endsWith(`/${method}`));
+  }
+
+  /** @type {(method: string) => number[]} */
+  times(method) {
+    return this.calls(method).map(({ at }) => at);
   }
 
   /** @type {(delay: number, signal?: AbortSignal) => Promise<void>} */
@@ -107,6 +116,7 @@ export class Simulation {
 
   /** @type {(callback: () => void, delay: number, interval?: number) => Timer} */
   #schedule(callback, delay, interval = 0) {
+    if (delay >= 2 ** 31) throw new RangeError(`a real timer would overflow at ${delay} ms`);
     const timer = { at: this.now + delay, callback, interval };
     this.#timers.add(timer);
     return timer;
@@ -128,11 +138,11 @@ export class Simulation {
       const message = JSON.parse(body);
       this.#calls.push({ proxy, path, at: this.now, message });
       const result = await proxies[proxy][path.split("/").at(-1)](message);
-      const { http: statusCode = 200, json = result } = result;
-      const response = Readable.from([Buffer.from(JSON.stringify(json))]);
+      const { http: statusCode = 200, json = result, text = JSON.stringify(json) } = result;
+      const response = Readable.from([Buffer.from(text)]);
       request.emit("response", Object.assign(response, { statusCode, headers: {} }));
     };
-    process.nextTick(() => request.emit("socket"));
+    process.nextTick(() => request.emit("socket", request.socket));
     return request;
   }
 }

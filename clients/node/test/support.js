@@ -2,6 +2,9 @@
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
+import fs from "node:fs";
+import os from "node:os";
+import path from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -31,6 +34,19 @@ export async function mock(t, handlers, server) {
 
 /** Returns a client for the given proxies. It does not keep the test process alive. */
 export const client = (servers, options) => new Client({ servers: servers.map((server) => server.url), ...options });
+
+/** Creates a temporary directory, and returns a function that gives the path of a file in it. */
+export function folder(t) {
+  const folder = fs.mkdtempSync(path.join(os.tmpdir(), "redlockd-"));
+  t.after(() => fs.rmSync(folder, { recursive: true }));
+  return (name) => path.join(folder, name);
+}
+
+/** Runs `code` in a new process, with the package imported as `redlockd` and set up for `proxy`. */
+export function script(t, proxy, code, flags = []) {
+  const source = `import * as redlockd from ${JSON.stringify(new URL("../index.js", import.meta.url))}; ${code}`;
+  return new Program(t, process.execPath, [...flags, "--input-type=module", "--eval", source], { REDLOCKD_SERVER: proxy.url });
+}
 
 /** A child process whose standard output is collected line by line. */
 export class Program {

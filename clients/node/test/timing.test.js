@@ -15,12 +15,10 @@ afterEach(() => sim.stop());
 
 /** @type {(options: object, ...proxies: import("./simulation.js").Handlers[]) => Promise<any>} */
 async function acquire(options, ...proxies) {
-  const client = await sim.start(proxies.map((handlers) => ({ ...DEFAULT_HANDLERS, ...handlers })));
+  const client = await sim.start(...proxies);
   return sim.run(client.lock("a", options));
 }
 
-/** @type {(method: string) => number[]} */
-const times = (method) => sim.calls(method).map(({ at }) => at);
 /** @type {(delay: number, response: object) => () => Promise<object>} */
 const delayed = (delay, response) => () => sim.sleep(delay).then(() => response);
 const contended = () => ({ contended: { retryAfter: "5s" } });
@@ -41,7 +39,7 @@ test("a renewal extends the lease and never shortens it", async () => {
 test("a renewal starts a third of the TTL after the last successful one was sent", async () => {
   await acquire({ ttl: 1_500 }, { Renew: delayed(100, DEFAULT_HANDLERS.Renew()) });
   await sim.advance(2_200);
-  assert.deepEqual(times("Renew"), [500, 1_000, 1_500, 2_000]);
+  assert.deepEqual(sim.times("Renew"), [500, 1_000, 1_500, 2_000]);
   assert.equal(sim.calls("Renew")[0].message.ttl, "1.500s");
 });
 
@@ -86,13 +84,13 @@ test("an acquire is retried until 10 s after its wait", async () => {
 for (const [wait, failover] of [[0, 2_000], [60_000, 4_000]]) {
   test(`an acquire with a wait of ${wait} ms leaves a hung proxy at ${failover} ms`, async () => {
     await acquire({ wait }, { Acquire: () => HANG, Check: () => HANG }, {});
-    assert.deepEqual(times("Acquire"), [0, failover]);
+    assert.deepEqual(sim.times("Acquire"), [0, failover]);
   });
 }
 
 test("a waiter stays at a proxy that responds to health checks", async () => {
   await acquire({ wait: 60_000 }, { Acquire: delayed(5_000, granted({ servedFor: "4.9s" })) });
-  assert.deepEqual([times("Acquire"), times("Check")], [[0], [2_000, 4_000]]);
+  assert.deepEqual([sim.times("Acquire"), sim.times("Check")], [[0], [2_000, 4_000]]);
 });
 
 test("an acquire that is cancelled during backoff is not retried", async () => {
@@ -101,7 +99,7 @@ test("an acquire that is cancelled during backoff is not retried", async () => {
   const options = { wait: 60_000, signal: cancel.signal };
   await assert.rejects(acquire(options, { Acquire: contended }), { name: "AbortError" });
   await sim.advance(5_000);
-  assert.deepEqual(times("Acquire"), [0]);
+  assert.deepEqual(sim.times("Acquire"), [0]);
 });
 
 test("a grant that arrives after its request timed out is released", async () => {
@@ -123,4 +121,27 @@ test("a release requests the remainder of `atMostEvery`", async () => {
   await sim.advance(300);
   await sim.run(lock.release());
   assert.equal(sim.calls("Release")[0].message.keepFor, "49.700s");
+});
+
+test("`atMostFor` signals the loss `notice` early and releases on time, with the minimum hold", async () => {
+  const lock = await acquire({ ttl: 1_500, notice: 400, atMostFor: 5_000, atMostEvery: 8_000 }, {});
+  await sim.run(once(lock.signal, "abort"));
+  assert.deepEqual([sim.now, lock.signal.reason.validFor, sim.times("Release")], [4_600, 400, []]);
+  assert.match(lock.signal.reason.message, /atMostFor/);
+  await sim.advance(1_000);
+  assert.equal(await sim.run(lock.release()), false);
+  assert.deepEqual(sim.calls("Release").map(({ at, message }) => [at, message.keepFor]), [[5_000, "3.000s"]]);
+  assert.equal(sim.calls("Renew").length, 9);
+});
+
+test("`close` signals each holder, and releases when the holder does or after `notice`", async () => {
+  const client = await sim.start({ Acquire: ({ name }) => granted({ lockId: name, validity: "60s" }) });
+  const lock = (name, more) => sim.run(client.lock(name, { ttl: 60_000, notice: 3_000, ...more }));
+  const [prompt, slow] = [await lock("prompt"), await lock("slow", { atMostEvery: 50_000 })];
+  prompt.signal.addEventListener("abort", () => sim.sleep(700).then(() => prompt.release()));
+  const closed = client.close();
+  assert.deepEqual([slow.isValid, slow.signal.reason.validFor], [false, 3_000]);
+  await sim.run(closed);
+  const releases = sim.calls("Release").map(({ at, message }) => [at, message.lockId, message.keepFor]);
+  assert.deepEqual(releases, [[700, "prompt", undefined], [3_000, "slow", "47.000s"]]);
 });

@@ -1,8 +1,10 @@
 // Typical usage of the client. `../../check` compiles this file to verify the type declarations.
 
+import { setRunCoordinator } from "node-cron";
 import * as redlockd from "redlockd";
 import { Client, Contended, Lease, Lost } from "redlockd";
 import { RedlockdCoordinator } from "redlockd/node-cron";
+import { FakeService } from "redlockd/testing";
 
 async function program(): Promise<void> {
   const lock: Lease = await redlockd.lock("orders/42", { ttl: 10_000, wait: Infinity, signal: new AbortController().signal });
@@ -13,8 +15,13 @@ async function program(): Promise<void> {
   await client.using("//a", { and: ["//b"], subtree: true, reason: "moves" }, () => redlockd.lock("c", { shared: true }));
   await redlockd.lead("a", { ttl: length }, (lease) => { lease.signal.throwIfAborted(); });
   const owner: string | null = await redlockd.leader("a");
-  const coordinator: { shouldRun(key: string, ttlMs: number): boolean | Promise<boolean> } = new RedlockdCoordinator(client);
-  await coordinator.shouldRun(owner ?? "", 1);
+  setRunCoordinator(new RedlockdCoordinator(client));
+  await using maybe = await new FakeService().client().tryLock(owner ?? "", { atMostFor: 60_000 });
+  if (maybe) await (await client.attach(await maybe.detach(), { ttl: 5_000 })).downgrade();
+  const ship = client.wrap((id: number) => `orders/${id}`, { reentrant: true }, (lease, id) => lease.token + id);
+  (await ship(42)).toFixed();
+  // @ts-expect-error a wrapped function keeps its parameter types
+  await ship("42");
   await client[Symbol.asyncDispose]();
 }
 
@@ -31,5 +38,9 @@ redlockd.lock("a", { at_most_every: 1 });
 redlockd.lock("a", { and: "b" });
 // @ts-expect-error `lead` does not accept `wait`
 redlockd.lead("a", { wait: 1 }, () => {});
+// @ts-expect-error `lock` has no block that could be re-entered
+redlockd.lock("a", { reentrant: true });
+// @ts-expect-error the address belongs in `servers`
+new Client("http://host:50051");
 // @ts-expect-error `name` is read-only
 redlockd.lock("a").then((lock) => { lock.name = "b"; });

@@ -1,0 +1,3 @@
+// Entry point for `require`. The API is documented in `index.d.cts`.
+
+module.exports = require("./generated/commonjs.cjs").index;

@@ -1,0 +1,261 @@
+/**
+ * Client for redlockd, a distributed lock service. All durations are in milliseconds.
+ *
+ * A worker thread acquires and renews the leases, so a blocked event loop does not lose them. A
+ * lease's signal cannot interrupt synchronous code: check `isValid` after a long blocking call. No
+ * client can detect in time that its whole container or virtual machine was paused. Send the
+ * fencing `token` to the protected resource, so that it can reject writes from an earlier holder.
+ *
+ * Leases are measured on a clock that keeps running while the host is suspended. On Linux, the
+ * suspended time comes from `os.uptime()` and is accurate to a few hundredths of a second.
+ * Otherwise the clock follows the system's monotonic clock, which time services slew by at most
+ * 0.05 % unless they are configured to allow more.
+ */
+
+/** Options for acquiring a lock. */
+export interface LockOptions {
+  /**
+   * How long the lease lasts without a renewal, and so how soon the lock of a crashed program
+   * becomes free. Default: 10,000.
+   */
+  ttl?: number;
+  /** How long to wait for a held lock. `Infinity` waits indefinitely. Default: 0 (one attempt). */
+  wait?: number;
+  /** A label that identifies the holder to other clients. Default: the client's `owner`. */
+  owner?: string;
+  /** Whether to acquire a shared (read) lock, which excludes only exclusive holders. */
+  shared?: boolean;
+  /** Additional names to lock atomically, as one lease with one fencing token. */
+  and?: string[];
+  /** Whether to also lock every name below this one. The name must start with `//`. */
+  subtree?: boolean;
+  /** The number of clients that may hold the name at once, each in its own `slot`. Default: 1. */
+  slots?: number;
+  /**
+   * The time for which the lock stays unavailable after the request, even if it is released
+   * earlier, unless the work failed. Use this to run a periodic job once across hosts whose clocks
+   * differ. The maximum is the proxy's `limits.max_hold`, which is 35 days by default.
+   */
+  atMostEvery?: number;
+  /**
+   * The maximum time to hold the lock, counted from the grant. The lease is reported as lost
+   * `notice` before this time and is released when it is reached. Default: unlimited.
+   */
+  atMostFor?: number;
+  /**
+   * How long before expiry a lease that could not be renewed is reported as lost. Default: 5 % of
+   * the TTL, at most 500.
+   */
+  notice?: number;
+  /** A description of the work, shown to clients that inspect the lock. */
+  reason?: string;
+  /**
+   * A signal that cancels the request. The promise then rejects with the signal's reason, and a
+   * grant that still arrives is released.
+   */
+  signal?: AbortSignal;
+}
+
+/** Options for `using` and `wrap`. */
+export interface UsingOptions extends LockOptions {
+  /**
+   * Whether a nested block on the same names and client joins this lease instead of waiting for it.
+   * Set this on both blocks. The scope is the asynchronous context of the work, so nested blocks
+   * that run in parallel do not exclude each other. The last block to end releases the lock.
+   */
+  reentrant?: boolean;
+}
+
+/** Options for `lead`. */
+export interface LeadOptions extends Omit<LockOptions, "wait"> {
+  /** Whether to compete for the lock again after the work has returned normally. Default: true. */
+  repeat?: boolean;
+}
+
+/** Options for `attach`. */
+export type AttachOptions = Pick<LockOptions, "ttl" | "notice" | "atMostFor">;
+
+/**
+ * A lock held by this program. It is renewed until it is released, detached or lost, or the program
+ * exits. Garbage collection never releases it.
+ */
+export interface Lease extends AsyncDisposable {
+  /** The lock name, or the first name of a multi-key lease. */
+  readonly name: string;
+  /**
+   * The fencing token. Send it to the protected resource with every write. It is higher than that
+   * of every earlier holder, except holders that share the lock or use another slot.
+   */
+  readonly token: number;
+  /** The zero-based index of the slot that this lease holds. See the `slots` option. */
+  readonly slot: number;
+  /**
+   * A signal that is aborted with a `Lost` error when the lease is lost. If renewals fail, this
+   * happens `notice` before the lease expires. Inside `lead`, it is also aborted when the caller's
+   * signal is. A signal cannot interrupt synchronous code; see `isValid`.
+   */
+  readonly signal: AbortSignal;
+  /**
+   * Whether the lock is still held. This reads the clock, so it is accurate even right after the
+   * event loop was blocked. Once false, it never becomes true again.
+   */
+  readonly isValid: boolean;
+  /** The time until the lease expires unless it is renewed, or 0 if it is lost or released. */
+  readonly validFor: number;
+  /**
+   * Releases the lock and resolves to whether it was still held. Rejects with `Unavailable` if no
+   * proxy confirms the release; the lock then expires after its TTL. Pass `failed: true` to free
+   * the lock immediately despite `atMostEvery`.
+   */
+  release(how?: { failed?: boolean }): Promise<boolean>;
+  /**
+   * Makes an exclusive lock shared, without letting another writer in. Stop writing first. Rejects
+   * with `Invalid` for a lock acquired with `shared`, `subtree` or `atMostEvery`.
+   */
+  downgrade(): Promise<void>;
+  /**
+   * Stops renewing the lease without releasing it, aborts `signal`, and resolves to the lock ID.
+   * Another process must pass that ID to `attach` before the lease expires. Keep the ID secret.
+   * Rejects with `Invalid` for a lock acquired with `atMostEvery`.
+   */
+  detach(): Promise<string>;
+  /**
+   * Releases the lock at the end of an `await using` block. Never rejects.
+   *
+   * Disposal cannot detect whether the block threw, so `atMostEvery` applies even after a failure.
+   * To avoid that, use `using()` or call `release({ failed: true })` first. Disposal also does not
+   * report a lost lease: end the block with `lock.signal.throwIfAborted()` to detect one.
+   */
+  [Symbol.asyncDispose](): Promise<void>;
+}
+
+/** Connection settings and credentials of a client. */
+export interface ClientOptions {
+  /**
+   * The proxy addresses, each as `http://host:port`, `https://host:port`, `unix:/path` or
+   * `host:port`. Default: `REDLOCKD_SERVER`, or `http://127.0.0.1:50051` if that is not set.
+   */
+  servers?: string[];
+  /**
+   * A PEM file with the CA certificates that verify `https://` proxies. Default: Node's trusted
+   * CAs. All TLS files are read again for each new connection.
+   */
+  caFile?: string;
+  /** A PEM file with the client's TLS certificate. */
+  certFile?: string;
+  /** A PEM file with the private key for `certFile`. */
+  keyFile?: string;
+  /** A file with the bearer token that authenticates the client. */
+  tokenFile?: string;
+  /** The name to expect in the proxies' certificates. Default: the host in each address. */
+  serverName?: string;
+  /** The default label that identifies this client as a lock's holder. Default: `user@host:pid`. */
+  owner?: string;
+  /**
+   * Receives each failed renewal, for logging. The client keeps retrying, also if this function
+   * blocks or throws; its errors are ignored.
+   */
+  onRenewalError?: (error: Error, lease: { name: string; validFor: number }) => unknown;
+}
+
+/**
+ * A lock client. One instance is enough for a program. All its leases are renewed by one worker
+ * thread, which does not prevent the process from exiting.
+ */
+export class Client implements AsyncDisposable {
+  /**
+   * Creates a client. Without `servers`, it reads `REDLOCKD_SERVER` (a comma-separated list),
+   * `REDLOCKD_CA_FILE` and the related environment variables. Throws `Invalid` for an unknown or
+   * malformed option.
+   */
+  constructor(options?: ClientOptions);
+
+  /**
+   * Acquires a lock, or rejects with `Contended`, `Unavailable`, `NotAllowed` or `Invalid`. At most
+   * 1,000 requests with a `wait` are in flight at once; further ones queue in the client.
+   */
+  lock(name: string, options?: LockOptions): Promise<Lease>;
+
+  /** Acquires a lock like `lock`, but resolves to `null` instead of rejecting with `Contended`. */
+  tryLock(name: string, options?: LockOptions): Promise<Lease | null>;
+
+  /**
+   * Takes over a lease from `Lease.detach` and renews it. Rejects with `Lost` if it has ended. The
+   * `slot` of an attached lease is always 0.
+   */
+  attach(lockId: string, options?: AttachOptions): Promise<Lease>;
+
+  /**
+   * Runs `work` while holding a lock and resolves to its result. Rejects with the error from
+   * `work`, or with `Lost` if the lease was lost before `work` finished.
+   */
+  using<Result>(name: string, options: UsingOptions, work: (lock: Lease) => Result | Promise<Result>): Promise<Result>;
+
+  /**
+   * Returns a function that runs `work` as `using` does. `work` receives the lease and then the
+   * arguments of the call. If `name` is a function, it derives the lock name from those arguments.
+   */
+  wrap<Args extends unknown[], Result>(
+    name: string | ((...args: Args) => string),
+    options: UsingOptions,
+    work: (lock: Lease, ...args: Args) => Result | Promise<Result>,
+  ): (...args: Args) => Promise<Result>;
+
+  /**
+   * Runs `work` each time that this program becomes the leader by acquiring the lock. When `work`
+   * returns, or stops because the lease was lost, the client waits for the lock again. Rejects if
+   * `work` fails for another reason. Resolves once `work` has stopped after `signal` was aborted or
+   * the client was closed. With `repeat: false`, also resolves when `work` returns without a loss.
+   */
+  lead(name: string, options: LeadOptions, work: (lock: Lease) => unknown): Promise<void>;
+
+  /** Resolves to the holder's owner label, which may be empty, or to `null` if the lock is free. */
+  leader(name: string): Promise<string | null>;
+
+  /**
+   * Cancels pending requests and aborts the signal of every held lease. Releases each lease when
+   * its holder does or its `notice` has passed, and then stops the worker thread. Later calls on
+   * this client reject with `Invalid`.
+   */
+  close(): Promise<void>;
+  [Symbol.asyncDispose](): Promise<void>;
+}
+
+/**
+ * Shortcuts for the methods of a default client, which is configured from the environment on first
+ * use.
+ */
+export const lock: Client["lock"];
+export const tryLock: Client["tryLock"];
+export const attach: Client["attach"];
+export const wrap: Client["wrap"];
+export const using: Client["using"];
+export const lead: Client["lead"];
+export const leader: Client["leader"];
+
+/** Another client still held the lock when the wait ended. */
+export class Contended extends Error {
+  /** The holder's owner label, or an empty string if it has none. */
+  readonly owner: string;
+  /** The time until the lock expires if its holder neither renews nor releases it. */
+  readonly retryAfter: number;
+  /** The remaining time of the minimum hold that blocks the lock, or `null` for a plain lease. */
+  readonly holdLeft: number | null;
+  /** The holder's reason for that hold, or an empty string. */
+  readonly reason: string;
+}
+
+/** The lease ended before the work finished. Another client may now hold the lock. */
+export class Lost extends Error {
+  /** The validity that remained when the loss was reported. The work must stop within this time. */
+  readonly validFor: number;
+}
+
+/** No proxy, or no quorum of nodes, responded in time. A retry may succeed. */
+export class Unavailable extends Error {}
+
+/** The proxy could not authenticate the client, or the client lacks a permission. */
+export class NotAllowed extends Error {}
+
+/** An argument or setting is invalid. Retrying the same request will fail again. */
+export class Invalid extends Error {}

@@ -1,0 +1,26 @@
+// Takes over the renewal of a lease that another process has detached.
+
+import { leaseExpiry } from "./deadline.js";
+import { Invalid, Unavailable, notAttachedError } from "./errors.js";
+import { RETRY_TIMEOUT } from "./failover.js";
+import { formatDuration } from "./response.js";
+
+/** @import { Context, Grant, LockSpec } from "./types.js" */
+
+/**
+ * Looks up and renews a lease, or rejects with `Lost` if it has ended.
+ * @type {(context: Context, spec: LockSpec, lockId: string, signal: AbortSignal) => Promise<Grant>}
+ */
+export function attachLease({ clock, proxies, semaphores }, spec, lockId, signal) {
+  return proxies.retry(async (proxy) => {
+    const { held, notHeld } = (await proxy.call("Check", { lockId }, { signal })).response;
+    if (notHeld) throw notAttachedError();
+    if (!held) throw new Unavailable("the check response has no outcome; check that the address is a redlockd proxy");
+    if (!held.fencingToken) throw new Invalid("the lease has no fencing token; attach only a lease that was acquired with one");
+    const { sent, response } = await proxy.call("Renew", { lockId, ttl: formatDuration(spec.ttl) }, { signal });
+    if (response.lost) throw notAttachedError();
+    const expiry = leaseExpiry(clock, sent, response.renewed ?? {});
+    if (expiry - spec.notice <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the renewal arrived");
+    return { name: held.name, lockId, token: Number(held.fencingToken), slot: 0, sent, expiry, proxy };
+  }, { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT, signal });
+}

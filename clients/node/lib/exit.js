@@ -1,0 +1,35 @@
+// Lets worker threads clean up after cancelled acquires before the process exits.
+
+import { CLEANUP_TIMEOUT } from "./cleanup.js";
+
+/**
+ * A function that starts a worker's cleanup. The worker sets `done[0]` when it has finished.
+ * @typedef {(done: Int32Array) => void} ExitHook
+ */
+
+/** @type {Set<ExitHook>} */
+const hooks = new Set();
+
+/** Runs all hooks and blocks until they finish, because the event loop no longer runs on exit. */
+function runHooks() {
+  const flags = [...hooks].map((hook) => {
+    const done = new Int32Array(new SharedArrayBuffer(4));
+    hook(done);
+    return done;
+  });
+  const deadline = process.uptime() * 1000 + CLEANUP_TIMEOUT;
+  for (const done of flags) Atomics.wait(done, 0, 0, Math.max(0, deadline - process.uptime() * 1000));
+}
+
+/**
+ * Registers a hook, and returns a function that removes it. All hooks share one process listener.
+ * @param {ExitHook} hook
+ */
+export function onProcessExit(hook) {
+  if (hooks.size === 0) process.on("exit", runHooks);
+  hooks.add(hook);
+  return () => {
+    hooks.delete(hook);
+    if (hooks.size === 0) process.off("exit", runHooks);
+  };
+}

@@ -1,0 +1,110 @@
+// The main thread's state of one lease, shared by all re-entrant blocks that hold it.
+
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Invalid, lostError, sanitize } from "./errors.js";
+
+/** @import { BackendLease, LockSpec } from "./types.js" */
+
+export class HeldLock {
+  #spec;
+  #backend;
+  #loss = new AbortController();
+  /** A controller that is aborted when the lease is released or detached. */
+  #ended = new AbortController();
+  /** @type {Promise<boolean> | undefined} */
+  #released;
+  /** The number of `Lease` objects for this lock that have not been released. */
+  holders = 0;
+  /** Whether the outermost block failed, which cancels the minimum hold. */
+  hasFailed = false;
+  isDetached = false;
+
+  /**
+   * @param {LockSpec} spec
+   * @param {BackendLease} backend
+   */
+  constructor(spec, backend) {
+    this.#spec = spec;
+    this.#backend = backend;
+    this.name = backend.name;
+    this.token = backend.token;
+    this.slot = backend.slot;
+    this.isShared = Boolean(spec.shared);
+    this.signal = this.#loss.signal;
+  }
+
+  get isValid() {
+    if (this.#released) return false;
+    // Check the clock, because the worker's loss message may not have been delivered yet.
+    if (this.#backend.deadline.isLost) this.lose("it expired");
+    return !this.signal.aborted;
+  }
+
+  get validFor() {
+    return this.isValid ? this.#backend.deadline.left : 0;
+  }
+
+  /**
+   * Marks the lease as lost and aborts its signal, unless it was already released or lost.
+   * @param {string} reason
+   * @param {number} limit the longest time, in milliseconds, that the holder has to stop
+   */
+  lose(reason, limit = Infinity) {
+    if (this.#released || this.signal.aborted) return;
+    this.#backend.deadline.lose();
+    this.#loss.abort(lostError(this.name, reason, Math.min(this.#backend.deadline.left, limit)));
+  }
+
+  /** Releases the lease once, and resolves to whether it was still held. */
+  release() {
+    this.#released ??= this.#backend.release(this.hasFailed);
+    this.#ended.abort();
+    return this.#released;
+  }
+
+  /** Signals the loss, gives the holder `notice` to release the lease, and then releases it. */
+  async shutDown() {
+    const notice = Math.min(this.#spec.notice, this.#backend.deadline.left);
+    this.lose("the client was closed", notice);
+    await sleep(notice, undefined, { signal: this.#ended.signal }).catch(() => {});
+    await this.release().catch(() => {});
+  }
+
+  async downgrade() {
+    this.#checkChange("downgrade");
+    if (this.#spec.shared || this.#spec.subtree) {
+      throw new Invalid("downgrade requires an exclusive lock; do not call it on a `shared` or `subtree` lock");
+    }
+    // Set this first, because a downgrade without a response may still have taken effect.
+    this.isShared = true;
+    try {
+      await this.#backend.downgrade();
+    } catch (error) {
+      if (!this.isValid) this.signal.throwIfAborted();
+      throw error;
+    }
+  }
+
+  detach() {
+    this.#checkChange("detach");
+    // Set this first, so that a listener that releases on the loss signal has no effect.
+    this.#released = Promise.resolve(false);
+    this.isDetached = true;
+    const lockId = this.#backend.detach();
+    this.#ended.abort();
+    this.#loss.abort(lostError(this.name, "it was detached", 0));
+    return lockId;
+  }
+
+  /**
+   * Throws unless the lease is valid and no other block or option depends on it.
+   * @param {string} action
+   */
+  #checkChange(action) {
+    if (!this.isValid) this.signal.throwIfAborted();
+    const problem = `cannot ${action} the lease of ${sanitize(this.name)}`;
+    if (this.#spec.atMostEvery) throw new Invalid(`${problem}, which has a minimum hold; omit atMostEvery`);
+    if (this.holders > 1) throw new Invalid(`${problem} while several reentrant blocks hold it; do so after the inner ones end`);
+  }
+}

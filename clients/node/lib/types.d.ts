@@ -1,0 +1,76 @@
+// Internal types that several modules share. The public API is in `../index.d.cts`.
+
+import type { ClientOptions } from "../index.cjs";
+import type { CleanupTasks } from "./cleanup.js";
+import type { Clock } from "./clock.js";
+import type { Deadline } from "./deadline.js";
+import type { ProxyPool, Semaphore } from "./failover.js";
+import type { HeldLock } from "./held-lock.js";
+import type { RedlockProxy } from "./proxy.js";
+import type { Timers } from "./timers.js";
+
+/** A request or response of the JSON API. */
+export type Message = Record<string, any>;
+
+export type Credentials = Pick<ClientOptions, "caFile" | "certFile" | "keyFile" | "tokenFile" | "serverName">;
+
+/** Validated lock options with defaults applied. Durations are in milliseconds. */
+export interface LockSpec {
+  name: string;
+  owner: string;
+  ttl: number;
+  /** The TTL of the grant, which also covers `atMostEvery`. */
+  firstTtl: number;
+  wait: number;
+  notice: number;
+  slots: number;
+  /** The minimum hold, or 0 for none. */
+  atMostEvery: number;
+  /** The maximum hold, or `Infinity` for none. */
+  atMostFor: number;
+  shared?: boolean;
+  and?: string[];
+  subtree?: boolean;
+  reason?: string;
+}
+
+/** The services that all operations on the worker thread share. */
+export interface Context {
+  clock: Clock;
+  timers: Timers;
+  proxies: ProxyPool;
+  cleanup: CleanupTasks;
+  semaphores: Record<"calls" | "renewals" | "waits", Semaphore>;
+}
+
+/** A lease that was just acquired or attached. Times are on the lease clock. */
+export interface Grant {
+  name: string;
+  lockId: string;
+  token: number;
+  slot: number;
+  /** The time just before the request was sent. */
+  sent: number;
+  expiry: number;
+  proxy: RedlockProxy;
+}
+
+/** A lease as a backend provides it to the main thread. */
+export interface BackendLease {
+  name: string;
+  token: number;
+  slot: number;
+  deadline: Pick<Deadline, "isLost" | "left" | "lose">;
+  release(failed: boolean): Promise<boolean>;
+  downgrade(): Promise<void>;
+  detach(): Promise<string>;
+}
+
+/** The source of a client's leases: the worker thread, or the in-memory test double. */
+export interface Backend {
+  lock(spec: LockSpec, signal?: AbortSignal): Promise<HeldLock>;
+  attach(lockId: string, spec: LockSpec): Promise<HeldLock>;
+  leader(name: string): Promise<string | null>;
+  /** Cancels pending calls and ends all leases with `HeldLock.shutDown`. */
+  close(): Promise<void>;
+}

@@ -1,0 +1,35 @@
+import type { Client, Lease } from "./index.cjs";
+
+/** Options of a `RedlockdCoordinator`. */
+export interface CoordinatorOptions {
+  /**
+   * Receives each error that skips a run, and the loss of a lease during a run. `key` is the task's
+   * name and the time of the firing. Default: prints the error to standard error.
+   */
+  onError?: (error: Error, key: string) => void;
+}
+
+/**
+ * A run coordinator for node-cron 4.4 or later, which runs each firing of a task on only one host.
+ * Schedule the task on every host with the same `name` and `distributed: true`, and call:
+ *
+ *     setRunCoordinator(new RedlockdCoordinator(new Client()));
+ *
+ * The task's `distributedLease` must be longer than the clock skew between hosts. A task that runs
+ * for longer keeps its lock until it finishes.
+ *
+ * If no proxy responds or the configuration is invalid, the coordinator calls `onError`, and
+ * node-cron skips the run and emits `execution:skipped` with the reason `coordinator-error`.
+ */
+export class RedlockdCoordinator {
+  constructor(client: Client, options?: CoordinatorOptions);
+  /** Tries to acquire the lock for a firing. Resolves to whether this host should run it. */
+  shouldRun(key: string, ttlMs: number): Promise<boolean>;
+  /** Releases the lock after the task has run. Rejects with `Lost` if the lease was lost. */
+  onComplete(key: string): Promise<void>;
+  /**
+   * Returns the lease of a running task, with its fencing token and loss signal. Pass the context
+   * that the task receives. A run started by `execute()` has no lease.
+   */
+  lease(context: { date: Date; task?: { name?: string } }): Lease | undefined;
+}

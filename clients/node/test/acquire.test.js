@@ -1,0 +1,116 @@
+// Long holds, long waits and cancellation, checked on a virtual clock.
+
+import assert from "node:assert/strict";
+import { afterEach, beforeEach, test } from "node:test";
+
+import { HANG, granted, invalidField, refused } from "./mock.js";
+import { Simulation } from "./simulation.js";
+
+const DAY = 86_400_000;
+
+let sim;
+beforeEach(() => { sim = new Simulation(); });
+afterEach(() => sim.stop());
+
+const acquire = async (options, ...proxies) => sim.run((await sim.start(...proxies)).lock("a", options));
+const sent = (field) => sim.calls("Acquire").map(({ message }) => message[field]);
+const releasedIds = () => sim.calls("Release").map(({ message }) => message.lockId);
+/** Responds like a proxy at which the lock stays held for the whole wait. */
+const timeOut = ({ wait }) => sim.sleep(parseFloat(wait) * 1000).then(() => ({ contended: { retryAfter: "5s" } }));
+/** Returns a handler that rejects a TTL beyond 5 minutes and passes other requests on. */
+const limitTtl = (handler) => (message) => (parseFloat(message.ttl) > 300 ? invalidField("ttl", "too long") : handler(message));
+
+/** Starts an acquire that is cancelled after 100 ms. */
+async function cancelled(options, ...proxies) {
+  const cancel = new AbortController();
+  sim.sleep(100).then(() => cancel.abort());
+  const client = await sim.start(...proxies);
+  await assert.rejects(sim.run(client.lock("a", { wait: 60_000, ...options, signal: cancel.signal })), { name: "AbortError" });
+  return client;
+}
+
+test("a period beyond the maximum TTL becomes a long hold", async () => {
+  const lock = await acquire({ atMostEvery: 35 * DAY, atMostFor: 30 * DAY }, { Acquire: limitTtl(() => granted({ validity: "10s" })) });
+  assert.deepEqual([sent("mode"), sent("holdFor")], [["LOCK_MODE_ALL", "LOCK_MODE_HOLD"], [undefined, "3024000.000s"]]);
+  assert.equal(sent("ttl")[1], "10.000s");
+  await sim.advance(1_000);
+  assert.equal(await sim.run(lock.release()), true);
+  assert.equal(sim.calls("Release")[0].message.keepFor, "3023999.000s");
+});
+
+for (const [field, message] of [["holdFor", /^ttl: too long; upgrade/], ["mode", /^ttl: too long; upgrade/], ["hold_for", /^hold_for: /]]) {
+  test(`a long hold that is rejected for ${field} fails with ${message}`, async () => {
+    await assert.rejects(acquire({ atMostEvery: DAY }, { Acquire: limitTtl(() => invalidField(field)) }), { name: "Invalid", message });
+    assert.equal(sim.calls("Acquire").length, 2);
+  });
+}
+
+test("a contended error shows the reason and the end of a hold", async () => {
+  const Acquire = () => ({ contended: { owner: "ops", reason: "release freeze", holdLeft: "3600s" } });
+  const message = /^a is held by ops until \d{4}-\S+Z: release freeze$/;
+  await assert.rejects(acquire({}, { Acquire }), { name: "Contended", reason: "release freeze", holdLeft: 3_600_000, message });
+});
+
+test("a long wait is a series of requests without pauses that keep their place", async () => {
+  await assert.rejects(acquire({ wait: 45_000 }, { Acquire: timeOut }, {}), { name: "Contended", holdLeft: null, reason: "" });
+  assert.deepEqual(sim.times("Acquire"), [0, 20_000, 40_000]);
+  assert.deepEqual([sent("wait"), sent("waited")], [["20.000s", "20.000s", "5.000s"], [undefined, "20.000s", "40.000s"]]);
+  assert.deepEqual([sent("attempt"), new Set(sent("requestId")).size, sim.now], [[1, 2, 3], 1, 45_000]);
+});
+
+test("a waiter stays at its proxy when another call fails over", async () => {
+  const client = await sim.start({ Acquire: timeOut, Get: () => refused(503, "unavailable") }, {});
+  sim.sleep(100).then(() => client.leader("a"));
+  await assert.rejects(sim.run(client.lock("a", { wait: 30_000 })), { name: "Contended" });
+  assert.deepEqual(["Get", "Acquire"].map((method) => sim.calls(method).map(({ proxy }) => proxy)), [[0, 1], [0, 0]]);
+});
+
+test("a wait continues without `waited` at a proxy that rejects it", async () => {
+  const Acquire = (message) => (message.waited ? invalidField("waited") : timeOut(message));
+  await assert.rejects(acquire({ wait: 45_000 }, { Acquire }), { name: "Contended" });
+  assert.deepEqual(sim.times("Acquire"), [0, 20_000, 20_000, 40_000]);
+});
+
+for (const [name, failure] of [["`unavailable`", refused(503, "unavailable")], ["a gateway error", { http: 504, text: "<html>" }]]) {
+  test(`a wait moves to the next proxy after ${name}`, async () => {
+    await acquire({ wait: 60_000 }, { Acquire: () => sim.sleep(500).then(() => failure) }, {});
+    await sim.advance(5_000);
+    assert.deepEqual(sim.calls("Acquire").map(({ proxy, at }) => [proxy, at]), [[0, 0], [1, 500]]);
+  });
+}
+
+test("a cancelled request that stays open is abandoned after 1 s, and a grant is released", async () => {
+  await cancelled({ and: ["b"] }, { Acquire: ({ abandon }) => (abandon ? granted({ lockId: "rl1_found" }) : HANG) }, {});
+  await sim.advance(30_000);
+  const [first, second, ...more] = sim.calls("Acquire");
+  const { wait, ...same } = first.message;
+  assert.deepEqual([second.proxy, second.at, second.message, more], [0, 1_100, { ...same, attempt: 2, abandon: true }, []]);
+  assert.deepEqual(releasedIds(), ["rl1_found"]);
+});
+
+test("a cancelled request that gets a response is not abandoned", async () => {
+  await cancelled({}, { Acquire: () => sim.sleep(300).then(() => granted({ lockId: "rl1_late" })) });
+  await sim.advance(5_000);
+  assert.deepEqual([sent("attempt"), releasedIds()], [[1], ["rl1_late"]]);
+});
+
+test("with an older proxy, a grant at the end of a cancelled wait is released", async () => {
+  const late = () => sim.sleep(19_000).then(() => granted({ lockId: "rl1_late" }));
+  await cancelled({}, { Acquire: ({ abandon, wait }) => (abandon ? invalidField("abandon") : wait ? late() : { contended: {} }) });
+  await sim.advance(25_000);
+  assert.deepEqual([sent("abandon"), releasedIds()], [[undefined, true, undefined], ["rl1_late"]]);
+});
+
+test("an acquire that gives up abandons only the attempts with an unknown result", async () => {
+  const gateway = { Acquire: ({ abandon }) => (abandon ? granted() : { http: 502, text: "<html>" }) };
+  await assert.rejects(acquire({}, gateway, { Acquire: () => ({ contended: {} }) }), { name: "Contended" });
+  await sim.advance(5_000);
+  assert.deepEqual(sim.calls("Acquire").map(({ proxy, message }) => [proxy, message.abandon]), [[0, undefined], [1, undefined], [0, true]]);
+  assert.equal(releasedIds().length, 1);
+});
+
+test("`close` abandons at once and waits at most 2 s", async () => {
+  const client = await cancelled({}, { Acquire: () => HANG });
+  await sim.run(client.close());
+  assert.deepEqual([sim.times("Acquire"), sim.now], [[0, 100], 2_100]);
+});

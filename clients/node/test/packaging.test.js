@@ -1,0 +1,60 @@
+// Installs the packed package outside the checkout and uses it directly and through esbuild.
+
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import fs from "node:fs";
+import { createRequire } from "node:module";
+import { test } from "node:test";
+
+import { granted } from "./mock.js";
+import { Program, folder, mock, until } from "./support.js";
+
+const { buildSync } = createRequire(import.meta.url)("esbuild");
+
+/** A program that takes a lock and blocks its event loop until standard input closes. */
+const BODY = `redlockd.using("a", { ttl: 600 }, () => { fs.readFileSync(0); }).then(() => console.log("done"));`;
+const SOURCES = {
+  "import.mjs": `import fs from "node:fs"; import * as redlockd from "redlockd"; ${BODY}`,
+  "require.cjs": `const fs = require("node:fs"), redlockd = require("redlockd"); ${BODY}`,
+  "both.mjs": `
+    import assert from "node:assert/strict";
+    import { createRequire } from "node:module";
+    const require = createRequire(import.meta.url);
+    for (const entry of ["redlockd", "redlockd/node-cron", "redlockd/testing"]) {
+      assert.deepEqual(Object.keys(require(entry)).sort(), Object.keys(await import(entry)));
+    }
+    assert.equal(require("redlockd").Contended, (await import("redlockd")).Contended);
+  `,
+};
+
+test("the installed package", async (t) => {
+  const file = folder(t);
+  const npm = (...args) => execFileSync("npm", [...args, "--silent", "--offline"], { cwd: file("."), encoding: "utf8" }).trim();
+  fs.writeFileSync(file("package.json"), "{}");
+  npm("install", "--no-audit", "--no-fund", `./${npm("pack", new URL("..", import.meta.url).pathname)}`);
+  for (const [name, source] of Object.entries(SOURCES)) fs.writeFileSync(file(name), source);
+
+  async function assertRenewsWhileBlocked(t, path) {
+    const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
+    const program = new Program(t, process.execPath, [path], { REDLOCKD_SERVER: proxy.url });
+    await until("renewals", () => proxy.callsTo("Renew").length >= 2);
+    assert.deepEqual(program.lines, []);
+    program.child.stdin.end();
+    await program.line("the result", (line) => line === "done");
+    assert.deepEqual([await program.ended, proxy.callsTo("Release").length], [0, 1]);
+  }
+
+  await t.test("exports the same names and error classes to `import` and `require`", async (t) => {
+    assert.equal(await new Program(t, process.execPath, [file("both.mjs")]).ended, 0);
+  });
+  await t.test("works from CommonJS", (t) => assertRenewsWhileBlocked(t, file("require.cjs")));
+
+  for (const [entry, format] of [["import.mjs", "cjs"], ["import.mjs", "esm"], ["require.cjs", "cjs"]]) {
+    await t.test(`works when esbuild bundles ${entry} as ${format}`, (t) => {
+      const outfile = folder(t)(format === "esm" ? "bundle.mjs" : "bundle.cjs");
+      const { warnings } = buildSync({ entryPoints: [file(entry)], outfile, format, platform: "node", bundle: true, minify: true, keepNames: true });
+      assert.deepEqual(warnings, []);
+      return assertRenewsWhileBlocked(t, outfile);
+    });
+  }
+});
