@@ -13,6 +13,7 @@ import os
 import selectors
 import socket
 import threading
+import time
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
@@ -94,10 +95,12 @@ class Scheduler:
         """Wakes the thread, or starts it. Raises `Unavailable` if that is not possible."""
         if self._pid != os.getpid():
             raise Unavailable("the call belongs to the parent of this forked process")
+        if self.is_current_thread:
+            return
         with self._lock:
             if self._waker is None:
                 self._start()
-            elif not self.is_current_thread:
+            else:
                 with contextlib.suppress(BlockingIOError):  # Enough wake-ups are already queued.
                     self._waker.send(b"\0")
 
@@ -117,7 +120,6 @@ class Scheduler:
 
     def _run(self, alarm: socket.socket, waker: socket.socket) -> None:
         self._thread_id = threading.get_ident()
-        # Under gevent this thread is a greenlet, which also continues in a forked child.
         while self._pid == os.getpid():
             if self._run_once():
                 continue
@@ -128,6 +130,10 @@ class Scheduler:
                     alarm.close()
                     waker.close()
                     return
+        # Under gevent this thread is a greenlet, which also continues in a forked child. It must
+        # not act there, and returning would make `threading` raise an error.
+        while True:
+            time.sleep(3_600)
 
     def _run_once(self) -> bool:
         """Runs everything that is due. Returns false if the thread has nothing left to do."""

@@ -106,10 +106,14 @@ class BaseClient:
         return engine
 
     def _begin_close(self) -> Task[None] | None:
-        """Starts to close the client. Returns `None` if this process has never used it."""
+        """Starts to close the client. Returns the task that the caller should wait for, if any."""
         self._is_closed = True
         engine = self._engines.get(os.getpid())
-        return engine.close() if engine else None
+        if engine is None:
+            return None
+        closing = engine.close()
+        # A finalizer may close the client on the background thread, which cannot wait for itself.
+        return None if engine.scheduler.is_current_thread else closing
 
 
 def _checked_hook(hook: OnRenewalError | None) -> OnRenewalError | None:

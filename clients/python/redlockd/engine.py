@@ -8,6 +8,7 @@ import os
 import threading
 import weakref
 from collections.abc import Coroutine
+from concurrent import futures
 from typing import Any, Callable, TypeVar
 
 from . import clock
@@ -17,7 +18,7 @@ from .callbacks import OnRenewalError, report_renewal_error
 from .coroutines import Cancelled, Wait, poll_until, run_blocking
 from .errors import Error, Lost, Unavailable
 from .failover import Failover
-from .manager import LeaseManager, call_timeout
+from .manager import RETRY_TIMEOUT, LeaseManager, call_timeout
 from .options import LockRequest
 from .proxy import Proxy
 from .renewer import RenewalProcess
@@ -288,8 +289,8 @@ def _after_fork() -> None:
 
 
 def _at_exit() -> None:
-    for closing in [engine.close(is_exit=True) for engine in list(_engines) if engine.pid == os.getpid()]:
-        closing.future.exception()
+    closing = [engine.close(is_exit=True) for engine in list(_engines) if engine.pid == os.getpid()]
+    futures.wait([task.future for task in closing], RETRY_TIMEOUT)
 
 
 if hasattr(os, "register_at_fork"):

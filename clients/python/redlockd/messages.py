@@ -10,8 +10,9 @@ from .response import MalformedResponse, Response
 
 Message = dict[str, Any]
 
+SERVICE = "redlock.v1.LockService"
 ACQUIRE, RENEW, RELEASE, CHECK, GET = (
-    f"redlock.v1.LockService/{method}" for method in ("Acquire", "Renew", "Release", "Check", "Get")
+    f"{SERVICE}/{method}" for method in ("Acquire", "Renew", "Release", "Check", "Get")
 )
 
 #: The exceptions that reading a response with missing or mistyped fields can raise.

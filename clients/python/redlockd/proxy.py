@@ -13,7 +13,7 @@ from .config import Address, Credentials
 from .connection import Connection
 from .dialer import Dialer
 from .errors import Error, Unavailable, sanitize
-from .messages import RELEASE, RENEW, Message, decode, parse_error
+from .messages import RELEASE, RENEW, SERVICE, Message, decode, parse_error
 from .response import MalformedResponse, Response
 
 #: Timeout in seconds for a call that does not wait for a lock. Also the interval between health
@@ -163,7 +163,7 @@ class Proxy:
         """Sends the one health check that all waiting calls share."""
         try:
             with contextlib.suppress(Error):  # An error response also proves that the proxy is alive.
-                _, response = await self.call(_HEALTH, {}, CALL_TIMEOUT)
+                _, response = await self.call(_HEALTH, {"service": SERVICE}, CALL_TIMEOUT)
                 if response.get("status") == "NOT_SERVING":
                     self._last_not_serving = self._last_failure = clock.now()
                 else:

@@ -1,5 +1,6 @@
 """A scripted proxy, for responses that a real proxy cannot produce on demand."""
 
+import contextlib
 import json
 import socket
 import threading
@@ -20,6 +21,17 @@ class Mock:
 
     def __enter__(self):
         return self
+
+    @property
+    def accepted(self):
+        """The number of connections accepted so far."""
+        return len(self._open)
+
+    def disconnect(self):
+        """Ends all connections, as a load balancer does with idle ones."""
+        for connection in self._open:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
 
     def open_connections(self):
         """Returns the number of open connections."""

@@ -1,5 +1,6 @@
 """Leases in a program that forks, is interrupted, exits, is killed or holds the GIL."""
 
+import importlib.util
 import json
 import os
 import signal
@@ -9,6 +10,7 @@ import textwrap
 import time
 import unittest
 
+from mock_case import CONTENDED, override
 from mock_proxy import Mock, lock_service, until
 
 
@@ -17,9 +19,10 @@ class ProcessTest(unittest.TestCase):
         self.server = Mock(lock_service)
         self.addCleanup(self.server.__exit__)
 
-    def start(self, program):
+    def start(self, program, prelude=""):
         """Starts a Python program with a `client` for the mock proxy."""
-        head = f"import os, signal, time, redlockd, redlockd.aio\nclient = redlockd.Client({self.server.url!r})\n"
+        head = f"{prelude}\nimport os, signal, time, redlockd, redlockd.aio\n"
+        head += f"client = redlockd.Client({self.server.url!r})\n"
         # A shell's background jobs, and their children, ignore SIGINT by default.
         head += "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
         streams = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
@@ -31,11 +34,11 @@ class ProcessTest(unittest.TestCase):
         self.addCleanup(process.kill)
         return process
 
-    def run_to_end(self, program):
+    def run_to_end(self, program, prelude=""):
         """Returns the words that a program prints. It must exit with 0 and an empty stderr."""
-        process = self.start(program)
+        process = self.start(program, prelude)
         output, errors = process.communicate(timeout=60)
-        self.assertEqual((process.returncode, errors), (0, ""))
+        self.assertEqual((process.returncode, errors), (0, ""), errors)
         return output.split()
 
 
@@ -62,6 +65,27 @@ class Fork(ProcessTest):
         self.assertEqual(printed, ["False", "True", "lost", "True", "True"])
         self.assertEqual([message["name"] for message in self.server.messages("Acquire")], ["a", "b"])
         self.assertEqual(len(self.server.messages("Release")), 2)
+
+    def test_fork_from_c_is_detected(self):
+        printed = self.run_to_end("""
+            import ctypes, sys
+            lease = client.lock("a", ttl=60).acquire()
+            # The C function runs no Python fork hooks. A pending request for the GIL would deadlock
+            # the child, so the interval is long enough for the background thread to make none.
+            sys.setswitchinterval(30)
+            time.sleep(0.25)
+            child = ctypes.PyDLL(None).fork()
+            if child == 0:
+                signal.alarm(40)
+                print(lease.is_valid, flush=True)
+                with client.lock("b", ttl=3) as other:
+                    while other._state.renewed == other._state.min_hold_until:
+                        time.sleep(0.05)
+                os._exit(0)
+            print(os.waitpid(child, 0)[1], lease.is_valid)
+        """)
+        self.assertEqual(printed, ["False", "0", "True"])
+        self.assertEqual((self.server.accepted, len(self.server.messages("Release"))), (2, 2))
 
     def test_child_does_not_keep_the_parents_connections_open(self):
         program = self.start("""
@@ -96,6 +120,19 @@ class ProgramExit(ProcessTest):
         """)
         self.assertEqual(self.server.messages("Release"), [])
 
+    @unittest.skipIf((3, 12) <= sys.version_info < (3, 12, 3), "no thread can start after the main thread")
+    def test_threads_can_lock_after_the_main_thread_has_ended(self):
+        printed = self.run_to_end("""
+            import threading
+            def work():
+                threading.main_thread().join()
+                server = os.environ["REDLOCKD_SERVER"].replace("127.0.0.1", "localhost")
+                with redlockd.Client(server).lock("a") as lease:
+                    print(lease.token)
+            threading.Thread(target=work).start()
+        """)
+        self.assertEqual(printed, ["7"])
+
     def test_interrupt_releases_locks(self):
         threads = """
             with client.lock("a"):
@@ -124,6 +161,41 @@ class ProgramExit(ProcessTest):
         program.send_signal(signal.SIGINT)
         self.assertIn("KeyboardInterrupt", program.communicate(timeout=30)[1])
         until("the connection to close", lambda: self.server.messages("gone"))
+        until("the abandon request", lambda: self.server.messages("Acquire")[-1].get("abandon"))
+
+
+@unittest.skipUnless(importlib.util.find_spec("gevent"), "gevent is not installed")
+class Gevent(ProcessTest):
+    PATCH = "import gevent.monkey; gevent.monkey.patch_all()"
+
+    def test_leases_are_renewed_without_an_asyncio_loop(self):
+        program = """
+            import asyncio
+            def work():
+                with client.lock("a", ttl=3) as lease:
+                    while lease._state.renewed == lease._state.min_hold_until:
+                        time.sleep(0.05)
+                    print(asyncio._get_running_loop())
+            gevent.joinall([gevent.spawn(work) for _ in range(3)], raise_error=True)
+        """
+        self.assertEqual(self.run_to_end(program, self.PATCH), ["None"] * 3)
+
+    def test_forked_child_leaves_the_parents_lease_alone(self):
+        program = """
+            with client.lock("a", ttl=3) as lease:
+                if (child := os.fork()) == 0:
+                    with client.lock("b", ttl=60):
+                        time.sleep(1.5)
+                    print(lease.is_valid, flush=True)
+                    os._exit(0)
+                os.waitpid(child, 0)
+                print(lease.is_valid)
+        """
+        self.assertEqual(self.run_to_end(program, self.PATCH), ["False", "True"])
+
+    def test_renewal_process_renews_while_a_greenlet_does_not_yield(self):
+        program = RenewalProcess.HOLD_GIL + "    print(lease.is_valid)\n"
+        self.assertEqual(self.run_to_end(program, self.PATCH), ["True"])
 
 
 class RenewalProcess(ProcessTest):
@@ -139,6 +211,15 @@ class RenewalProcess(ProcessTest):
     def test_renews_while_the_program_holds_the_gil(self):
         self.assertEqual(self.run_to_end(self.HOLD_GIL + "    print(lease.is_valid)\n"), ["True"])
 
+    def test_is_refused_in_a_frozen_program(self):
+        program = self.start("""
+            import sys
+            sys.frozen = True
+            redlockd.Client.from_environment("process").lock("a").acquire()
+        """)
+        self.assertIn("use renew_in='thread'", program.communicate(timeout=30)[1])
+        self.assertEqual(self.server.calls, [])
+
     def test_stops_renewing_when_the_program_is_killed(self):
         program = self.start(self.HOLD_GIL)
         until("renewals", lambda: len(self.server.messages("Renew")) >= 3)
@@ -151,14 +232,31 @@ class RenewalProcess(ProcessTest):
 
 
 class ConformanceDriver(ProcessTest):
+    def setUp(self):
+        super().setUp()
+        self.program = self.start("import runpy; runpy.run_module('redlockd.conformance', run_name='__main__')")
+
+    def send(self, **command):
+        self.program.stdin.write(json.dumps(command) + "\n")
+        self.program.stdin.flush()
+        return json.loads(self.program.stdout.readline())
+
+    def test_passes_on_leases_and_closes(self):
+        send, held = self.send, (200, {"held": {"name": "a", "fencingToken": "7"}})
+        self.server.handler = override(acquire=[CONTENDED, CONTENDED, None], check=[(200, {"notHeld": {}}), held])
+        self.assertEqual(send(do="lock", id=1, name="a", **{"try": True}), {"id": 1, "is": "busy"})
+        self.assertLessEqual({("reason", ""), ("hold_left", None)}, send(do="lock", id=2, name="a").items())
+        self.assertEqual(send(do="lock", id=3, name="a", at_most_for=60_000)["is"], "held")
+        self.assertEqual(send(do="downgrade", id=3), {"id": 3, "is": "downgraded"})
+        self.assertEqual(send(do="detach", id=3), {"id": 3, "is": "detached", "lock_id": "rl1_secret"})
+        self.assertEqual(send(do="attach", id=4, lock_id="rl1_secret")["is"], "not_held")
+        self.assertEqual(send(do="attach", id=5, lock_id="rl1_secret", ttl=9_000)["token"], 7)
+        self.assertLessEqual({("id", 5), ("is", "lost")}, send(do="close", id=6).items())
+        self.assertEqual(json.loads(self.program.stdout.readline()), {"id": 6, "is": "closed"})
+        self.assertEqual(send(do="lock", id=7, name="a")["is"], "invalid")
+
     def test_executes_each_command(self):
-        program = self.start("import runpy; runpy.run_module('redlockd.conformance', run_name='__main__')")
-
-        def send(**command):
-            program.stdin.write(json.dumps(command) + "\n")
-            program.stdin.flush()
-            return json.loads(program.stdout.readline())
-
+        program, send = self.program, self.send
         self.assertEqual(send(do="lock", id=1, name="a", ttl=900), {"id": 1, "is": "held", "token": 7, "slot": 0})
         self.assertEqual(send(do="block", id=2, **{"for": 1_500}), {"id": 2, "is": "done"})
         self.assertGreater(send(do="valid", id=1)["valid_for"], 0)
@@ -173,6 +271,7 @@ class ConformanceDriver(ProcessTest):
         self.server.handler = lambda call, message: lost if call == "Renew" else lock_service(call, message)
         self.assertEqual(send(do="lock", id=6, name="a", ttl=900)["is"], "held")
         self.assertEqual(json.loads(program.stdout.readline())["is"], "lost")
+        self.assertEqual(send(do="release", id=6)["is"], "not_held")
         self.assertEqual(send(do="lock", id=7, name="a")["is"], "held")
         released = len(self.server.messages("Release"))
         self.assertEqual((*program.communicate(timeout=30), program.returncode), ("", "", 0))

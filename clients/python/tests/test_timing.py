@@ -152,6 +152,8 @@ class Timing(TimingTestCase):
         self.first["Acquire"], self.first["Check"] = HANG, (0, {"status": "NOT_SERVING"})
         self.acquire(wait=60)
         self.assertEqual(self.times("second", "Acquire"), [2.25])
+        # Only this service's status depends on the quorum.
+        self.assertEqual(self.messages("Check"), [{"service": "redlock.v1.LockService"}])
 
     def test_every_call_avoids_a_proxy_that_responded_unavailable(self) -> None:
         self.first["Acquire"] = NO_QUORUM

@@ -1,0 +1,289 @@
+"""A lease ends only by release, at the end of its own block, or after its loss signal."""
+
+import asyncio
+import contextlib
+import functools
+import gc
+import sys
+import threading
+import unittest
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+from mock_case import CONTENDED, MockTestCase, override
+from mock_proxy import until
+
+import redlockd
+from redlockd.schedule import scheduled_once
+from redlockd.testing import FakeService
+
+
+class FakeServiceTestCase(MockTestCase):
+    def setUp(self):
+        self.service = FakeService()
+        self.locks = self.enter(self.service.client())
+
+    def thread(self):
+        """Returns a function that makes calls on one other thread."""
+        pool = self.enter(ThreadPoolExecutor(1))
+        return lambda *call: pool.submit(*call).result(60)
+
+
+class GarbageCollection(MockTestCase):
+    def test_unreferenced_lease_is_still_renewed(self):
+        server = self.start()
+        client = redlockd.Client(server.url)
+        engine = client.lock("a", ttl=3).acquire()._engine
+        self.addCleanup(lambda: engine.close().future.result())
+        del client
+        gc.collect()
+        until("renewals", lambda: len(server.messages("Renew")) >= 2)
+        self.assertEqual(server.messages("Release"), [])
+
+    def test_dropped_client_ends_its_thread_and_connections(self):
+        server, before = self.start(), set(threading.enumerate())
+        with redlockd.Client(server.url).lock("a"):
+            [thread] = [each for each in set(threading.enumerate()) - before if each.name == "redlockd"]
+        until("the thread to exit", lambda: not thread.is_alive() and not server.open_connections())
+
+    def test_released_lease_is_freed(self):
+        server = self.start()
+        lock = self.client(server).lock("a", ttl=300, on_lost=print)
+        for waits_for_timer in (False, True):
+            lease = lock.acquire()
+            state, engine = weakref.ref(lease._state), lease._engine
+            if waits_for_timer:
+                until("the renewal timer", lambda engine=engine: engine._renewals)
+            lease.release()
+            del lease
+            until("the state to be freed", lambda state=state: state() is None)
+
+
+class Blocks(FakeServiceTestCase):
+    def test_each_block_releases_its_own_lease_on_any_thread(self):
+        lock = self.locks.lock("a", slots=2)
+
+        class Wrapper:
+            def __enter__(self):
+                return lock.__enter__()
+
+            def __exit__(self, *error):
+                return lock.__exit__(*error)
+
+        def with_statement(manager):
+            with manager as lease:
+                yield lease
+
+        def with_exit_stack(manager):
+            with contextlib.ExitStack() as stack:
+                yield stack.enter_context(manager)
+
+        one, two = self.thread(), self.thread()
+        for dependency in (with_statement, with_exit_stack):
+            for manager in (lock, Wrapper()):
+                with self.subTest(dependency=dependency, manager=manager):
+                    first, second = dependency(manager), dependency(manager)
+                    finished, working = one(next, first), two(next, second)
+                    two(next, first, None)
+                    self.assertEqual((finished.is_valid, working.is_valid), (False, True))
+                    one(next, second, None)
+                    self.assertFalse(working.is_valid)
+
+    def test_unidentified_exit_never_releases_a_lease_that_may_be_in_use(self):
+        lock = self.locks.lock("a", shared=True)
+
+        def start():
+            return lock.__enter__()
+
+        def finish():
+            lock.__exit__(None, None, None)
+
+        only = start()
+        finish()
+        self.assertFalse(only.is_valid)
+        leases = [start(), start()]
+        with self.assertLogs("redlockd", "WARNING"):
+            finish()
+        self.assertTrue(all(lease.is_valid for lease in leases))
+        finish()
+        until("both releases", lambda: self.service.holder("a") is None)
+
+    def test_block_does_not_start_with_a_lost_lease(self):
+        lease = self.locks.try_lock("a")
+        self.service.lose("a")
+        with self.assertRaises(redlockd.Lost), lease:
+            self.fail("the block must not run")
+
+    def test_exit_status_decides_whether_a_job_has_failed(self):
+        for status, is_held in ((0, True), (None, True), (1, False), ("error", False)):
+            job = scheduled_once(f"job/{status}", at_most_every=600, client=self.locks)(sys.exit)
+            with self.subTest(status), self.assertRaises(SystemExit):
+                job(status)
+            self.assertEqual(self.service.holder(f"job/{status}") is not None, is_held)
+
+
+class ReleaseOnTheLock(FakeServiceTestCase):
+    def test_releases_only_the_callers_lease(self):
+        lock, other = self.locks.lock("a", slots=2), self.thread()
+        mine, theirs = lock.acquire(), other(lock.acquire)
+        lock.release()
+        self.assertEqual((mine.is_valid, theirs.is_valid), (False, True))
+        with self.assertRaisesRegex(redlockd.Invalid, "call release.. on that lease"):
+            lock.release()
+        other(lock.release)
+        self.assertFalse(theirs.is_valid)
+
+    def test_releases_the_lease_of_a_finished_thread(self):
+        lock = self.locks.lock("a")
+        with ThreadPoolExecutor(1) as pool:
+            lease = pool.submit(lock.acquire).result()
+        lock.release()
+        self.assertFalse(lease.is_valid)
+
+
+class Generators(FakeServiceTestCase):
+    def test_lock_is_held_from_the_first_step_to_the_end(self):
+        @self.locks.locked("a", owner="generator")
+        def echo():
+            try:
+                return (yield (yield self.service.holder("a")))
+            finally:
+                holders.append(self.service.holder("a"))
+
+        holders, finished, closed = [], echo(), echo()
+        self.assertIsNone(self.service.holder("a"))
+        self.assertEqual((next(finished), finished.send(1)), ("generator", 1))
+        with self.assertRaises(StopIteration) as stop:
+            finished.send(2)
+        next(closed)
+        closed.close()
+        self.assertEqual((stop.exception.value, holders, self.service.holder("a")), (2, ["generator"] * 2, None))
+
+    def test_bodies_that_would_run_unlocked_are_rejected(self):
+        def generator(*unused):
+            yield
+
+        async def async_generator():
+            yield
+
+        locked = self.locks.locked("a")
+        for attempt in (
+            lambda: locked(async_generator),
+            locked(contextlib.contextmanager(generator)),
+            locked(functools.wraps(generator)(lambda: generator())),
+            locked(lambda: asyncio.sleep(0)),
+            lambda: self.locks.lead("a", generator),
+            lambda: self.locks.lead("a", asyncio.sleep),
+            lambda: scheduled_once("a", at_most_every=1, client=self.locks)(generator),
+        ):
+            with self.assertRaises(TypeError):
+                attempt()
+        self.assertEqual(list(locked(lambda: (number for number in [1]))()), [1])
+
+
+class Close(MockTestCase):
+    def test_holder_is_signalled_before_the_release(self):
+        server, losses = self.start(), []
+        client = self.client(server)
+        closing = threading.Thread(target=client.close)
+        with self.assertRaisesRegex(redlockd.Lost, "client was closed"):
+            with client.lock("a", ttl=120, notice=60, on_lost=losses.append) as lease:
+                closing.start()
+                until("the callback", lambda: losses)
+                self.assertEqual((lease.is_valid, server.messages("Release")), (False, []))
+        closing.join(30)
+        self.assertEqual((closing.is_alive(), len(server.messages("Release"))), (False, 1))
+
+    def test_ends_waits_and_leaders_and_rejects_later_calls(self):
+        def acquire(message):
+            return CONTENDED if "abandon" in message else None
+
+        server, leading = self.start(), threading.Event()
+        client, pool = self.client(server), self.enter(ThreadPoolExecutor(2))
+        leader = pool.submit(client.lead, "a", lambda lease: (leading.set(), lease.lost.wait()))
+        self.assertTrue(leading.wait(20))
+        server.handler = override(acquire=acquire)
+        follower = pool.submit(client.lead, "a", print)
+        until("the follower's request", lambda: len(server.messages("Acquire")) == 2)
+        client.close()
+        for call in (leader, follower):
+            self.assertRaisesRegex(redlockd.Unavailable, "closed", call.result, 20)
+        for call in (client.lock("a").acquire, lambda: client.lead("a", print), lambda: client.leader("a")):
+            self.assertRaisesRegex(redlockd.Invalid, "create a new Client", call)
+
+
+class Asyncio(unittest.IsolatedAsyncioTestCase):
+    async def asyncSetUp(self):
+        self.service = FakeService()
+        self.locks = self.service.aio_client()
+        self.addAsyncCleanup(self.locks.close)
+
+    async def test_each_block_releases_its_own_lease_in_any_task(self):
+        lock = self.locks.lock("a", slots=2)
+
+        async def dependency():
+            async with lock as lease:
+                yield lease
+
+        first, second = dependency(), dependency()
+        finished, working = await asyncio.ensure_future(first.asend(None)), await second.asend(None)
+        await first.aclose()
+        self.assertEqual((finished.is_valid, working.is_valid), (False, True))
+        await second.aclose()
+
+    async def test_generator_runs_under_the_lock(self):
+        @self.locks.locked(lambda name: name, owner="generator")
+        async def echo(name):
+            try:
+                yield (yield self.service.holder(name))
+            except KeyError:
+                yield "caught"
+            finally:
+                holders.append(self.service.holder(name))
+
+        holders, generator = [], echo("a")
+        items = [await generator.asend(None), await generator.asend(1), await generator.athrow(KeyError())]
+        await generator.aclose()
+        self.assertEqual(items, ["generator", 1, "caught"])
+        self.assertEqual([item async for item in echo("a")], ["generator", None])
+        self.assertEqual((holders, self.service.holder("a")), (["generator"] * 2, None))
+
+    async def test_loss_stops_a_generator_but_does_not_cancel_its_consumer(self):
+        @self.locks.locked("a")
+        async def rows(loses_itself):
+            yield
+            self.assertTrue(loses_itself, "a step must not start after the loss")
+            self.service.lose("a")
+            await asyncio.sleep(60)
+
+        for loses_itself in (False, True):
+            generator = rows(loses_itself)
+            await generator.asend(None)
+            if not loses_itself:
+                self.service.lose("a")
+                await asyncio.sleep(0.01)
+            with self.assertRaises(redlockd.Lost):
+                await generator.asend(None)
+
+    async def test_close_cancels_the_work_while_the_lock_is_held(self):
+        started, holders = asyncio.Event(), []
+
+        async def work(lease):
+            started.set()
+            try:
+                await asyncio.sleep(60)
+            finally:
+                holders.append(self.service.holder("a"))
+
+        leader = asyncio.create_task(self.locks.lead("a", work, owner="me", ttl=120, notice=60))
+        await started.wait()
+        follower = asyncio.create_task(self.locks.lead("a", work))
+        await asyncio.sleep(0)
+        await self.locks.close()
+        for error in await asyncio.gather(leader, follower, return_exceptions=True):
+            self.assertIsInstance(error, redlockd.Unavailable)
+        self.assertEqual((holders, self.service.holder("a")), (["me"], None))
+
+
+if __name__ == "__main__":
+    unittest.main()
