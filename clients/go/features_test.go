@@ -102,9 +102,9 @@ var features = map[string]func(pair){
 		p.expectFree("slots", options{Slots: 2}, false)
 	},
 	"an unreferenced lease stays held": func(p pair) {
-		p.lock(background, "dropped", options{TTL: 3 * time.Second})
+		p.lock(background, "dropped", options{TTL: 6 * time.Second})
 		runtime.GC()
-		time.Sleep(4 * time.Second)
+		time.Sleep(7 * time.Second)
 		p.expectFree("dropped", options{}, false)
 	},
 	"close releases": func(p pair) {
@@ -137,10 +137,10 @@ var features = map[string]func(pair){
 		}
 	},
 	"downgrade": func(p pair) {
-		_, lease := p.lock(background, "downgraded", options{TTL: 3 * time.Second})
+		_, lease := p.lock(background, "downgraded", options{TTL: 6 * time.Second})
 		p.expectFree("downgraded", options{Shared: true}, false)
 		p.succeeds(lease.Downgrade(background))
-		time.Sleep(4 * time.Second)
+		time.Sleep(7 * time.Second)
 		p.expectFree("downgraded", options{Shared: true}, true)
 		p.expectFree("downgraded", options{}, false)
 		p.succeeds(lease.Release())
@@ -148,16 +148,16 @@ var features = map[string]func(pair){
 		expectError[*redlockd.Lost](p, lease.Downgrade(background))
 	},
 	"detach and attach": func(p pair) {
-		_, lease := p.lock(background, "passed", options{TTL: 3 * time.Second})
+		_, lease := p.lock(background, "passed", options{TTL: 6 * time.Second})
 		lockID, err := lease.Detach()
 		p.succeeds(err)
 		p.succeeds(lease.Release())
-		_, attached, err := p.other.Attach(background, lockID, options{TTL: 3 * time.Second})
+		_, attached, err := p.other.Attach(background, lockID, options{TTL: 6 * time.Second})
 		p.succeeds(err)
 		if attached.Name() != "passed" || attached.Token() != lease.Token() {
 			p.Errorf("attached %v with token %d", attached, attached.Token())
 		}
-		time.Sleep(4 * time.Second)
+		time.Sleep(7 * time.Second)
 		p.expectFree("passed", options{}, false)
 		p.succeeds(attached.Release())
 		_, _, err = p.other.Attach(background, lockID, options{})

@@ -148,39 +148,33 @@ func TestCloseAfterAThousandLeasesLeaksNoGoroutines(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const many = 1000
-	leases := make([]*Lease, many)
-	var work sync.WaitGroup
-	for i := range leases {
-		i := i
-		work.Add(1)
-		go func() {
-			defer work.Done()
-			var err error
-			if _, leases[i], err = client.Lock(context.Background(), fmt.Sprint(i), Options{TTL: 6 * time.Second}); err != nil {
-				t.Error(err)
-			}
-		}()
-	}
-	work.Wait()
-	time.Sleep(7 * time.Second)
-	for _, lease := range leases {
-		if !lease.IsValid() {
-			t.Fatal(lease.Err())
+	// A long TTL and few concurrent calls keep this test independent of the host's speed. The
+	// conformance suite checks that a thousand leases are renewed.
+	leases := make([]*Lease, 1000)
+	forEach := func(call func(i int) error) {
+		const callers = 8
+		var work sync.WaitGroup
+		for caller := 0; caller < callers; caller++ {
+			work.Add(1)
+			go func(i int) {
+				defer work.Done()
+				for ; i < len(leases) && !t.Failed(); i += callers {
+					if err := call(i); err != nil {
+						t.Error(err)
+					}
+				}
+			}(caller)
 		}
-		work.Add(1)
-		go func(lease *Lease) {
-			defer work.Done()
-			if err := lease.Release(); err != nil {
-				t.Error(err)
-			}
-		}(lease)
+		work.Wait()
 	}
-	waiting, _, err := client.Lock(context.Background(), "waits", Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	work.Wait()
+	forEach(func(i int) (err error) {
+		_, leases[i], err = client.Lock(context.Background(), fmt.Sprint(i), Options{TTL: 5 * time.Minute, Wait: time.Minute})
+		return err
+	})
+	forEach(func(i int) error { return leases[i].Release() })
+	waiting, renewed := mustLock(t, client, Options{TTL: 6 * time.Second})
+	first := expiryOf(renewed)
+	testcluster.Until(t, "a renewal", func() bool { return expiryOf(renewed) > first })
 	client.Close()
 	<-waiting.Done()
 	testcluster.Until(t, "all goroutines to end", func() bool { return runtime.NumGoroutine() <= before })
@@ -242,7 +236,11 @@ func TestMalformedResponsesAreDescribed(t *testing.T) {
 	} {
 		proxy.on("Get", handler)
 		var unavailable *Unavailable
-		_, _, err := client.Leader(context.Background(), "a")
+		var err error
+		testcluster.Until(t, "a response within the call timeout", func() bool {
+			_, _, err = client.Leader(context.Background(), "a")
+			return !strings.Contains(fmt.Sprint(err), "timed out")
+		})
 		if !errors.As(err, &unavailable) || !strings.Contains(err.Error(), name) || strings.Contains(err.Error(), "\x1b") {
 			t.Errorf("%s: %v", name, err)
 		}

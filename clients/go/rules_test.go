@@ -159,24 +159,15 @@ func TestRule6ReleaseStartsAtTheGrantingProxyAndFailsOver(t *testing.T) {
 	}
 }
 
-func TestRule6ExpiryDuringTheReleaseIsNotALoss(t *testing.T) {
+func TestRule6ReleaseOfAnEndedLeaseReportsALoss(t *testing.T) {
 	t.Parallel()
 	proxy := newMock(t)
-	notHeld := respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`)
-	proxy.on("Release", notHeld)
+	proxy.on("Release", respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`))
 	client := connect(t, proxy.URL)
 	_, lease := mustLock(t, client, Options{})
 	var lost *Lost
 	if err := lease.Release(); !errors.As(err, &lost) || lease.Err() != err || lease.Release() != err {
 		t.Errorf("expected the same Lost error from every call, got %v", err)
-	}
-	proxy.on("Release", func(w http.ResponseWriter, r *http.Request) {
-		time.Sleep(time.Second)
-		notHeld(w, r)
-	})
-	_, lease = mustLock(t, client, Options{TTL: time.Second})
-	if err := lease.Release(); err != nil {
-		t.Errorf("expiry during a slow release should not be an error, got %v", err)
 	}
 }
 

@@ -146,6 +146,14 @@ func TestTimingReleaseRequestsTheRemainderOfAtMostEvery(t *testing.T) {
 	})
 }
 
+func TestTimingExpiryDuringTheReleaseIsNotALoss(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.on("Release", delayed(time.Second, respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`)))
+		_, lease := mustLock(t, client, Options{TTL: time.Second})
+		expectEqual(t, "release error", lease.Release(), nil)
+	})
+}
+
 func TestTimingCancellationReturnsImmediately(t *testing.T) {
 	for _, wait := range []time.Duration{0, time.Minute} {
 		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
