@@ -62,6 +62,7 @@ export interface UsingOptions extends LockOptions {
    * Whether a nested block on the same names and client joins this lease instead of waiting for it.
    * Set this on both blocks. The scope is the asynchronous context of the work, so nested blocks
    * that run in parallel do not exclude each other. The last block to end releases the lock.
+   * Options such as `ttl` and `atMostFor` apply only to the block that acquires the lock.
    */
   reentrant?: boolean;
 }

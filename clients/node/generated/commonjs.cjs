@@ -95,10 +95,10 @@ const worker=new import_node_worker_threads.Worker(import_worker_source.default,
 done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was \
 closed";worker.on("message",message=>this.#onMessage(message));worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on(
 "exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.get(message.id);if(message.lost)lease?.
-lose(message.lost);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).
-catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=
-void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
+lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)
+this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(
+error),{name,validFor})}#onExit(reason){this.#worker=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])
+settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
 if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid("the work must not be or retu\
 rn a generator, which would run after the release; call `lock` inside the generator")}}function checkWork(work){if(typeof work!=="function")throw new import_error_classes.Invalid(
 "the work must be a function; pass the name, the options and then the work");rejectGenerator(work)}async function runBlock(held,work,stopSignal){const lock2=new Lease(

@@ -150,16 +150,16 @@ clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:
 address,credentials,clock)),clock);var cleanup=new CleanupTasks;var context={timers:new Timers(clock),clock,semaphores,proxies,cleanup};var pending=new Map;var held=new Map;
 async function startLease(id,spec,obtain){const controller=new AbortController;const result=obtain(controller.signal);pending.set(id,{controller,result});const grant=await result.
 finally(()=>pending.delete(id));const renewer=new LeaseRenewer(context,spec,grant,{onLost:reason=>port.postMessage({id,lost:reason}),onError:error=>reportsRenewalErrors&&
-port.postMessage({id,renewalError:serializeError(error)}),onMaxHold:()=>cleanup.add(releaseLease(id,false))});held.set(id,renewer);return{name:grant.name,token:grant.
-token,slot:grant.slot,shared:renewer.deadline.shared}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}var releaseLease=async(id,failed)=>takeLease(
-id)?.release(failed)??false;function cancel(id){const call=pending.get(id);call?.controller.abort();cleanup.add(call?.result??releaseLease(id,true))}var tasks={
-lock:({id,spec})=>startLease(id,spec,signal=>new AcquireRequest(context,spec,signal).acquire()),attach:({id,spec,lockId})=>startLease(id,spec,signal=>attachLease(
-context,spec,lockId,signal)),async release({lease,failed}){const stop=new AbortController;const timeout=(0,import_promises6.setTimeout)(RETRY_TIMEOUT,void 0,{signal:stop.
-signal}).then(()=>{throw new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires")});return Promise.
-race([releaseLease(lease,failed),timeout]).finally(()=>stop.abort())},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(
-takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.
-call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);
-Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.
-on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{port.postMessage({id:message.id,response:await tasks[message.task](message)})}catch(error){
-port.postMessage({id:message.id,error:serializeError(error)})}});
+port.postMessage({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));port.postMessage({id,isReleased:true})}});held.set(id,
+renewer);return{name:grant.name,token:grant.token,slot:grant.slot,shared:renewer.deadline.shared}}function takeLease(id){const renewer=held.get(id);held.delete(
+id);return renewer}var releaseLease=async(id,failed)=>takeLease(id)?.release(failed)??false;function cancel(id){const call=pending.get(id);call?.controller.abort();
+cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:({id,spec})=>startLease(id,spec,signal=>new AcquireRequest(context,spec,signal).acquire()),attach:({
+id,spec,lockId})=>startLease(id,spec,signal=>attachLease(context,spec,lockId,signal)),async release({lease,failed}){const stop=new AbortController;const timeout=(0,import_promises6.setTimeout)(
+RETRY_TIMEOUT,void 0,{signal:stop.signal}).then(()=>{throw new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when \\
+its TTL expires")});return Promise.race([releaseLease(lease,failed),timeout]).finally(()=>stop.abort())},downgrade:async({lease})=>requireLease(held.get(lease)).
+downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};
+const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.
+flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its \\
+maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{port.postMessage({id:message.id,
+response:await tasks[message.task](message)})}catch(error){port.postMessage({id:message.id,error:serializeError(error)})}});
 `;

@@ -127,7 +127,7 @@ export class WorkerHandle {
   /** @type {(id: number, spec: LockSpec, response: Message) => HeldLock} */
   #addLease(id, spec, { name, token, slot, shared }) {
     const end = async (/** @type {Message} */ message) =>
-      // A lease is missing if the worker that held it has stopped.
+      // A lease is missing if it reached its maximum hold or its worker has stopped.
       this.#leases.delete(id) && this.#call({ ...message, lease: id });
     const lease = new HeldLock(spec, {
       name, token, slot,
@@ -163,6 +163,8 @@ export class WorkerHandle {
   #onMessage(message) {
     const lease = this.#leases.get(message.id);
     if (message.lost) lease?.lose(message.lost);
+    // Forget a lease at its maximum hold, because its holder may never release it.
+    else if (message.isReleased) this.#leases.delete(message.id);
     else if (!message.renewalError) this.#calls.get(message.id)?.settle(message);
     else if (lease) this.#reportRenewalError(message.renewalError, lease).catch(() => {});
   }

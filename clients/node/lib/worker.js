@@ -46,7 +46,10 @@ async function startLease(id, spec, obtain) {
   const renewer = new LeaseRenewer(context, spec, grant, {
     onLost: (reason) => port.postMessage({ id, lost: reason }),
     onError: (error) => reportsRenewalErrors && port.postMessage({ id, renewalError: serializeError(error) }),
-    onMaxHold: () => cleanup.add(releaseLease(id, false)),
+    onMaxHold() {
+      cleanup.add(releaseLease(id, false));
+      port.postMessage({ id, isReleased: true });
+    },
   });
   held.set(id, renewer);
   return { name: grant.name, token: grant.token, slot: grant.slot, shared: renewer.deadline.shared };

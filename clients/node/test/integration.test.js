@@ -42,12 +42,17 @@ test("with three nodes and two proxies", async (t) => {
   });
 
   await t.test("a cancelled wait leaks no lease", async () => {
-    await one.ask(lock(20, "c"), "held");
-    other.do(lock(20, "c", { wait: 60_000 }));
-    await sleep(500);
-    await other.ask({ do: "cancel", id: 20 }, "cancelled");
-    await one.ask({ do: "release", id: 20 }, "released");
-    await one.ask(lock(21, "c"), "held");
+    const [holder, waiter] = [client(proxies), client(proxies)];
+    // The grant can cross the cancellation and exist briefly. A leaked one would outlast the wait.
+    for (let round = 0; round < 12; round++) {
+      const held = await holder.lock("c", { wait: 20_000 });
+      const cancel = new AbortController();
+      const waiting = waiter.using("c", { ttl: 120_000, wait: 60_000, signal: cancel.signal }, () => {}).catch((error) => error);
+      await sleep(round === 0 ? 500 : 50);
+      await Promise.all([sleep(round % 4).then(() => cancel.abort()), sleep(1).then(() => held.release())]);
+      assert([undefined, cancel.signal.reason].includes(await waiting));
+    }
+    await holder.using("c", { wait: 20_000 }, () => {});
   });
 
   await t.test("`at_most_every` blocks other clients after the release, unless the work failed", async () => {

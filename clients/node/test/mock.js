@@ -64,6 +64,11 @@ export class Mock {
     return this.calls.filter((call) => call.method === method);
   }
 
+  /** Counts the distinct values of a field, which ignores retries after a timeout on a busy host. */
+  countDistinct(method, field) {
+    return new Set(this.callsTo(method).map(({ message }) => message[field])).size;
+  }
+
   stop() {
     this.server.closeAllConnections();
     this.server.close();

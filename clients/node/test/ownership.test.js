@@ -12,8 +12,8 @@ const REENTRANT = { reentrant: true };
 
 /** Starts a proxy that grants every request, and returns it with a client. */
 async function setUp(t) {
-  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
-  return { proxy, one: client([proxy]), counts: () => ["Acquire", "Release"].map((method) => proxy.callsTo(method).length) };
+  const proxy = await mock(t, { Acquire: ({ requestId }) => granted({ lockId: `rl1_${requestId}`, validity: "60s" }) });
+  return { proxy, one: client([proxy]), counts: () => [proxy.countDistinct("Acquire", "requestId"), proxy.countDistinct("Release", "lockId")] };
 }
 
 test("garbage collection neither releases a lease nor stops its renewal", async (t) => {
@@ -104,7 +104,7 @@ test("`detach` signals the holder, and neither the block's end nor `close` relea
     lock.signal.addEventListener("abort", () => lock.release());
     return lock.detach().finally(() => assert(lock.signal.reason instanceof Lost && !lock.isValid));
   });
-  assert.deepEqual([lockId, counts()], ["rl1_secret", [1, 0]]);
+  assert.deepEqual([lockId.slice(0, 4), counts()], ["rl1_", [1, 0]]);
   await one.using("b", { atMostEvery: 1_000 }, (lock) => assert.rejects(lock.detach(), /atMostEvery/));
   await one.close();
   assert.deepEqual(counts(), [2, 1]);
