@@ -101,7 +101,7 @@ class Lock(BaseLock[Lease]):
         return self._remember(await self._acquire(), current_task())
 
     async def try_acquire(self) -> Lease | None:
-        """Works like `acquire`, but returns `None` if the lock stays held. Other errors are raised."""
+        """Works like `acquire`, but returns `None` instead of raising `Contended`."""
         try:
             return await self.acquire()
         except Contended:

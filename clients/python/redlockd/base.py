@@ -57,7 +57,7 @@ class BaseClient:
         self._is_closed = False
         #: A replacement for the network, which `testing` sets.
         self._engine_factory: Callable[[], Engine] | None = None
-        # The key is a process ID. There is no mutex, because a forked child could inherit it locked.
+        # The key is a process ID. There is no mutex, which a forked child could inherit locked.
         self._engines: dict[int, Engine] = {}
 
     def __del__(self) -> None:

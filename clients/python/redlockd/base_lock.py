@@ -16,8 +16,8 @@ from .state import LeaseState
 
 L = TypeVar("L", bound=BaseLease)
 
-# The reentrant leases of the current context. Each key includes the thread or task. The thread alone
-# is not enough, because a pool thread serves other requests while an earlier one holds a lease.
+# The reentrant leases of the current context. Each key includes the thread or task. The thread
+# alone is not enough: a pool thread serves other requests while an earlier one holds a lease.
 _reentrant_leases: ContextVar[tuple[tuple[object, LeaseState], ...]] = ContextVar("redlockd", default=())
 
 

@@ -89,7 +89,7 @@ class Lock(BaseLock[Lease]):
         return self._remember(self._acquire(), threading.current_thread())
 
     def try_acquire(self) -> Lease | None:
-        """Works like `acquire`, but returns `None` if the lock stays held. Other errors are raised."""
+        """Works like `acquire`, but returns `None` instead of raising `Contended`."""
         try:
             return self.acquire()
         except Contended:

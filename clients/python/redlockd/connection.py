@@ -17,7 +17,7 @@ from .coroutines import Wait
 from .dialer import Dialer
 from .response import Response, parse_response
 
-_READ_SIZE = 16 << 10
+_READ_SIZE = 64 << 10
 
 
 class Connection:
@@ -28,7 +28,7 @@ class Connection:
         self._host = "localhost" if address.socket else f"{host}:{address.port}"
         self._socket = opened
         self._pid = os.getpid()
-        self._received = b""
+        self._received = bytearray()
         # TLS works on memory buffers, because `SSLSocket` cannot read after a half-close.
         self._tls: ssl.SSLObject | None = None
         self._tls_input, self._tls_output = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -63,7 +63,7 @@ class Connection:
             self._tls_input.write(data)
 
     def is_open(self) -> bool:
-        """Returns whether an idle connection is still open. Load balancers close them at any time."""
+        """Returns whether an idle connection is still open. Load balancers may close it."""
         try:
             self._socket.recv(1)
         except OSError as error:
@@ -78,7 +78,6 @@ class Connection:
             f"content-length: {len(body)}\r\n{authorization}\r\n"
         )
         data = head.encode("ascii") + body
-        self._received = b""
         if self._tls:
             self._tls.write(data)
             data = self._tls_output.read()
@@ -92,7 +91,7 @@ class Connection:
                 data, is_closed = self._decrypt(self._tls, data)
             self._received += data
             if response := parse_response(self._received, is_closed):
-                self._received = b""
+                self._received.clear()
                 self.idle_since = clock.now()
                 return response
             if is_closed:
@@ -102,7 +101,7 @@ class Connection:
         return None
 
     def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> tuple[bytes, bool]:
-        """Returns the plaintext that `data` completes, and whether the peer has ended the stream."""
+        """Returns the plaintext that `data` completes, and whether the stream has ended."""
         self._tls_input.write(data)
         plaintext = b""
         try:

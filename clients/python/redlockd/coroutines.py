@@ -1,4 +1,4 @@
-"""The I/O primitive of the protocol code, and the driver that runs that code on the caller's thread.
+"""The protocol code's I/O primitive, and the driver that runs that code on the caller's thread.
 
 The protocol is written once, as coroutines that await only `Wait`. They do not use asyncio.
 `run_blocking` serves each `Wait` with a blocking system call, and `background.Scheduler` serves

@@ -1,4 +1,4 @@
-"""The leases that one client holds in one process: their renewal, and their end at close and exit."""
+"""Renews the leases that one client holds in one process, and ends them at close and exit."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ class BaseLease:
             raise Lost(self.name, "it was released")
 
     def _check_enterable(self) -> None:
-        """Raises `Lost` before a block starts without the lock, and ends the handle as its exit would."""
+        """Ends the handle and raises `Lost` if a block would start without the lock."""
         if not self.is_valid:
             self._release_in_background(failed=True)
             self._raise_if_ended()

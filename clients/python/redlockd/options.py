@@ -110,7 +110,7 @@ class LockRequest:
 
     @property
     def effective_notice(self) -> float:
-        """The `notice` option with its default applied, capped at half of `ttl` and `at_most_for`."""
+        """The `notice` option or its default, capped at half of `ttl` and `at_most_for`."""
         limit = min(self.ttl, self.at_most_for or self.ttl) / 2
         return min(min(self.ttl / 20, 0.5) if self.notice is None else self.notice, limit)
 

@@ -41,7 +41,7 @@ _HEALTH_POLL_INTERVAL = 0.25
 _HEALTH = "grpc.health.v1.Health/Check"
 _CONNECTION_ERRORS = (OSError, UnicodeError, MalformedResponse)
 
-#: Receives a request that was sent but has no known result: its connection, or `None` if that broke.
+#: A handler for a sent request without a known result. The connection is `None` if it broke.
 OnUnknownResult = Callable[["Proxy", "Connection | None"], None]
 
 

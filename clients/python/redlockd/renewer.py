@@ -20,7 +20,7 @@ from .coroutines import poll_until
 from .errors import Invalid
 from .state import ROW_WIDTH, LeaseState
 
-# Maximum number of leases in shared memory. Further leases are renewed only by the background thread.
+# Maximum number of leases in shared memory. The background thread renews any further leases.
 _MAX_ROWS = 16_384
 SHARED_MEMORY_SIZE = 8 * ROW_WIDTH * _MAX_ROWS
 

@@ -23,7 +23,7 @@ class Response(NamedTuple):
     keeps_alive: bool
 
 
-def parse_response(data: bytes, is_closed: bool) -> Response | None:
+def parse_response(data: bytearray, is_closed: bool) -> Response | None:
     """Parses all bytes received so far. Returns `None` if the response is incomplete."""
     if len(data) > _MAX_HEAD_SIZE + _MAX_BODY_SIZE:
         raise MalformedResponse(_TOO_LONG)
@@ -33,7 +33,7 @@ def parse_response(data: bytes, is_closed: bool) -> Response | None:
         raise MalformedResponse("malformed HTTP response") from error
 
 
-def _parse(data: bytes, is_closed: bool) -> Response | None:
+def _parse(data: bytearray, is_closed: bool) -> Response | None:
     status, start = 100, 0
     while status // 100 == 1:
         end = data.find(b"\r\n\r\n", start, _MAX_HEAD_SIZE)
@@ -53,24 +53,24 @@ def _parse(data: bytes, is_closed: bool) -> Response | None:
         body, end = _parse_chunks(data, start)
     elif "content-length" in fields:
         end = start + _checked_length(int(fields["content-length"]))
-        body = data[start:end] if len(data) >= end else None
+        body = bytes(data[start:end]) if len(data) >= end else None
     else:
-        body = data[start:] if is_closed else None
+        body = bytes(data[start:]) if is_closed else None
     if body is None:
         return None
     return Response(status, fields.get("content-type", ""), body, keeps_alive and end == len(data))
 
 
-def _parse_chunks(data: bytes, start: int) -> tuple[bytes | None, int]:
+def _parse_chunks(data: bytearray, start: int) -> tuple[bytes | None, int]:
     """Returns a chunked body, or `None` if it is incomplete, and the offset at which it ends."""
-    chunks: list[bytes] = []
+    chunks: list[slice] = []
     while (end := data.find(b"\r\n", start)) >= 0:
         length = _checked_length(int(data[start:end].split(b";")[0], 16))
         if length == 0:
             end = data.find(b"\r\n\r\n", end)
-            return (None if end < 0 else b"".join(chunks)), end + 4
+            return (None if end < 0 else b"".join(data[chunk] for chunk in chunks)), end + 4
         start = end + 2 + length + 2
-        chunks.append(data[end + 2 : start - 2])
+        chunks.append(slice(end + 2, start - 2))
     return None, 0
 
 

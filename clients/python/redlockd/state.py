@@ -50,7 +50,7 @@ class LeaseState:
         self.last_error = ""
         #: Set when the lease is lost or released.
         self.lost = threading.Event()
-        #: Functions that are called once, on any thread, when the lease is lost. They must not block.
+        #: Non-blocking functions that are called once, on any thread, when the lease is lost.
         self.listeners: dict[object, Callable[[Lost], None]] = {}
         #: One key for each unreleased handle. Only a reentrant lock has several.
         self.handles: set[object] = set()
@@ -91,7 +91,7 @@ class LeaseState:
         return self.valid_until - self.notice
 
     def next_event(self, fraction: float) -> float:
-        """Returns when to renew, `fraction` of the TTL after the last renewal, or to signal the loss."""
+        """Returns when to renew (`fraction` of the TTL after the last renewal) or signal a loss."""
         # The proxy shortens renewals after an operator has lowered the maximum TTL.
         delay = min(self.ttl * fraction, (self.expiry_signal_at - self.renewed) * 2 / 3)
         return min(self.renewed + delay, self.lost_at)

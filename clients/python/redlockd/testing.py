@@ -83,7 +83,7 @@ class FakeService:
 
     @contextlib.contextmanager
     def as_default(self) -> Iterator[FakeService]:
-        """Directs the module-level functions, such as `redlockd.lock`, to this service for a block."""
+        """Directs module-level functions such as `redlockd.lock` to this service for a block."""
         saved = [(client, vars(client).copy()) for client in (_client, aio._client)]
         for client, _ in saved:
             client._engines = {}

@@ -1,6 +1,7 @@
 """Integration tests against real proxies and nodes."""
 
 import asyncio
+import json
 import os
 import subprocess
 import sys
@@ -8,15 +9,20 @@ import tempfile
 import threading
 import time
 import unittest
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from hashlib import sha256
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
+from unittest.mock import patch
 
 from cluster import Cluster
 from mock_proxy import until
 
 import redlockd
 import redlockd.aio
+from redlockd.acquisition import Acquisition
+from redlockd.connection import Connection
 
 
 class ClusterTestCase(unittest.TestCase):
@@ -191,6 +197,51 @@ class Cancellation(ClusterTestCase):
                     pass
 
         asyncio.run(main())
+
+
+class LongWaits(ClusterTestCase):
+    def waiters(self, name):
+        request = urllib.request.Request(
+            f"{self.cluster.url}/redlock.v1.LockService/Get",
+            json.dumps({"name": name}).encode(),
+            {"content-type": "application/json"},
+        )
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=20) as response:
+            return [waiter["owner"] for waiter in json.load(response).get("line", [])]
+
+    def test_sliced_wait_keeps_its_queue_position(self):
+        def wait(owner):
+            self.client.lock("a", wait=120, owner=owner).acquire().release()
+
+        async def wait_in_short_slices(acquisition, proxy, fields, wait, send=Acquisition._send):
+            if acquisition._request.owner == "first":
+                slices.append(fields)
+                fields["wait"] = "0.5s"
+            return await send(acquisition, proxy, fields, wait)
+
+        slices = []
+        with patch.object(Acquisition, "_send", wait_in_short_slices), ThreadPoolExecutor(2) as pool:
+            with self.client.lock("a", ttl=120):
+                for owner in ("first", "second"):
+                    pool.submit(wait, owner)
+                    until("the waiter", lambda owner=owner: owner in self.waiters("a"))
+                before = len(slices)
+                until("a later slice", lambda: len(slices) > before)
+                queue = until("both waiters", lambda: len(queue := self.waiters("a")) == 2 and queue)
+                self.assertEqual(queue, ["first", "second"])
+
+    def test_cancelled_waiter_leaves_the_queue_even_if_the_disconnect_is_hidden(self):
+        async def main():
+            async with redlockd.aio.Client(self.cluster.url) as client:
+                waiter = asyncio.create_task(client.lock("b", wait=600).acquire())
+                await asyncio.to_thread(until, "the waiter", lambda: self.waiters("b"))
+                waiter.cancel()
+                await asyncio.to_thread(until, "an empty queue", lambda: not self.waiters("b"))
+
+        # The one request outlasts the test, so only an abandon request can remove it.
+        with patch.object(Connection, "half_close"), patch("redlockd.acquisition._MAX_WAIT_SLICE", 600):
+            with self.client.lock("b", ttl=120):
+                asyncio.run(main())
 
 
 class Example(ClusterTestCase):

@@ -73,8 +73,9 @@ class Fork(ProcessTest):
             # The C function runs no Python fork hooks. A pending request for the GIL would deadlock
             # the child, so the interval is long enough for the background thread to make none.
             sys.setswitchinterval(30)
+            fork = ctypes.PyDLL(None).fork
             time.sleep(0.25)
-            child = ctypes.PyDLL(None).fork()
+            child = fork()
             if child == 0:
                 signal.alarm(40)
                 print(lease.is_valid, flush=True)
