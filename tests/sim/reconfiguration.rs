@@ -237,7 +237,7 @@ async fn competing_removals(stage: ScenarioDriver) {
     });
     stage.wait(10_000).await;
     for round in 0..80 {
-        if round == 50 {
+        if round == 45 {
             stage.stall_requests(second, &[3], None);
         }
         stage.wait(200).await;

@@ -572,46 +572,6 @@ impl MembershipView {
         Duration::from_millis(ms.saturating_add(self.cluster.drift.drift_ms(ms)))
     }
 
-    /// Returns whether the node may vote and, if not, why. Used for status output and metrics.
-    pub fn vote_status(&self, node: NodeIndex, now: Duration) -> VoteStatus {
-        match self.status_by_clock(node, now) {
-            VoteStatus::Quarantined { because: RecoveryReason::Missing, left } if self.seems_new(node) => {
-                VoteStatus::New { left }
-            }
-            status => status,
-        }
-    }
-
-    fn status_by_clock(&self, node: NodeIndex, now: Duration) -> VoteStatus {
-        let known = &self.nodes[node];
-        if self.votes_in(node, self.quorum()) && !mutant!("quarantine-ignored") {
-            return VoteStatus::Votes;
-        }
-        if !self.list_quorum().includes(node) {
-            return self.status_by_record(node);
-        }
-        if self.clocks.has_unconfirmed_step(node) {
-            return VoteStatus::Suspect;
-        }
-        if self.clocks.step(node).is_some() {
-            return VoteStatus::Quarantined { because: RecoveryReason::Clock, left: None };
-        }
-        let status = self.status_by_record(node);
-        let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) = (&status, &known.record_state)
-        else {
-            return status;
-        };
-        let Some(joining) = record.joining.as_ref().filter(|_| record.run_id == known.run_id) else { return status };
-        if joining.ahead_ms.is_none() && self.cluster.teaches && self.has_other_voters(node) {
-            return VoteStatus::Seating { because: *because, read: known.progress };
-        }
-        let ends_ms = joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
-        VoteStatus::Quarantined {
-            because: *because,
-            left: Some(Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)))),
-        }
-    }
-
     /// Returns whether any reachable node cannot vote or has an outdated membership record. Such
     /// nodes should be polled more often.
     pub fn has_unsettled_nodes(&self) -> bool {

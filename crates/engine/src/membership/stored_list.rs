@@ -245,9 +245,12 @@ impl MembershipView {
         let has_first_node = has_first_node.is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
         let is_decided = has_first_node || self.shows_commit(names);
         let half_counts = has_first_node || ((is_decided || mutant!("either-half-commits")) && !has_rival);
-        // A recovering node may have been in that half. Its quarantine outlasts the other list's leases.
-        let counts = |record: &MembershipRecord| is_decided || !is_recovering(record) || mutant!("recovering-node-commits");
-        let on_previous = changed.filter(|(node, record)| before.contains(&self.cluster.nodes[*node]) && counts(record));
+        // A recovering node may have been in that half, and its quarantine outlasts the other list's
+        // leases. An unreachable node may have joined that half since it was read.
+        let counts = |node: NodeIndex, record| {
+            is_decided || (self.nodes[node].reachable && !is_recovering(record)) || mutant!("recovering-node-commits")
+        };
+        let on_previous = changed.filter(|(node, record)| before.contains(&self.cluster.nodes[*node]) && counts(*node, record));
         let ages: Vec<u64> =
             on_previous.map(|(node, record)| self.nodes[node].node_ms.saturating_sub(record.listed_ms)).collect();
         reconfiguration::is_committed(before, &ages, if half_counts { self.longest_ms() } else { u64::MAX })
@@ -262,10 +265,12 @@ impl MembershipView {
 
     /// Returns whether `new`, the next record of `node`, must be marked as uncommitted.
     pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
-        let is_changed = self.record(node).is_some_and(|record| !is_same(&record.nodes, &new.nodes));
+        let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
         let is_committed = self.lists.is_committed && is_same(&self.lists.current.names, &new.nodes);
+        // The record of a recovered node has no previous list.
+        let before = if new.before.is_empty() { self.list_before(&new.nodes) } else { Some(&new.before[..]) };
         // Only an even-sized list has two halves.
-        let can_split = !new.before.is_empty() && new.before.len().is_multiple_of(2);
+        let can_split = before.is_some_and(|before| before.len().is_multiple_of(2)) && *new.run_id != *STANDBY;
         can_split && !is_committed && (is_changed || self.nodes[node].is_uncommitted)
     }
 

@@ -519,6 +519,23 @@ fn only_one_of_two_competing_removals_commits_on_half_of_the_list() {
 }
 
 #[test]
+fn a_recovered_node_completes_a_commit_only_with_a_reachable_quorum() {
+    let mut world = removal_on_half("a", ["b", "c"]);
+    world.texts[2] = String::new();
+    world.members.on_reachable(2);
+    assert_eq!(world.settle(), [false; 3], "node d may have granted under the other list");
+    world.members.on_lost(1, world.now);
+    world.advance(quarantine());
+    world.admit(2);
+    for _ in 0..4 {
+        world.advance(quarantine());
+        assert_eq!([world.batch(0), world.batch(2)], [false; 2], "node c may have joined the other list");
+    }
+    world.members.on_reachable(1);
+    assert_eq!(world.settle(), [true; 3]);
+}
+
+#[test]
 fn a_committed_list_serves_a_new_proxy_without_the_first_node() {
     let mut world = removal_on_half("a", ["b", "c"]);
     world.members.on_reachable(2);

@@ -4,7 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::RecoveryReason;
+use crate::quorum::NodeIndex;
 
 /// A node's current ability to vote, with the reason and remaining time if it cannot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +120,48 @@ impl fmt::Display for VoteStatus {
             }
             Self::Elsewhere => f.write_str("this lock name's prefix belongs to another group of nodes, or is migrating to one"),
             Self::Foreign(diagnostic) => f.write_str(diagnostic),
+        }
+    }
+}
+
+impl MembershipView {
+    /// Returns whether the node may vote and, if not, why. Used for status output and metrics.
+    pub fn vote_status(&self, node: NodeIndex, now: Duration) -> VoteStatus {
+        match self.status_by_clock(node, now) {
+            VoteStatus::Quarantined { because: RecoveryReason::Missing, left } if self.seems_new(node) => {
+                VoteStatus::New { left }
+            }
+            status => status,
+        }
+    }
+
+    fn status_by_clock(&self, node: NodeIndex, now: Duration) -> VoteStatus {
+        let known = &self.nodes[node];
+        if self.votes_in(node, self.quorum()) && !mutant!("quarantine-ignored") {
+            return VoteStatus::Votes;
+        }
+        if !self.list_quorum().includes(node) {
+            return self.status_by_record(node);
+        }
+        if self.clocks.has_unconfirmed_step(node) {
+            return VoteStatus::Suspect;
+        }
+        if self.clocks.step(node).is_some() {
+            return VoteStatus::Quarantined { because: RecoveryReason::Clock, left: None };
+        }
+        let status = self.status_by_record(node);
+        let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) = (&status, &known.record_state)
+        else {
+            return status;
+        };
+        let Some(joining) = record.joining.as_ref().filter(|_| record.run_id == known.run_id) else { return status };
+        if joining.ahead_ms.is_none() && self.cluster.teaches && self.has_other_voters(node) {
+            return VoteStatus::Seating { because: *because, read: known.progress };
+        }
+        let ends_ms = joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
+        VoteStatus::Quarantined {
+            because: *because,
+            left: Some(Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)))),
         }
     }
 }
