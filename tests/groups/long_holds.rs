@@ -6,11 +6,15 @@ use super::*;
 
 const FLAGS: [&str; 4] = ["--limits-max-ttl", "3s", "--limits-default-ttl", "3s"];
 
+fn short_request() -> proto::AcquireRequest {
+    proto::AcquireRequest { ttl: seconds(3), ..request_for("eu/report") }
+}
+
 /// Waits until every lease has expired, and asserts that the hold still refuses callers.
 async fn assert_hold_is_in_force(proxy: &Proxy) {
     tokio::time::sleep(Duration::from_secs(4)).await;
     let refusal = until("a refusal with the reason", || async {
-        match proxy.client().await.acquire(request_for("eu/report")).await.ok()?.into_inner().outcome? {
+        match proxy.client().await.acquire(short_request()).await.ok()?.into_inner().outcome? {
             proto::acquire_response::Outcome::Contended(refusal) => (refusal.reason == "ran today").then_some(refusal),
             proto::acquire_response::Outcome::Granted(_) => panic!("the hold is lost"),
         }
@@ -47,5 +51,5 @@ async fn a_hold_of_23_hours_survives_maintenance() {
     assert_hold_is_in_force(&proxy).await;
 
     assert_eq!(run(&proxy, &["revoke", "eu/report", "--now", "--reason", "run again"]).code, 0);
-    granted(&mut proxy.client().await, waiting_request("eu/report")).await;
+    granted(&mut proxy.client().await, proto::AcquireRequest { wait: seconds(120), ..short_request() }).await;
 }
