@@ -13,7 +13,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install deb static sbom advisories auditable bench bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install deb static sbom advisories auditable bench bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
@@ -59,6 +59,8 @@ Long checks
   prove-run        Check that `redlockd run` stops its command before the lease expires
   prove-groups     Migrate prefixes while nodes and proxies restart (DURATION=30m)
   prove-client     Build an external program against redlock-client and take a lock
+  prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
+  prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
   soak             Inject faults into real servers (DURATION=30m); report in target/faults
   fuzz             Fuzz each parser (FUZZ_SECONDS=300), or only one (FUZZ=resp)
 
@@ -93,7 +95,8 @@ test: $(VENV)/ready target/servers/ready test-alerts
 	$(MAKE) test-clients
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
-NEED_CLIENTS := tools/need go=golang-go node=nodejs php=php-cli ruby=ruby tsc=node-typescript
+NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy javac=default-jdk-headless mvn=maven \
+  nginx=nginx node=nodejs npm=npm php=php-cli ruby=ruby
 
 # Reuses the proxy binary that the tests have built.
 test-clients: $(VENV)/ready
@@ -101,6 +104,19 @@ test-clients: $(VENV)/ready
 	$(CARGO) test --locked --workspace --test servers --no-run
 	@for check in clients/*/check; do \
 	  echo "$$check"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(TARGET))/debug/redlockd $$check || exit 1; \
+	done
+
+prove-balancers:
+	@$(NEED_CLIENTS) redis-server=redis-server
+	@for balancer in nginx haproxy; do \
+	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO) test --locked --workspace --test servers clients:: || exit 1; \
+	done
+
+prove-frameworks: $(VENV)/ready
+	@$(NEED_CLIENTS) redis-server=redis-server
+	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	@for run in tests/frameworks/*/run; do \
+	  echo "$$run"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(BUILT))/redlockd $$run || exit 1; \
 	done
 
 test-alerts:

@@ -37,6 +37,8 @@ async fn run_commands() {
         };
         match command["do"].as_str().unwrap() {
             "lock" => drop(tasks.spawn(lock(client, begin(), command))),
+            "attach" => drop(tasks.spawn(attach(client, begin(), command))),
+            "close" => drop(tasks.spawn(close(client, command))),
             "lead" => drop(tasks.spawn(lead(client, begin(), command))),
             "leader" => drop(tasks.spawn(leader(client, command))),
             "block" => drop(tasks.spawn(block(command))),
@@ -58,13 +60,12 @@ fn emit(command: &Value, is: &str, more: Value) {
 }
 
 fn emit_error(command: &Value, error: &AcquireError) {
-    let (is, owner) = match error {
-        AcquireError::Contended(by) => ("contended", by.owner.clone()),
-        AcquireError::Invalid(_) => ("invalid", None),
-        AcquireError::NotAllowed(_) => ("not_allowed", None),
-        _ => ("unavailable", None),
+    let is = match error {
+        AcquireError::Invalid(_) => "invalid",
+        AcquireError::NotAllowed(_) => "not_allowed",
+        _ => "unavailable",
     };
-    emit(command, is, json!({"detail": error.to_string(), "owner": owner}));
+    emit(command, is, json!({"detail": error.to_string()}));
 }
 
 fn duration_field(command: &Value, name: &str) -> Option<Duration> {
@@ -74,11 +75,12 @@ fn duration_field(command: &Value, name: &str) -> Option<Duration> {
 type DurationSetter = fn(LockRequest, Duration) -> LockRequest;
 
 fn request(client: &Client, command: &Value) -> LockRequest {
-    let mut request = client.lock(command["name"].as_str().unwrap());
-    let set: [(&str, DurationSetter); 4] = [
+    let mut request = client.lock(command["name"].as_str().unwrap_or_default());
+    let set: [(&str, DurationSetter); 5] = [
         ("ttl", LockRequest::ttl),
         ("wait", LockRequest::wait),
         ("notice", LockRequest::notice),
+        ("at_most_for", LockRequest::max_hold),
         ("at_most_every", LockRequest::at_most_every),
     ];
     for (name, set) in set {
@@ -100,14 +102,37 @@ fn request(client: &Client, command: &Value) -> LockRequest {
 }
 
 async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
+    let request = request(&client, &command);
+    let acquire =
+        async { if command["try"] == true { request.try_acquire().await } else { request.acquire().await.map(Some) } };
     let taken = tokio::select! {
-        taken = request(&client, &command).acquire() => taken,
+        taken = acquire => taken,
         _ = orders.recv() => return emit(&command, "cancelled", json!({})),
     };
     match taken {
-        Ok(lease) => hold(lease, orders, &command).await,
+        Ok(Some(lease)) => hold(lease, orders, &command).await,
+        Ok(None) => emit(&command, "busy", json!({})),
+        Err(AcquireError::Contended(by)) => {
+            let hold = client.hold(command["name"].as_str().unwrap()).await.ok().flatten();
+            let (left, reason) = hold.map_or((None, String::new()), |hold| (Some(hold.left.as_millis() as u64), hold.reason));
+            let detail = AcquireError::Contended(by.clone()).to_string();
+            emit(&command, "contended", json!({"detail": detail, "owner": by.owner, "hold_left": left, "reason": reason}));
+        }
         Err(error) => emit_error(&command, &error),
     }
+}
+
+async fn attach(client: Client, orders: FollowUpCommands, command: Value) {
+    match client.attach(command["lock_id"].as_str().unwrap(), request(&client, &command)).await {
+        Ok(Some(lease)) => hold(lease, orders, &command).await,
+        Ok(None) => emit(&command, "not_held", json!({})),
+        Err(error) => emit_error(&command, &error),
+    }
+}
+
+async fn close(client: Client, command: Value) {
+    client.shutdown().await;
+    emit(&command, "closed", json!({}));
 }
 
 async fn hold(lease: Lease, mut orders: FollowUpCommands, command: &Value) {
@@ -128,6 +153,16 @@ async fn hold(lease: Lease, mut orders: FollowUpCommands, command: &Value) {
             let valid_for = if lease.is_valid() { lease.valid_for() } else { Duration::ZERO };
             emit(command, "valid", json!({"valid_for": valid_for.as_millis() as u64}));
             continue;
+        }
+        if order["do"] == "downgrade" {
+            emit(command, if lease.downgrade().await.is_ok() { "downgraded" } else { "not_held" }, json!({}));
+            continue;
+        }
+        if order["do"] == "detach" {
+            return match lease.detach().await {
+                Ok(lock_id) => emit(command, "detached", json!({"lock_id": lock_id.as_str()})),
+                Err(error) => emit(command, "invalid", json!({"detail": error.to_string()})),
+            };
         }
         let released = if order["failed"] == true { lease.release_at_once().await } else { lease.release().await };
         return match released {

@@ -30,11 +30,10 @@ pub struct ConformanceDriver {
 }
 
 impl ConformanceDriver {
-    pub fn start(mut command: Command, proxies: &[&Proxy]) -> Self {
+    pub fn start(mut command: Command, urls: &[String]) -> Self {
         for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK")) {
             command.env_remove(name);
         }
-        let urls: Vec<String> = proxies.iter().map(|proxy| proxy.url()).collect();
         command.env("REDLOCKD_SERVER", urls.join(",")).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Process::spawn(&mut command);
         let (input, output) = (process.stdin(), process.stdout());

@@ -1,14 +1,15 @@
 //! Shared setup for the conformance scenarios: three nodes, two proxies, the client program and a
 //! competing waiter.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use redlockd::proto::{AcquireRequest, Granted, get_response::State};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
+use super::balancer::Balancer;
 use super::driver::ConformanceDriver;
+use super::languages::Program;
 use crate::support::*;
 
 /// Lease TTL for the scenarios. Renewal starts with two thirds of it left, which is the longest
@@ -32,15 +33,31 @@ pub struct ScenarioFixture {
     /// The program's fallback proxy, which competing clients also use.
     pub second: Proxy,
     pub program: ConformanceDriver,
+    _balancer: Option<Balancer>,
 }
 
 impl ScenarioFixture {
-    pub async fn start(program: Command) -> Self {
+    pub async fn start(program: Program) -> Self {
         let cluster = Cluster::start(3);
         let first = Proxy::start_all_voting(&cluster, &[]).await;
+        Self::with_first_proxy(program, cluster, first).await
+    }
+
+    /// Adds the second proxy and starts the program. A load balancer gets one address per proxy, so
+    /// that the scenario still knows which proxy serves the program.
+    pub async fn with_first_proxy(program: Program, cluster: Cluster, first: Proxy) -> Self {
         let second = Proxy::start_all_voting(&cluster, &[]).await;
-        let program = ConformanceDriver::start(program, &[&first, &second]);
-        Self { cluster, first, second, program }
+        let balancer = match program.balancer {
+            Some(kind) => Some(Balancer::start(kind, program.uses_grpc, &[&[&first], &[&second]]).await),
+            None => None,
+        };
+        Self::behind(balancer, program, cluster, [first, second])
+    }
+
+    /// Starts the program with the addresses of `balancer`, or else with those of the proxies.
+    pub fn behind(balancer: Option<Balancer>, program: Program, cluster: Cluster, [first, second]: [Proxy; 2]) -> Self {
+        let urls = balancer.as_ref().map_or_else(|| vec![first.url(), second.url()], |balancer| balancer.urls.clone());
+        Self { cluster, first, second, program: ConformanceDriver::start(program.command, &urls), _balancer: balancer }
     }
 
     /// Queues a competing client for the lock at the second proxy.

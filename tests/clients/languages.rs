@@ -7,6 +7,25 @@ use std::sync::Once;
 
 use tokio::sync::OnceCell;
 
+use super::balancer::BalancerKind;
+
+/// A client's `conformance` program, and how it reaches the proxies.
+pub struct Program {
+    pub command: Command,
+    pub uses_grpc: bool,
+    pub balancer: Option<BalancerKind>,
+}
+
+impl Program {
+    fn json(command: Command) -> Self {
+        Self { command, uses_grpc: false, balancer: BalancerKind::from_env() }
+    }
+
+    fn grpc(command: Command) -> Self {
+        Self { uses_grpc: true, ..Self::json(command) }
+    }
+}
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -23,7 +42,7 @@ fn is_toolchain_available(program: &str, args: &[&str], missing: &str, skip_noti
     found
 }
 
-pub async fn python() -> Option<Command> {
+pub async fn python() -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
     is_toolchain_available(&python, &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"], "Python 3.9", &SKIP_NOTICE)
@@ -31,27 +50,27 @@ pub async fn python() -> Option<Command> {
             let mut command = Command::new(python);
             command.args(["-m", "redlockd.conformance"]).env("PYTHONPATH", root().join("clients/python"));
             command.env("PYTHONPYCACHEPREFIX", root().join("target/pycache"));
-            command
+            Program::json(command)
         })
 }
 
-pub async fn node() -> Option<Command> {
+pub async fn node() -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     is_toolchain_available("node", &["--eval", "process.exit(AbortSignal.any ? 0 : 1)"], "Node 20.3", &SKIP_NOTICE).then(|| {
         let mut command = Command::new("node");
         command.arg(root().join("clients/node/conformance.js"));
-        command
+        Program::json(command)
     })
 }
 
-pub async fn go() -> Option<Command> {
+pub async fn go() -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     static BUILT: OnceCell<PathBuf> = OnceCell::const_new();
     if !is_toolchain_available("go", &["version"], "Go", &SKIP_NOTICE) {
         return None;
     }
     let built = BUILT.get_or_init(|| async { tokio::task::spawn_blocking(build_go).await.unwrap() }).await;
-    Some(Command::new(built))
+    Some(Program::json(Command::new(built)))
 }
 
 fn build_go() -> PathBuf {
@@ -65,10 +84,27 @@ fn build_go() -> PathBuf {
     program
 }
 
+pub async fn java() -> Option<Program> {
+    static SKIP_NOTICE: Once = Once::new();
+    static CLASS_PATH: OnceCell<Option<String>> = OnceCell::const_new();
+    let build = || is_toolchain_available("mvn", &["--version"], "Java and Maven", &SKIP_NOTICE).then(build_java);
+    let class_path = CLASS_PATH.get_or_init(|| async { tokio::task::spawn_blocking(build).await.unwrap() }).await.as_ref()?;
+    let mut command = Command::new("java");
+    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", class_path, "redlockd.conformance.Main"]);
+    Some(Program::grpc(command))
+}
+
+/// Builds the Java program and returns its class path.
+fn build_java() -> String {
+    let built = Command::new(root().join("clients/java/build-conformance")).output().unwrap();
+    assert!(built.status.success(), "the Java client does not compile: {}", String::from_utf8_lossy(&built.stderr));
+    String::from_utf8(built.stdout).unwrap().lines().last().unwrap().to_owned()
+}
+
 /// Returns a command that reruns this test binary as the Rust conformance program (see
 /// `conformance.rs`).
-pub async fn rust() -> Option<Command> {
+pub async fn rust() -> Option<Program> {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--quiet", "--nocapture", "--ignored", "--exact", "clients::conformance::program"]);
-    Some(command)
+    Some(Program::grpc(command))
 }

@@ -1,6 +1,5 @@
 //! Conformance scenarios for shared, multi-key and subtree locks, which every client must pass.
 
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
@@ -9,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::driver::lock_command;
 use super::fixture::{LONG_MS, ScenarioFixture, TTL};
+use super::languages::Program;
 use crate::support::*;
 
 /// Builds a request for a lease that outlasts the test.
@@ -21,7 +21,7 @@ fn waiting_request(name: &str) -> AcquireRequest {
     AcquireRequest { wait: millis(LONG_MS / 2), ..long_request(name) }
 }
 
-pub async fn readers_share_and_a_writer_waits_for_all(program: Command) {
+pub async fn readers_share_and_a_writer_waits_for_all(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let write = |id, wait: u64| lock_command(id, "a", json!({"ttl": LONG_MS, "wait": wait}));
     let read = json!({"ttl": LONG_MS, "shared": true});
@@ -40,7 +40,7 @@ pub async fn readers_share_and_a_writer_waits_for_all(program: Command) {
     stage.cluster.wait_for_no_keys().await;
 }
 
-pub async fn multi_key_acquire_is_all_or_nothing(program: Command) {
+pub async fn multi_key_acquire_is_all_or_nothing(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.second.client().await;
     let names = ["stock", "shelf", "truck"];
@@ -64,7 +64,7 @@ pub async fn multi_key_acquire_is_all_or_nothing(program: Command) {
     stage.program.end().await;
 }
 
-pub async fn a_subtree_excludes_what_is_below(program: Command) {
+pub async fn a_subtree_excludes_what_is_below(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.second.client().await;
     let tree = json!({"ttl": LONG_MS, "subtree": true});
@@ -85,7 +85,7 @@ pub async fn a_subtree_excludes_what_is_below(program: Command) {
 }
 
 /// Checks that a second proxy can renew and release shared, multi-key and subtree leases.
-pub async fn leases_of_every_lock_type_survive_a_proxy_failure(program: Command) {
+pub async fn leases_of_every_lock_type_survive_a_proxy_failure(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.second.client().await;
     let kinds = [("read", json!({"shared": true})), ("a", json!({"and": ["b"]})), ("//w", json!({"subtree": true}))];
@@ -109,7 +109,7 @@ pub async fn leases_of_every_lock_type_survive_a_proxy_failure(program: Command)
     stage.program.end().await;
 }
 
-pub async fn reason_is_visible_to_other_clients(program: Command) {
+pub async fn reason_is_visible_to_other_clients(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     stage.program.lock(1, "a", json!({"reason": "stocktaking"})).await;
     let mut other = stage.first.client().await;
@@ -119,7 +119,7 @@ pub async fn reason_is_visible_to_other_clients(program: Command) {
 }
 
 /// Checks that conflicting options are rejected with a message that names them.
-pub async fn invalid_option_combinations_are_rejected(program: Command) {
+pub async fn invalid_option_combinations_are_rejected(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let wrong: [(&str, Value, [&str; 2]); 8] = [
         ("a", json!({"shared": true, "slots": 2}), ["slots", "shared"]),

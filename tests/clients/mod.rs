@@ -1,13 +1,16 @@
-//! Conformance tests for the Python, Node, Go and Rust clients.
+//! Conformance tests for the Python, Node, Go, Java and Rust clients.
 //!
 //! Each scenario drives a client's `conformance` program (see `clients/README.md`) against real
 //! proxies and nodes. The expected behaviour is defined once, in `scenarios`, with no
 //! client-specific cases.
+mod balancer;
 mod conformance;
 mod driver;
 mod fixture;
 mod languages;
 mod lock_types;
+mod ownership;
+mod routing;
 mod scenarios;
 
 /// Generates one test per scenario for a client. `cargo test --test servers clients::go::` runs
@@ -48,8 +51,18 @@ macro_rules! clients {
             leases_of_every_lock_type_survive_a_proxy_failure
             reason_is_visible_to_other_clients
             invalid_option_combinations_are_rejected
+            a_daily_job_keeps_a_long_hold
+            try_lock_tells_busy_from_unavailable
+            at_most_for_signals_the_holder_and_frees_the_lock
+            close_signals_the_holder_before_the_lock_is_free
+            a_downgraded_lease_admits_readers_and_is_renewed
+            a_lease_can_be_detached_and_attached
+            a_proxy_without_a_quorum_is_passed_over
+            a_long_wait_keeps_its_place
+            works_behind_nginx
+            works_behind_haproxy
         })*
     };
 }
 
-clients! { python node go rust }
+clients! { python node go java rust }

@@ -2,7 +2,6 @@
 //! client's `conformance` program.
 
 use std::ops::Range;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
@@ -11,14 +10,17 @@ use redlockd::proto::acquire_response::Outcome;
 use serde_json::json;
 
 use super::fixture::{LONG_MS, ScenarioFixture, TTL, setup_request};
+use super::languages::Program;
 pub use super::lock_types::*;
+pub use super::ownership::*;
+pub use super::routing::*;
 use crate::support::*;
 
 fn ttl_ms() -> u64 {
     TTL.as_millis() as u64
 }
 
-pub async fn held_for_five_ttls(program: Command) {
+pub async fn held_for_five_ttls(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms(), "owner": "ann"})).await;
     let rival = stage.rival("a").await;
@@ -28,7 +30,7 @@ pub async fn held_for_five_ttls(program: Command) {
 }
 
 /// Sends a signal to the proxy that granted a lease, and asserts that the lease survives.
-async fn assert_lease_survives_signal(program: Command, signal: Signal) {
+async fn assert_lease_survives_signal(program: Program, signal: Signal) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
     assert_eq!(stage.first.metric("redlock_fencing_tokens_total").await, 1.0, "the first proxy is asked first");
@@ -41,21 +43,21 @@ async fn assert_lease_survives_signal(program: Command, signal: Signal) {
     stage.release_and_finish(1, token, rival).await;
 }
 
-pub async fn lease_survives_a_killed_proxy(program: Command) {
+pub async fn lease_survives_a_killed_proxy(program: Program) {
     assert_lease_survives_signal(program, Signal::SIGKILL).await;
 }
 
-pub async fn lease_survives_a_suspended_proxy(program: Command) {
+pub async fn lease_survives_a_suspended_proxy(program: Program) {
     assert_lease_survives_signal(program, Signal::SIGSTOP).await;
 }
 
-pub async fn lease_survives_a_drained_proxy(program: Command) {
+pub async fn lease_survives_a_drained_proxy(program: Program) {
     assert_lease_survives_signal(program, Signal::SIGTERM).await;
 }
 
 /// Checks that the loss is reported `notice` before the lease expires. It must not come earlier,
 /// because the nodes could still recover.
-pub async fn quorum_loss_is_reported_before_expiry(program: Command) {
+pub async fn quorum_loss_is_reported_before_expiry(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let notice = ttl_ms() / 2;
     stage.program.lock(1, "a", json!({"ttl": ttl_ms(), "notice": notice})).await;
@@ -67,7 +69,7 @@ pub async fn quorum_loss_is_reported_before_expiry(program: Command) {
 }
 
 /// Checks that the next renewal detects deleted keys, well before the lease would have expired.
-pub async fn deleted_lease_is_reported_lost(program: Command) {
+pub async fn deleted_lease_is_reported_lost(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let before = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
     stage.delete_keys("a");
@@ -80,7 +82,7 @@ pub async fn deleted_lease_is_reported_lost(program: Command) {
 
 /// Checks that a release sent within the lease's validity is not reported as `not_held`, even if
 /// the proxy processes it after expiry.
-pub async fn delayed_release_is_not_reported_as_not_held(program: Command) {
+pub async fn delayed_release_is_not_reported_as_not_held(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     for id in 1.. {
         let name = format!("a{id}");
@@ -100,7 +102,7 @@ pub async fn delayed_release_is_not_reported_as_not_held(program: Command) {
     }
 }
 
-pub async fn contended_without_a_wait_and_with_one(program: Command) {
+pub async fn contended_without_a_wait_and_with_one(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.second.client().await;
     let held = granted(&mut other, AcquireRequest { owner: "ann".to_owned(), ..setup_request("a") }).await;
@@ -121,7 +123,7 @@ pub async fn contended_without_a_wait_and_with_one(program: Command) {
 }
 
 /// Checks that a cancelled request leaves the wait queue, so that it cannot delay later waiters.
-pub async fn cancelled_waiter_leaves_the_queue(program: Command) {
+pub async fn cancelled_waiter_leaves_the_queue(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.second.client().await;
     let held = granted(&mut other, setup_request("a")).await;
@@ -135,7 +137,7 @@ pub async fn cancelled_waiter_leaves_the_queue(program: Command) {
     stage.program.end().await;
 }
 
-pub async fn lease_is_renewed_while_the_program_blocks(program: Command) {
+pub async fn lease_is_renewed_while_the_program_blocks(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
     let rival = stage.rival("a").await;
@@ -146,7 +148,7 @@ pub async fn lease_is_renewed_while_the_program_blocks(program: Command) {
 
 /// Checks that a client can keep a thousand leases. A busy machine may not renew them all within a
 /// third of the TTL, so a reported loss causes a retry with a longer TTL.
-pub async fn a_thousand_leases(program: Command) {
+pub async fn a_thousand_leases(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     for (round, ttl) in [2 * TTL, 6 * TTL, 18 * TTL].into_iter().enumerate() {
         let first = 1_000 * round as u64;
@@ -195,7 +197,7 @@ async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Dur
 
 /// Checks that `at_most_every` blocks other clients for the rest of the period, unless the work
 /// failed. After the period, a crashed holder blocks them for at most one TTL.
-pub async fn at_most_every_enforces_a_minimum_hold(program: Command) {
+pub async fn at_most_every_enforces_a_minimum_hold(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.second.client().await;
     let period = 3 * ttl_ms();
@@ -213,7 +215,7 @@ pub async fn at_most_every_enforces_a_minimum_hold(program: Command) {
     stage.program.kill();
 }
 
-pub async fn one_leader_at_a_time(program: Command) {
+pub async fn one_leader_at_a_time(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let lead = |id: u64| json!({"do": "lead", "id": id, "name": "a", "ttl": ttl_ms()});
     let first = stage.program.send_and_expect(lead(1), "leads").await["token"].as_u64();
