@@ -140,7 +140,8 @@ fn links_between_documents_resolve() {
     let (mut links, mut headings) = (0, 0);
     for document in documents(&root()) {
         let text = fs::read_to_string(&document).unwrap();
-        for part in text.split("](").skip(1) {
+        // Every second part is a code block, in which `](` can be a generic call.
+        for part in text.split("```").step_by(2).flat_map(|prose| prose.split("](").skip(1)) {
             let (target, _) = part.split_once(')').unwrap();
             let (file, heading) = target.split_once('#').unwrap_or((target, ""));
             if file.contains("://") {
@@ -175,6 +176,8 @@ fn the_changelog_and_the_packages_have_the_current_version() {
     let version = env!("CARGO_PKG_VERSION");
     for (file, expected) in [
         ("CHANGELOG.md", format!("\n## {version}")),
+        ("clients/java/pom.xml", format!("<version>{version}</version>")),
+        ("clients/java/README.md", format!("<version>{version}</version>")),
         ("clients/node/package.json", format!("\"version\": \"{version}\"")),
         ("clients/python/pyproject.toml", format!("version = \"{version}\"")),
         ("deploy/kubernetes/redlockd.yaml", format!("redlockd:{version}")),
