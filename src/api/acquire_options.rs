@@ -70,6 +70,9 @@ fn hold_for(
         Some(longest) => (longest, "`max_hold` of this identity in the access file, which defaults to its `max_ttl`"),
         None => (max_hold, "limits.max_hold"),
     };
+    if longest.is_zero() {
+        return invalid(format!("long holds are disabled; raise {setting}"));
+    }
     if !(Duration::from_millis(Ttl::SHORTEST_MS)..=longest).contains(&hold_for) {
         let (hold_for, shortest, longest) = (format_days(hold_for), Ttl::SHORTEST_MS, format_days(longest));
         return invalid(format!(

@@ -40,7 +40,11 @@ impl Api {
         let work = async {
             let revocation = revocation(message)?;
             context.claim.may(Permission::Force, revocation.name.as_str())?;
-            let revoked = self.sessions.try_revoke(&revocation, &context.claim).await.map_err(revoke_error)?;
+            let mut revoked = self.sessions.try_revoke(&revocation, &context.claim).await.map_err(revoke_error)?;
+            if let RevokeOutcome::Deleted(lease) = &mut revoked {
+                // The key of a long hold outlasts the lease on which a job relies.
+                lease.left = self.coordinator.lease_time_within(&revocation.name, lease.left);
+            }
             let outcome = if matches!(revoked, RevokeOutcome::Free) { RequestOutcome::Free } else { RequestOutcome::Ok };
             Ok((revoke_response(revoked)?, outcome))
         };

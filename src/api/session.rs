@@ -76,7 +76,7 @@ impl Api {
                 // The session shortens renewals and adoptions instead of rejecting them.
                 let is_acquire = matches!(message.message, Some(ClientMessage::Acquire(_)));
                 let ttls = if is_acquire { coordinator.clamp_ttls(by.ttls(&ttls)) } else { by.ttls(&ttls) };
-                let mut message = decode_message(message, (&by, &about), (&ttls, max_hold), coordinator.now());
+                let mut message = decode_message(message, (&by, &about), &ttls, coordinator.now());
                 let options = options.unwrap_or_else(|invalid| {
                     message.request = ClientRequest::Invalid(invalid);
                     AcquireOptions::default()
@@ -113,23 +113,15 @@ impl Api {
 /// The credentials and caller metadata of a session's client.
 type MessageSender<'a> = (&'a CallerAuthorizer, &'a Arc<CallerInfo>);
 
-/// The bounds for a TTL, and the longest long hold.
-type DurationLimits<'a> = (&'a TtlBounds, Duration);
-
-fn decode_message(
-    message: proto::SessionRequest,
-    sender: MessageSender<'_>,
-    limits: DurationLimits<'_>,
-    received: Instant,
-) -> Message {
-    let request = request(message.message, sender, limits, received).unwrap_or_else(ClientRequest::Invalid);
+fn decode_message(message: proto::SessionRequest, sender: MessageSender<'_>, ttls: &TtlBounds, received: Instant) -> Message {
+    let request = request(message.message, sender, ttls, received).unwrap_or_else(ClientRequest::Invalid);
     Message { seq: message.seq, received, request }
 }
 
 fn request(
     message: Option<ClientMessage>,
     (claim, about): MessageSender<'_>,
-    (ttls, longest_hold): DurationLimits<'_>,
+    ttls: &TtlBounds,
     received: Instant,
 ) -> Result<ClientRequest, InvalidField> {
     Ok(match message {
@@ -165,7 +157,7 @@ fn request(
             max_hold: max_hold(adopt.max_hold)?,
         },
         Some(ClientMessage::Release(release)) => {
-            ClientRequest::Release(release.lease, convert::keep_for_within(release.keep_for, ttls, longest_hold)?)
+            ClientRequest::Release(release.lease, convert::keep_for_any_hold(release.keep_for)?)
         }
         Some(ClientMessage::Renew(renew)) => {
             let ttl = renew.ttl.map(|ttl| convert::ttl(Some(ttl), ttls)).transpose()?;

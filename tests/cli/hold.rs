@@ -1,6 +1,6 @@
 //! Tests `redlockd hold`, and the limits of long holds.
 
-use redlockd::proto::{AcquireRequest, LockMode};
+use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest};
 use tonic::Code;
 
 use super::{CONFLICT, DONE, USAGE, assert_failed};
@@ -23,7 +23,7 @@ async fn refused_callers_see_the_reason_and_the_end_until_the_hold_is_revoked() 
     assert_contains(&run(&other, &["get", "deploy"]).stdout, &["hold: unavailable until 20", "reason: release freeze"]);
     assert_eq!(run(&other, &["hold", "deploy", "--for", "1h"]).code, CONFLICT);
 
-    assert_eq!(run(&other, &["revoke", "deploy", "--now", "--reason", "freeze lifted"]).code, DONE);
+    assert_contains(&run(&other, &["revoke", "deploy", "--now", "--reason", "freeze lifted"]).stdout, &["free", "another 5m"]);
     assert_eq!(run(&other, &["acquire", "deploy", "-w", "1m"]).code, DONE);
 }
 
@@ -46,6 +46,30 @@ async fn an_invalid_hold_names_the_field_and_stores_nothing() {
         assert_eq!((status.code(), status.message().contains(fragment)), (Code::InvalidArgument, true), "{status:?}");
     }
     assert_eq!(cluster.keys_on(&[0, 1, 2]), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_proxy_with_a_lower_limit_keeps_the_hold_of_a_released_lease() {
+    let cluster = Cluster::start(3);
+    let granting = Proxy::start_all_voting(&cluster, &[]).await;
+    let strict = Proxy::start_all_voting(&cluster, &["--limits-max-hold", "0s"]).await;
+    assert_failed(&run(&strict, &["hold", "a", "--for", "1h"]), USAGE, &["disabled", "limits.max_hold"]);
+    let hold = AcquireRequest { mode: LockMode::Hold.into(), hold_for: seconds(7_200), wait: seconds(60), ..request_for("a") };
+    let (lock_id, mut client) = (granted(&mut granting.client().await, hold).await.lock_id, strict.client().await);
+    client.release(ReleaseRequest { lock_id, keep_for: seconds(7_000) }).await.unwrap();
+    assert!(std_duration(contended(&mut client, request_for("a")).await.hold_left).as_secs() > 6_000);
+}
+
+#[tokio::test]
+async fn a_waiting_command_passes_over_a_proxy_without_a_quorum() {
+    let (mut lost, cluster) = (Cluster::start(1), Cluster::start(1));
+    let (first, second) = (Proxy::start(&lost, &[]).await, Proxy::start(&cluster, &[]).await);
+    lost.nodes[0].kill();
+    let servers = format!("{},{}", first.url(), second.url());
+    for command in [&["acquire", "a"][..], &["hold", "b", "--for", "1h"]] {
+        let ran: CommandOutput = redlockd().args(command).args(["-w", "1m", "--server", &servers]).output().unwrap().into();
+        assert_eq!(ran.code, DONE, "{}", ran.stderr);
+    }
 }
 
 #[tokio::test]

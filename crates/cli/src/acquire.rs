@@ -1,5 +1,6 @@
 //! The `redlockd acquire` command, which acquires a lock and prints its lock ID.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use clap::Args;
@@ -18,6 +19,10 @@ use crate::output::{self, WriteOutcome};
 
 /// Longest wait of one request. A load balancer closes a request that is silent for about a minute.
 const WAIT_SLICE: Duration = Duration::from_secs(20);
+
+/// Wait of the first request if there are several proxies. A proxy without a quorum reports that only
+/// when the wait ends.
+const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Arguments of `redlockd acquire`.
 #[derive(Args, Debug)]
@@ -105,20 +110,24 @@ pub(crate) async fn send_acquire(
     let (began, mut proxy, mut attempt) = (clock::now(), 0, 0);
     let left = || wait.saturating_sub(clock::now() - began);
     let request = proto::AcquireRequest { request_id: request_id().to_vec().into(), ..request };
+    let slice = Cell::new(if client.proxies()?.len() > 1 { FIRST_WAIT_SLICE } else { WAIT_SLICE });
     let mut send = async |calls| {
         attempt += 1;
         // A takeover needs a wait, even at the last proxy.
-        let wait = Some(proto_duration(left().min(WAIT_SLICE).max(wait.min(Duration::from_millis(1)))));
+        let wait = Some(proto_duration(left().min(slice.get()).max(wait.min(Duration::from_millis(1)))));
         let waited = (attempt > 1).then(|| proto_duration(clock::now() - began));
         LockServiceClient::new(calls).acquire(proto::AcquireRequest { attempt, wait, waited, ..request.clone() }).await
     };
     loop {
-        let (sent, is_last) = (clock::now(), left() <= WAIT_SLICE);
+        let (sent, is_last) = (clock::now(), left() <= slice.get());
         let outcome = client.call_from(proxy, left(), WAIT_SLICE + REQUEST_TIMEOUT, &mut send).await;
         // A proxy ends a wait early if it has become pointless.
-        let goes_on = !is_last && !left().is_zero() && clock::now() - sent >= WAIT_SLICE / 2;
+        let goes_on = !is_last && !left().is_zero() && clock::now() - sent >= slice.get() / 2;
         match outcome.map(|(index, response)| (index, response.outcome)) {
-            Ok((index, Some(Outcome::Contended(_)))) if goes_on => proxy = index,
+            Ok((index, Some(Outcome::Contended(_)))) if goes_on => {
+                proxy = index;
+                slice.set(WAIT_SLICE);
+            }
             Err(error) if goes_on && error.code == ExitCode::UNAVAILABLE => {}
             outcome => return outcome?.1.ok_or_else(unexpected_response),
         }

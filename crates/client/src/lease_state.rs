@@ -138,7 +138,9 @@ impl LeaseState {
     }
 
     fn expiry_error(&self, state: &LeaseStatus) -> Lost {
-        if self.max_hold_deadline.is_some_and(|hold_ends| hold_ends <= state.valid_until) {
+        // The proxy's drift margin makes the last grant end slightly before the maximum hold.
+        let margin = if state.risk.is_none() { state.notice } else { Duration::ZERO };
+        if self.max_hold_deadline.is_some_and(|hold_ends| hold_ends.saturating_duration_since(state.valid_until) <= margin) {
             return Lost {
                 reason: LossReason::MaxHold,
                 detail: "the lease reached its maximum hold time (max_hold)".to_owned(),

@@ -96,7 +96,7 @@ pub struct ReleaseError(pub(super) String);
 
 impl fmt::Display for ReleaseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "could not confirm the release; the lock becomes free when its TTL expires: {}", self.0)
+        write!(f, "could not confirm the release; the lock becomes free when its TTL or hold expires: {}", self.0)
     }
 }
 

@@ -206,8 +206,8 @@ pub struct ReleaseRequest {
     /// Lock ID from `Granted.lock_id`.
     #[prost(string, tag = "1")]
     pub lock_id: ::prost::alloc::string::String,
-    /// Time for which the lock stays unavailable after the release (minimum hold): 0 to the proxy's
-    /// `limits.max_hold`. The time is capped at the remaining TTL of the lease, or at the rest of its
+    /// Time for which the lock stays unavailable after the release (minimum hold): 0 to
+    /// 400 days. The time is capped at the remaining TTL of the lease, or at the rest of its
     /// `AcquireRequest.hold_for`. Meanwhile, other callers get `contended` with this holder's label.
     /// Default: 0.
     ///

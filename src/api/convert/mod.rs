@@ -204,22 +204,24 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
 ///
 /// Returns zero if the field is unset.
 pub fn keep_for(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Duration, InvalidField> {
-    keep_for_within(field, bounds, Duration::ZERO)
+    keep_for_within(field, bounds.longest.as_duration())
 }
 
-/// Validates `keep_for` like [`keep_for`], on a proxy that allows long holds of up to `max_hold`.
-pub(super) fn keep_for_within(
-    field: Option<ProtoDuration>,
-    bounds: &TtlBounds,
-    max_hold: Duration,
-) -> Result<Duration, InvalidField> {
+/// Validates the `keep_for` of a lease that may have a long hold.
+///
+/// The configured limits do not apply. `keep_for` never extends a key, and another proxy with higher
+/// limits may have granted the hold.
+pub(super) fn keep_for_any_hold(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
+    keep_for_within(field, redlockd_engine::long_hold::MAX_HOLD_LIMIT)
+}
+
+fn keep_for_within(field: Option<ProtoDuration>, longest: Duration) -> Result<Duration, InvalidField> {
     let keep_for = field.map(|field| duration("keep_for", field)).transpose()?.unwrap_or_default();
-    let (longest, setting) = (bounds.longest.as_duration(), "limits.max_ttl").max((max_hold, "limits.max_hold"));
     if keep_for > longest {
         let longest = super::acquire_options::format_days(longest);
         return Err(invalid_field(
             "keep_for",
-            format!("the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest} ({setting})"),
+            format!("the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest}"),
         ));
     }
     Ok(keep_for)

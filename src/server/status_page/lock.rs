@@ -73,7 +73,10 @@ fn holder_summary(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
         line.text(other_holders(lock.holders.len()));
         line.text(held_for(holder));
         let unless = if holder.revoked { "" } else { " unless renewed" };
-        line.text(format!(". The lease expires in {}{unless}.", format_proto_duration(holder.time_left)));
+        line.text(match holder.hold_left {
+            Some(_) => format!(". A hold keeps the lock unavailable for another {}.", format_proto_duration(holder.hold_left)),
+            None => format!(". The lease expires in {}{unless}.", format_proto_duration(holder.time_left)),
+        });
     });
     if holder.revoked {
         page.tag("p", &[], |line| {
@@ -125,6 +128,10 @@ fn lease_details(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse, ty
 
 /// Renders a paragraph that explains how a revocation affects the holder and the waiters.
 pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
+    if holder.hold_left.is_some() {
+        let text = "Only a revocation with --now ends a hold. It frees the lock at once, even if a job still runs under it.";
+        return page.leaf("p", &[], text);
+    }
     page.tag("p", &[], |line| {
         owner(line, &holder.owner);
         let left = format_proto_duration(holder.time_left);
@@ -142,7 +149,8 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
 
 /// Renders the `redlockd revoke` command for this lease, quoted for a shell.
 pub(super) fn revoke_command(page: &mut HtmlBuilder, name: &str, holder: &Holder) {
-    let text = format!("redlockd revoke --lease {} --reason 'why' -- {}", holder.lease, shell_quote(name));
+    let now = if holder.hold_left.is_some() { " --now" } else { "" };
+    let text = format!("redlockd revoke{now} --lease {} --reason 'why' -- {}", holder.lease, shell_quote(name));
     page.leaf("code", &[("class", &"copy")], text);
 }
 
@@ -153,7 +161,8 @@ fn revoke_section(page: &mut HtmlBuilder, name: &str, holder: &Holder, lock: &Ge
     page.leaf("h2", &[], "Revoke this lock");
     revoke_consequences(page, holder, lock);
     match revoke_method {
-        RevokeMethod::Form => page.tag("form", &[("action", &"./revoke")], |form| {
+        // The form only stops renewals, which does not end a hold.
+        RevokeMethod::Form if holder.hold_left.is_none() => page.tag("form", &[("action", &"./revoke")], |form| {
             form.void("input", &[("type", &"hidden"), ("name", &"name"), ("value", &name)]);
             form.leaf("button", &[], "Revoke…");
         }),
@@ -259,6 +268,16 @@ mod tests {
             revoke_command.contains("redlockd revoke --lease 0123456789abcdef --reason") && !revoke_command.contains("<form")
         );
         assert!(!none.contains("Revoke this lock") && none.contains("Held by"));
+    }
+
+    #[test]
+    fn a_hold_gets_the_command_that_ends_it() {
+        let mut lock = held();
+        let Some(State::Held(holder)) = &mut lock.state else { unreachable!() };
+        holder.hold_left = holder.time_left;
+        let page = page(&lock, RevokeMethod::Form);
+        assert!(page.contains("unavailable for another 7s") && page.contains("redlockd revoke --now --lease"), "{page}");
+        assert!(!page.contains("<form") && !page.contains("may keep working"), "{page}");
     }
 
     #[test]

@@ -67,8 +67,13 @@ impl LockStateMachine {
             Some(ProxyMessage::Lost(lost)) => self.on_lost(now, end_of(lost.validity).unwrap_or(now), &lost),
             Some(ProxyMessage::Released(response)) => self.on_released(now, response.lease, response.outcome()),
             Some(ProxyMessage::Contended(response)) => self.on_contended(now, response),
+            Some(ProxyMessage::Failed(failed)) if failed.code == INVALID_ARGUMENT && self.is_releasing(failed.request) => {
+                self.finish(self.entry_by_seq[&failed.request], Err(ReleaseError(failed.message)));
+                // The session would keep renewing the lease, and closing it would also end the hold.
+                return Err(ProtocolViolation("the proxy rejected a release"));
+            }
             Some(ProxyMessage::Failed(failed)) => self.on_failed(now, &failed),
-            Some(ProxyMessage::Draining(_)) => session.is_draining = true,
+            Some(ProxyMessage::Draining(_)) => self.session.iter_mut().for_each(|session| session.is_draining = true),
             // `SessionOpened` is handled when the session is opened, in `session.rs`.
             Some(ProxyMessage::Opened(_)) | None => {}
         }
@@ -290,6 +295,11 @@ impl LockStateMachine {
         matches!(self.entries.get(id)?.phase, LockPhase::Acquiring { seq: asked, .. } if asked == seq).then_some(*id)
     }
 
+    fn is_releasing(&self, seq: u64) -> bool {
+        let entry = self.entry_by_seq.get(&seq).and_then(|id| self.entries.get(id));
+        entry.is_some_and(|entry| matches!(entry.phase, LockPhase::Releasing { .. }))
+    }
+
     fn on_failed(&mut self, now: Instant, failed: &proto::SessionFailed) {
         let after = failed.retry_after.map(|after| duration(Some(after)));
         if let Some(id) = self.pending_acquire(failed.request) {
@@ -320,9 +330,6 @@ impl LockStateMachine {
                 // proxy adopt all leases at once.
                 let stay_on_proxy = failed.code == RESOURCE_EXHAUSTED && has_time;
                 self.retry_adoption(now, id, after, stay_on_proxy);
-            }
-            LockPhase::Releasing { .. } if failed.code == INVALID_ARGUMENT => {
-                self.finish(id, Err(ReleaseError(failed.message.clone())));
             }
             LockPhase::Releasing { .. } => {
                 self.mark_release_in_doubt(id);

@@ -239,6 +239,21 @@ fn a_proxy_without_long_holds_gets_upgrade_advice() {
 }
 
 #[test]
+fn a_rejected_release_breaks_the_session_so_that_the_hold_stays() {
+    let mut harness = Harness::connected(false);
+    let (id, _reply, seq) = request_long_hold(&mut harness);
+    harness.receive(seq, granted(seq, "rl1_first", 9_000));
+    let (reply, mut released) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(reply));
+    let (acked_seq, _) = harness.expect_one_message();
+    let message = Some(invalid(acked_seq, "keep_for: too long"));
+    assert!(
+        harness.machine.on_message(harness.now, proto::SessionResponse { acked_seq, message, ..Default::default() }).is_err()
+    );
+    assert!(released.try_recv().unwrap().unwrap_err().to_string().contains("keep_for: too long"));
+}
+
+#[test]
 fn a_cancelled_long_hold_with_an_unknown_result_is_abandoned() {
     let mut harness = Harness::connected(false);
     let (id, ..) = request_long_hold(&mut harness);

@@ -98,6 +98,11 @@ impl NodeGroupRouter {
         (left > longest_lease || status.votes.iter().any(is_released)).then_some(left)
     }
 
+    /// Limits the remaining time of the key `name` to the time for which its lease can be valid.
+    pub fn lease_time_within(&self, name: &LockName, left: Duration) -> Duration {
+        self.coordinator_for(name).map_or(left, |coordinator| left.min(coordinator.longest_lease()))
+    }
+
     /// Returns whether a refusal of `name` with this retry time is worth a call of
     /// [`Self::blocking_hold`].
     pub fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
