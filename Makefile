@@ -39,7 +39,7 @@ Develop
   micro-renew      Store the current instruction counts
 
 Package
-  install          Build with the dist profile and install redlockd
+  install          Build with the dist profile and install redlockd and redlockd-bench
   deb              Build target/deb/redlockd_VERSION_ARCHITECTURE.deb
   static           Build a statically linked target/static/redlockd
   auditable        Build a binary that embeds its dependency list, for cargo audit bin
@@ -183,7 +183,7 @@ test-page:
 # Builds the package as `make deb` does, from a binary that is faster to compile.
 test-packages:
 	@tools/need curl=curl dh=debhelper mmdebstrap=mmdebstrap redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	$(CARGO) build --locked --workspace $(AS) --bin redlockd --bin redlockd-bench
 	rm -rf target/deb/test
 	tools/deb $(BUILT)/redlockd target/deb/test
 	tests/packages/run target/deb/test/redlockd_*.deb
@@ -208,10 +208,11 @@ lint: lint-tools
 
 install:
 	$(CARGO) install --locked --profile dist --path .
+	$(CARGO) install --locked --profile dist --path bench
 
 deb:
 	@tools/need dh=debhelper
-	$(CARGO) build --profile dist --locked --bin redlockd
+	$(CARGO) build --profile dist --locked --package redlockd --package redlockd-bench
 	tools/deb $(TARGET)/dist/redlockd target/deb
 
 # Links glibc statically, so hostnames resolve only through /etc/hosts and DNS. The explicit
