@@ -6,14 +6,12 @@ use crate::results::{GoalDirection, PerformanceGoal};
 /// The identifier of a performance goal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GoalId {
-    StreamRslock64,
-    StreamRslock256,
-    StreamRslockCpu64,
+    StreamBare64,
+    StreamBare256,
     StreamTonic64,
     StreamTonicCpu64,
     UnaryRslock64,
     UnaryRslock256,
-    UnaryRslock1,
     DirectBare64,
     ThreadsUnary,
     ThreadsStream,
@@ -50,15 +48,13 @@ use GoalId::*;
 /// A goal's ID, description, unit, preferred direction, required value and stricter goal value.
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
-const GOALS: [GoalDefinition; 36] = [
-    (StreamRslock64, "throughput ratio, stream vs. rslock, 64 clients", "", Higher, Some(2.0), Some(2.5)),
-    (StreamRslock256, "throughput ratio, stream vs. rslock, 256 clients", "", Higher, Some(3.0), Some(3.5)),
-    (StreamRslockCpu64, "CPU per cycle ratio, stream vs. rslock, 64 clients", "", Lower, Some(0.45), Some(0.4)),
+const GOALS: [GoalDefinition; 34] = [
+    (StreamBare64, "throughput ratio, stream vs. bare Redis commands, 64 clients", "", Higher, Some(0.6), Some(0.75)),
+    (StreamBare256, "throughput ratio, stream vs. bare Redis commands, 256 clients", "", Higher, Some(0.6), Some(0.75)),
     (StreamTonic64, "throughput ratio, stream vs. unary calls from tonic, 64 clients", "", Higher, Some(2.0), None),
     (StreamTonicCpu64, "CPU per cycle ratio, stream vs. unary calls from tonic, 64 clients", "", Lower, Some(0.5), None),
     (UnaryRslock64, "throughput ratio, unary vs. rslock, 64 clients", "", Higher, Some(1.0), Some(1.2)),
-    (UnaryRslock256, "throughput ratio, unary vs. rslock, 256 clients", "", Higher, Some(1.3), Some(1.5)),
-    (UnaryRslock1, "throughput ratio, unary vs. rslock, 1 client", "", Higher, Some(0.6), Some(0.8)),
+    (UnaryRslock256, "throughput ratio, unary vs. rslock, 256 clients", "", Higher, Some(1.2), Some(1.5)),
     (DirectBare64, "throughput ratio, coordinator vs. bare Redis commands, 64 clients", "", Higher, Some(0.75), Some(0.9)),
     (ThreadsUnary, "proxy CPU per cycle ratio, 2 threads vs. 1, unary, 256 clients", "", Lower, Some(1.33), None),
     (ThreadsStream, "proxy CPU per cycle ratio, 2 threads vs. 1, two streams, 256 clients", "", Lower, Some(1.33), None),
@@ -93,10 +89,10 @@ const GOALS: [GoalDefinition; 36] = [
         "slowdown of another client's median cycle while 4 sessions with 100,000 leases close",
         "",
         Lower,
-        Some(1.0),
+        Some(3.0),
         None,
     ),
-    (SessionsEnd, "slowdown of another client's median cycle while 100,000 sessions close", "", Lower, Some(1.0), None),
+    (SessionsEnd, "slowdown of another client's median cycle while 100,000 sessions close", "", Lower, Some(3.0), None),
     (IdleMemory, "idle proxy memory", "MB", Lower, Some(25.0), None),
     (HungMemory, "proxy memory growth under load with a hung node, after the first minute", "MB", Lower, None, Some(1.0)),
     (
@@ -138,7 +134,7 @@ const GOALS: [GoalDefinition; 36] = [
         "throughput ratio at the saturation rate, 5 s after vs. before an overload, unary",
         "",
         Higher,
-        Some(1.0),
+        Some(0.9),
         Some(1.0),
     ),
     (OverStream, "throughput ratio, at twice the saturation rate vs. at that rate, stream", "", Higher, Some(0.9), Some(0.95)),
@@ -147,7 +143,7 @@ const GOALS: [GoalDefinition; 36] = [
         "throughput ratio at the saturation rate, 5 s after vs. before an overload, stream",
         "",
         Higher,
-        Some(1.0),
+        Some(0.9),
         Some(1.0),
     ),
 ];

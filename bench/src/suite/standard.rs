@@ -72,9 +72,8 @@ fn record_goals(suite: &mut SuiteRunner<'_>, sides: &[TargetRun<'_>], clients: u
     let rate = |one, other| ratio(windows(one), windows(other), |window: &WindowResult| Some(window.cycles_per_s()));
     let goals = &mut suite.goals;
     match clients {
-        1 => goals.set(GoalId::UnaryRslock1, rate(BenchTarget::Unary, BenchTarget::Rslock)),
         64 => {
-            goals.set(GoalId::StreamRslock64, rate(BenchTarget::Stream, BenchTarget::Rslock));
+            goals.set(GoalId::StreamBare64, rate(BenchTarget::Stream, BenchTarget::Bare));
             goals.set(GoalId::UnaryRslock64, rate(BenchTarget::Unary, BenchTarget::Rslock));
             goals.set(GoalId::StreamTonic64, rate(BenchTarget::Stream, BenchTarget::Tonic));
             goals.set(GoalId::DirectBare64, rate(BenchTarget::Direct, BenchTarget::Bare));
@@ -84,14 +83,10 @@ fn record_goals(suite: &mut SuiteRunner<'_>, sides: &[TargetRun<'_>], clients: u
                 let of_window = move |window: &WindowResult| cpu_us_per_pair(window, target, processes);
                 windows(target).iter().map(of_window).collect::<Option<Vec<f64>>>().unwrap_or_default()
             };
-            for (other, key) in
-                [(BenchTarget::Rslock, GoalId::StreamRslockCpu64), (BenchTarget::Tonic, GoalId::StreamTonicCpu64)]
-            {
-                goals.set(key, ratio(&cpu(BenchTarget::Stream), &cpu(other), |cpu| Some(*cpu)));
-            }
+            goals.set(GoalId::StreamTonicCpu64, ratio(&cpu(BenchTarget::Stream), &cpu(BenchTarget::Tonic), |cpu| Some(*cpu)));
         }
         256 => {
-            goals.set(GoalId::StreamRslock256, rate(BenchTarget::Stream, BenchTarget::Rslock));
+            goals.set(GoalId::StreamBare256, rate(BenchTarget::Stream, BenchTarget::Bare));
             goals.set(GoalId::UnaryRslock256, rate(BenchTarget::Unary, BenchTarget::Rslock));
         }
         _ => {}
