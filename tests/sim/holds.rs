@@ -114,7 +114,7 @@ async fn cancelled_hold(stage: ScenarioDriver) {
 async fn hold_repair(stage: ScenarioDriver) {
     stage.long_hold(0, &[2], HOLD).await;
     stage.start_repairs(1);
-    stage.wait(1_000).await;
+    stage.wait(6_000).await;
     stage.lose_all_but_one().await;
     stage.require_hold(1).await;
 }

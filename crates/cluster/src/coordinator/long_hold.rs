@@ -150,6 +150,11 @@ impl Coordinator {
         self.hold_hints.contains(name) || retry_after > self.longest_lease()
     }
 
+    /// Returns whether this coordinator has granted a hold that may still be in force.
+    pub(crate) fn has_seen_holds(&self) -> bool {
+        self.hold_hints.0.iter().any(|slot| slot.load(Ordering::Relaxed) != 0)
+    }
+
     /// Removes the hint that `name` has a hold.
     pub(crate) fn forget_hold(&self, name: &LockName) {
         let (slot, hash) = self.hold_hints.slot(name);

@@ -18,6 +18,10 @@ use crate::coordinator::holder_queries::{LockStatus, NodeLockState};
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The delay of a repair after the voting nodes have changed, if this proxy knows of no hold. It keeps
+/// the reads away from the reconnects and cleanups that follow a failure.
+const SETTLE_DELAY: Duration = Duration::from_secs(5);
+
 /// The delay before a repair is repeated because it failed or changed something.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -31,15 +35,24 @@ impl NodeGroupRouter {
     }
 
     async fn repair_holds_of(&self, group: &NodeGroup) {
-        let (coordinator, mut seen, mut due) = (group.first(), None, self.now());
+        let (coordinator, mut seen, mut due) = (group.first(), None, self.now() + SETTLE_DELAY);
+        let mut has_holds = false;
         loop {
             let (quorum, voters) = (coordinator.quorum(), coordinator.voters());
-            let has_changed = seen.replace((quorum, voters)) != Some((quorum, voters));
-            if (has_changed || self.now() >= due) && quorum.reached(voters.count()) && !mutant!("holds-are-not-repaired") {
+            if seen.replace((quorum, voters)) != Some((quorum, voters)) {
+                let is_urgent = has_holds || coordinator.has_seen_holds();
+                due = due.min(self.now() + if is_urgent { Duration::ZERO } else { SETTLE_DELAY });
+            }
+            if self.now() >= due && quorum.reached(voters.count()) && !mutant!("holds-are-not-repaired") {
                 // A destination group stores only some copies until the migration has written all.
                 let serves =
                     |name: &str| *self.routes().place(name).map_or(DEFAULT_GROUP, |place| place.group()) == *group.name;
-                let outcome = async { coordinator.hold_store().await?.repair(serves).await }.await;
+                let repair = async {
+                    let store = coordinator.hold_store().await?;
+                    has_holds = store.names().next().is_some();
+                    store.repair(serves).await
+                };
+                let outcome = repair.await;
                 match &outcome {
                     Ok(0) => {}
                     Ok(writes) => info!(group = %group.name, writes, "repaired the copies of long holds"),
