@@ -64,9 +64,10 @@ impl Api {
         let (coordinator, ttls, stream_error) = (self.coordinator.clone(), self.ttls, StreamErrorSlot::default());
         let (error_slot, by, about, traces) =
             (stream_error.clone(), claim.clone(), self.caller_info.clone(), self.tracer.clone());
-        let max_hold = self.max_hold;
+        let (max_hold, mut needs_close_message) = (self.max_hold, false);
         let inbound = move |input| match input {
             SessionStreamInput::Message(message) => {
+                needs_close_message |= matches!(&message.message, Some(ClientMessage::Open(open)) if open.explicit_close);
                 let options = match &message.message {
                     Some(ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), .. })) => {
                         acquire_options::parse(request, max_hold, &by, &coordinator)
@@ -86,6 +87,7 @@ impl Api {
                 }
                 (ClientInput::Message(message), options)
             }
+            SessionStreamInput::Ended if needs_close_message => (ClientInput::Broken, AcquireOptions::default()),
             SessionStreamInput::Ended => (ClientInput::Ended, AcquireOptions::default()),
             SessionStreamInput::Broken(why) => {
                 why.into_iter().for_each(|why| drop(error_slot.set(why)));

@@ -60,7 +60,7 @@ pub async fn a_long_wait_keeps_its_place(program: Program) {
     stage.program.end().await;
 }
 
-/// Cancels a wait and holds a lease through one address that balances over both proxies.
+/// Cancels a wait, holds a lease and crashes, through one address that balances over both proxies.
 async fn works_behind(kind: BalancerKind, program: Program) {
     let (cluster, uses_grpc) = (Cluster::start(3), program.uses_grpc);
     let (first, second) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
@@ -79,7 +79,15 @@ async fn works_behind(kind: BalancerKind, program: Program) {
     let token = stage.program.lock(2, "a", json!({"ttl": TTL.as_millis() as u64, "wait": LONG_MS})).await;
     let rival = stage.rival("a").await;
     stage.assert_held_for(2, &rival, TTL).await;
-    stage.release_and_finish(2, token, rival).await;
+    stage.program.release(2, "released").await;
+    rival.assert_acquires(&stage.second, token).await;
+
+    // The load balancer must not turn a lost connection into a release.
+    stage.program.lock(3, "b", json!({"ttl": LONG_MS, "wait": LONG_MS})).await;
+    stage.program.kill();
+    let sessions = async || stage.first.metric("redlock_sessions").await + stage.second.metric("redlock_sessions").await;
+    until("the sessions to end", || async { (sessions().await == 0.0).then_some(()) }).await;
+    contended(&mut other, AcquireRequest { wait: seconds(1), ..request_for("b") }).await;
 }
 
 pub async fn works_behind_nginx(program: Program) {

@@ -38,6 +38,18 @@ async fn half_close_releases_every_lease() {
     cluster.wait_for_no_keys().await;
 }
 
+#[tokio::test]
+async fn half_close_releases_nothing_with_explicit_close() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    let (mut session, _) =
+        RawSession::open_with(&proxy, 0, SessionOpen { explicit_close: true, ..SessionOpen::default() }).await;
+    let (held, _) = session.take("a", 240_000).await;
+    session.half_close();
+    wait_for_no_sessions(&proxy).await;
+    assert!(is_held(&mut proxy.client().await, &held.lock_id).await, "its client may still be using it");
+}
+
 /// tonic presents a cancelled call to the server like a clean end of the stream, so the proxy must
 /// distinguish the two.
 #[tokio::test]

@@ -114,7 +114,7 @@ impl Session {
         let (calls, socket) = connect(&proxy).await?;
         let (outbound, mut unsent) = mpsc::channel(OUTBOUND_CAPACITY);
         let mut sends = MessageSendTimes::default();
-        let message = Some(ClientMessage::Open(SessionOpen::default()));
+        let message = Some(ClientMessage::Open(SessionOpen { explicit_close: true, ..SessionOpen::default() }));
         sends.on_send(seq, clock::now());
         // Cannot fail: the channel is still empty.
         let _ = outbound.try_send(SessionRequest { seq, message });

@@ -724,6 +724,11 @@ pub struct SessionOpen {
     /// `SessionOpened.resumed`. Default: a new session.
     #[prost(string, tag = "3")]
     pub session_id: ::prost::alloc::string::String,
+    /// Whether only SessionClose releases the leases, and a half-closed stream counts as broken. Set it
+    /// behind a load balancer: HAProxy half-closes the stream of a client whose connection has failed.
+    /// Default: false.
+    #[prost(bool, tag = "4")]
+    pub explicit_close: bool,
 }
 /// Request to acquire a lock in a session. The `seq` of this message becomes the lease number, which
 /// identifies the lease in later messages.
