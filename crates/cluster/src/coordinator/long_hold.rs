@@ -171,6 +171,11 @@ impl Coordinator {
             .any(|(reply, _)| *reply == Reply::Yes)
     }
 
+    /// Returns the interval between probes of an idle node.
+    pub(crate) fn probe_interval(&self) -> Duration {
+        self.links.first().map_or(Duration::ZERO, |link| link.probe_interval())
+    }
+
     /// Returns the listed nodes that can vote now.
     pub(crate) fn voters(&self) -> NodeSet {
         self.quorum().members().filter(|node| self.links[*node].can_serve()).fold(NodeSet::default(), NodeSet::with)

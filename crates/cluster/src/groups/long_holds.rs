@@ -18,9 +18,9 @@ use crate::coordinator::holder_queries::{LockStatus, NodeLockState};
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The delay of a repair after the voting nodes have changed, if this proxy knows of no hold. It keeps
-/// the reads away from the reconnects and cleanups that follow a failure.
-const SETTLE_DELAY: Duration = Duration::from_secs(5);
+/// The number of probe intervals between a change of the voting nodes and the repair, if this proxy
+/// knows of no hold. This keeps the reads away from the reconnects and cleanups after a failure.
+const SETTLE_PROBES: u32 = 5;
 
 /// The delay before a repair is repeated because it failed or changed something.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -35,13 +35,14 @@ impl NodeGroupRouter {
     }
 
     async fn repair_holds_of(&self, group: &NodeGroup) {
-        let (coordinator, mut seen, mut due) = (group.first(), None, self.now() + SETTLE_DELAY);
-        let mut has_holds = false;
+        let coordinator = group.first();
+        let settle_delay = (SETTLE_PROBES * coordinator.probe_interval()).min(REPAIR_INTERVAL);
+        let (mut seen, mut due, mut has_holds) = (None, self.now() + settle_delay, false);
         loop {
             let (quorum, voters) = (coordinator.quorum(), coordinator.voters());
             if seen.replace((quorum, voters)) != Some((quorum, voters)) {
                 let is_urgent = has_holds || coordinator.has_seen_holds();
-                due = due.min(self.now() + if is_urgent { Duration::ZERO } else { SETTLE_DELAY });
+                due = due.min(self.now() + if is_urgent { Duration::ZERO } else { settle_delay });
             }
             if self.now() >= due && quorum.reached(voters.count()) && !mutant!("holds-are-not-repaired") {
                 // A destination group stores only some copies until the migration has written all.

@@ -338,6 +338,11 @@ impl NodeLink {
         self.membership.as_ref().map(MembershipHandle::longest_lease)
     }
 
+    /// Returns the interval between probes of an idle node.
+    pub(crate) fn probe_interval(&self) -> Duration {
+        self.timing.look
+    }
+
     /// Returns the lowest `max_ttl` that a node of the group stores, or `None` for a server without
     /// membership checks.
     pub(crate) fn stored_max_ttl(&self) -> Option<Duration> {
