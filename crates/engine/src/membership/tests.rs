@@ -529,9 +529,11 @@ fn a_recovered_node_completes_a_commit_only_with_a_reachable_quorum() {
     world.admit(2);
     for _ in 0..4 {
         world.advance(quarantine());
+        world.members.review();
         assert_eq!([world.batch(0), world.batch(2)], [false; 2], "node c may have joined the other list");
     }
     world.members.on_reachable(1);
+    world.members.review();
     assert_eq!(world.settle(), [true; 3]);
 }
 
