@@ -1,0 +1,110 @@
+"""The Python worker, with one thread per caller. ../README.md describes its protocol."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from typing import Callable
+
+import redlockd
+
+TTL = 10
+
+#: A function that acquires a lock, calls the work with the fencing token, if any, and releases the
+#: lock. It returns false if the lock is held.
+Cycle = Callable[[str, Callable[["int | None"], None]], bool]
+
+
+def connect_redlockd(proxy: str) -> Cycle:
+    """Returns the cycle of the redlockd client."""
+    client = redlockd.Client(proxy)
+
+    def cycle(name: str, work: Callable[[int | None], None]) -> bool:
+        lease = client.try_lock(name, ttl=TTL)
+        if lease is None:
+            return False
+        work(lease.token)
+        # Unlike the end of a `with` block, this call raises an error if the release fails.
+        lease.release()
+        return True
+
+    return cycle
+
+
+def connect_redlock_py(ports: list[str]) -> Cycle:
+    """Returns the cycle of redlock-py, which only logs a failed release."""
+    from redlock import Redlock  # type: ignore[import-not-found]
+
+    manager = Redlock([{"host": "127.0.0.1", "port": int(port)} for port in ports], retry_count=1, retry_delay=0.001)
+
+    def cycle(name: str, work: Callable[[int | None], None]) -> bool:
+        lock = manager.lock(name, TTL * 1000)
+        if not lock:
+            return False
+        work(None)
+        manager.unlock(lock)
+        return True
+
+    return cycle
+
+
+class CheckedLock:
+    """A lock name with the state that detects overlapping holders and non-increasing tokens."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.is_contended = False
+        self._held = threading.Lock()
+        self._last_token = 0
+
+    def work(self, token: int | None) -> None:
+        """Checks one grant."""
+        if not self._held.acquire(blocking=False):
+            raise RuntimeError(f"{self.name} has two holders")
+        if token is not None:
+            if token <= self._last_token:
+                raise RuntimeError(f"{self.name}: token {token} follows {self._last_token}")
+            self._last_token = token
+        if self.is_contended:
+            time.sleep(0.002)
+        self._held.release()
+
+
+def run_caller(cycle: Cycle, lock: CheckedLock, deadline: int) -> int:
+    """Repeats the cycle until the deadline, and returns the number of grants."""
+    grants = 0
+    try:
+        while time.monotonic_ns() < deadline:
+            if cycle(lock.name, lock.work):
+                grants += 1
+            elif not lock.is_contended:
+                raise RuntimeError(f"the free lock {lock.name} was refused")
+    except Exception:
+        traceback.print_exc()
+        os._exit(1)
+    return grants
+
+
+def main() -> None:
+    """Runs one window for each line of standard input."""
+    side, proxy, *ports = sys.argv[1:]
+    cycle = connect_redlockd(proxy) if side == "redlockd" else connect_redlock_py(ports)
+    locks: list[CheckedLock] = []
+    for line in sys.stdin:
+        callers, names, milliseconds = map(int, line.split())
+        locks += [CheckedLock(f"bench/{index}") for index in range(len(locks), names)]
+        for lock in locks:
+            lock.is_contended = names < callers
+        started = time.monotonic_ns()
+        deadline = started + milliseconds * 1_000_000
+        with ThreadPoolExecutor(callers) as pool:
+            runs = [pool.submit(run_caller, cycle, locks[index % names], deadline) for index in range(callers)]
+        print(sum(run.result() for run in runs), time.monotonic_ns() - started, flush=True)
+
+
+if __name__ == "__main__":
+    main()

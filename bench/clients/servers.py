@@ -1,0 +1,91 @@
+"""Starts the Redis servers and the proxy of the benchmark."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+NODE_COUNT = 5
+START_TIMEOUT = 30.0
+# Seconds for which a release may still be on its way to the nodes outside its quorum. Must be well
+# below the workers' TTL of 10 s, or a leftover key would expire unnoticed.
+RELEASE_TIMEOUT = 1.0
+
+
+class BenchmarkError(Exception):
+    """A safety violation, or a process that failed."""
+
+
+class Servers(NamedTuple):
+    """The proxy's URL and the loopback ports of the lock nodes."""
+
+    proxy: str
+    node_ports: list[int]
+
+    def leftover_keys(self) -> list[str]:
+        """Returns the keys of the workers' locks that remain on the nodes."""
+        deadline = time.monotonic() + RELEASE_TIMEOUT
+        while True:
+            keys = [key for port in self.node_ports for key in _call_redis(port, "keys", "*bench/*").split()]
+            if not keys or time.monotonic() > deadline:
+                return keys
+
+
+@contextlib.contextmanager
+def running(command: list[str], stdin: int | None = None, stdout: int | None = None) -> Iterator[subprocess.Popen[str]]:
+    """Runs a process until the block ends. The caller's redlockd settings do not apply to it."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("REDLOCK")}
+    with subprocess.Popen(command, stdin=stdin, stdout=stdout, env=environment, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def start_servers() -> Iterator[Servers]:
+    """Runs the lock nodes, the token counter and a proxy on free loopback ports."""
+    binary = os.environ.get("REDLOCKD", str(ROOT / "target/dist/redlockd"))
+    if not os.access(binary, os.X_OK):
+        raise BenchmarkError(f"{binary} is not executable; set REDLOCKD to an optimized build of the proxy")
+    with contextlib.ExitStack() as stack:
+        counter, *nodes = (stack.enter_context(_start_redis()) for _ in range(NODE_COUNT + 1))
+        command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]
+        command += ["--nodes-urls", ",".join(f"redis://127.0.0.1:{port}" for port in nodes)]
+        command += ["--fencing-url", f"redis://127.0.0.1:{counter}", "--nodes-bootstrap", "now", "--log-level", "error"]
+        output = stack.enter_context(running(command, stdout=subprocess.PIPE)).stdout
+        assert output
+        line = output.readline() if select.select([output], [], [], START_TIMEOUT)[0] else ""
+        if not line.startswith("listening on "):
+            raise BenchmarkError(f"{binary} did not start; see its error above")
+        yield Servers(f"http://{line.split()[2]}", nodes)
+
+
+@contextlib.contextmanager
+def _start_redis() -> Iterator[int]:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    with tempfile.TemporaryDirectory() as directory:
+        log = Path(directory, "log")
+        log.touch()
+        command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--appendonly", "no"]
+        with running([*command, "--dir", directory, "--logfile", str(log)]) as process:
+            deadline = time.monotonic() + START_TIMEOUT
+            while "Ready to accept connections" not in log.read_text():
+                if process.poll() is not None or time.monotonic() > deadline:
+                    raise BenchmarkError(f"redis-server did not start:\n{log.read_text()}")
+                time.sleep(0.02)
+            yield port
+
+
+def _call_redis(port: int, *command: str) -> str:
+    return subprocess.check_output(["redis-cli", "-p", str(port), "--raw", *command], text=True, timeout=START_TIMEOUT)

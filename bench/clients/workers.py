@@ -1,0 +1,64 @@
+"""Installs the pinned peer libraries and builds the workers, all under target/."""
+
+from __future__ import annotations
+
+import functools
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from servers import ROOT
+
+SOURCES = ROOT / "bench/clients"
+BUILD = ROOT / "target/bench-clients"
+BUILD_TIMEOUT = 900
+
+
+def build_worker(language: str, side: str) -> list[str]:
+    """Builds a language's worker once, and returns the command that runs one of its sides."""
+    BUILD.mkdir(parents=True, exist_ok=True)
+    if language == "java":
+        # Each side has its own main class, so that `check` can compile ours without Redisson.
+        return [*_build_java(), f"{side.capitalize()}Worker"]
+    return [*{"python": _build_python, "node": _build_node, "go": _build_go}[language](), side]
+
+
+def _run(*command: str | Path, **variables: str) -> None:
+    subprocess.run(command, check=True, stdout=sys.stderr, env={**os.environ, **variables}, timeout=BUILD_TIMEOUT)
+
+
+@functools.cache
+def _build_python() -> list[str]:
+    venv, requirements = BUILD / "python", SOURCES / "python/requirements.txt"
+    installed = venv / "installed"
+    if not installed.exists() or installed.read_text() != requirements.read_text():
+        _run(sys.executable, "-m", "venv", "--clear", venv)
+        _run(venv / "bin/pip", "install", "--quiet", "--disable-pip-version-check", "-r", requirements)
+        shutil.copy(requirements, installed)
+    return ["env", f"PYTHONPATH={ROOT}/clients/python", f"{venv}/bin/python", f"{SOURCES}/python/worker.py"]
+
+
+@functools.cache
+def _build_node() -> list[str]:
+    _run(ROOT / "clients/node/tools/install", SOURCES / "node", BUILD / "node")
+    return ["env", f"NODE_PATH={BUILD}/node/node_modules", "node", f"{SOURCES}/node/worker.mjs"]
+
+
+@functools.cache
+def _build_go() -> list[str]:
+    binary = BUILD / "go-worker"
+    command = ("go", "build", "-C", SOURCES / "go", "-modcacherw", "-buildvcs=false", "-o", binary, ".")
+    _run(*command, GOCACHE=f"{ROOT}/target/go/cache", GOMODCACHE=f"{ROOT}/target/go/mod")
+    return [str(binary)]
+
+
+@functools.cache
+def _build_java() -> list[str]:
+    java, classes = ROOT / "clients/java", BUILD / "java"
+    client = subprocess.check_output([java / "build-conformance"], text=True, timeout=BUILD_TIMEOUT).strip()
+    _run(java / "maven", "--quiet", "--file", SOURCES / "java/pom.xml", "-Ppeer", "exec:exec")
+    class_path = f"{classes}:{client}:{(classes / 'classpath').read_text().strip()}"
+    _run("javac", "-proc:none", "-cp", class_path, "-d", classes, *SOURCES.glob("java/*.java"))
+    return ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", class_path]
