@@ -65,19 +65,19 @@ if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
 const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(){const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);return done});const deadline=process.
 uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){if(hooks.size===
-0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#ended=new AbortController;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
-this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.isShared=Boolean(spec.shared);this.signal=this.#loss.
-signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.signal.aborted}get validFor(){return this.
-isValid?this.#backend.deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.signal.aborted)return;this.#backend.deadline.lose();this.#loss.abort(lostError(
-this.name,reason,Math.min(this.#backend.deadline.left,limit)))}release(){this.#released??=this.#backend.release(this.hasFailed);this.#ended.abort();return this.#released}async shutDown(){
-const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was closed",notice);await(0,import_promises.setTimeout)(notice,void 0,
-{signal:this.#ended.signal}).catch(()=>{});await this.release().catch(()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.
-subtree){throw new import_error_classes.Invalid("downgrade requires an exclusive lock; do not call it on a `shared` or `subtree` lock")}this.isShared=true;try{await this.#backend.
-downgrade()}catch(error){if(!this.isValid)this.signal.throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.
-isDetached=true;const lockId=this.#backend.detach();this.#ended.abort();this.#loss.abort(lostError(this.name,"it was detached",0));return lockId}#checkChange(action){
-if(!this.isValid)this.signal.throwIfAborted();const problem2=`cannot ${action} the lease of ${sanitize(this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(
-`${problem2}, which has a minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(`${problem2} while several reentrant blocks \
-hold it; do so after the inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
+0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){this.#spec=
+spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.isShared=Boolean(spec.shared);this.signal=this.#loss.signal}get isValid(){
+if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.signal.aborted}get validFor(){return this.isValid?this.#backend.
+deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.signal.aborted)return;this.#backend.deadline.lose();this.#loss.abort(lostError(this.name,reason,
+Math.min(this.#backend.deadline.left,limit)))}release(){this.#released??=this.#backend.release(this.hasFailed);this.#noticeWait?.abort();return this.#released}async shutDown(){
+const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was closed",notice);this.#noticeWait??=new AbortController;if(!this.#released)
+await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(()=>{});await this.release().catch(()=>{})}async downgrade(){this.#checkChange(
+"downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid("downgrade requires an exclusive lock; do not call it on a `shared\
+` or `subtree` lock")}this.isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.isValid)this.signal.throwIfAborted();throw error}}detach(){this.#checkChange(
+"detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.detach();this.#noticeWait?.abort();this.#loss.abort(lostError(this.
+name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();const problem2=`cannot ${action} the lease of ${sanitize(
+this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(`${problem2}, which has a minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(
+`${problem2} while several reentrant blocks hold it; do so after the inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
 this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}async lock(spec,signal){signal?.
 throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(id,signal?.reason);signal?.addEventListener("abort",cancel);try{return await this.#call({
 task:"lock",id,spec},response=>this.#addLease(id,spec,response))}finally{signal?.removeEventListener("abort",cancel)}}async attach(lockId,spec){const id=++this.#lastId;

@@ -5,7 +5,7 @@ e}};var __copyProps=(to,from,except,desc)=>{if(from&&typeof from==="object"||typ
 to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=__getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{
 value:mod,enumerable:true}):target,mod));var require_error_classes=__commonJS({"lib/error-classes.cjs"(exports2){exports2.Contended=class Contended extends Error{get name(){return"Contended"}};exports2.
 Lost=class Lost extends Error{get name(){return"Lost"}};exports2.Unavailable=class Unavailable extends Error{get name(){return"Unavailable"}};exports2.NotAllowed=
-class NotAllowed extends Error{get name(){return"NotAllowed"}};exports2.Invalid=class Invalid extends Error{get name(){return"Invalid"}}}});var import_promises6=require("node:timers/promises");var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises3=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
+class NotAllowed extends Error{get name(){return"NotAllowed"}};exports2.Invalid=class Invalid extends Error{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises3=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
 \`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\\
@@ -13,15 +13,16 @@ ed",0);var MAX_RESPONSE_BYTES=4<<20;var FINAL_ERRORS={invalid_argument:import_er
 permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(error)??{};function withFailureDetails(error,details){
 failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.exec(duration);if(!match)throw new import_error_classes.Unavailable(
 "the response contains an invalid duration; check that the address is a redlockd proxy");return Number(match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(
-3)}s\`;async function readResponse(response){const chunks=[];let size=0;for await(const chunk of response){size+=chunk.length;if(size>MAX_RESPONSE_BYTES)throw new Error(
-"the response is larger than 4 MiB; check that the address is a redlockd proxy");chunks.push(chunk)}return{status:response.statusCode,headers:response.headers,text:Buffer.
-concat(chunks).toString()}}function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{
-return void 0}}function decodeResponse({status,headers,text},secrets){const body=parseObject(text);if(status===200&&body)return body;if(typeof body?.code!=="str\\
-ing"){const kind=sanitize(headers["content-type"]??"no content type");throw new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}\\
-); check the address and any load balancer\`)}const redacted=secrets.reduce((text2,secret)=>text2.replaceAll(secret,"***"),String(body.message??body.code));const error=new(FINAL_ERRORS[body.
-code]??import_error_classes.Unavailable)(redacted.split("\\n").map(sanitize).join("; "));const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.
-find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;
-throw withFailureDetails(error,{isResponse:true,field,retryAfter:delay?parseDuration(delay):void 0})}var LOST_AT=0;var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.
+3)}s\`;function readResponse(response){return new Promise((resolve,reject)=>{const chunks=[];let size=0;response.on("data",chunk=>{size+=chunk.length;if(size<=MAX_RESPONSE_BYTES)
+return void chunks.push(chunk);reject(new Error("the response is larger than 4 MiB; check that the address is a redlockd proxy"));response.destroy()});response.
+on("error",reject);response.on("end",()=>resolve({status:response.statusCode,headers:response.headers,text:Buffer.concat(chunks).toString()}))})}function parseObject(text){
+try{const value=JSON.parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{return void 0}}function decodeResponse({status,headers,
+text},secrets){const body=parseObject(text);if(status===200&&body)return body;if(typeof body?.code!=="string"){const kind=sanitize(headers["content-type"]??"no \\
+content type");throw new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any load balancer\`)}const redacted=secrets.
+reduce((text2,secret)=>text2.replaceAll(secret,"***"),String(body.message??body.code));const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(
+redacted.split("\\n").map(sanitize).join("; "));const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===
+\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;throw withFailureDetails(
+error,{isResponse:true,field,retryAfter:delay?parseDuration(delay):void 0})}var LOST_AT=0;var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.
 now())+parseDuration(validity);var Deadline=class _Deadline{#clock;#notice;constructor(clock2,notice,shared=new BigInt64Array(new SharedArrayBuffer(8))){this.#clock=
 clock2;this.#notice=notice;this.shared=shared}static from(clock2,notice,end){const deadline=new _Deadline(clock2,notice);deadline.shared[LOST_AT]=toWholeMs(end-
 notice);return deadline}get#value(){return Atomics.load(this.shared,LOST_AT)}#compareAndSwap(from,to){return Atomics.compareExchange(this.shared,LOST_AT,from,to)===
@@ -154,12 +155,12 @@ port.postMessage({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.ad
 renewer);return{name:grant.name,token:grant.token,slot:grant.slot,shared:renewer.deadline.shared}}function takeLease(id){const renewer=held.get(id);held.delete(
 id);return renewer}var releaseLease=async(id,failed)=>takeLease(id)?.release(failed)??false;function cancel(id){const call=pending.get(id);call?.controller.abort();
 cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:({id,spec})=>startLease(id,spec,signal=>new AcquireRequest(context,spec,signal).acquire()),attach:({
-id,spec,lockId})=>startLease(id,spec,signal=>attachLease(context,spec,lockId,signal)),async release({lease,failed}){const stop=new AbortController;const timeout=(0,import_promises6.setTimeout)(
-RETRY_TIMEOUT,void 0,{signal:stop.signal}).then(()=>{throw new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when \\
-its TTL expires")});return Promise.race([releaseLease(lease,failed),timeout]).finally(()=>stop.abort())},downgrade:async({lease})=>requireLease(held.get(lease)).
-downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};
-const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.
-flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its \\
-maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{port.postMessage({id:message.id,
-response:await tasks[message.task](message)})}catch(error){port.postMessage({id:message.id,error:serializeError(error)})}});
+id,spec,lockId})=>startLease(id,spec,signal=>attachLease(context,spec,lockId,signal)),async release({lease,failed}){return new Promise((resolve,reject)=>{const timer=setTimeout(
+()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);releaseLease(
+lease,failed).then(resolve,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(
+takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.
+call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);
+Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.
+on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{port.postMessage({id:message.id,response:await tasks[message.task](message)})}catch(error){
+port.postMessage({id:message.id,error:serializeError(error)})}});
 `;

@@ -10,8 +10,11 @@ export class HeldLock {
   #spec;
   #backend;
   #loss = new AbortController();
-  /** A controller that is aborted when the lease is released or detached. */
-  #ended = new AbortController();
+  /**
+   * A controller that a release aborts. Only `shutDown` creates it, because aborting is slow.
+   * @type {AbortController | undefined}
+   */
+  #noticeWait;
   /** @type {Promise<boolean> | undefined} */
   #released;
   /** The number of `Lease` objects for this lock that have not been released. */
@@ -59,7 +62,7 @@ export class HeldLock {
   /** Releases the lease once, and resolves to whether it was still held. */
   release() {
     this.#released ??= this.#backend.release(this.hasFailed);
-    this.#ended.abort();
+    this.#noticeWait?.abort();
     return this.#released;
   }
 
@@ -67,7 +70,8 @@ export class HeldLock {
   async shutDown() {
     const notice = Math.min(this.#spec.notice, this.#backend.deadline.left);
     this.lose("the client was closed", notice);
-    await sleep(notice, undefined, { signal: this.#ended.signal }).catch(() => {});
+    this.#noticeWait ??= new AbortController();
+    if (!this.#released) await sleep(notice, undefined, { signal: this.#noticeWait.signal }).catch(() => {});
     await this.release().catch(() => {});
   }
 
@@ -92,7 +96,7 @@ export class HeldLock {
     this.#released = Promise.resolve(false);
     this.isDetached = true;
     const lockId = this.#backend.detach();
-    this.#ended.abort();
+    this.#noticeWait?.abort();
     this.#loss.abort(lostError(this.name, "it was detached", 0));
     return lockId;
   }

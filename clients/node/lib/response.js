@@ -49,15 +49,21 @@ export function parseDuration(duration = "0s") {
 export const formatDuration = (ms) => `${(ms / 1000).toFixed(3)}s`;
 
 /** @type {(response: IncomingMessage) => Promise<HttpResponse>} */
-export async function readResponse(response) {
-  const chunks = [];
-  let size = 0;
-  for await (const chunk of response) {
-    size += chunk.length;
-    if (size > MAX_RESPONSE_BYTES) throw new Error("the response is larger than 4 MiB; check that the address is a redlockd proxy");
-    chunks.push(chunk);
-  }
-  return { status: response.statusCode, headers: response.headers, text: Buffer.concat(chunks).toString() };
+export function readResponse(response) {
+  // Events cost much less than the stream's async iterator.
+  return new Promise((resolve, reject) => {
+    /** @type {Buffer[]} */
+    const chunks = [];
+    let size = 0;
+    response.on("data", (chunk) => {
+      size += chunk.length;
+      if (size <= MAX_RESPONSE_BYTES) return void chunks.push(chunk);
+      reject(new Error("the response is larger than 4 MiB; check that the address is a redlockd proxy"));
+      response.destroy();
+    });
+    response.on("error", reject);
+    response.on("end", () => resolve({ status: response.statusCode, headers: response.headers, text: Buffer.concat(chunks).toString() }));
+  });
 }
 
 /** @type {(text: string) => Message | undefined} */

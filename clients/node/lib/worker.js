@@ -3,7 +3,6 @@
 //
 // The client runs the copy of this module in `../generated`. Run `../check --write` after a change.
 
-import { setTimeout as sleep } from "node:timers/promises";
 import { parentPort, workerData } from "node:worker_threads";
 
 import { AcquireRequest } from "./acquire.js";
@@ -84,11 +83,12 @@ const tasks = {
 
   async release({ lease, failed }) {
     // The release is retried until the lease expires, but the caller gets an error sooner.
-    const stop = new AbortController();
-    const timeout = sleep(RETRY_TIMEOUT, undefined, { signal: stop.signal }).then(() => {
-      throw new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires");
+    return new Promise((resolve, reject) => {
+      const timer = setTimeout(() => {
+        reject(new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires"));
+      }, RETRY_TIMEOUT);
+      releaseLease(lease, failed).then(resolve, reject).finally(() => clearTimeout(timer));
     });
-    return Promise.race([releaseLease(lease, failed), timeout]).finally(() => stop.abort());
   },
 
   downgrade: async ({ lease }) => requireLease(held.get(lease)).downgrade(),
