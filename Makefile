@@ -13,7 +13,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install deb static sbom advisories auditable bench bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install deb static sbom advisories auditable bench bench-clients bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
@@ -66,6 +66,7 @@ Long checks
 
 Measure
   bench            Run the benchmark suite (10 minutes); report in target/bench
+  bench-clients    Compare each client library with its language's Redlock library (4 minutes)
   bench-long       Run the large-scale benchmarks (20 minutes)
   compare          Compare throughput with rslock (ARGS='--clients 1,64')
   stream           Compare sessions with unary calls and rslock, on all cores
@@ -102,7 +103,7 @@ NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy 
 test-clients: $(VENV)/ready
 	@$(NEED_CLIENTS) redis-server=redis-server
 	$(CARGO) test --locked --workspace --test servers --no-run
-	@for check in clients/*/check; do \
+	@for check in clients/*/check bench/clients/check; do \
 	  echo "$$check"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(TARGET))/debug/redlockd $$check || exit 1; \
 	done
 
@@ -262,6 +263,11 @@ bench-build:
 	$(CARGO) build --profile dist --locked --package redlockd --package redlockd-bench
 
 # Writes the report even if a benchmark misses its floor.
+bench-clients:
+	@$(NEED_CLIENTS) redis-server=redis-server
+	$(CARGO) build --locked --workspace $(AS) --bin redlockd
+	REDLOCKD=$(abspath $(BUILT))/redlockd bench/clients/run $(ARGS)
+
 bench: bench-build
 	$(BENCH) suite --json target/bench/results.json $(ARGS); code=$$?; $(BENCH) report && exit $$code
 
