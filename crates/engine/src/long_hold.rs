@@ -26,7 +26,7 @@ pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);
 /// The upper limit for `limits.max_hold`.
 pub const MAX_HOLD_LIMIT: Duration = Duration::from_secs(400 * 86_400);
 
-/// How much shorter than the hold a copy may appear, because the nodes are read at different times.
+/// The tolerance for a copy that appears too short because the nodes are read at different times.
 const READ_SKEW_MS: u64 = 1_000;
 
 /// The members of the hold indexes of one group's nodes.
@@ -87,7 +87,7 @@ impl Hold {
     }
 }
 
-/// What one node needs in order to store a hold.
+/// The write that one node needs in order to store a hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HoldCopy {
     /// The node stores and lists the hold, or blocks the lock in another way.
@@ -98,7 +98,7 @@ pub enum HoldCopy {
     ReplaceGuard(Arc<str>),
 }
 
-/// What the nodes of one group store under one lock key.
+/// A reading of one lock key on the nodes of one group.
 pub struct KeyReading<'a> {
     key: &'a str,
     /// The index, which must have been read before the key.

@@ -56,7 +56,7 @@ const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// The value matches the client library's timeout for an unresponsive proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a refused `run` waits for the reason and the end time of a hold.
+/// The time for which a refused `run` waits for the reason and the end time of a hold.
 const HOLD_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `redlockd run`.
