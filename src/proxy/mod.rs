@@ -35,6 +35,7 @@ use tracing::{info, warn};
 use crate::admission::AdmissionControl;
 use crate::api::Api;
 use crate::config::{Config, OtelSampler, ServerTlsFiles, Tracing};
+use crate::proto::batch_service_server::BatchServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
 use crate::proto::settings_service_server::SettingsServiceServer;
@@ -142,6 +143,7 @@ pub(crate) async fn serve_with_max_hold(
     let service = GrpcService::new(api.clone());
     let others = Routes::new(OperatorServiceServer::new(service.clone()))
         .add_service(SettingsServiceServer::new(service.clone()))
+        .add_service(BatchServiceServer::new(service.clone()))
         .add_service(health_service)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?);

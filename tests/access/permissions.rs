@@ -34,10 +34,11 @@ enum RequiredAccess {
     Operate,
 }
 
-const RPC_REQUIREMENTS: [(&str, RequiredAccess); 17] = [
+const RPC_REQUIREMENTS: [(&str, RequiredAccess); 18] = [
     ("Acquire", RequiredAccess::Lock),
     ("Release", RequiredAccess::Identity),
     ("Renew", RequiredAccess::Lock),
+    ("RenewBatch", RequiredAccess::Lock),
     ("Check", RequiredAccess::Identity),
     ("Get", RequiredAccess::See),
     ("List", RequiredAccess::See),
@@ -156,6 +157,19 @@ const NAME: &str = "orders/1";
 
 async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), Status> {
     let (name, lock_id) = (NAME.to_owned(), lock_id.to_owned());
+    if method == "RenewBatch" {
+        let renewals = vec![proto::RenewRequest { lock_id, ttl: seconds(60), ..Default::default() }];
+        let response = proto::batch_service_client::BatchServiceClient::new(calls)
+            .renew_batch(proto::RenewBatchRequest { renewals })
+            .await?;
+        return match response.into_inner().results.remove(0).outcome {
+            Some(proto::renew_result::Outcome::Failed(failed)) => {
+                assert_ne!(failed.code, Code::Unauthenticated as u32, "an unknown caller fails the whole call");
+                Err(Status::new((failed.code as i32).into(), failed.message))
+            }
+            _ => Ok(()),
+        };
+    }
     if method.starts_with("Set") {
         let (mut client, dry_run) = (proto::settings_service_client::SettingsServiceClient::new(calls), true);
         let nodes = vec!["n1".to_owned()];

@@ -8,6 +8,7 @@ mod listing;
 mod nodes;
 mod noisy_neighbour;
 mod proxies;
+mod renew_batch;
 mod requests;
 pub mod resource_limits;
 mod tokens;

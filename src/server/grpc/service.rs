@@ -9,6 +9,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::session::{ResponseStream, SessionStreamInput};
 use crate::api::{Api, RequestContext};
 use crate::proto;
+use crate::proto::batch_service_server::BatchService;
 use crate::proto::lock_service_server::LockService;
 use crate::proto::operator_service_server::OperatorService;
 use crate::proto::settings_service_server::SettingsService;
@@ -19,7 +20,7 @@ use super::half_close::HalfCloseFlag;
 use super::status::too_long;
 use super::timeout::timeout;
 
-/// The tonic implementation of `LockService`, `OperatorService` and `SettingsService`.
+/// The tonic implementation of all services in the `redlock.v1` package.
 #[derive(Clone)]
 pub struct GrpcService(Api);
 
@@ -133,6 +134,20 @@ impl LockService for GrpcService {
             );
         let responses = self.0.session(messages.map(to_input).chain(end), context)?;
         Ok(Response::new(responses.map_err(Status::from as fn(ApiError) -> Status)))
+    }
+}
+
+#[tonic::async_trait]
+impl BatchService for GrpcService {
+    async fn renew_batch(
+        &self,
+        request: Request<proto::RenewBatchRequest>,
+    ) -> Result<Response<proto::RenewBatchResponse>, Status> {
+        let (metadata, extensions, message) = request.into_parts();
+        let (headers, credentials) = (metadata.as_ref(), extensions.get::<Credentials>());
+        let timeout = timeout(headers);
+        let new_context = || self.0.request_context(headers, timeout, credentials.cloned());
+        Ok(Response::new(self.0.renew_batch(message, new_context).await?))
     }
 }
 
