@@ -92,22 +92,47 @@ impl Session {
         }
         self.stall_grace_until = None;
         let due = CompactInstant::at(self.sessions.since_epoch(now));
+        let mut longest_renewal = None;
         while let Some((at, lease)) = self.due.first().copied()
             && at <= due
         {
             self.due.pop_first();
+            longest_renewal = longest_renewal.max(self.process_lease(lease, now));
+            self.reschedule(lease);
+        }
+        if let Some(ttl) = longest_renewal {
+            self.renew_leases_due_within(RenewalSchedule::shared_tick_window(ttl), now);
+        }
+    }
+
+    /// Renews up to one node batch of leases early, so that they share the Redis calls of the
+    /// renewals that have just started.
+    fn renew_leases_due_within(&mut self, window: Duration, now: Instant) {
+        let (since_epoch, heard) = (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));
+        let horizon = CompactInstant::at(since_epoch + window);
+        let due_soon = self.due.iter().take_while(|(at, _)| *at <= horizon).take(MAX_BATCH).map(|(_, lease)| *lease);
+        let joining: Vec<LeaseNumber> = {
+            let leases = &mut self.shared.state().leases;
+            due_soon
+                .filter(|lease| leases.get_mut(lease).is_some_and(|entry| entry.schedule.join_tick(since_epoch, heard)))
+                .collect()
+        };
+        for lease in joining {
             self.process_lease(lease, now);
             self.reschedule(lease);
         }
     }
 
-    pub(super) fn process_lease(&mut self, lease: LeaseNumber, now: Instant) {
+    /// Takes the actions that are due for a lease. Returns the TTL of the renewal that it started,
+    /// if any.
+    pub(super) fn process_lease(&mut self, lease: LeaseNumber, now: Instant) -> Option<Ttl> {
+        let mut renewal = None;
         let sessions = &self.sessions;
         let (since_epoch, heard) = (sessions.since_epoch(now), sessions.since_epoch(self.client_last_seen()));
         loop {
             let due = {
                 let state = &mut *self.shared.state();
-                let Some(entry) = state.leases.get_mut(&lease) else { return };
+                let entry = state.leases.get_mut(&lease)?;
                 let due = entry.schedule.due(since_epoch, heard);
                 if entry.grant.is_some() && matches!(due, Some(RenewalAction::Renew(_))) {
                     // Do not renew a grant that has not been delivered to the client.
@@ -123,14 +148,20 @@ impl Session {
                 due
             };
             match due {
-                None => return,
-                Some(RenewalAction::Renew(ttl)) => self.start_renewal(lease, None, ttl, false),
+                None => return renewal,
+                Some(RenewalAction::Renew(ttl)) => {
+                    self.start_renewal(lease, None, ttl, false);
+                    renewal = Some(ttl);
+                }
                 Some(RenewalAction::AtRisk(blocker)) => {
                     let why = self.describe_blocker(blocker);
                     self.sessions.risks.add(&self.shared, lease, &why);
                     self.shared.push_event(PendingEvent::LeaseAtRisk(lease, why));
                 }
-                Some(RenewalAction::Lost(blocker)) => return self.lose(lease, blocker),
+                Some(RenewalAction::Lost(blocker)) => {
+                    self.lose(lease, blocker);
+                    return None;
+                }
             }
         }
     }

@@ -254,3 +254,24 @@ async fn a_resumed_session_lists_its_leases_in_pages() {
     assert_eq!(parts.iter().map(Vec::len).collect::<Vec<_>>(), [MAX_LEASES_PER_MESSAGE, MAX_LEASES_PER_MESSAGE, 5]);
     assert_eq!(parts.concat(), held);
 }
+
+/// The leases are due at 1,000, 1,200 and 1,300 ms, and may be renewed up to 250 ms early.
+#[tokio::test(start_paused = true)]
+async fn leases_that_are_due_soon_are_renewed_with_the_one_that_is_due() {
+    let world = world(3).await;
+    let start = Instant::now();
+    let mut client = Client::of(&world);
+    for (name, at) in [("a", 0), ("b", 200), ("c", 300)] {
+        until_ms(start, at).await;
+        client.take_named(name, 3_000).await;
+    }
+    until_ms(start, 990).await;
+    client.send(ClientRequest::KeepAlive);
+    let mut renewed_at = Vec::new();
+    while renewed_at.len() < 3 {
+        let what = client.next().await.unwrap().what;
+        assert!(matches!(what, SessionEvent::Renewed(..)), "{what:?}");
+        renewed_at.push(start.elapsed().as_millis() / 100);
+    }
+    assert_eq!(renewed_at, [10, 10, 13]);
+}

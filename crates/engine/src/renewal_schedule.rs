@@ -12,6 +12,10 @@ use super::validity::{DriftFactor, ceil_millis};
 /// A lease is renewed every `ttl / RENEWAL_DIVISOR`.
 const RENEWAL_DIVISOR: u32 = 3;
 
+/// A lease is renewed up to `ttl / SHARED_TICK_DIVISOR` early, to share the Redis calls of another
+/// renewal.
+const SHARED_TICK_DIVISOR: u32 = 12;
+
 /// A failed renewal is retried after `ttl / RETRY_DIVISOR`.
 const RETRY_DIVISOR: u32 = 12;
 
@@ -197,7 +201,30 @@ impl RenewalSchedule {
             (CompactInstant::at(started), current_ttl, drift_ms(current_ttl, Duration::ZERO, drift));
         (self.is_shortened_by_wait, self.is_being_renewed, self.risk_reported, self.blocker) =
             (false, false, false, RenewalBlocker::NoQuorum);
-        self.next_try = CompactInstant::at(started + self.ttl.min(current_ttl).as_duration() / RENEWAL_DIVISOR);
+        self.next_try = self.regular_renewal();
+    }
+
+    /// Returns the time of the first renewal attempt after the last successful grant or renewal.
+    fn regular_renewal(&self) -> CompactInstant {
+        CompactInstant::at(self.started() + self.ttl.min(self.current_ttl).as_duration() / RENEWAL_DIVISOR)
+    }
+
+    /// Returns how much earlier than planned a lease with this TTL may be renewed.
+    pub fn shared_tick_window(ttl: Ttl) -> Duration {
+        ttl.as_duration() / SHARED_TICK_DIVISOR
+    }
+
+    /// Makes a regular renewal due now if it is due soon, because another lease is being renewed.
+    /// Returns whether it did. Retries keep their time.
+    pub fn join_tick(&mut self, now: Duration, last_message: Duration) -> bool {
+        let joins = !self.is_being_renewed
+            && self.next_try == self.regular_renewal()
+            && self.next_try.since_beginning() <= now + Self::shared_tick_window(self.ttl)
+            && self.useful_ttl(now, last_message).is_ok();
+        if joins {
+            self.next_try = CompactInstant::at(now);
+        }
+        joins
     }
 
     /// Records a failed or skipped renewal, and schedules a retry.
@@ -321,6 +348,19 @@ mod tests {
         assert_eq!(lease.due(ms(4_001), ms(4_001)), None, "a renewal is in flight");
         lease.renewed(ms(4_000), ttl(9_000), DriftFactor::DEFAULT);
         assert_eq!(lease.next(), ms(7_000));
+    }
+
+    #[test]
+    fn only_a_useful_regular_renewal_that_is_due_soon_joins_a_tick() {
+        let mut lease = schedule(None);
+        assert!(!lease.join_tick(ms(3_249), ms(3_249)), "more than a twelfth of the TTL early");
+        assert!(!lease.join_tick(ms(3_250), ms(1_000)), "no keep-alive since the grant");
+        assert_eq!(lease.next(), ms(4_000));
+        assert!(lease.join_tick(ms(3_250), ms(3_250)));
+        assert_eq!(lease.due(ms(3_250), ms(3_250)), Some(RenewalAction::Renew(ttl(9_000))));
+        assert!(!lease.join_tick(ms(3_900), ms(3_900)), "a renewal is in flight");
+        lease.not_renewed(ms(3_900), RenewalBlocker::NoQuorum);
+        assert!(!lease.join_tick(ms(4_600), ms(4_600)), "a retry");
     }
 
     /// After a wait of 40 minutes, a lease of 10 s is valid for only half of that. The risk and
