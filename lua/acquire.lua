@@ -6,7 +6,7 @@
 --        E: 1
 --
 -- Most keys are free and unwatched, so the proxy usually sends a plain SET first. It uses A after a
--- refusal, and E if the lock turns out to have watchers (see `node/pipeline.rs`).
+-- refusal, and E if the lock turns out to have watchers (see `node/pipeline/mod.rs`).
 --
 -- This is a script because a retry may replace the value of an earlier attempt of the same request,
 -- which SET cannot compare. Only a higher attempt number wins. A late SET of an abandoned attempt

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use redlockd_cluster::metrics::{Metrics, RequestOutcome, Rpc};
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::trace::{Trace, TraceSpan};
-use redlockd_engine::rate_limit;
+use redlockd_engine::{mutant, rate_limit};
 use tokio::time::Instant;
 
 #[doc(hidden)]
@@ -193,7 +193,7 @@ fn max_connections() -> usize {
 /// Above `bound`, a reserve of one third more is open to callers that hold less than 1/64 of
 /// `bound`.
 fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
-    in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1))
+    in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1)) || mutant!("no-admission")
 }
 
 /// Returns whether a caller has few requests in flight: at most a quarter of the average per
@@ -201,7 +201,7 @@ fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
 ///
 /// The caller has `own` requests in flight, out of `all` requests from `callers` callers.
 fn is_low_volume(own: usize, all: usize, callers: usize) -> bool {
-    own * callers * 4 <= all
+    own * callers * 4 <= all && !mutant!("no-admission")
 }
 
 /// One unit of a limited resource, returned to its pool on drop.

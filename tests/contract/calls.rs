@@ -98,6 +98,29 @@ async fn calls_on_one_connection_take_effect_in_the_order_in_which_they_were_mad
     .await;
 }
 
+/// Every second call needs two round trips, and the largest requests exceed the socket's buffer.
+#[tokio::test]
+async fn overlapping_calls_receive_their_own_replies() {
+    on_every_node(async |node| {
+        node.control.put("taken", b"other", None);
+        node.call(&[]).await;
+        let batch = |call: usize| -> Vec<Op> {
+            let own = (0..call * 32).map(|number| acquire(&format!("{call}/{number:0>900}"), &value(1), LONG));
+            own.chain(call.is_multiple_of(2).then(|| acquire("taken", &value(1), LONG))).collect()
+        };
+        let batches: Vec<Vec<Op>> = (0..16).map(batch).collect();
+        let batches: Vec<Vec<&Op>> = batches.iter().map(Vec::from_iter).collect();
+        let calls = batches.iter().map(|batch| node.connection.call_overlapping(batch, BatchRoundTripLimit::RoundTrips));
+        for (call, answer) in join_all(calls).await.into_iter().enumerate() {
+            let replies = answer.unwrap().replies;
+            let (own, taken) = replies.split_at(call * 32);
+            assert!(own.iter().all(|reply| *reply == Reply::Yes), "call {call}");
+            taken.iter().for_each(|reply| assert_other_value(reply, Some(b"other"), None));
+        }
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn replies_carry_the_time_of_the_node() {
     on_every_node(async |node| {

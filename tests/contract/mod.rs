@@ -7,6 +7,7 @@ mod calls;
 mod leases;
 mod lua;
 mod metadata;
+mod native_counting;
 mod node_under_test;
 mod operations;
 mod random;

@@ -576,8 +576,9 @@ fn counted(value: &LockValue) -> Op {
 }
 
 #[tokio::test]
-async fn a_bucket_is_incremented_only_by_an_accepted_acquire_after_initialization() {
+async fn the_script_increments_a_bucket_only_for_an_accepted_acquire_after_initialization() {
     on_every_node(async |node| {
+        node.course = BatchRoundTripLimit::OneRoundTrip;
         assert_error(&node.one(counted(&value(1))).await, "NOCOUNTERS");
         assert_eq!(node.one(inspect(KEY)).await, Reply::Absent, "nothing was set");
         let lift = |base, numbers: &str| Op::LiftCounters {

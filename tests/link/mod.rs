@@ -1,6 +1,7 @@
 //! Tests of one node link and its operation queue, with late replies and broken connections.
 //!
 //! The clock is paused, and each test supplies the reply to every call.
+mod overlap;
 mod random;
 
 use std::collections::VecDeque;
@@ -78,6 +79,7 @@ struct FakeServerState {
     probes: Mutex<VecDeque<ServerInfo>>,
     /// Whether connection attempts hang.
     hangs: AtomicBool,
+    allows_overlap: AtomicBool,
     connects: AtomicUsize,
     open: AtomicUsize,
     closers: Mutex<Vec<oneshot::Sender<Arc<str>>>>,
@@ -170,6 +172,10 @@ impl Connection for FakeConnection {
         })
     }
 
+    fn allows_overlap(&self) -> bool {
+        self.server.0.allows_overlap.load(Ordering::Relaxed)
+    }
+
     fn closed(&self) -> BoxFuture<'static, Arc<str>> {
         let closed = self.closed.lock().unwrap().take().unwrap();
         Box::pin(async move {
@@ -258,6 +264,7 @@ impl LinkFixture {
             calls: sender,
             probes: Mutex::new([probe("first")].into()),
             hangs: AtomicBool::default(),
+            allows_overlap: AtomicBool::default(),
             connects: AtomicUsize::default(),
             open: AtomicUsize::default(),
             closers: Mutex::default(),

@@ -101,3 +101,27 @@ async fn counter_type_mismatch_is_refused_and_can_be_migrated() {
     let after = token(&granted(&mut proxy.client().await, proto::AcquireRequest { ttl: seconds(2), ..request_for("a") }).await);
     assert!(after > before, "{after} after {before}");
 }
+
+#[tokio::test]
+async fn nodes_that_forbid_transactions_count_with_the_script() {
+    let cluster = fresh_cluster(5);
+    for (node, rule) in cluster.nodes.iter().zip(["-multi", "-exec", "-@transaction"]) {
+        assert_eq!(node.cli(&["ACL", "SETUSER", "default", rule]), "OK");
+    }
+    let proxy = proxy_on(&cluster, &max_ttl_flags("2s")).await;
+    wait_for_voting(&proxy, 5).await;
+    let mut tokens = BTreeMap::new();
+    work(&proxy, &mut tokens, 30).await;
+    until("acquires in transactions", || async {
+        work(&proxy, &mut tokens.clone(), 7).await;
+        (cluster.nodes[3].command_count("exec") > 1).then_some(())
+    })
+    .await;
+    assert!(cluster.nodes[0].command_count("exec") <= 1, "a denied transaction is not repeated");
+
+    // Withdraw the permission from open connections, and then make every quorum depend on them.
+    cluster.nodes[3..].iter().for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-multi"]), "OK"));
+    work(&proxy, &mut tokens, 30).await;
+    cluster.nodes[..2].iter().for_each(Redis::pause);
+    work(&proxy, &mut tokens, 30).await;
+}

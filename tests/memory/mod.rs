@@ -80,7 +80,32 @@ impl Server {
     /// Expired keys are deleted first, and do not return if the clock later steps backward.
     pub fn answer(&mut self, now: NodeTimestamp, request: &[u8]) -> Vec<RespReply> {
         self.data.begin(now);
-        commands(request).iter().map(|words| self.command(words)).collect()
+        let commands = commands(request);
+        let (mut rest, mut answers) = (&commands[..], Vec::new());
+        while let Some((words, after)) = rest.split_first() {
+            rest = after;
+            if words[0] == b"MULTI" {
+                let queued = rest.iter().position(|words| words[0] == b"EXEC").expect("a request has whole transactions");
+                answers.extend(self.transaction(&rest[..queued]));
+                rest = &rest[queued + 1..];
+            } else {
+                answers.push(self.command(words));
+            }
+        }
+        answers
+    }
+
+    /// Returns the replies to `MULTI`, to each of the `queued` commands, and to `EXEC`.
+    fn transaction(&mut self, queued: &[Vec<Vec<u8>>]) -> Vec<RespReply> {
+        let (while_queueing, exec): (RespReply, RespReply) = if self.data.full {
+            let aborted = "EXECABORT Transaction discarded because of previous errors.";
+            (Err("OOM command not allowed when used memory > 'maxmemory'.".into()), Err(aborted.into()))
+        } else {
+            let results = queued.iter().map(|words| self.command(words));
+            let results = results.map(|result| result.unwrap_or_else(|error| RespValue::Bytes(error.as_bytes().into())));
+            (Ok(RespValue::Bytes(b"QUEUED".as_slice().into())), Ok(RespValue::List(results.collect())))
+        };
+        [vec![Ok(RespValue::Done)], vec![while_queueing; queued.len()], vec![exec]].concat()
     }
 
     /// Executes RESP-encoded commands, but makes each script fail partway through and keep its

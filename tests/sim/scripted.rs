@@ -18,7 +18,7 @@ use crate::random_runs::env_number;
 use crate::run::simulate;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
-use crate::{client_responses, counters, holds, leases, membership, migration, migration_faults, reconfiguration};
+use crate::{client_responses, counters, distant, holds, leases, membership, migration, migration_faults, reconfiguration};
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
 pub const LONG_TTL_MS: u64 = 60_000;
@@ -66,8 +66,15 @@ impl ScriptedScenario {
 
 fn all() -> Vec<ScriptedScenario> {
     let basic = [membership::scenarios(), counters::scenarios(), client_responses::scenarios(), migration::scenarios()];
-    [basic.concat(), leases::scenarios(), migration_faults::scenarios(), reconfiguration::scenarios(), holds::scenarios()]
-        .concat()
+    [
+        basic.concat(),
+        leases::scenarios(),
+        migration_faults::scenarios(),
+        reconfiguration::scenarios(),
+        holds::scenarios(),
+        distant::scenarios(),
+    ]
+    .concat()
 }
 
 /// Returns the seed, name and violation of the first scenario that fails.

@@ -63,6 +63,7 @@ mod chosen {
         ("unsent-set-is-sent", "a queued SET is sent after its attempt was abandoned"),
         ("lost-attempt-is-left", "a failed attempt is not cleaned up"),
         ("grant-without-receiver-is-left", "a lease is not released when its caller has disconnected"),
+        ("batches-overlap-on-one-key", "a batch is sent while an earlier call can still resend an operation on its key"),
         ("release-overtakes-its-set", "a release moves ahead of its own SET within a batch"),
         ("release-is-not-sent-again", "a release is not resent after its connection breaks"),
         ("queued-release-is-not-answered", "a release queued behind a timed-out call gets no reply until the node recovers"),
@@ -78,6 +79,7 @@ mod chosen {
         ("voters-need-not-know-the-block", "the first token of a block is issued before the voting nodes store that block"),
         ("newcomers-know-no-block", "a recovered node votes without the latest token block"),
         ("missing-raise", "the quorum counter issues a token without raising the lower buckets to it"),
+        ("native-count-ignores-the-base", "a bucket that a transaction increments is not raised above the base"),
         ("counters-are-not-brought-up", "a node that lost its buckets is not raised to the other nodes' values"),
         ("quarantine-ignored", "a node that may have lost data can vote"),
         ("votes-need-not-agree", "votes form a quorum although the nodes disagree on incarnation IDs"),
@@ -177,12 +179,29 @@ mod chosen {
         ("stale-holds-move-back", "a cancelled hold returns when its prefix moves back"),
     ];
 
+    /// The switches that each disable one load-control mechanism, so that a benchmark can measure its
+    /// effect. They break no guarantee, so mutation testing skips them.
+    const LOAD_CONTROL: [&str; 8] = [
+        "no-admission",
+        "no-attempt-limiter",
+        "no-client-activity",
+        "no-fair-reader",
+        "no-memory-budget",
+        "no-session-throttle",
+        "no-wakeup-batching",
+        "no-batch-pacing",
+    ];
+
+    fn names() -> impl Iterator<Item = &'static str> {
+        ALL.iter().map(|(name, _)| *name).chain(LOAD_CONTROL)
+    }
+
     const NONE: usize = usize::MAX;
     const NOT_READ: usize = usize::MAX - 1;
     static CHOSEN: AtomicUsize = AtomicUsize::new(NOT_READ);
 
     fn index(name: &str) -> usize {
-        ALL.iter().position(|(known, _)| *known == name).unwrap_or_else(|| panic!("unknown mutant: {name}"))
+        names().position(|known| known == name).unwrap_or_else(|| panic!("unknown mutant: {name}"))
     }
 
     /// Enables the deliberate bug with this name for mutation testing, or disables all for `None`.
@@ -197,8 +216,11 @@ mod chosen {
         if CHOSEN.load(Ordering::Relaxed) == NOT_READ {
             choose(std::env::var("MUTANT").ok().as_deref());
         }
-        debug_assert!(ALL.iter().any(|(known, _)| *known == name), "mutant {name} is missing from ALL");
-        ALL.get(CHOSEN.load(Ordering::Relaxed)).is_some_and(|(chosen, _)| *chosen == name)
+        debug_assert!(names().any(|known| known == name), "mutant {name} is missing from ALL");
+        match CHOSEN.load(Ordering::Relaxed) {
+            index if index < ALL.len() => ALL[index].0 == name,
+            index => LOAD_CONTROL.get(index - ALL.len()) == Some(&name),
+        }
     }
 
     /// Injects the enabled deliberate bug into the Lua scripts by text replacement, for mutation

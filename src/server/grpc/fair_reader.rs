@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use redlockd_cluster::coordinator::client_activity::ClientActivity;
+use redlockd_engine::mutant;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -84,7 +85,7 @@ impl<S> FairReader<S> {
 
 impl<S: AsyncRead + Unpin> FairReader<S> {
     fn poll_chunk(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.activity.has_multiple_clients() {
+        if !self.activity.has_multiple_clients() || mutant!("no-fair-reader") {
             return Pin::new(&mut self.stream).poll_read(context, buffer);
         }
         let mut chunk = ReadBuf::new(buffer.initialize_unfilled_to(CHUNK_SIZE.min(buffer.remaining())));

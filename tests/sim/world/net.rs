@@ -376,13 +376,18 @@ fn is_alive(shared: &SharedWorld, wire: &ConnectionState) -> bool {
     site.up && site.starts == wire.starts
 }
 
-/// Splits a pipelined request in two at a random command boundary.
+/// Splits a pipelined request in two at a random command boundary outside a transaction.
 fn split_request<'a>(shared: &SharedWorld, request: &'a [u8]) -> (&'a [u8], &'a [u8]) {
     let mut ends = Vec::new();
-    let mut end = 0;
+    let (mut end, mut in_transaction) = (0, false);
     while let Some((_, length)) = resp::read(&request[end..]).expect("commands are sent whole") {
+        match &request[end..end + length] {
+            b"*1\r\n$5\r\nMULTI\r\n" => in_transaction = true,
+            b"*1\r\n$4\r\nEXEC\r\n" => in_transaction = false,
+            _ => {}
+        }
         end += length;
-        ends.push(end);
+        ends.extend((!in_transaction).then_some(end));
     }
     request.split_at(ends[shared.state().with_rng(|rng| rng.random_range(0..ends.len()))])
 }
@@ -458,6 +463,10 @@ impl Connection for SimConnection {
             let owned = batch.iter().map(|op| (*op).clone()).collect();
             self.planner.call(&CallTransport { end: self, batch: Arc::new(owned) }, batch, course).await
         })
+    }
+
+    fn allows_overlap(&self) -> bool {
+        true
     }
 
     fn closed(&self) -> BoxFuture<'static, Arc<str>> {

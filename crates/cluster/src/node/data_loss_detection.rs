@@ -5,7 +5,7 @@
 //! reply from after the loss counts. On other servers only the periodic probe is checked. See
 //! protocol section 6.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -56,6 +56,7 @@ pub(super) struct DataLossDetector {
     pub replid: OnceLock<Arc<str>>,
     may_evict: AtomicBool,
     evictions: Mutex<EvictedKeyCounts>,
+    invalidations: AtomicU64,
 }
 
 /// The readings of a server's `evicted_keys` statistic, used to detect new evictions.
@@ -178,6 +179,12 @@ impl DataLossDetector {
         }
     }
 
+    /// Returns how many eviction checks on this connection may have invalidated the membership
+    /// record. If the number changes during a call, the record that the call has read is unreliable.
+    pub(super) fn invalidations(&self) -> u64 {
+        self.invalidations.load(Ordering::Relaxed)
+    }
+
     pub(super) fn write_eviction_check(&self, out: &mut Vec<u8>) {
         let evictions = self.evictions();
         let assumed = evictions.accounted.filter(|_| !evictions.may_lose_baseline).unwrap_or(0).to_string();
@@ -186,10 +193,7 @@ impl DataLossDetector {
     }
 
     /// Processes the reply of the Lua script that checks for evicted keys.
-    ///
-    /// Returns whether evictions may have invalidated the membership data read from the node
-    /// earlier.
-    pub(super) fn on_eviction_check(&self, answer: RespReply) -> Result<bool, ConnectionError> {
+    pub(super) fn on_eviction_check(&self, answer: RespReply) -> Result<(), ConnectionError> {
         let malformed =
             || ConnectionError::Server("the Lua script that checks for evicted keys returned a malformed reply".into());
         let RespValue::List(reply) = answer.map_err(|error| ConnectionError::Server(resp::format_error(&error)))? else {
@@ -206,6 +210,7 @@ impl DataLossDetector {
         let (mut evictions, count) = (self.evictions(), Some(count.unsigned_abs()));
         let has_changed = evictions.accounted != count;
         (evictions.latest, evictions.accounted, evictions.has_baseline) = (count, count, true);
-        Ok(has_changed || invalidated == 1)
+        self.invalidations.fetch_add((has_changed || invalidated == 1).into(), Ordering::Relaxed);
+        Ok(())
     }
 }

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 pub mod address;
 pub(crate) mod announcements;
+mod counted_acquire;
 mod data_loss_detection;
 pub mod link;
 pub mod lua_scripts;
@@ -77,6 +78,22 @@ pub trait Connection: Send + Sync {
         batch: &'a [&'a Op],
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>>;
+
+    /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in flight.
+    fn allows_overlap(&self) -> bool {
+        false
+    }
+
+    /// Runs a batch like [`Connection::call`], but does not wait for earlier calls to finish.
+    ///
+    /// Operations of calls that overlap can run in either order.
+    fn call_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Op],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        self.call(batch, limit)
+    }
 
     /// Waits until the connection closes, and returns the reason.
     fn closed(&self) -> BoxFuture<'static, Arc<str>>;

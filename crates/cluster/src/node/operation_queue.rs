@@ -369,6 +369,25 @@ impl OperationQueue {
             let count = state.queue.len().min(max);
             state.queue.drain(..count).collect()
         };
+        self.prepare(taken)
+    }
+
+    /// Returns the next batch of up to `max` operations, provided that the node is up and that
+    /// `allows` accepts all of them.
+    pub(super) fn take_if_all(&self, max: usize, allows: impl Fn(&Op) -> bool) -> Option<Vec<QueuedOp>> {
+        let taken: Vec<QueuedOp> = {
+            let mut state = self.state();
+            if state.reach != Reachability::Up || !state.queue.iter().take(max).all(|entry| allows(&entry.op)) {
+                return None;
+            }
+            let count = state.queue.len().min(max);
+            state.queue.drain(..count).collect()
+        };
+        Some(self.prepare(taken))
+    }
+
+    /// Removes the cancelled operations from a batch, and puts the others in sending order.
+    fn prepare(&self, taken: Vec<QueuedOp>) -> Vec<QueuedOp> {
         let to_send = |entry: QueuedOp| match entry.reply_to.on_sending(self.node) {
             true => Some(entry.refresh_token_count()),
             false if entry.op.is_release() => None,
@@ -611,7 +630,7 @@ mod tests {
         for op in posted {
             mailbox.post(op, log.clone(), now);
         }
-        let order = [release(9), three.clone(), inspect("a"), counted, one, two, at("b", release(2))];
+        let order = [release(9), counted, three.clone(), inspect("a"), one, two, at("b", release(2))];
         assert_eq!(ops(&mailbox.take(9)), order);
         for op in [three.clone(), release(9)] {
             mailbox.post(op, log.clone(), now);

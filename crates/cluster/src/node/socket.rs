@@ -1,10 +1,11 @@
-//! The command connection to a Redis server. Calls run one at a time, and the calling task reads
-//! and writes the socket itself.
+//! The command connection to a Redis server. The calling task reads and writes the socket
+//! itself. If calls overlap, each reads its replies after those of the earlier round trips.
 //!
 //! A client library would add a task and two queues, and allocate a value for every argument and
 //! reply entry. With one call for every few locks, that costs more than all the locking logic. This
 //! module never reconnects, retries or times out; [`super::link`] does that.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
@@ -61,10 +62,14 @@ struct SocketState {
     outgoing: Vec<u8>,
     sent: usize,
     incoming: BytesMut,
-    /// Whether the proxy is waiting for a reply on this socket.
+    /// One entry per round trip that awaits its replies, oldest first.
     ///
-    /// If so, the waiting call is reading the socket and will notice if the connection closes.
-    call_in_flight: bool,
+    /// The oldest reads the socket and notices if the connection closes. The others store their
+    /// waker here until their turn.
+    in_flight: VecDeque<Option<Waker>>,
+    /// The number of finished round trips, which is also the sequence number of the oldest one in
+    /// flight.
+    finished: u64,
     close_reason: Option<Arc<str>>,
     /// The waker of the task that waits for the connection to close.
     close_waker: Option<Waker>,
@@ -87,7 +92,8 @@ impl RedisConnection {
             outgoing: Vec::new(),
             sent: 0,
             incoming: BytesMut::new(),
-            call_in_flight: false,
+            in_flight: VecDeque::new(),
+            finished: 0,
             close_reason: None,
             close_waker: None,
         };
@@ -169,10 +175,10 @@ impl CommandTransport for RedisConnection {
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
-        self.state().begin(write).map_err(ConnectionError::Closed)?;
+        let sequence = self.state().begin(write).map_err(ConnectionError::Closed)?;
         let mut cancel_guard = CloseOnCancel { state: &self.state, finished: false };
         let mut answers = Vec::with_capacity(commands);
-        let outcome = poll_fn(|context| self.state().poll_answers(context, commands, &mut answers)).await;
+        let outcome = poll_fn(|context| self.state().poll_answers(context, sequence, commands, &mut answers)).await;
         cancel_guard.finished = true;
         match outcome {
             Ok(()) => Ok(answers),
@@ -199,6 +205,18 @@ impl Connection for RedisConnection {
             let _call = self.calls.lock().await;
             self.planner.call(self, batch, limit).await
         })
+    }
+
+    fn allows_overlap(&self) -> bool {
+        true
+    }
+
+    fn call_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Op],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(self.planner.call(self, batch, limit))
     }
 
     fn closed(&self) -> BoxFuture<'static, Arc<str>> {
@@ -228,28 +246,39 @@ impl Drop for CloseOnCancel<'_> {
 }
 
 impl SocketState {
-    fn begin(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<(), Arc<str>> {
+    /// Buffers the commands of a round trip, and returns its sequence number.
+    fn begin(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<u64, Arc<str>> {
         if let Some(why) = &self.close_reason {
             return Err(why.clone());
         }
-        self.call_in_flight = true;
-        self.sent = 0;
-        self.outgoing.clear();
+        self.outgoing.drain(..std::mem::take(&mut self.sent));
         self.outgoing.shrink_to(MAX_RETAINED_BYTES);
         write(&mut self.outgoing);
-        Ok(())
+        let sequence = self.finished + self.in_flight.len() as u64;
+        self.in_flight.push_back(None);
+        Ok(sequence)
     }
 
     fn poll_answers(
         &mut self,
         context: &mut Context<'_>,
+        sequence: u64,
         commands: usize,
         answers: &mut Vec<RespReply>,
     ) -> Poll<Result<(), Arc<str>>> {
+        if let Some(why) = &self.close_reason {
+            return Poll::Ready(Err(why.clone()));
+        }
+        if let position @ 1.. = (sequence - self.finished) as usize {
+            self.in_flight[position] = Some(context.waker().clone());
+            // After a write error, the oldest round trip fails and closes the connection.
+            let _ = self.poll_send(context);
+            return Poll::Pending;
+        }
         let outcome = match ready!(self.poll_exchange(context, commands, answers)) {
             Ok(()) => {
                 // Trailing data would be mistaken for the reply to the next call.
-                if !self.incoming.is_empty() {
+                if self.in_flight.len() == 1 && !self.incoming.is_empty() {
                     self.close(self.unexpected_data_error());
                 }
                 Ok(())
@@ -259,7 +288,11 @@ impl SocketState {
                 Err(why)
             }
         };
-        self.call_in_flight = false;
+        self.in_flight.pop_front();
+        self.finished += 1;
+        if let Some(next) = self.in_flight.front_mut().and_then(Option::take) {
+            next.wake();
+        }
         // The calling task needs no wake-up, because it polls for a close after its reply.
         if let Some(close_waker) = self.close_waker.take_if(|close_waker| !close_waker.will_wake(context.waker())) {
             close_waker.wake();
@@ -273,9 +306,6 @@ impl SocketState {
         commands: usize,
         answers: &mut Vec<RespReply>,
     ) -> Poll<Result<(), Arc<str>>> {
-        if let Some(why) = &self.close_reason {
-            return Poll::Ready(Err(why.clone()));
-        }
         let sent = self.poll_send(context);
         // Read even if the write is incomplete: the server may have sent an error before closing.
         while answers.len() < commands {
@@ -291,7 +321,8 @@ impl SocketState {
                 },
             }
         }
-        sent.map_err(|error| error.to_string().into())
+        // The unsent bytes belong to later round trips, if there are any.
+        if self.in_flight.len() > 1 { Poll::Ready(Ok(())) } else { sent.map_err(|error| error.to_string().into()) }
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -324,7 +355,7 @@ impl SocketState {
         if !self.close_waker.as_ref().is_some_and(|close_waker| close_waker.will_wake(context.waker())) {
             self.close_waker = Some(context.waker().clone());
         }
-        if self.call_in_flight {
+        if !self.in_flight.is_empty() {
             return Poll::Pending;
         }
         let why = match ready!(self.poll_receive(context)) {
@@ -342,7 +373,7 @@ impl SocketState {
 
     fn close(&mut self, why: Arc<str>) {
         self.close_reason.get_or_insert(why);
-        self.close_waker.take().into_iter().for_each(Waker::wake);
+        self.in_flight.iter_mut().chain([&mut self.close_waker]).filter_map(Option::take).for_each(Waker::wake);
     }
 }
 

@@ -6,6 +6,7 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::attempt_backlog::{AttemptBacklog, CAPACITY, weight};
+use redlockd_engine::mutant;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::grant::Grant;
@@ -51,7 +52,7 @@ pub(super) async fn acquire_permit<'a>(
     spec: &AcquireSpec,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<SemaphorePermit<'a>, AcquireFailure>> {
-    let weight = weight(spec.ttl);
+    let weight = if mutant!("no-attempt-limiter") { 0 } else { weight(spec.ttl) };
     if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight) {
         return Some(Ok(permit));
     }

@@ -2,7 +2,7 @@
 //!
 //! This server is called the designated counter. Attempts that reach their quorum before a request
 //! is sent share that request and get tokens in quorum order. The counter therefore runs one
-//! command per round trip, for any number of locks.
+//! command per round trip, for any number of locks. Requests to a distant server overlap.
 //!
 //! Tokens come from reserved ranges (token blocks) that the lock nodes record; see
 //! [`TokenBlockAllocator`]. They keep increasing if the counter loses its data, moves, or its
@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -101,7 +101,12 @@ pub struct DesignatedCounter {
 #[derive(Default)]
 struct TokenRequestQueue {
     waiting: VecDeque<Arc<dyn TokenReceiver>>,
+    /// Whether a request exists that will start the next one, so that new grants only have to wait.
     in_flight: bool,
+    /// Whether requests must not overlap, because one of them has to be retried.
+    ///
+    /// Concurrent retries would compete to install a token block.
+    needs_retry: bool,
 }
 
 struct TokenBlockState {
@@ -352,9 +357,28 @@ impl DesignatedCounter {
         };
         if !receivers.is_empty() {
             let op = Op::Tokens { key: self.key.clone(), count: tokens_to_request(&receivers) };
-            let to = TokenRequest { fence: self.clone(), receivers: Mutex::new(receivers) };
+            let to = TokenRequest { fence: self.clone(), receivers: Mutex::new(receivers), overlaps: AtomicBool::new(false) };
             self.link.post(op, Arc::new(to), self.env.now());
         }
+    }
+
+    /// Puts the grants of an overlapping request that must be retried back in the queue.
+    fn requeue(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>) {
+        let was_in_flight = {
+            let mut queue = self.queue();
+            receivers.into_iter().rev().for_each(|to| queue.waiting.push_front(to));
+            queue.needs_retry = true;
+            std::mem::replace(&mut queue.in_flight, true)
+        };
+        if !was_in_flight {
+            self.send_request();
+        }
+    }
+
+    /// Starts the next request after one that did not overlap has finished.
+    fn finish_request(self: &Arc<Self>) {
+        self.queue().needs_retry = false;
+        self.send_request();
     }
 
     /// Retries a failed request for fencing tokens in a separate task.
@@ -367,20 +391,16 @@ impl DesignatedCounter {
                 Ok(batch) => fence.distribute(&batch, receivers),
                 Err(why) => fence.fail(&receivers, &why),
             }
+            fence.finish_request();
         });
     }
 
-    fn fail(self: &Arc<Self>, receivers: &[Arc<dyn TokenReceiver>], why: &NodeErrorKind) {
+    fn fail(&self, receivers: &[Arc<dyn TokenReceiver>], why: &NodeErrorKind) {
         self.metrics.tokens_unavailable(receivers.len());
         receivers.iter().for_each(|to| to.on_token(Err(why.clone())));
-        self.send_request();
     }
 
-    fn distribute(
-        self: &Arc<Self>,
-        TokenBatch { last, block_end, owner }: &TokenBatch,
-        mut receivers: Vec<Arc<dyn TokenReceiver>>,
-    ) {
+    fn distribute(&self, TokenBatch { last, block_end, owner }: &TokenBatch, mut receivers: Vec<Arc<dyn TokenReceiver>>) {
         if mutant!("token-before-quorum") {
             let mut queue = self.queue();
             let late = queue.waiting.len().min(MUTANT_SPARE_TOKENS);
@@ -394,7 +414,6 @@ impl DesignatedCounter {
         for (to, token) in receivers.iter().zip(tokens) {
             to.on_token(Ok(IssuedToken { token, block_end: *block_end, owner: owner.clone() }));
         }
-        self.send_request();
     }
 }
 
@@ -410,6 +429,8 @@ struct TokenRequest {
     /// The grants that wait for these fencing tokens, in the order in which they reached their
     /// quorums. Empty after the first reply.
     receivers: Mutex<Vec<Arc<dyn TokenReceiver>>>,
+    /// Whether the next request could start as soon as this one was sent.
+    overlaps: AtomicBool,
 }
 
 impl ReplyHandler for TokenRequest {
@@ -420,9 +441,13 @@ impl ReplyHandler for TokenRequest {
     /// trips.
     fn more_tokens(&self) -> Option<Op> {
         let mut receivers = self.receivers.lock();
-        let waiting = &mut self.fence.queue().waiting;
-        let more = waiting.len().min(MAX_TOKENS_PER_REQUEST - receivers.len());
-        receivers.extend(waiting.drain(..more));
+        let queue = &mut *self.fence.queue();
+        let more = queue.waiting.len().min(MAX_TOKENS_PER_REQUEST - receivers.len());
+        receivers.extend(queue.waiting.drain(..more));
+        if self.fence.link.is_distant() && queue.waiting.is_empty() && !queue.needs_retry {
+            self.overlaps.store(true, Ordering::Relaxed);
+            queue.in_flight = false;
+        }
         (more > 0).then(|| Op::Tokens { key: self.fence.key.clone(), count: tokens_to_request(&receivers) })
     }
 
@@ -432,15 +457,19 @@ impl ReplyHandler for TokenRequest {
             // A late reply to a request that already failed. Skipping its tokens is harmless.
             return;
         }
-        let fence = &self.fence;
+        let (fence, overlaps) = (&self.fence, self.overlaps.load(Ordering::Relaxed));
+        let retry = |receivers| if overlaps { fence.requeue(receivers) } else { fence.retry_in_task(receivers) };
         match reply {
             Reply::Tokens { last, block_end, run_id } if fence.is_current_block(block_end) => {
                 fence.distribute(&TokenBatch { last, block_end, owner: run_id }, receivers);
             }
-            Reply::Tokens { .. } | Reply::NoBlock { .. } => fence.retry_in_task(receivers),
-            Reply::Unknown(_) if fence.is_reconnecting() => fence.retry_in_task(receivers),
+            Reply::Tokens { .. } | Reply::NoBlock { .. } => return retry(receivers),
+            Reply::Unknown(_) if fence.is_reconnecting() => return retry(receivers),
             Reply::Unknown(NodeError { kind, .. }) => fence.fail(&receivers, &kind),
             _ => fence.fail(&receivers, &NodeErrorKind::ServerError("unexpected reply type from the Redis server".into())),
+        }
+        if !overlaps {
+            fence.finish_request();
         }
     }
 }

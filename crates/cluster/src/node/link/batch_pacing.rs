@@ -1,4 +1,4 @@
-//! Decides when to send the next batch to a node, and how large it may be.
+//! Decides when to send the next batch to a nearby node, and how large it may be.
 //!
 //! The clients that the last batch served are about to send their next requests. Sending
 //! immediately would wake the node several times for work that fits in one call. A batch therefore

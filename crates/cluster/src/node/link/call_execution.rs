@@ -58,40 +58,26 @@ impl NodeLink {
         }
     }
 
-    /// Sends one batch and delivers its replies. Fails if the connection is no longer usable.
-    pub(super) async fn exchange(
+    /// Reports an unknown result for a batch that the server rejected as a whole. The script may have
+    /// failed halfway and kept its earlier writes.
+    pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
+        if mutant!("error-is-refusal") {
+            let refusal = Reply::Other(StoredLock::default());
+            batch.iter().for_each(|entry| entry.reply_to.on_reply(self.index, refusal.clone(), None));
+        }
+        self.fail_batch(batch, &NodeErrorKind::ServerError(error), true);
+    }
+
+    /// Retries the releases in `rejected`, and waits for an open circuit breaker to close. Call this
+    /// only while no call is in flight. Fails if the connection is no longer usable.
+    pub(super) async fn recover(
         &self,
         connection: &dyn Connection,
         closed: &mut BoxFuture<'static, Arc<str>>,
-        batch: Vec<QueuedOp>,
+        rejected: Vec<QueuedOp>,
     ) -> Result<(), Arc<str>> {
-        let ops: Vec<&Op> = batch.iter().map(|entry| &*entry.op).collect();
-        let sent_at = self.env.now();
-        self.state().in_flight = ops.len();
-        let outcome = self.await_call(connection, closed, &ops, &batch, sent_at).await;
-        self.state().in_flight = 0;
-        match outcome {
-            Ok(replies) => {
-                let now = self.env.now();
-                self.record_round_trip(ops.len(), sent_at, now);
-                self.deliver(&batch, replies, sent_at, now);
-            }
-            Err(ConnectionError::Closed(why)) => {
-                let kind = NodeErrorKind::ConnectionLost(why.clone());
-                self.fail_batch(&batch, &kind, true);
-                self.requeue_releases(batch);
-                return Err(why);
-            }
-            Err(error) => {
-                // The script may have failed halfway and kept its earlier writes.
-                self.record_round_trip(ops.len(), sent_at, self.env.now());
-                if mutant!("error-is-refusal") {
-                    let refusal = Reply::Other(StoredLock::default());
-                    batch.iter().for_each(|entry| entry.reply_to.on_reply(self.index, refusal.clone(), None));
-                }
-                self.fail_batch(&batch, &NodeErrorKind::ServerError(error.to_string().into()), true);
-                self.handle_rejected_call(connection, closed, batch).await?;
-            }
+        if !rejected.is_empty() {
+            self.handle_rejected_call(connection, closed, rejected).await?;
         }
         // A late response does not close the breaker.
         if self.is_suspended() {
@@ -103,7 +89,7 @@ impl NodeLink {
 
     /// Puts the lock releases from a failed batch back in the queue. Unlike other operations,
     /// releases are safe to repeat.
-    fn requeue_releases(&self, batch: Vec<QueuedOp>) {
+    pub(super) fn requeue_releases(&self, batch: Vec<QueuedOp>) {
         if mutant!("release-is-not-sent-again") {
             return;
         }
@@ -209,28 +195,36 @@ impl NodeLink {
             }
         };
         let call = connection.call(ops, BatchRoundTripLimit::OneRoundTrip);
-        let (stage, outcome) = self.wait_for(call, closed, self.env.now(), on_timeout).await;
+        let (stage, outcome) = tokio::select! {
+            biased;
+            finished = self.wait_for(call, self.env.now(), on_timeout) => finished,
+            why = closed => return Err(ConnectionError::Closed(why)),
+        };
         if was_up && stage == CallTimeoutState::Overdue && !matches!(outcome, Err(ConnectionError::Closed(_))) {
             self.set_reach(Reachability::Up);
         }
         outcome
     }
 
-    async fn await_call(
+    /// Sends one batch and waits for its replies. At the call timeout, reports an unknown result for
+    /// its operations and keeps waiting.
+    pub(super) async fn call(
         &self,
         connection: &dyn Connection,
-        closed: &mut BoxFuture<'static, Arc<str>>,
-        ops: &[&Op],
-        batch: &[QueuedOp],
+        batch: Arc<Vec<QueuedOp>>,
         sent_at: Instant,
     ) -> Result<BatchReplies, ConnectionError> {
         let on_timeout = || {
-            self.fail_batch(batch, &NodeErrorKind::Timeout(self.timing.call), true);
-            self.consecutive_timeouts.fetch_add(1, Ordering::Relaxed);
+            self.fail_batch(&batch, &NodeErrorKind::Timeout(self.timing.call), true);
+            // One pause of the server delays all overlapping calls, but counts as one timeout.
+            if self.is_up() {
+                self.consecutive_timeouts.fetch_add(1, Ordering::Relaxed);
+            }
             self.set_reach(Reachability::Silent);
         };
-        let call = connection.call(ops, self.round_trip_limit(ops));
-        let (stage, outcome) = self.wait_for(call, closed, sent_at, on_timeout).await;
+        let ops: Vec<&Op> = batch.iter().map(|entry| &*entry.op).collect();
+        let call = connection.call_overlapping(&ops, self.round_trip_limit(&ops));
+        let (stage, outcome) = self.wait_for(call, sent_at, on_timeout).await;
         if !matches!(outcome, Err(ConnectionError::Closed(_))) {
             self.record_response(stage);
         }
@@ -245,7 +239,6 @@ impl NodeLink {
     async fn wait_for(
         &self,
         mut call: BoxFuture<'_, Result<BatchReplies, ConnectionError>>,
-        closed: &mut BoxFuture<'static, Arc<str>>,
         sent_at: Instant,
         on_timeout: impl Fn(),
     ) -> (CallTimeoutState, Result<BatchReplies, ConnectionError>) {
@@ -256,7 +249,6 @@ impl NodeLink {
             tokio::select! {
                 biased;
                 outcome = &mut call => return (stage, outcome),
-                why = &mut *closed => return (stage, Err(ConnectionError::Closed(why))),
                 () = self.env.sleep_until(deadline) => match stage {
                     CallTimeoutState::Fresh if self.env.now() > deadline + STALL_GRACE => {
                         (stage, deadline) = (CallTimeoutState::Stalled, self.env.now() + STALL_GRACE);

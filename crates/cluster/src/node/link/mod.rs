@@ -1,5 +1,5 @@
-//! Manages the connection to one node: connects, probes, sends one batch at a time, enforces
-//! timeouts, and reconnects after a failure.
+//! Manages the connection to one node: connects, probes, sends batches, enforces timeouts,
+//! and reconnects after a failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::node::announcements::Announcer;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 use crate::node::membership::{ClockEstimate, MembershipHandle};
-use crate::node::operation_queue::{DiscardReplyHandler, OperationQueue, QueuePermit, QueuedOp, Reachability, ReplyHandler};
+use crate::node::operation_queue::{DiscardReplyHandler, OperationQueue, QueuePermit, Reachability, ReplyHandler};
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
@@ -25,9 +25,9 @@ use crate::node::{Connection, Node, Op, ReplyMetadata, ServerInfo};
 
 mod batch_pacing;
 mod call_execution;
+mod dispatch;
+mod overlap;
 mod reply_delivery;
-
-use batch_pacing::BatchPacer;
 
 /// The default maximum number of operations queued for one node.
 ///
@@ -167,6 +167,7 @@ pub struct NodeLink {
     /// Lock nodes use their membership state for this instead.
     reconnect_request: Notify,
     must_reconnect: AtomicBool,
+    is_distant: AtomicBool,
 }
 
 /// The reply handler for writes to the cluster membership data that a node stores. At most one such
@@ -235,6 +236,7 @@ impl NodeLink {
             announcer: Announcer::default(),
             reconnect_request: Notify::new(),
             must_reconnect: AtomicBool::new(false),
+            is_distant: AtomicBool::new(false),
         }
     }
 
@@ -313,6 +315,12 @@ impl NodeLink {
     /// Returns whether the node is connected and responding.
     pub fn is_up(&self) -> bool {
         self.mailbox.reach() == Reachability::Up
+    }
+
+    /// Returns whether the server is so far away that a batch is sent without waiting for the
+    /// replies to earlier ones.
+    pub(crate) fn is_distant(&self) -> bool {
+        self.is_distant.load(Ordering::Relaxed)
     }
 
     /// Requests a reconnect to the dedicated fencing token server, because its hostname may now
@@ -447,63 +455,6 @@ impl NodeLink {
             )),
             None => Ok(()),
         }
-    }
-
-    /// Sends batches until the connection closes or must be replaced, and returns the reason.
-    async fn serve(&self, connection: &dyn Connection) -> Arc<str> {
-        let mut closed = connection.closed();
-        if self.is_suspended()
-            && let Err(why) = self.probe_until_responsive(connection, &mut closed).await
-        {
-            return why;
-        }
-        self.set_reach(Reachability::Up);
-        self.must_reconnect.store(false, Ordering::Relaxed);
-        let mut next_probe = self.env.sleep_until(self.env.now());
-        let mut pace = BatchPacer::new(self.env.now());
-        loop {
-            let batch = tokio::select! {
-                biased;
-                why = &mut closed => return why,
-                // Poll before the batches, or a busy node would never be probed. The probe only
-                // queues operations for the next batch.
-                () = &mut next_probe => {
-                    next_probe = self.queue_probe();
-                    continue;
-                }
-                () = self.probe_requested() => {
-                    if self.membership.is_none() {
-                        return "the fencing token server may have been replaced; reconnecting to resolve its hostname again".into();
-                    }
-                    next_probe = self.queue_probe();
-                    continue;
-                }
-                batch = self.next_batch(&pace) => batch,
-            };
-            let (operations, sent) = (batch.len(), self.env.now());
-            if let Err(why) = self.exchange(connection, &mut closed, batch).await {
-                return why;
-            }
-            if self.must_reconnect.load(Ordering::Relaxed) {
-                return "the other nodes report that a newer server has replaced this node; reconnecting to resolve its \
-                     hostname again"
-                    .into();
-            }
-            pace = pace.after(operations, sent, self.env.now());
-        }
-    }
-
-    /// Returns the next batch of operations to send, after waiting briefly for the batch to fill.
-    /// Cancel safe.
-    async fn next_batch(&self, pace: &BatchPacer) -> Vec<QueuedOp> {
-        if pace.target_size > 1 {
-            tokio::select! {
-                biased;
-                () = self.mailbox.wait_for_len(pace.target_size) => {}
-                () = self.env.sleep_until(pace.deadline()) => {}
-            }
-        }
-        self.mailbox.next_batch(pace.max_size).await
     }
 
     async fn probe_requested(&self) {

@@ -1,0 +1,156 @@
+//! Acquires locks and increments their quorum counter buckets with native commands.
+//!
+//! A run of acquires is sent as one transaction, which costs Redis far less than `quorum_counter.lua`:
+//!
+//! ```text
+//! MULTI, (SET key value NX PX ttl, HINCRBY buckets bucket 1).., HGET buckets base, EXEC
+//! ```
+//!
+//! A transaction has no conditions, so it differs from the script in two ways:
+//!
+//! - A refused `SET` still increments its bucket. That only skips a token.
+//! - A bucket that is not above the base stays there. A second round trip must raise it before the
+//!   vote counts. To keep that rare, the script handles the first use of each bucket on a connection.
+
+use parking_lot::Mutex;
+use redlockd_engine::fencing::BUCKETS;
+use redlockd_engine::mutant;
+
+use super::lua_scripts::{COUNTERS_KEY, RespValue};
+use super::resp::{self, RespReply};
+use super::{ConnectionError, Op};
+
+/// Whether the Redis user of a connection may run transactions.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum TransactionSupport {
+    /// Not tested yet, or the latest transaction failed. The next one contains no acquire.
+    #[default]
+    Unknown,
+    Allowed,
+    Denied,
+}
+
+/// The state of one connection that decides which acquires may be counted in a transaction.
+#[derive(Debug, Default)]
+pub(super) struct NativeCounting {
+    pub support: TransactionSupport,
+    /// One bit per bucket, set if the bucket was last seen above the base. Empty until one is.
+    initialized: Vec<u64>,
+}
+
+impl NativeCounting {
+    /// Returns whether an acquire that increments `bucket` may be sent in a transaction.
+    pub(super) fn can_count(&self, bucket: u16) -> bool {
+        let word = self.initialized.get(usize::from(bucket / 64));
+        self.support == TransactionSupport::Allowed && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
+    }
+
+    /// Records that `bucket` is above the base.
+    pub(super) fn mark_initialized(&mut self, bucket: u16) {
+        self.initialized.resize(usize::from(BUCKETS / 64), 0);
+        if let Some(word) = self.initialized.get_mut(usize::from(bucket / 64)) {
+            *word |= 1 << (bucket % 64);
+        }
+    }
+}
+
+/// Returns the bucket that `op` increments, if it is an acquire for the quorum counter.
+pub(super) fn bucket_of(op: &Op) -> Option<u16> {
+    if let Op::Acquire { bucket, .. } = op { *bucket } else { None }
+}
+
+/// Returns the number of commands in the transaction for `acquires`, including `MULTI` and `EXEC`.
+pub(super) fn command_count(acquires: &[&Op]) -> usize {
+    3 + acquires.len() + acquires.iter().filter_map(|op| bucket_of(op)).count()
+}
+
+/// Encodes the command that increments `bucket`.
+pub(super) fn write_increment(out: &mut Vec<u8>, bucket: u16) {
+    out.extend_from_slice(b"*4\r\n$7\r\nHINCRBY\r\n");
+    resp::write_bulk_string(out, COUNTERS_KEY.as_bytes());
+    resp::write_number(out, bucket.into());
+    out.extend_from_slice(b"$1\r\n1\r\n");
+}
+
+/// Encodes the commands that end the transaction.
+pub(super) fn write_end(out: &mut Vec<u8>) {
+    resp::write_command(out, &["HGET", COUNTERS_KEY, "base"]);
+    resp::write_command(out, &["EXEC"]);
+}
+
+/// The result of one acquire in a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum AcquireResult {
+    /// The key was set, and the acquire has no bucket.
+    Set,
+    /// The key was set, and its bucket now has this value.
+    Counted(u64),
+    /// The key was set, but its bucket must first be raised to this value.
+    BelowBase(u64),
+    /// The key was not set, so the script can run the acquire.
+    NotSet,
+    /// The acquire failed with this error, and the key may have been set.
+    Failed(String),
+}
+
+/// Decodes the replies to the transaction for `acquires`, and updates `state` from them.
+///
+/// `replies` yields one reply per command. Fails if the connection may still be in the transaction.
+pub(super) fn decode(
+    state: &Mutex<NativeCounting>,
+    acquires: &[&Op],
+    mut replies: impl Iterator<Item = RespReply>,
+) -> Result<Vec<AcquireResult>, ConnectionError> {
+    let (multi, mut queue_error, mut exec) = (replies.next(), None, None);
+    for reply in replies {
+        queue_error = queue_error.or(exec.replace(reply).and_then(Result::err));
+    }
+    let state = &mut *state.lock();
+    let (error, result) = match (multi, exec) {
+        (Some(Ok(_)), Some(Ok(RespValue::List(results)))) if results.len() + 2 == command_count(acquires) => {
+            state.support = TransactionSupport::Allowed;
+            return Ok(decode_results(state, acquires, results));
+        }
+        // The commands ran one by one, so their numbers are not tied to their leases.
+        (Some(Err(error)), _) => (error.clone(), AcquireResult::Failed(error.trim_end().to_owned())),
+        (_, Some(Err(error))) if error.starts_with("EXECABORT") => (queue_error.unwrap_or(error), AcquireResult::NotSet),
+        (_, exec) => {
+            let why = format!("unexpected reply to EXEC: {exec:?}; allow both MULTI and EXEC on this server, or neither");
+            return Err(ConnectionError::Closed(resp::format_error(&why)));
+        }
+    };
+    // With acquires, the cause can be a single forbidden key.
+    let is_denied = acquires.is_empty() && (error.contains("NOPERM") || error.contains("unknown command"));
+    state.support = if is_denied { TransactionSupport::Denied } else { TransactionSupport::Unknown };
+    Ok(vec![result; acquires.len()])
+}
+
+fn decode_results(state: &mut NativeCounting, acquires: &[&Op], mut results: Vec<RespValue>) -> Vec<AcquireResult> {
+    let base = match results.pop() {
+        Some(RespValue::Bytes(text)) => str::from_utf8(&text).ok().and_then(|text| text.parse::<u64>().ok()),
+        _ => None,
+    };
+    let mut results = results.into_iter();
+    let decode_one = |op: &&Op| match (results.next(), bucket_of(op).map(|_| results.next()), base) {
+        (Some(RespValue::Nil), ..) => AcquireResult::NotSet,
+        (Some(RespValue::Done), None, _) => AcquireResult::Set,
+        (Some(RespValue::Done), Some(Some(RespValue::Integer(number))), Some(base)) => match u64::try_from(number) {
+            Ok(number) if number > base || mutant!("native-count-ignores-the-base") => AcquireResult::Counted(number),
+            _ => AcquireResult::BelowBase(base.saturating_add(1)),
+        },
+        (Some(RespValue::Done), Some(Some(RespValue::Integer(_))), None) => {
+            AcquireResult::Failed("NOCOUNTERS this node has no fencing counters yet".to_owned())
+        }
+        // The parser returns an error inside an array as a string.
+        (Some(RespValue::Bytes(error)), ..) | (_, Some(Some(RespValue::Bytes(error))), _) => {
+            AcquireResult::Failed(String::from_utf8_lossy(&error).into_owned())
+        }
+        (set, number, _) => AcquireResult::Failed(format!("unexpected replies to SET and HINCRBY: {set:?}, {number:?}")),
+    };
+    let decoded: Vec<AcquireResult> = acquires.iter().map(decode_one).collect();
+    // The base has been raised or lost, which affects the other buckets too.
+    if decoded.iter().any(|result| matches!(result, AcquireResult::BelowBase(_) | AcquireResult::Failed(_))) {
+        state.initialized.clear();
+    }
+    decoded
+}

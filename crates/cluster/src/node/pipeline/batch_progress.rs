@@ -1,0 +1,385 @@
+//! Encodes the round trips of one batch, and collects the replies to its operations.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::mutant;
+use redlockd_engine::reply::Reply;
+
+use super::{
+    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands, ScriptEvalMode, is_plain_set,
+};
+use crate::node::counted_acquire::{self, AcquireResult, bucket_of};
+use crate::node::lua_scripts::{self, HEAD_KEYS, LuaScriptOperation, RECORD_KEY, RespValue, Script, ScriptArg};
+use crate::node::resp::{self, RespReply};
+use crate::node::script_replies::{self, server_error};
+use crate::node::server_info::parse_replication;
+use crate::node::{BatchReplies, ConnectionError, NodeTimestamp, Op, PubSubChannel, WAITERS, WATCHERS};
+
+/// The progress of one batch across its round trips.
+pub(super) struct BatchProgress<'a> {
+    planner: &'a PipelinePlanner,
+    batch: &'a [&'a Op],
+    replies: Vec<Option<Reply>>,
+    /// The latest reading of the node's membership data and clock during this batch.
+    state: Option<NodeSnapshot>,
+    /// The earlier readings of the node's clock in this call, excluding the latest.
+    earlier: Vec<NodeTimestamp>,
+    round_trip: RoundTripCommands,
+    /// The sequence number of the current round trip, counted per connection.
+    sequence: u64,
+    /// The operations that raise a bucket above its base, each with the batch index of its acquire.
+    raises: Vec<(usize, Op)>,
+}
+
+impl<'a> BatchProgress<'a> {
+    pub(super) fn new(planner: &'a PipelinePlanner, batch: &'a [&'a Op], round_trip: RoundTripCommands) -> Self {
+        let replies = std::iter::repeat_with(|| None).take(batch.len()).collect();
+        Self { planner, batch, replies, state: None, earlier: Vec::new(), round_trip, sequence: 0, raises: Vec::new() }
+    }
+
+    /// Numbers the next round trip and returns how many commands it has. Zero means that the batch
+    /// is finished.
+    pub(super) fn start_round_trip(&mut self) -> usize {
+        self.sequence = self.planner.round_trips.fetch_add(1, Ordering::Relaxed);
+        self.round_trip.commands(self.batch)
+    }
+
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        for (indexes, by) in &self.round_trip.free {
+            let releases = self.ops(indexes);
+            let args = lua_scripts::encode_releases(&releases, self.planner.has_waiters.load(Ordering::Relaxed));
+            write_script(out, &self.planner.scripts.free, *by, releases.iter().map(|op| &**op.key()), &args);
+        }
+        if self.round_trip.is_transaction {
+            resp::write_command(out, &["MULTI"]);
+        }
+        write_sets(out, &self.batch[self.round_trip.sets.clone()]);
+        if self.round_trip.is_transaction {
+            counted_acquire::write_end(out);
+        }
+        if let Some((steps, by)) = &self.round_trip.script {
+            let asked = self.asked(steps);
+            let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
+            let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &asked);
+            if !self.planner.is_lock_node
+                && let Some(replid) = self.planner.monitor.replid.get().filter(|_| !mutant!("counter-ignores-replication-id"))
+            {
+                lua_scripts::bind_counter(&mut args, replid);
+            }
+            write_script(out, &self.planner.scripts.batch, *by, lua_scripts::keys(&asked), &args);
+        }
+        if self.round_trip.reads_state {
+            let [record, block] = HEAD_KEYS;
+            if self.planner.is_lock_node {
+                resp::write_command(out, &["MGET", record, block]);
+            } else {
+                resp::write_command(out, &["GET", RECORD_KEY]);
+            }
+            resp::write_command(out, &["TIME"]);
+            resp::write_command(out, &["PUBSUB", "NUMSUB", WATCHERS, WAITERS]);
+        }
+        self.round_trip.info_ops.iter().for_each(|_| resp::write_command(out, &["INFO"]));
+    }
+
+    fn ops(&self, indexes: &[usize]) -> Vec<&'a Op> {
+        indexes.iter().map(|index| self.batch[*index]).collect()
+    }
+
+    fn asked(&self, steps: &[LuaOperationIndex]) -> Vec<LuaScriptOperation<'_>> {
+        let asked = |step: &LuaOperationIndex| match step {
+            LuaOperationIndex::Run(index) => LuaScriptOperation::Run(self.batch[*index]),
+            LuaOperationIndex::PublishGrant(index) => LuaScriptOperation::Tell(self.batch[*index]),
+            LuaOperationIndex::Raise(index) => LuaScriptOperation::Run(&self.raises[*index].1),
+        };
+        steps.iter().map(asked).collect()
+    }
+
+    /// Processes the responses of one round trip, and plans the next one if it is needed.
+    pub(super) fn process_replies(&mut self, answers: Vec<RespReply>) -> Result<(), ConnectionError> {
+        let round_trip = std::mem::take(&mut self.round_trip);
+        let mut answers = answers.into_iter();
+        let mut next = || {
+            answers.next().unwrap_or_else(|| Err("the Redis server sent fewer replies than the pipeline had commands".into()))
+        };
+        let mut retries = Vec::new();
+        for (indexes, by) in round_trip.free {
+            retries.extend(self.process_releases(indexes, by, next())?);
+        }
+        if round_trip.is_transaction {
+            let acquires = &self.batch[round_trip.sets.clone()];
+            let answers = std::iter::repeat_with(&mut next).take(counted_acquire::command_count(acquires));
+            let results = counted_acquire::decode(&self.planner.counting, acquires, answers)?;
+            retries
+                .extend(round_trip.sets.clone().zip(results).filter_map(|(index, result)| self.process_counted(index, result)));
+        } else {
+            retries.extend(round_trip.sets.clone().filter_map(|index| self.process_set(index, next())));
+        }
+        if let Some((steps, by)) = round_trip.script {
+            retries.extend(self.process_script(steps, by, next())?);
+        }
+        if round_trip.reads_state {
+            self.process_state([next(), next(), next()])?;
+            // Watchers have subscribed since the last call, possibly before the SETs ran.
+            if self.planner.has_watchers.load(Ordering::Relaxed) {
+                retries.extend(
+                    round_trip
+                        .sets
+                        .filter(|index| matches!(self.replies[*index], Some(Reply::Yes | Reply::Counted { .. })))
+                        .map(LuaOperationIndex::PublishGrant),
+                );
+            }
+        }
+        for index in round_trip.info_ops {
+            self.replies[index] = Some(match next() {
+                Ok(RespValue::Bytes(info)) => {
+                    let info = String::from_utf8_lossy(&info);
+                    self.planner.monitor.on_info(&info)?;
+                    Reply::Replication(parse_replication(&info))
+                }
+                Ok(other) => server_error(format!("unexpected reply to INFO: {other:?}")),
+                Err(error) => server_error(error.to_string()),
+            });
+        }
+        if !retries.is_empty() {
+            let by = self.round_trip.script.take().map_or(ScriptEvalMode::Hash, |(_, by)| by);
+            self.round_trip.script = Some((retries, by));
+        }
+        Ok(())
+    }
+
+    /// Processes the reply of the Lua script that releases locks.
+    ///
+    /// Returns the releases that must be retried with the general-purpose script.
+    fn process_releases(
+        &mut self,
+        indexes: Vec<usize>,
+        by: ScriptEvalMode,
+        answer: RespReply,
+    ) -> Result<Vec<LuaOperationIndex>, ConnectionError> {
+        match answer {
+            Ok(raw) => {
+                self.planner.release_script_cached.store(true, Ordering::Relaxed);
+                let replies = script_replies::decode_free(&self.ops(&indexes), raw).map_err(ConnectionError::Server)?;
+                indexes.into_iter().zip(replies).for_each(|(index, reply)| self.replies[index] = Some(reply));
+                Ok(Vec::new())
+            }
+            Err(error) if is_script_missing(&error, by) => {
+                self.planner.release_script_cached.store(false, Ordering::Relaxed);
+                self.round_trip.free.push((indexes, ScriptEvalMode::Text));
+                Ok(Vec::new())
+            }
+            // Redis checks key permissions before it runs a script. Retry each release separately,
+            // so that one forbidden key does not fail the others.
+            Err(error) if error.starts_with("NOPERM") && error.contains("permissions to access") => {
+                match indexes[..] {
+                    [index] => self.replies[index] = Some(server_error(error.to_string())),
+                    _ => self.round_trip.free.extend(indexes.into_iter().map(|index| (vec![index], by))),
+                }
+                Ok(Vec::new())
+            }
+            Err(error) if error.starts_with("UNCHANGED ") => Ok(indexes.into_iter().map(LuaOperationIndex::Run).collect()),
+            Err(error) => Err(ConnectionError::Server(resp::format_error(&error))),
+        }
+    }
+
+    /// Processes the reply to an acquire that was sent as `SET NX`.
+    ///
+    /// If the key already existed, returns the acquire so that it is retried in the Lua script.
+    fn process_set(&mut self, index: usize, answer: RespReply) -> Option<LuaOperationIndex> {
+        self.replies[index] = Some(match answer {
+            Ok(RespValue::Done) => Reply::Yes,
+            Ok(RespValue::Nil) => return Some(LuaOperationIndex::Run(index)),
+            Ok(other) => server_error(format!("unexpected reply to SET: {other:?}")),
+            Err(error) => server_error(error.trim_end().to_owned()),
+        });
+        None
+    }
+
+    /// Processes the result of an acquire that was sent in a transaction. Returns the operation that
+    /// the script must run next, if any.
+    fn process_counted(&mut self, index: usize, result: AcquireResult) -> Option<LuaOperationIndex> {
+        let (reply, next) = match (result, self.batch[index]) {
+            (AcquireResult::Set, _) => (Reply::Yes, None),
+            (AcquireResult::Counted(number), _) => (Reply::Counted { number }, None),
+            (AcquireResult::BelowBase(token), Op::Acquire { key, value, bucket: Some(bucket), .. }) => {
+                self.raises.push((index, Op::RaiseBucket { key: key.clone(), value: value.clone(), bucket: *bucket, token }));
+                // The reply is replaced if the raise fails.
+                (Reply::Counted { number: token }, Some(LuaOperationIndex::Raise(self.raises.len() - 1)))
+            }
+            (AcquireResult::BelowBase(_), _) => (server_error("an acquire without a bucket was counted".to_owned()), None),
+            (AcquireResult::NotSet, _) => return Some(LuaOperationIndex::Run(index)),
+            (AcquireResult::Failed(error), _) => (server_error(error), None),
+        };
+        self.replies[index] = Some(reply);
+        next
+    }
+
+    /// Processes the reply of the Lua script that runs a batch of operations.
+    ///
+    /// Returns the operations to resend if the server had not cached the script (`NOSCRIPT`).
+    fn process_script(
+        &mut self,
+        steps: Vec<LuaOperationIndex>,
+        by: ScriptEvalMode,
+        answer: RespReply,
+    ) -> Result<Vec<LuaOperationIndex>, ConnectionError> {
+        match answer {
+            Ok(RespValue::List(entries)) => {
+                let BatchReplies { time, record, block, replies, .. } =
+                    script_replies::decode(&self.asked(&steps), entries).map_err(ConnectionError::Server)?;
+                for (step, reply) in steps.into_iter().zip(replies) {
+                    match (step, reply) {
+                        (LuaOperationIndex::PublishGrant(_), _) | (LuaOperationIndex::Raise(_), Reply::Yes) => {}
+                        (LuaOperationIndex::Raise(raise), reply) => {
+                            let error = format!("cannot raise the fencing token counter above its base: {reply:?}");
+                            self.replies[self.raises[raise].0] = Some(server_error(error));
+                        }
+                        (LuaOperationIndex::Run(index), reply) => {
+                            if let (Some(bucket), Reply::Counted { .. }) = (bucket_of(self.batch[index]), &reply) {
+                                self.planner.counting.lock().mark_initialized(bucket);
+                            }
+                            self.replies[index] = Some(reply);
+                        }
+                    }
+                }
+                self.record_snapshot(NodeSnapshot { round_trip: self.sequence, record, block, time })?;
+                Ok(Vec::new())
+            }
+            Err(error) if is_script_missing(&error, by) => {
+                self.round_trip.script = Some((Vec::new(), ScriptEvalMode::Text));
+                // The script is resent even without steps, because it also reads the node's state.
+                Ok(steps)
+            }
+            Err(error) => Err(ConnectionError::Server(resp::format_error(&error))),
+            Ok(_) => Err(ConnectionError::Server("the reply from the Lua batch script is not a list".into())),
+        }
+    }
+
+    fn process_state(&mut self, [heads, time, listeners]: [RespReply; LOOK]) -> Result<(), ConnectionError> {
+        let text = |raw: Option<&RespValue>| match raw {
+            Some(RespValue::Bytes(text)) => {
+                str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
+            }
+            // A key of another type counts as a missing record.
+            _ => "".into(),
+        };
+        let (record, block) = match heads {
+            Ok(RespValue::List(heads)) => (text(heads.first()), text(heads.get(1))),
+            Ok(_) => Default::default(),
+            Err(error) if error.starts_with("WRONGTYPE") => Default::default(),
+            Err(error) => return Err(ConnectionError::Server(resp::format_error(&error))),
+        };
+        let time = match time {
+            Ok(RespValue::List(words)) => script_replies::time(&mut words.into_iter()),
+            Ok(_) => None,
+            Err(error) => return Err(ConnectionError::Server(resp::format_error(&error))),
+        };
+        let time = time.ok_or_else(|| ConnectionError::Server("the node's reply to TIME is malformed".into()))?;
+        self.record_snapshot(NodeSnapshot { round_trip: self.sequence, record, block, time })?;
+        // As in `listeners.lua`: without PUBSUB permission, assume waiters but no watchers.
+        let (has_watchers, has_waiters) = match &listeners {
+            Ok(RespValue::List(list)) => match list[..] {
+                [_, RespValue::Integer(watchers), _, RespValue::Integer(waiters)] => (watchers > 0, waiters > 0),
+                _ => (false, true),
+            },
+            _ => (false, true),
+        };
+        self.planner.has_watchers.store(has_watchers, Ordering::Relaxed);
+        self.planner.has_waiters.store(has_waiters, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Stores the latest reading of the node's membership data and clock. Fails if the node lost
+    /// its data or restarted during this batch.
+    ///
+    /// More precisely, it fails if the identity in the membership record has changed, which
+    /// invalidates the node's earlier votes. For other changes, the later membership record wins.
+    fn record_snapshot(&mut self, now: NodeSnapshot) -> Result<(), ConnectionError> {
+        let identity = |text: &str| {
+            let record = MembershipRecord::parse(text)
+                .map(|record| (record.run_id, record.id, record.joining.map(|joining| joining.mark)));
+            (text.is_empty(), record)
+        };
+        if self.state.as_ref().is_some_and(|seen| seen.record != now.record && identity(&seen.record) != identity(&now.record))
+        {
+            return Err(ConnectionError::Server(MEMBERSHIP_CHANGED.into()));
+        }
+        self.earlier.extend(self.state.replace(now).map(|earlier| earlier.time));
+        Ok(())
+    }
+
+    pub(super) fn finish(self) -> Result<BatchReplies, ConnectionError> {
+        let replies = self.replies.into_iter().collect::<Option<Vec<Reply>>>();
+        let mut acquires = self.batch.iter().zip(replies.iter().flatten()).filter(|(op, _)| is_plain_set(op)).peekable();
+        if acquires.peek().is_some() {
+            let refused = acquires.any(|(_, reply)| matches!(reply, Reply::Other(_)));
+            self.planner.refused.store(refused, Ordering::Relaxed);
+        }
+        match (self.state, replies) {
+            (Some(snapshot), Some(replies)) => {
+                self.planner.check_order(&snapshot)?;
+                let NodeSnapshot { record, block, time, .. } = snapshot;
+                Ok(BatchReplies { time, earlier: self.earlier, record, block, replies })
+            }
+            _ => Err(ConnectionError::Server("the server did not reply to every operation in the batch".into())),
+        }
+    }
+}
+
+/// Returns whether `EVALSHA` failed because the server has not cached the script.
+fn is_script_missing(error: &str, by: ScriptEvalMode) -> bool {
+    by == ScriptEvalMode::Hash && error.starts_with("NOSCRIPT")
+}
+
+/// Encodes each lock acquire in `sets` as a Redis `SET NX PX` command, followed by the increment of
+/// its bucket if it has one.
+///
+/// The encoded options are reused while the TTL stays the same.
+fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
+    let over_anything = mutant!("set-over-whatever-is-there");
+    let (mut tail, mut tail_is_for) = (Vec::new(), None);
+    for op in sets {
+        let Op::Acquire { key, value, ttl, bucket } = op else { continue };
+        if tail_is_for != Some(*ttl) {
+            (tail, tail_is_for) = (Vec::new(), Some(*ttl));
+            tail.extend_from_slice(if over_anything { b"" } else { b"$2\r\nNX\r\n" });
+            resp::write_bulk_string(&mut tail, b"PX");
+            resp::write_number(&mut tail, ttl.as_millis());
+        }
+        out.extend_from_slice(if over_anything { b"*5\r\n$3\r\nSET\r\n" } else { b"*6\r\n$3\r\nSET\r\n" });
+        resp::write_bulk_string(out, key.as_bytes());
+        resp::write_bulk_string(out, value.as_str().as_bytes());
+        out.extend_from_slice(&tail);
+        if let Some(bucket) = bucket {
+            counted_acquire::write_increment(out, *bucket);
+        }
+    }
+}
+
+fn write_script<'k>(
+    out: &mut Vec<u8>,
+    script: &Script,
+    by: ScriptEvalMode,
+    keys: impl Iterator<Item = &'k str> + Clone,
+    args: &[ScriptArg<'_>],
+) {
+    let (command, name) = match by {
+        ScriptEvalMode::Hash => ("EVALSHA", &*script.hash),
+        ScriptEvalMode::Text => ("EVAL", script.text),
+    };
+    let count = keys.clone().count();
+    resp::write_array_header(out, 3 + count + args.len());
+    resp::write_bulk_string(out, command.as_bytes());
+    resp::write_bulk_string(out, name.as_bytes());
+    resp::write_number(out, count as u64);
+    keys.for_each(|key| resp::write_bulk_string(out, key.as_bytes()));
+    for arg in args {
+        match arg {
+            ScriptArg::Text(text) => resp::write_bulk_string(out, text.as_bytes()),
+            ScriptArg::Number(number) => resp::write_number(out, *number),
+            ScriptArg::Channel(number) => resp::write_bulk_string(out, PubSubChannel::Wake(*number).to_string().as_bytes()),
+        }
+    }
+}

@@ -1,0 +1,302 @@
+//! Turns a batch of operations into pipelined Redis commands, and their responses into replies.
+//! This module uses no sockets and no clock.
+//!
+//! Most operations on a lock node are plain acquires and releases, and a script costs the server
+//! several times as much as a native command. A batch is therefore sent as one pipeline of up to
+//! three parts, in the order of its operations:
+//!
+//! 1. the leading releases, as one call of `fast_release.lua`;
+//! 2. the acquires that follow, each as `SET key value NX PX ttl`, in a transaction if they also
+//!    increment the quorum counter (see `counted_acquire.rs`);
+//! 3. the rest, as one call of `batch.lua`.
+//!
+//! After the `SET`s, the pipeline reads the membership record and `TIME`, which every vote needs
+//! (protocol section 6), and the subscriber counts. Most calls end there. A second round trip runs
+//! the batch script in four cases:
+//!
+//! - A `SET` was refused. It may be a retry that can replace an earlier attempt, and otherwise the
+//!   caller needs to know the holder.
+//! - A watch has started since the last call, so the grants must be published.
+//! - A quorum counter bucket was not above its base.
+//! - The server had not cached a script.
+//!
+//! A second round trip delays the whole batch. Acquires therefore go directly to the script when
+//! there is no time for one ([`BatchRoundTripLimit`]), and after a call with a refusal, because
+//! more refusals are likely. They also do while there are watchers, because the script publishes
+//! events in order.
+
+use std::future::Future;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use redlockd_engine::membership_record::{EVICTED, MembershipRecord};
+use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
+use rustc_hash::FxHashSet;
+
+use super::counted_acquire::{self, NativeCounting, TransactionSupport, bucket_of};
+use super::data_loss_detection::DataLossDetector;
+use super::lua_scripts::{self, RespValue, Scripts};
+use super::resp::{self, RespReply};
+use super::{BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, ServerInfo};
+
+mod batch_progress;
+#[cfg(test)]
+mod tests;
+
+use batch_progress::BatchProgress;
+
+const MEMBERSHIP_CHANGED: &str =
+    "the node's cluster membership changed during the call, for example after data loss; its replies are discarded";
+
+/// A transport that sends pipelined Redis commands and receives their responses.
+pub trait CommandTransport: Sync {
+    /// Sends one pipeline of Redis commands and returns their responses. `write` encodes the
+    /// commands, and `commands` is their number.
+    fn exchange(
+        &self,
+        commands: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> impl Future<Output = Result<Vec<RespReply>, ConnectionError>> + Send;
+}
+
+/// The per-connection state that decides how each batch is encoded as Redis commands.
+#[derive(Debug)]
+pub struct PipelinePlanner {
+    scripts: Arc<Scripts>,
+    /// Whether the server stores locks, as opposed to being the dedicated fencing token server.
+    ///
+    /// The token server has no membership record, and its ACL may forbid `MGET`.
+    is_lock_node: bool,
+    pub(super) monitor: DataLossDetector,
+    /// Whether any proxy subscribes to this node's lock events, according to the latest
+    /// `PUBSUB NUMSUB` reply.
+    has_watchers: AtomicBool,
+    /// Whether any proxy subscribes to this node's lock release notifications, according to the
+    /// latest `PUBSUB NUMSUB` reply.
+    has_waiters: AtomicBool,
+    /// Whether the most recent batch of acquires found any lock already held.
+    refused: AtomicBool,
+    /// Whether the server is known to have cached the Lua script that releases locks.
+    ///
+    /// Until then its source is sent, so that `NOSCRIPT` cannot leave keys locked for later
+    /// operations in the pipeline.
+    release_script_cached: AtomicBool,
+    counting: Mutex<NativeCounting>,
+    /// The number of round trips started so far.
+    round_trips: AtomicU64,
+    /// The newest reading of the node's state that a call has returned.
+    newest_snapshot: Mutex<Option<NodeSnapshot>>,
+}
+
+impl PipelinePlanner {
+    /// Creates the planner for a new connection.
+    pub fn new(scripts: Arc<Scripts>, is_lock_node: bool) -> Self {
+        let [has_watchers, has_waiters, refused, release_script_cached] = std::array::from_fn(|_| AtomicBool::new(false));
+        Self {
+            scripts,
+            is_lock_node,
+            monitor: DataLossDetector::default(),
+            has_watchers,
+            has_waiters,
+            refused,
+            release_script_cached,
+            counting: Mutex::default(),
+            round_trips: AtomicU64::new(0),
+            newest_snapshot: Mutex::new(None),
+        }
+    }
+
+    /// Remembers `run_id` as the identity of this connection's server, unless one is already known.
+    /// Returns the remembered value.
+    pub fn bind_run_id(&self, run_id: Arc<str>) -> Arc<str> {
+        self.monitor.run_id.get_or_init(|| run_id).clone()
+    }
+
+    /// Remembers the server's `run_id` and replication ID. Later calls fail with
+    /// [`ConnectionError::Closed`] if they detect a failover.
+    pub fn on_probe(&self, probe: &ServerInfo) {
+        self.monitor.on_probe(probe);
+    }
+
+    /// Checks whether the Redis server has evicted keys, and if so, excludes it from voting.
+    ///
+    /// It does so by invalidating the node's stored membership record.
+    pub(super) async fn check_evictions(&self, wire: &impl CommandTransport) -> Result<(), ConnectionError> {
+        let mut answers = wire.exchange(1, |out| self.monitor.write_eviction_check(out)).await?;
+        self.monitor.on_eviction_check(answers.pop().unwrap_or(Ok(RespValue::Nil)))
+    }
+
+    /// Runs a batch of operations. An error means that the outcome of every operation is unknown.
+    pub async fn call(
+        &self,
+        wire: &impl CommandTransport,
+        batch: &[&Op],
+        limit: BatchRoundTripLimit,
+    ) -> Result<BatchReplies, ConnectionError> {
+        let invalidations = self.monitor.invalidations();
+        let mut call = BatchProgress::new(self, batch, self.first_round_trip(batch, limit));
+        while let commands @ 1.. = call.start_round_trip() {
+            let sections = self.monitor.sections();
+            let write = |out: &mut Vec<u8>| {
+                call.write(out);
+                sections.iter().for_each(|section| resp::write_command(out, &["INFO", section]));
+            };
+            let mut answers = wire.exchange(commands + sections.len(), write).await?;
+            for _ in sections {
+                self.monitor.on_section(answers.pop().unwrap_or(Ok(RespValue::Nil)))?;
+            }
+            call.process_replies(answers)?;
+        }
+        if self.monitor.needs_eviction_check() {
+            self.check_evictions(wire).await?;
+        }
+        let mut replies = call.finish()?;
+        // The check that found the evictions can be that of an overlapping call.
+        if self.monitor.invalidations() != invalidations
+            && let Some(record) = MembershipRecord::parse(&replies.record)
+        {
+            replies.record = MembershipRecord { run_id: EVICTED.into(), ..record }.to_string().into();
+        }
+        for reply in &replies.replies {
+            // The server has been demoted. Its hostname may already resolve to the new primary.
+            if let Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(error), .. }) = reply
+                && error.contains("READONLY You can't write")
+            {
+                return Err(ConnectionError::Closed(error.clone()));
+            }
+        }
+        Ok(replies)
+    }
+
+    /// Checks that a finished call does not report an outdated state of the node.
+    ///
+    /// A call with several round trips can finish after a later call that has read a newer state.
+    fn check_order(&self, snapshot: &NodeSnapshot) -> Result<(), ConnectionError> {
+        let mut newest = self.newest_snapshot.lock();
+        match newest.as_ref().filter(|newest| newest.round_trip > snapshot.round_trip) {
+            Some(newest) if newest.record != snapshot.record || newest.block != snapshot.block => {
+                return Err(ConnectionError::Server(MEMBERSHIP_CHANGED.into()));
+            }
+            Some(_) => {}
+            None => *newest = Some(snapshot.clone()),
+        }
+        Ok(())
+    }
+
+    fn first_round_trip(&self, batch: &[&Op], limit: BatchRoundTripLimit) -> RoundTripCommands {
+        let releases = batch.iter().take_while(|op| matches!(op, Op::Release { .. })).count();
+        let told = batch[..releases].iter().find_map(|op| lua_scripts::sender(op));
+        // The release script takes a single sender ID.
+        let releases = batch[..releases]
+            .iter()
+            .take_while(|op| lua_scripts::sender(op).is_none_or(|identity| Some(identity) == told))
+            .count();
+        let has_watchers = self.has_watchers.load(Ordering::Relaxed);
+        let may_use_set = limit == BatchRoundTripLimit::RoundTrips && !has_watchers && !self.refused.load(Ordering::Relaxed);
+        // A batch that changes the record must be evaluated against the previous record, which only
+        // the script returns.
+        let changes_record = batch.iter().any(|op| matches!(op, Op::Record { .. }));
+        let (sets, is_transaction) =
+            if may_use_set && !changes_record { self.native_acquires(&batch[releases..]) } else { (0, false) };
+        let sets = releases..releases + sets;
+        // The release script expects the releases without a wake-up first.
+        let (silent, told) = (0..releases).partition::<Vec<_>, _>(|at| lua_scripts::sender(batch[*at]).is_none());
+        let by = if self.release_script_cached.load(Ordering::Relaxed) { ScriptEvalMode::Hash } else { ScriptEvalMode::Text };
+        let free = if releases > 0 { vec![([silent, told].concat(), by)] } else { Vec::new() };
+        let (told, rest): (Vec<usize>, Vec<usize>) =
+            (sets.end..batch.len()).partition(|index| matches!(batch[*index], Op::Replication { .. }));
+        let rest: Vec<LuaOperationIndex> = rest.into_iter().map(LuaOperationIndex::Run).collect();
+        let look = !batch.is_empty() && !changes_record && (has_watchers || !sets.is_empty() || rest.is_empty());
+        RoundTripCommands {
+            free,
+            script: (!rest.is_empty() || !look).then_some((rest, ScriptEvalMode::Hash)),
+            sets,
+            is_transaction,
+            reads_state: look,
+            info_ops: told,
+        }
+    }
+
+    /// Returns how many operations at the start of `ops` are sent as native `SET`s, and whether they
+    /// need a transaction. An empty transaction tests whether the Redis user may run one.
+    fn native_acquires(&self, ops: &[&Op]) -> (usize, bool) {
+        let counting = self.counting.lock();
+        if counting.support == TransactionSupport::Unknown && ops.iter().any(|op| bucket_of(op).is_some()) {
+            return (0, true);
+        }
+        let others = ops.iter().filter(|op| !is_plain_set(op));
+        let rest: FxHashSet<&str> = others.flat_map(|op| op.keys()).map(|key| &**key).collect();
+        // A refused SET is retried after the rest of the batch, so none of the rest may use its
+        // key.
+        let is_native = |op: &&&Op| {
+            is_plain_set(op) && bucket_of(op).is_none_or(|bucket| counting.can_count(bucket)) && !rest.contains(&**op.key())
+        };
+        let count = ops.iter().take_while(is_native).count();
+        (count, ops[..count].iter().any(|op| bucket_of(op).is_some()))
+    }
+}
+
+/// Returns whether `op` is an acquire that can be sent as a native `SET`.
+pub(super) fn is_plain_set(op: &Op) -> bool {
+    matches!(op, Op::Acquire { .. })
+}
+
+/// The way to invoke a script: by hash (`EVALSHA`) or by source (`EVAL`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ScriptEvalMode {
+    Hash,
+    Text,
+}
+
+/// An operation for the Lua batch script, identified by its index in the batch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LuaOperationIndex {
+    /// Runs the operation at this batch index.
+    Run(usize),
+    /// Publishes a "lock granted" event for the acquire at this batch index, which has already run
+    /// as a plain `SET`.
+    PublishGrant(usize),
+    /// Runs the entry at this index of `BatchProgress::raises`.
+    Raise(usize),
+}
+
+/// The Redis commands to send in one round trip, each with the position of its lock operation in
+/// the batch.
+#[derive(Debug, Default)]
+struct RoundTripCommands {
+    free: Vec<(Vec<usize>, ScriptEvalMode)>,
+    sets: Range<usize>,
+    /// Whether the `SET`s are sent in a transaction that increments their quorum counter buckets.
+    is_transaction: bool,
+    script: Option<(Vec<LuaOperationIndex>, ScriptEvalMode)>,
+    /// Whether this round trip also reads the node's cluster membership data, clock and pub/sub
+    /// subscriber counts.
+    reads_state: bool,
+    /// The operations that request the replication state with `INFO`.
+    info_ops: Vec<usize>,
+}
+
+/// The number of Redis commands needed to read a node's state: `MGET` (or `GET`), `TIME` and
+/// `PUBSUB NUMSUB`.
+const LOOK: usize = 3;
+
+impl RoundTripCommands {
+    fn commands(&self, batch: &[&Op]) -> usize {
+        let sets =
+            if self.is_transaction { counted_acquire::command_count(&batch[self.sets.clone()]) } else { self.sets.len() };
+        let look = if self.reads_state { LOOK } else { 0 };
+        self.free.len() + sets + usize::from(self.script.is_some()) + look + self.info_ops.len()
+    }
+}
+
+/// One reading of a node's cluster membership data, highest reserved fencing token and clock.
+#[derive(Clone, Debug)]
+struct NodeSnapshot {
+    /// The sequence number of the round trip that took the reading, counted per connection.
+    round_trip: u64,
+    record: Arc<str>,
+    block: Arc<str>,
+    time: NodeTimestamp,
+}

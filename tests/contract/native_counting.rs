@@ -1,0 +1,90 @@
+//! Tests of acquires that increment the quorum counter in a transaction instead of the script.
+
+use redlockd_cluster::node::lua_scripts::COUNTERS_KEY;
+
+use super::*;
+
+const BASE: u64 = 1_700_000_000_000_000;
+
+fn counted(key: &str, number: u128) -> Op {
+    Op::Acquire { key: key.into(), value: value(number), ttl: LONG, bucket: Some(7) }
+}
+
+async fn raise_base(node: &NodeUnderTest, base: u64) {
+    let lift = Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "".into(), base, numbers: "".into() };
+    assert_eq!(node.one(lift).await, Reply::Yes);
+}
+
+/// Uses the bucket once, after which its acquires are sent in a transaction.
+async fn initialize(node: &NodeUnderTest) {
+    raise_base(node, BASE).await;
+    assert_eq!(node.one(counted("first", 1)).await, Reply::Counted { number: BASE + 1 });
+}
+
+#[tokio::test]
+async fn a_transaction_grants_counts_and_refuses_like_the_script() {
+    on_every_node(async |node| {
+        initialize(node).await;
+        let batch = [counted("a", 2), acquire("plain", &value(3), LONG), counted("b", 4), counted("a", 5)];
+        let replies = node.call(&batch).await.replies;
+        assert_eq!(replies[..3], [Reply::Counted { number: BASE + 2 }, Reply::Yes, Reply::Counted { number: BASE + 3 }]);
+        assert_other_value(&replies[3], Some(value(2).as_str().as_bytes()), Some(LONG_MS));
+        assert_held(&node.one(check("b", &value(4))).await, Some(LONG_MS));
+        // Only a transaction increments the bucket for a refused acquire.
+        assert_eq!(node.one(counted("c", 6)).await, Reply::Counted { number: BASE + 5 });
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_retry_replaces_its_earlier_attempt_after_the_transaction_has_refused_it() {
+    on_every_node(async |node| {
+        initialize(node).await;
+        let attempt = |number| Op::Acquire { key: "a".into(), value: request_value(9, number, 1), ttl: LONG, bucket: Some(7) };
+        assert_eq!(node.one(attempt(1)).await, Reply::Counted { number: BASE + 2 });
+        assert_eq!(node.one(attempt(2)).await, Reply::Counted { number: BASE + 4 });
+        assert_held(&node.one(check("a", &request_value(9, 2, 1))).await, Some(LONG_MS));
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_bucket_below_a_raised_base_is_raised_before_the_vote_is_returned() {
+    on_every_node(async |node| {
+        initialize(node).await;
+        raise_base(node, BASE + 100).await;
+        let replies = node.call(&[counted("a", 2)]).await;
+        assert_eq!((replies.replies, replies.earlier.len()), (vec![Reply::Counted { number: BASE + 101 }], 1));
+        assert_eq!(node.one(release("a", &value(2))).await, Reply::Yes);
+        assert_eq!(node.one(counted("a", 3)).await, Reply::Counted { number: BASE + 102 });
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_has_lost_its_counters_does_not_vote() {
+    on_every_node(async |node| {
+        initialize(node).await;
+        node.control.delete(COUNTERS_KEY);
+        assert_error(&node.one(counted("a", 2)).await, "NOCOUNTERS");
+        assert_error(&node.one(counted("b", 3)).await, "NOCOUNTERS");
+        node.control.put(COUNTERS_KEY, b"text", None);
+        assert_error(&node.one(counted("c", 4)).await, "WRONGTYPE");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_aborted_transaction_reports_the_cause_and_is_used_again_later() {
+    on_every_node(async |node| {
+        initialize(node).await;
+        node.control.set_full(true);
+        for _ in 0..2 {
+            assert_error(&node.one(counted("a", 2)).await, "OOM");
+        }
+        node.control.set_full(false);
+        assert_eq!(node.one(counted("a", 2)).await, Reply::Counted { number: BASE + 2 });
+        assert_eq!(node.call(&[counted("a", 3)]).await.earlier.len(), 1, "only a refused SET needs a second round trip");
+    })
+    .await;
+}
