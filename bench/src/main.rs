@@ -29,6 +29,7 @@ mod completion;
 mod contended;
 mod contenders;
 mod fault;
+mod holder;
 mod html;
 mod latency;
 mod load;
@@ -86,6 +87,9 @@ enum Command {
     Suite(SuiteArgs),
     Contended(ContendedArgs),
     Report(ReportArgs),
+    /// Hold locks with the Rust client, as instructed on standard input
+    #[command(hide = true)]
+    Holder,
 }
 
 fn main() -> ExitCode {
@@ -101,7 +105,7 @@ fn main() -> ExitCode {
     let validation = match &cli.command {
         Command::Load(args) => args.check(),
         Command::Suite(args) => args.check(),
-        Command::Contended(_) | Command::Report(_) => Ok(()),
+        Command::Contended(_) | Command::Report(_) | Command::Holder => Ok(()),
     };
     if let Err(error) = validation {
         return exit_with_error(&error, EXIT_USAGE);
@@ -116,6 +120,10 @@ fn main() -> ExitCode {
                 completion::run_until_stopped(contended::run(&args, servers), None).await
             })
         }
+        Command::Holder => match runtime(1).map_err(Error::from).and_then(|runtime| runtime.block_on(holder::run())) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => exit_with_error(&error, EXIT_FAILED),
+        },
         Command::Report(args) => args.run().map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS),
     }
 }

@@ -7,7 +7,7 @@
 //! - [`external`] validates external servers that the user specifies.
 //! - `redlockd::dev::process` ties child processes and directories to the lifetime of this process.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -18,12 +18,14 @@ use redlockd::dev::{self, Cluster, Server};
 use crate::Error;
 use crate::process_stats::{ServerKind, ServerProcess};
 
+mod delay_relay;
 pub mod etcd;
 pub mod external;
 mod ports;
 pub mod proxy;
 pub mod redis_admin;
 
+use delay_relay::DelayRelay;
 use external::ExternalServerArgs;
 use proxy::{ProxyLauncher, ProxyProcess};
 use redis_admin::{RedisAdminClient, RedisCounters};
@@ -58,6 +60,11 @@ pub struct ServersArgs {
 }
 
 impl ServersArgs {
+    /// Returns the Redis server executable that was specified, or else the usual name.
+    pub fn redis_program(&self) -> &Path {
+        self.redis_server.as_deref().unwrap_or(Path::new("redis-server"))
+    }
+
     /// Returns the path of the redlockd executable to measure.
     pub fn program(&self) -> Result<PathBuf, Error> {
         match &self.redlockd {
@@ -85,6 +92,8 @@ pub struct BenchServers {
     /// The temporary proxies. Declared first so that they stop before Redis and log no connection
     /// errors.
     proxies: Vec<ProxyProcess>,
+    /// The relays that delay the traffic to the Redis servers. Usually empty.
+    _relays: Vec<DelayRelay>,
     /// The temporary Redis servers, or `None` if external servers are used.
     cluster: Option<Cluster>,
     /// The URLs of the external proxies.
@@ -97,15 +106,39 @@ impl BenchServers {
     /// Starts temporary Redis servers and proxies. Must be called from the main thread; see
     /// [`dev::start`].
     pub fn start(args: &ServersArgs, size: ClusterSize) -> Result<Self, Error> {
+        Self::start_at(args, size, None)
+    }
+
+    /// Like [`Self::start`] with the default size, but adds `round_trip` to every Redis request.
+    pub fn start_distant(args: &ServersArgs, round_trip: Duration) -> Result<Self, Error> {
+        Self::start_at(args, ClusterSize::default(), Some(round_trip))
+    }
+
+    fn start_at(args: &ServersArgs, size: ClusterSize, round_trip: Option<Duration>) -> Result<Self, Error> {
         let cluster = dev::start(size.nodes, !args.quorum_counter, args.redis_server.as_deref())?;
+        let mut relays = Vec::new();
+        let mut url = |server: &Server| -> Result<String, Error> {
+            let Some(round_trip) = round_trip else { return Ok(server.url()) };
+            let relay = DelayRelay::start(server.url().trim_start_matches("redis://").parse()?, round_trip)?;
+            let url = format!("redis://{}", relay.address());
+            relays.push(relay);
+            Ok(url)
+        };
         let launcher = ProxyLauncher {
             program: args.program()?,
-            nodes: cluster.nodes.iter().map(Server::url).collect(),
-            fencing_url: cluster.fence.as_ref().map(Server::url),
+            nodes: cluster.nodes.iter().map(&mut url).collect::<Result<_, _>>()?,
+            fencing_url: cluster.fence.as_ref().map(url).transpose()?,
             serve: args.serve.clone(),
         };
         let proxies = (0..size.proxies).map(|_| launcher.start()).collect::<Result<_, _>>()?;
-        Ok(Self { proxies, cluster: Some(cluster), external_proxies: vec![], launcher, key_prefix: "lock:".to_owned() })
+        Ok(Self {
+            proxies,
+            _relays: relays,
+            cluster: Some(cluster),
+            external_proxies: vec![],
+            launcher,
+            key_prefix: "lock:".to_owned(),
+        })
     }
 
     /// Validates and uses external servers. Starts a temporary proxy if only Redis nodes were
@@ -121,6 +154,7 @@ impl BenchServers {
         let proxies = if external.server.is_empty() { vec![launcher.start()?] } else { vec![] };
         Ok(Self {
             proxies,
+            _relays: vec![],
             cluster: None,
             external_proxies: external.server.clone(),
             launcher,

@@ -40,6 +40,9 @@ pub enum GoalId {
     AfterUnary,
     OverStream,
     AfterStream,
+    RoundTripsDesignated,
+    RoundTripsQuorum,
+    QuorumCounterInstructions,
 }
 
 use GoalDirection::{Higher, Lower};
@@ -48,7 +51,7 @@ use GoalId::*;
 /// A goal's ID, description, unit, preferred direction, required value and stricter goal value.
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
-const GOALS: [GoalDefinition; 34] = [
+const GOALS: [GoalDefinition; 37] = [
     (StreamBare64, "throughput ratio, stream vs. bare Redis commands, 64 clients", "", Higher, Some(0.6), Some(0.75)),
     (StreamBare256, "throughput ratio, stream vs. bare Redis commands, 256 clients", "", Higher, Some(0.6), Some(0.75)),
     (StreamTonic64, "throughput ratio, stream vs. unary calls from tonic, 64 clients", "", Higher, Some(2.0), None),
@@ -145,6 +148,30 @@ const GOALS: [GoalDefinition; 34] = [
         Higher,
         Some(0.9),
         Some(1.0),
+    ),
+    (
+        RoundTripsDesignated,
+        "round trips per acquire, 8 clients, servers 10 ms away, designated counter",
+        "",
+        Lower,
+        Some(2.3),
+        Some(2.1),
+    ),
+    (
+        RoundTripsQuorum,
+        "round trips per acquire, 8 clients, servers 10 ms away, quorum counter",
+        "",
+        Lower,
+        Some(1.3),
+        Some(1.1),
+    ),
+    (
+        QuorumCounterInstructions,
+        "Redis instructions per cycle in batches of 32, quorum counter",
+        "",
+        Lower,
+        Some(35_000.0),
+        Some(28_000.0),
     ),
 ];
 

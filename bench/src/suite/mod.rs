@@ -1,16 +1,18 @@
 //! The `redlockd-bench suite` command, which measures redlockd against the project's performance
 //! goals.
 //!
-//! - [`standard`], [`overload`], [`threads`] and [`feature_overhead`] make up the default suite,
-//!   which takes less than ten minutes.
+//! - [`standard`], [`overload`], [`threads`], [`feature_overhead`], [`distant`] and
+//!   [`redis_instructions`] make up the default suite, which takes about ten minutes.
 //! - [`long`], [`leases`] and [`sessions`] make up the `--long` suite.
 //! - [`goals`] defines the goals.
 
+mod distant;
 mod feature_overhead;
 mod goals;
 mod leases;
 mod long;
 mod overload;
+mod redis_instructions;
 mod session_close;
 mod sessions;
 mod standard;
@@ -51,6 +53,10 @@ enum SuiteBenchmark {
     Threads,
     /// Measure the overhead of access control, lease auditing and tracing on a session
     AllOn,
+    /// Measure the round trips per acquire with Redis servers that are 10 ms away
+    Distant,
+    /// Count a Redis node's instructions per cycle with the quorum counter (needs valgrind)
+    Instructions,
     /// Compare performance with a million held locks and with ten
     Held,
     /// Measure proxy memory with 50,000 session leases, and another client's latency while 100,000
@@ -74,7 +80,7 @@ enum SuiteBenchmark {
 #[derive(Args, Debug)]
 pub struct SuiteArgs {
     /// Run the long benchmarks (held, leases, sessions, nodes, proxies, long-hung) instead of the
-    /// standard ones (compare, hung, rates, threads, all-on)
+    /// standard ones (compare, hung, rates, threads, all-on, distant, instructions)
     #[arg(long)]
     long: bool,
     /// Run only these benchmarks
@@ -140,6 +146,8 @@ impl SuiteArgs {
                 SuiteBenchmark::Rates,
                 SuiteBenchmark::Threads,
                 SuiteBenchmark::AllOn,
+                SuiteBenchmark::Distant,
+                SuiteBenchmark::Instructions,
             ],
             (true, true) => vec![
                 SuiteBenchmark::Held,
@@ -194,6 +202,12 @@ impl SuiteRunner<'_> {
         }
         if parts.contains(&SuiteBenchmark::AllOn) {
             feature_overhead::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Distant) {
+            distant::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Instructions) {
+            redis_instructions::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Held) {
             long::held(self).await?;

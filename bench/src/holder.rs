@@ -1,0 +1,66 @@
+//! The hidden `holder` command, with which `bench/clients/run` measures the Rust client.
+//!
+//! It implements the `lock` and `release` commands of the conformance driver in `clients/README.md`.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use redlockd::client::{Client, Released};
+use serde::Deserialize;
+use serde_json::json;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::sync::oneshot;
+
+use crate::Error;
+
+/// One line of standard input.
+#[derive(Deserialize)]
+#[serde(tag = "do", rename_all = "lowercase")]
+enum Command {
+    Lock { id: u64, name: String, ttl: u64 },
+    Release { id: u64 },
+}
+
+/// Runs the commands on standard input against the proxies in `REDLOCKD_SERVER`.
+pub async fn run() -> Result<(), Error> {
+    let servers = std::env::var("REDLOCKD_SERVER").map_err(|_| "set REDLOCKD_SERVER to the address of a proxy")?;
+    let client = Client::connect(servers.split(',')).await?;
+    let (mut lines, mut releases, mut holders) = (BufReader::new(tokio::io::stdin()).lines(), HashMap::new(), Vec::new());
+    while let Some(line) = lines.next_line().await? {
+        match serde_json::from_str(&line)? {
+            Command::Lock { id, name, ttl } => {
+                let (release, is_released) = oneshot::channel::<()>();
+                releases.insert(id, release);
+                let holding = hold(client.clone(), id, name, Duration::from_millis(ttl), is_released);
+                holders.push(tokio::spawn(async move {
+                    let event = match holding.await {
+                        Ok(outcome) => json!({ "id": id, "is": outcome }),
+                        Err(error) => json!({ "id": id, "is": "unavailable", "detail": error.to_string() }),
+                    };
+                    println!("{event}");
+                }));
+            }
+            Command::Release { id } => drop(releases.remove(&id)),
+        }
+    }
+    drop(releases);
+    futures::future::try_join_all(holders).await?;
+    client.shutdown().await;
+    Ok(())
+}
+
+/// Holds one lock until the sender of `release` is dropped. Returns the name of the final event.
+async fn hold(
+    client: Client,
+    id: u64,
+    name: String,
+    ttl: Duration,
+    release: oneshot::Receiver<()>,
+) -> Result<&'static str, Error> {
+    let lease = client.lock(name).ttl(ttl).acquire().await?;
+    println!("{}", json!({ "id": id, "is": "held", "token": lease.token().map(|token| token.get()), "slot": lease.slot() }));
+    tokio::select! {
+        _ = lease.lost() => Ok("lost"),
+        _ = release => Ok(if matches!(lease.release().await?, Released::Freed) { "released" } else { "not_held" }),
+    }
+}
