@@ -145,7 +145,7 @@ class Scheduler:
         interval = self._on_tick()
         if interval is None and not self._suspended:
             return False
-        self.next_tick = deadline = clock.now() + (interval or 1.0)
+        self.next_tick = deadline = clock.now() + (1.0 if interval is None else interval)
         if len(self._timers) > 2 * len(self._suspended) + 64:
             self._timers = sorted(timer for timer in self._timers if timer[1] in self._suspended)
         if self._timers:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import atexit
-import logging
 import os
 import threading
 import weakref
@@ -14,13 +13,13 @@ from typing import Any, Callable, TypeVar
 from . import clock
 from .acquisition import Acquisition
 from .background import Scheduler, Task
-from .callbacks import OnRenewalError, report_renewal_error
-from .coroutines import Cancelled, Wait, poll_until, run_blocking
+from .callbacks import OnRenewalError
+from .coroutines import Cancelled, poll_until, run_blocking
 from .errors import Error, Lost, Unavailable
-from .failover import Failover
-from .manager import RETRY_TIMEOUT, LeaseManager, call_timeout
+from .manager import RETRY_TIMEOUT, LeaseManager
 from .options import LockRequest
 from .proxy import Proxy
+from .renewals import Renewals
 from .renewer import RenewalProcess
 from .state import LeaseState
 
@@ -34,8 +33,6 @@ _TICK_INTERVAL, _IDLE_TICK_INTERVAL = 0.1, 1.0
 
 # Seconds for which closing waits for abandon requests, and for releases.
 _ABANDON_TIMEOUT, _RELEASE_TIMEOUT = 2.0, 5.0
-
-_log = logging.getLogger("redlockd")
 
 
 class Engine:
@@ -59,9 +56,9 @@ class Engine:
         #: Whether the client was garbage collected. The engine then closes after its last lease.
         self.is_client_dropped = False
         self._renewer = renewer
-        self._on_renewal_error = on_renewal_error
-        self._new_leases: dict[LeaseState, None] = {}
-        self._renewals: dict[LeaseState, Task[None]] = {}
+        self._renewals = Renewals(
+            self.manager, self.leases, on_renewal_error, lambda state: self.release_in_background(state, failed=False)
+        )
         #: The background calls that closing cancels.
         self._requests: set[Task[Any]] = set()
         self._lifecycle_lock = threading.RLock()
@@ -121,7 +118,7 @@ class Engine:
         """Renews a lease until it is lost or `forget` is called."""
         # With a renewal process, the background thread renews only if that process is late.
         self.leases[state] = fraction = 1 / 2 if self._renewer and self._renewer.start_renewing(state) else 1 / 3
-        self._new_leases[state] = None
+        self._renewals.add(state)
         if state.next_event(fraction) < self.scheduler.next_tick:
             self.scheduler.wake()
 
@@ -129,11 +126,9 @@ class Engine:
         """Stops renewing a lease. Returns false if that had already happened."""
         if self.pid != os.getpid() or self.leases.pop(state, None) is None:
             return False
-        self._new_leases.pop(state, None)
         if self._renewer:
             self._renewer.stop_renewing(state)
-        if renewal := self._renewals.get(state):
-            self.scheduler.end_sleep(renewal)
+        self._renewals.remove(state)
         return True
 
     def release(self, state: LeaseState, failed: bool) -> Coroutine[Any, Any, None] | None:
@@ -164,58 +159,18 @@ class Engine:
     # Renewing
 
     def _on_tick(self) -> float | None:
-        for state in list(self._new_leases):
-            self._new_leases.pop(state, None)
-            self._renewals[state] = self.scheduler.spawn(self._maintain(state))
+        next_due = self._renewals.tick()
         for proxy in self.manager.proxies:
             proxy.close_idle()
         if self._renewer:
             self._renewer.flush()
+            if self._renewer.has_new_losses():
+                self._renewals.signal_losses()
         if self.leases:
-            return _TICK_INTERVAL
+            return min(_TICK_INTERVAL, next_due - clock.now())
         if self.is_client_dropped:
             self.close()
         return None if self.is_closed() else _IDLE_TICK_INTERVAL
-
-    async def _maintain(self, state: LeaseState) -> None:
-        """Renews a lease until it ends, and enforces `at_most_for`."""
-        try:
-            await self._renew(state)
-            # The holder may still release a lost lease, until it expires.
-            while state in self.leases and clock.now() < state.valid_until:
-                await Wait(state.valid_until)
-            if state in self.leases:
-                self.release_in_background(state, failed=False)
-        except Exception:
-            state.mark_lost("its renewal failed unexpectedly")
-            self.forget(state)
-            _log.exception("%s: failed to renew the lease", state.name)
-        finally:
-            del self._renewals[state]
-
-    async def _renew(self, state: LeaseState) -> None:
-        proxies = self.manager.proxies
-        failover = Failover(proxies, proxies[state.proxy])
-        while (fraction := self.leases.get(state)) and state.loss is None:
-            due = state.next_event(fraction)
-            if clock.now() < due:
-                # A loss that the renewal process finds is visible only in shared memory.
-                await Wait(min(due, clock.now() + _TICK_INTERVAL) if self._renewer else due)
-                continue
-            if state.loss:
-                return
-            proxy = failover.next()
-            try:
-                await self.manager.renew_at(
-                    proxy, state, min(call_timeout(state.expiry_signal_at), state.lost_at - clock.now())
-                )
-                failover = Failover(proxies, proxy)
-            except Error as error:
-                state.last_error = str(error)
-                if state in self.leases:
-                    report_renewal_error(self._on_renewal_error, state.name, error.with_traceback(None))
-                delay = min(failover.record_failure(proxy, error), max((state.lost_at - clock.now()) / 4, 0.005))
-                await Wait(min(clock.now() + delay, state.lost_at))
 
     # Closing
 

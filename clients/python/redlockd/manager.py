@@ -13,10 +13,10 @@ from .background import Scheduler
 from .coroutines import Wait
 from .errors import Error, Lost, Unavailable, sanitize
 from .failover import Failover
-from .messages import CHECK, FIELD_ERRORS, GET, RELEASE, RENEW, Message, format_duration, parse_expiry
+from .messages import CHECK, FIELD_ERRORS, GET, RELEASE, RENEW, Message, Renewal, format_duration, parse_renewal
 from .options import LockRequest
 from .proxy import CALL_TIMEOUT, Proxy
-from .state import NOT_HELD, REVOKED, LeaseState
+from .state import LeaseState
 
 T = TypeVar("T")
 
@@ -25,9 +25,9 @@ T = TypeVar("T")
 RETRY_TIMEOUT = 10.0
 
 
-def call_timeout(deadline: float) -> float:
+def call_timeout(deadline: float, now: float) -> float:
     """Returns a timeout with which a hung proxy leaves time to try the others before `deadline`."""
-    return min(CALL_TIMEOUT, max((deadline - clock.now()) / 3, 0.05))
+    return min(CALL_TIMEOUT, max((deadline - now) / 3, 0.05))
 
 
 class LeaseManager:
@@ -69,16 +69,13 @@ class LeaseManager:
 
     async def _send_renewal(
         self, proxy: Proxy, lock_id: str, ttl: float, timeout: float, downgrade: bool = False
-    ) -> tuple[float, float, float]:
-        """Returns the send time, the expiry, and the reason for a loss, which is 0 on success."""
+    ) -> Renewal:
         message: Message = {"lockId": lock_id, "ttl": format_duration(ttl)}
         if downgrade:
             message["downgrade"] = True
         sent, response = await proxy.call(RENEW, message, timeout)
         try:
-            if "renewed" in response:
-                return sent, parse_expiry(response["renewed"], sent), 0.0
-            return sent, parse_expiry(response["lost"], sent), REVOKED if response["lost"].get("revoked") else NOT_HELD
+            return parse_renewal(response, sent)
         except FIELD_ERRORS:
             raise proxy.invalid_response() from None
 
@@ -87,7 +84,7 @@ class LeaseManager:
         deadline = min(clock.now() + self.retry_timeout, state.lost_at)
         try:
             await self._retry(
-                lambda proxy: self.renew_at(proxy, state, call_timeout(deadline), downgrade=True),
+                lambda proxy: self.renew_at(proxy, state, call_timeout(deadline, clock.now()), downgrade=True),
                 deadline,
                 self.proxies[state.proxy],
             )
@@ -126,10 +123,10 @@ class LeaseManager:
         async def attempt(proxy: Proxy) -> bool:
             nonlocal attempts
             attempts += 1
-            message = {"lockId": lock_id}
-            if (keep_for := hold_until - clock.now()) > 0:
+            message, now = {"lockId": lock_id}, clock.now()
+            if (keep_for := hold_until - now) > 0:
                 message["keepFor"] = format_duration(keep_for)
-            _, response = await proxy.call(RELEASE, message, call_timeout(expiry))
+            _, response = await proxy.call(RELEASE, message, call_timeout(expiry, now))
             # An earlier attempt may have succeeded even though its response was lost.
             return attempts > 1 or response.get("outcome") == "RELEASE_OUTCOME_RELEASED"
 

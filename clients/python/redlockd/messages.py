@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, NamedTuple
 
 from .errors import Error, Invalid, NotAllowed, Unavailable, sanitize
 from .response import MalformedResponse, Response
@@ -14,12 +14,43 @@ SERVICE = "redlock.v1.LockService"
 ACQUIRE, RENEW, RELEASE, CHECK, GET = (
     f"{SERVICE}/{method}" for method in ("Acquire", "Renew", "Release", "Check", "Get")
 )
+RENEW_BATCH = "redlock.v1.BatchService/RenewBatch"
+
+#: The reasons for a loss that a proxy reports. They are floats so that they fit in shared memory.
+NOT_HELD, REVOKED = 1.0, 2.0
 
 #: The exceptions that reading a response with missing or mistyped fields can raise.
 FIELD_ERRORS = (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError)
 
 # Upper bound in seconds for a duration in a response. No valid lease, hold or wait is this long.
 _MAX_DURATION = 1e9
+
+# The Connect names of the gRPC status codes that select an exception or a proxy.
+_CODE_NAMES = {
+    3: "invalid_argument",
+    7: "permission_denied",
+    11: "out_of_range",
+    14: "unavailable",
+    16: "unauthenticated",
+}
+
+_ENCODER = json.JSONEncoder(separators=(",", ":"))
+
+
+class Renewal(NamedTuple):
+    """A proxy's `renewed` or `lost` result."""
+
+    #: The time just before the request was sent.
+    sent: float
+    #: The time at which the lease expires.
+    end: float
+    #: `NOT_HELD` or `REVOKED`, or 0 if the lease was renewed.
+    loss_reason: float
+
+
+def encode(message: Message) -> bytes:
+    """Returns the body of a request, which is ASCII without optional spaces."""
+    return _ENCODER.encode(message).encode()
 
 
 def decode(response: Response) -> Message:
@@ -38,7 +69,8 @@ def decode(response: Response) -> Message:
 def parse_error(message: Message, request: Message, token: str | None) -> Error:
     """Converts a Connect error to an exception that contains none of the request's secrets."""
     code, text = message["code"], str(message.get("message", ""))
-    for secret in filter(None, (token, request.get("lockId"), request.get("requestId"))):
+    lock_ids = [each.get("lockId") for each in request.get("renewals", [request])]
+    for secret in filter(None, (token, *lock_ids, request.get("requestId"))):
         text = text.replace(secret, "***")
     text = sanitize(text) or sanitize(code)
     if code in ("invalid_argument", "out_of_range") or (code == "failed_precondition" and "downgrade" in request):
@@ -48,6 +80,16 @@ def parse_error(message: Message, request: Message, token: str | None) -> Error:
     if code in ("unauthenticated", "permission_denied"):
         return NotAllowed(text)
     return Unavailable(text, _retry_after(message))
+
+
+def parse_batch_failure(failed: Message, renewal: Message, token: str | None) -> Error:
+    """Converts a `failed` entry of a batch to the exception that a single call would raise."""
+    code = int(failed.get("code", 0))
+    message = {"code": _CODE_NAMES.get(code, f"gRPC status {code}"), "message": failed.get("message", "")}
+    error = parse_error(message, renewal, token)
+    if isinstance(error, Unavailable) and "retryAfter" in failed:
+        return Unavailable(error.detail, parse_duration(failed["retryAfter"]))
+    return error
 
 
 def _details(message: Message) -> list[Any]:
@@ -71,6 +113,14 @@ def _retry_after(message: Message) -> float | None:
         except FIELD_ERRORS:
             continue
     return None
+
+
+def parse_renewal(result: Message, sent: float) -> Renewal:
+    """Reads a Renew response or one result of a batch. Raises one of `FIELD_ERRORS` if invalid."""
+    if "renewed" in result:
+        return Renewal(sent, parse_expiry(result["renewed"], sent), 0.0)
+    lost = result["lost"]
+    return Renewal(sent, parse_expiry(lost, sent), REVOKED if lost.get("revoked") else NOT_HELD)
 
 
 def parse_expiry(result: Message, sent: float) -> float:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections import deque
 from typing import Callable
 
@@ -13,7 +12,7 @@ from .config import Address, Credentials
 from .connection import Connection
 from .dialer import Dialer
 from .errors import Error, Unavailable, sanitize
-from .messages import RELEASE, RENEW, SERVICE, Message, decode, parse_error
+from .messages import RELEASE, RENEW, RENEW_BATCH, SERVICE, Message, decode, encode, parse_batch_failure, parse_error
 from .response import MalformedResponse, Response
 
 #: Timeout in seconds for a call that does not wait for a lock. Also the interval between health
@@ -38,11 +37,23 @@ _AVOID_DURATION = 5.0
 # Seconds between a waiting call's checks for the result of a health check.
 _HEALTH_POLL_INTERVAL = 0.25
 
+# Seconds for which a proxy gets no batch after it has rejected one.
+_BATCH_RETRY_INTERVAL = 60.0
+
+# HTTP statuses of a rejected batch, from an older proxy or a gateway that allows only LockService.
+_BATCH_REJECTIONS = (400, 403, 404, 405, 413, 501)
+
+_GRPC_UNAVAILABLE = 14
+
 _HEALTH = "grpc.health.v1.Health/Check"
 _CONNECTION_ERRORS = (OSError, UnicodeError, MalformedResponse)
 
 #: A handler for a sent request without a known result. The connection is `None` if it broke.
 OnUnknownResult = Callable[["Proxy", "Connection | None"], None]
+
+
+class BatchRejected(Exception):
+    """The proxy, or a gateway in front of it, does not accept RenewBatch."""
 
 
 class Proxy:
@@ -64,6 +75,7 @@ class Proxy:
         self._idle: deque[Connection] = deque()
         self._is_closed = self._is_checking_health = False
         self._last_response = self._last_success = self._last_failure = self._last_not_serving = float("-inf")
+        self._last_batch_rejection = float("-inf")
 
     def __str__(self) -> str:
         return sanitize(self._address.url)
@@ -72,6 +84,19 @@ class Proxy:
     def is_avoided(self) -> bool:
         """Whether the proxy recently failed to respond, or responded that it is unavailable."""
         return clock.now() - self._last_failure < _AVOID_DURATION
+
+    @property
+    def accepts_batches(self) -> bool:
+        """Whether the proxy has not recently rejected a RenewBatch call."""
+        return clock.now() - self._last_batch_rejection >= _BATCH_RETRY_INTERVAL
+
+    def parse_batch_failures(self, results: list[Message], renewals: list[Message]) -> dict[int, Error]:
+        """Returns the errors in a batch by index. Avoids the proxy if all are `unavailable`."""
+        failures = {index: result["failed"] for index, result in enumerate(results) if "failed" in result}
+        if len(failures) == len(results) and all(each.get("code") == _GRPC_UNAVAILABLE for each in failures.values()):
+            self._last_failure = clock.now()
+        token = self._credentials.token() if failures else None
+        return {index: parse_batch_failure(failed, renewals[index], token) for index, failed in failures.items()}
 
     def invalid_response(self) -> Unavailable:
         """Returns the error for a response whose fields cannot be read."""
@@ -95,16 +120,19 @@ class Proxy:
         token = self._credentials.token()
         permits = None
         if self._scheduler.is_current_thread and "wait" not in message and method != _HEALTH:
-            permits = self._lease_permits if method in (RENEW, RELEASE) else self._request_permits
+            permits = self._lease_permits if method in (RENEW, RENEW_BATCH, RELEASE) else self._request_permits
             if not await permits.acquire(deadline):
                 raise Unavailable(f"{self}: the request timed out behind other requests of this client")
         connection = None
         try:
             connection = self._take_idle() or await self._connect(min(deadline, clock.now() + CALL_TIMEOUT))
             sent = clock.now()
-            await connection.send(method, json.dumps(message).encode(), token, min(deadline, sent + CALL_TIMEOUT))
+            await connection.send(method, encode(message), token, min(deadline, sent + CALL_TIMEOUT))
             response = await connection.receive(min(deadline, sent + CALL_TIMEOUT))
             response = response or await self._keep_waiting(connection, deadline, has_alternative)
+            if method == RENEW_BATCH and _is_batch_rejection(response):
+                self._last_response = self._last_batch_rejection = clock.now()
+                raise BatchRejected
             result = decode(response)
         except BaseException as error:
             is_broken = isinstance(error, _CONNECTION_ERRORS)
@@ -218,3 +246,9 @@ class Proxy:
         """Closes a forked child's copies of the sockets, so that they end with the parent."""
         for connection in list(self._connections):
             connection.close()
+
+
+def _is_batch_rejection(response: Response) -> bool:
+    if response.status == 200:
+        return False
+    return response.status in _BATCH_REJECTIONS or decode(response)["code"] == "unimplemented"

@@ -22,7 +22,11 @@ from .state import ROW_WIDTH, LeaseState
 
 # Maximum number of leases in shared memory. The background thread renews any further leases.
 _MAX_ROWS = 16_384
-SHARED_MEMORY_SIZE = 8 * ROW_WIDTH * _MAX_ROWS
+
+#: Index of the cell, after the last row, in which the child counts the leases that it has lost. The
+#: parent polls this one cell instead of every row.
+LOSS_COUNT_CELL = ROW_WIDTH * _MAX_ROWS
+SHARED_MEMORY_SIZE = 8 * (LOSS_COUNT_CELL + 1)
 
 #: Marker that the child writes to a row's first column when it is done with the row. A row is not
 #: reused before that, so that a late write cannot affect the next lease.
@@ -58,6 +62,7 @@ class RenewalProcess:
         self._unsent = bytearray()
         self._free = deque(range(_MAX_ROWS))
         self._rows: dict[LeaseState, int] = {}
+        self._loss_count = 0.0
 
     def start(self) -> None:
         """Starts the process and sends it the settings, unless that has already happened."""
@@ -102,6 +107,13 @@ class RenewalProcess:
                 state.move_to([0.0] * ROW_WIDTH)
                 self._free.append(row)
                 self._send({"row": row})
+
+    def has_new_losses(self) -> bool:
+        """Returns whether the process has lost a lease since the last call."""
+        if self._process is None:
+            return False
+        previous, self._loss_count = self._loss_count, self._table[LOSS_COUNT_CELL]
+        return self._loss_count != previous
 
     def _send(self, message: dict[str, Any]) -> None:
         if self._pipe is not None:

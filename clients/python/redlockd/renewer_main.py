@@ -15,7 +15,7 @@ from .engine import Engine
 from .messages import Message
 from .options import LockRequest
 from .proxy import Proxy
-from .renewer import ROW_FREE, SHARED_MEMORY_SIZE
+from .renewer import LOSS_COUNT_CELL, ROW_FREE, SHARED_MEMORY_SIZE
 from .state import ROW_WIDTH, LeaseState
 
 # Seconds between checks that the parent is still running.
@@ -35,6 +35,9 @@ def serve(memory: int) -> None:
     engine.scheduler.spawn(_exit_with(settings["parent"]))
     held: dict[int, LeaseState] = {}
 
+    def count_loss(_: object) -> None:
+        table[LOSS_COUNT_CELL] += 1
+
     async def apply(message: Message) -> None:
         """Runs on the background thread, so that no renewal writes to a row after it is freed."""
         row = message["row"]
@@ -43,6 +46,7 @@ def serve(memory: int) -> None:
             state = held[row] = LeaseState(LockRequest(**message["request"]), columns, granted=clock.now())
             state.lock_id = message["lock_id"]
             state.min_hold_until, state.max_hold_until = message["holds"]
+            state.add_listener(None, count_loss)
             engine.keep(state)
         else:
             state = held.pop(row)

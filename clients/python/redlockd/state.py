@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Callable, Union
 
 from . import clock
 from .errors import Lost
+from .messages import NOT_HELD, REVOKED
 from .options import LockRequest
 
 if TYPE_CHECKING:
@@ -21,7 +22,6 @@ if TYPE_CHECKING:
 ROW_WIDTH = 4
 _END, _RENEWED, _PROXY, _LOST = range(ROW_WIDTH)
 
-NOT_HELD, REVOKED = 1.0, 2.0
 _REASONS = {NOT_HELD: "the nodes no longer store it", REVOKED: "an operator revoked it"}
 
 
@@ -121,9 +121,16 @@ class LeaseState:
             else:
                 self.mark_lost(f"no proxy renewed it in time{self.last_error and ': '}{self.last_error}")
 
-    def extend(self, proxy: int, sent: float, end: float) -> None:
-        """Records a successful renewal. Never shortens the lease or revives a lost one."""
-        if self.loss is None:
+    def has_ended(self, now: float) -> bool:
+        """Returns whether the lease is lost at the time `now`. Does not signal the loss."""
+        return bool(self._losses or self._row[_LOST]) or now >= self.lost_at
+
+    def extend(self, proxy: int, sent: float, end: float, now: float = math.inf) -> None:
+        """Records a successful renewal. Never shortens the lease or revives a lost one.
+
+        `now` is a time after the response arrived. Passing it saves a clock read for each lease.
+        """
+        if not self.has_ended(now) or self.loss is None:
             self._row[_END], self._row[_RENEWED], self._row[_PROXY] = max(self.end, end), sent, proxy
             self.last_error = ""
 

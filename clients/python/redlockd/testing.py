@@ -29,9 +29,8 @@ from .config import Address, Credentials
 from .coroutines import Wait
 from .engine import Engine
 from .errors import Invalid, Unavailable
-from .messages import ACQUIRE, CHECK, RELEASE, RENEW, Message, format_duration, parse_duration
+from .messages import ACQUIRE, CHECK, NOT_HELD, RELEASE, RENEW, RENEW_BATCH, Message, format_duration, parse_duration
 from .proxy import Proxy
-from .state import NOT_HELD
 
 __all__ = ["FakeService"]
 
@@ -150,11 +149,14 @@ class FakeService:
         if not self.is_available:
             raise Unavailable("the fake service is unavailable")
         with self._mutex:
-            entry = self._live_entries().get(request.get("lockId", ""))
+            entries = self._live_entries()
+            entry = entries.get(request.get("lockId", ""))
             if method == ACQUIRE:
                 return self._acquire(request)
             if method == RENEW:
-                return _renew(entry, request) if entry else {"lost": {}}
+                return _renew(entry, request)
+            if method == RENEW_BATCH:
+                return {"results": [_renew(entries.get(each["lockId"]), each) for each in request["renewals"]]}
             if method == RELEASE:
                 return self._release(request) if entry else {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
             if method == CHECK:
@@ -194,7 +196,9 @@ class FakeService:
         return {"outcome": "RELEASE_OUTCOME_RELEASED"}
 
 
-def _renew(entry: _Entry, request: Message) -> Message:
+def _renew(entry: _Entry | None, request: Message) -> Message:
+    if entry is None:
+        return {"lost": {}}
     entry.end = max(entry.end, clock.now() + parse_duration(request["ttl"]))
     entry.is_shared = entry.is_shared or request.get("downgrade", False)
     return {"renewed": {"validity": request["ttl"]}}

@@ -95,6 +95,8 @@ def lock_service(call, message):
         return granted(float(message["ttl"][:-1]) * 0.99)
     if call == "Renew":
         return 200, {"renewed": {"validity": message["ttl"], "servedFor": "0.001s"}}
+    if call == "RenewBatch":
+        return 200, {"results": [lock_service("Renew", each)[1] for each in message["renewals"]]}
     return 200, {"outcome": "RELEASE_OUTCOME_RELEASED"} if call == "Release" else {"status": "SERVING"}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any, Callable, Optional, TypeVar
+from typing import Any, Callable, TypeVar, Union
 
 from redlockd import clock
 from redlockd.background import Scheduler, Task
@@ -14,7 +14,7 @@ from redlockd.response import Response
 T = TypeVar("T")
 
 #: A delay in seconds and the response that follows it. `None` is a load balancer's 502 page.
-Reply = tuple[float, Optional[Message]]
+Reply = tuple[float, Union[Message, Response, None]]
 
 MAX_VIRTUAL_SECONDS = 1_000
 
@@ -77,6 +77,8 @@ class MemoryConnection:
             await Wait(min(self._arrival, deadline))
         if clock.now() < self._arrival:
             return None
+        if isinstance(self._message, Response):
+            return self._message
         if self._message is None:
             return Response(502, "text/html", b"<html>", False)
         return Response(

@@ -202,6 +202,13 @@ class OnTheFakeService(Features, unittest.TestCase):
             self.assertRaises(redlockd.Lost, lock.acquire)
         self.assertRaisesRegex(redlockd.Invalid, "not held", self.service.lose, "a")
 
+    def test_renews_several_leases(self):
+        client = self.service.client(on_renewal_error=lambda name, error: errors.append(error))
+        self.addCleanup(client.close)
+        errors, states = [], [client.try_lock(name, ttl=3)._state for name in "abc"]
+        until("renewals", lambda: all(state.renewed > state.min_hold_until for state in states))
+        self.assertEqual(errors, [])
+
     def test_simulates_an_outage(self):
         lease = self.client.try_lock("a", ttl=2)
         self.service.is_available = False

@@ -21,8 +21,10 @@ from mock_proxy import until
 
 import redlockd
 import redlockd.aio
+from redlockd import clock
 from redlockd.acquisition import Acquisition
 from redlockd.connection import Connection
+from redlockd.proxy import Proxy
 
 
 class ClusterTestCase(unittest.TestCase):
@@ -147,6 +149,25 @@ class Scale(ClusterTestCase):
         threads, files = map(max, zip(*counts))
         self.assertLess(threads - before[0], 8)
         self.assertLess(files - before[1], 350)
+
+
+class Batches(ClusterTestCase):
+    def test_many_leases_are_renewed_in_batches(self):
+        async def call(proxy, method, message, *arguments, call=Proxy.call):
+            sent, response = await call(proxy, method, message, *arguments)
+            batched.extend(response.get("results", ()))
+            return sent, response
+
+        batched = []
+        with patch.object(Proxy, "call", call), redlockd.Client(self.cluster.url) as client:
+            ended, *leases = (client.lock(f"batch/{number}", ttl=6).acquire() for number in range(300))
+            engine, started = ended._engine, clock.now()
+            engine.run(engine.manager.release(ended._state.lock_id, engine.manager.proxies[0], started + 30, 0.0))
+            until("a renewal of every lease", lambda: all(lease._state.renewed > started for lease in leases))
+            until("batches", lambda: sum("renewed" in result for result in batched) >= len(leases))
+            self.assertTrue(ended.lost.wait(20))
+            self.assertIn("no longer store", str(ended._state.loss))
+            self.assertTrue(all(lease.is_valid for lease in leases))
 
 
 class Failover(ClusterTestCase):

@@ -53,7 +53,7 @@ class GarbageCollection(MockTestCase):
             lease = lock.acquire()
             state, engine = weakref.ref(lease._state), lease._engine
             if waits_for_timer:
-                until("the renewal timer", lambda engine=engine: engine._renewals)
+                until("the renewal timer", lambda engine=engine: len(engine._renewals._queue))
             lease.release()
             del lease
             until("the state to be freed", lambda state=state: state() is None)

@@ -11,7 +11,7 @@ import time
 import unittest
 
 from mock_case import CONTENDED, override
-from mock_proxy import Mock, lock_service, until
+from mock_proxy import Mock, granted, lock_service, until
 
 
 class ProcessTest(unittest.TestCase):
@@ -211,6 +211,25 @@ class RenewalProcess(ProcessTest):
 
     def test_renews_while_the_program_holds_the_gil(self):
         self.assertEqual(self.run_to_end(self.HOLD_GIL + "    print(lease.is_valid)\n"), ["True"])
+
+    def test_loss_in_a_batch_reaches_the_program(self):
+        def handler(call, message):
+            if call == "Acquire":  # The short validity makes the first renewal due after 4 s.
+                return granted(6.5, lockId=message["name"])
+            if call == "RenewBatch":
+                lost, renewed = {"lost": {"revoked": True}}, {"renewed": {"validity": "600s"}}
+                return 200, {"results": [lost if each["lockId"] == "a" else renewed for each in message["renewals"]]}
+            return lock_service(call, message)
+
+        self.server.handler = handler
+        printed = self.run_to_end("""
+            # Only the count of losses in shared memory can now make the parent check its leases.
+            redlockd.renewal_queue.RenewalQueue.add = lambda queue, state: None
+            client = redlockd.Client.from_environment("process")
+            revoked, kept = (client.lock(name, ttl=600).acquire() for name in "ab")
+            print(revoked.lost.wait(30), "revoked" in str(revoked._state.loss), kept.is_valid)
+        """)
+        self.assertEqual(printed, ["True"] * 3)
 
     def test_is_refused_in_a_frozen_program(self):
         program = self.start("""

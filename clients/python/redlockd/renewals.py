@@ -1,0 +1,163 @@
+"""Renews held leases on a shared tick: in batches where possible, and singly after a failure."""
+
+from __future__ import annotations
+
+import logging
+from typing import Callable
+
+from . import clock
+from .background import Task
+from .batch import send_batch, split_batches
+from .callbacks import OnRenewalError, report_renewal_error
+from .coroutines import Wait
+from .errors import Error
+from .failover import Failover
+from .manager import LeaseManager, call_timeout
+from .proxy import BatchRejected, Proxy
+from .renewal_queue import RenewalQueue
+from .state import LeaseState
+
+_log = logging.getLogger("redlockd")
+
+
+class Renewals:
+    """The renewal work of one engine. Only `add` and `remove` may be called from other threads.
+
+    A held lease is in exactly one place: among the new leases, in the queue, in a batch that is in
+    flight, or in a task of its own. A lease has a task only for single calls and after its loss.
+    """
+
+    def __init__(
+        self,
+        manager: LeaseManager,
+        leases: dict[LeaseState, float],
+        on_renewal_error: OnRenewalError | None,
+        on_expiry: Callable[[LeaseState], object],
+    ) -> None:
+        self._manager = manager
+        self._scheduler = manager.scheduler
+        self._leases = leases
+        self._on_renewal_error = on_renewal_error
+        #: The function that ends a lost lease that its holder has not released by its expiry.
+        self._on_expiry = on_expiry
+        self._new_leases: dict[LeaseState, None] = {}
+        self._queue = RenewalQueue(leases)
+        self._tasks: dict[LeaseState, Task[None]] = {}
+
+    def add(self, state: LeaseState) -> None:
+        """Starts to renew a lease at the next tick. The lease must already be in `leases`."""
+        self._new_leases[state] = None
+
+    def remove(self, state: LeaseState) -> None:
+        """Drops the references to a lease that has been removed from `leases`."""
+        self._new_leases.pop(state, None)
+        self._queue.remove(state)
+        if task := self._tasks.get(state):
+            self._scheduler.end_sleep(task)
+
+    def signal_losses(self) -> None:
+        """Fires the loss signal of each lease that the renewal process has found to be lost."""
+        now = clock.now()
+        for state in list(self._leases):
+            if state.has_ended(now):
+                state.detect_loss()
+
+    def tick(self) -> float:
+        """Starts the renewals and loss signals that are due. Returns when the next one is due."""
+        for state in list(self._new_leases):
+            self._new_leases.pop(state, None)
+            self._queue.add(state)
+        now = clock.now()
+        if (due := self._queue.next_due_time()) > now:
+            return due
+        proxies = self._manager.proxies
+        first_choices = [Failover(proxies, proxy).next() for proxy in proxies]
+        groups: dict[Proxy, list[LeaseState]] = {proxy: [] for proxy in proxies if proxy.accepts_batches}
+        for state in self._queue.take_due(now):
+            proxy = first_choices[state.proxy]
+            # A lease that is about to end would cut the timeout of a whole batch to almost nothing.
+            is_ending = state.has_ended(now + call_timeout(state.expiry_signal_at, now))
+            if proxy in groups and not is_ending:
+                groups[proxy].append(state)
+            else:
+                self._start_single(state, proxy)
+        for proxy, states in groups.items():
+            for batch in split_batches(states):
+                if len(batch) == 1:
+                    self._start_single(batch[0], proxy)
+                else:
+                    self._scheduler.spawn(self._renew_batch(proxy, batch))
+        return self._queue.next_due_time()
+
+    async def _renew_batch(self, proxy: Proxy, states: list[LeaseState]) -> None:
+        """Makes the first attempt for several leases. Each that fails continues in its own task."""
+        unfinished: dict[LeaseState, Error | None] = dict.fromkeys(states)
+        try:
+            now = clock.now()
+            results = await send_batch(proxy, states, min(_attempt_timeout(state, now) for state in states))
+            index, now = self._manager.proxies.index(proxy), clock.now()
+            for state, result in zip(states, results):
+                if isinstance(result, Error):
+                    unfinished[state] = result
+                elif result.loss_reason:
+                    state.record_loss(result.end, result.loss_reason)
+                else:
+                    state.extend(index, result.sent, result.end, now)
+                    self._queue.add(state)
+                    del unfinished[state]
+        except BatchRejected:
+            pass
+        except Error as error:
+            unfinished = dict.fromkeys(states, error.with_traceback(None))
+        except Exception:
+            _log.exception("failed to renew a batch of leases; renewing them one by one")
+        for state, failure in unfinished.items():
+            self._start_single(state, proxy, failure)
+
+    def _start_single(self, state: LeaseState, proxy: Proxy, failure: Error | None = None) -> None:
+        self._tasks[state] = self._scheduler.spawn(self._maintain(state, proxy, failure))
+
+    async def _maintain(self, state: LeaseState, proxy: Proxy, failure: Error | None) -> None:
+        """Renews a lease and queues it again. If the lease is lost, ends it at its expiry."""
+        try:
+            await self._renew(state, proxy, failure)
+        except Exception:
+            state.mark_lost("its renewal failed unexpectedly")
+            _log.exception("%s: failed to renew the lease", state.name)
+        if state.loss is None:
+            self._queue.add(state)
+        else:
+            # The holder may still release a lost lease, until it expires.
+            while state in self._leases and clock.now() < state.valid_until:
+                await Wait(state.valid_until)
+            if state in self._leases:
+                self._on_expiry(state)
+        del self._tasks[state]
+
+    async def _renew(self, state: LeaseState, proxy: Proxy, failure: Error | None) -> None:
+        """Sends single renewals until one succeeds or the lease ends.
+
+        `failure` is the error of an attempt that a batch has already made at `proxy`.
+        """
+        failover, renewed = Failover(self._manager.proxies, proxy), state.renewed
+        while True:
+            if failure is not None:
+                state.last_error = str(failure)
+                if state in self._leases:
+                    report_renewal_error(self._on_renewal_error, state.name, failure)
+                delay = min(failover.record_failure(proxy, failure), max((state.lost_at - clock.now()) / 4, 0.005))
+                await Wait(min(clock.now() + delay, state.lost_at))
+                proxy = failover.next()
+            # A downgrade or the renewal process may have renewed the lease meanwhile.
+            if state not in self._leases or state.loss or state.renewed != renewed:
+                return
+            try:
+                await self._manager.renew_at(proxy, state, _attempt_timeout(state, clock.now()))
+                return
+            except Error as error:
+                failure = error.with_traceback(None)
+
+
+def _attempt_timeout(state: LeaseState, now: float) -> float:
+    """Returns the timeout of one renewal attempt, which ends in time for the loss signal."""
+    return min(call_timeout(state.expiry_signal_at, now), state.lost_at - now)
