@@ -174,12 +174,12 @@ func (p *proxy) acquire(ctx context.Context, request acquireRequest) (*grant, er
 	}
 	var response acquireResponse
 	sent := now()
-	if err := p.send(ctx, connections, lockService+"Acquire", request, &response); err != nil {
+	if _, err := p.send(ctx, connections, lockService+"Acquire", request, &response); err != nil {
 		return nil, err
 	}
 	switch granted, contended := response.Granted, response.Contended; {
 	case granted != nil && granted.LockID != "" && granted.Token > 0:
-		return &grant{granted: granted, from: p, sent: sent, end: granted.end(sent)}, nil
+		return &grant{granted: granted, from: p, sent: sent, end: granted.end(sent, now())}, nil
 	case contended != nil:
 		return nil, contended.toError()
 	}

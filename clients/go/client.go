@@ -72,7 +72,11 @@ type Client struct {
 	mu sync.Mutex
 	// isClosed rejects new leases. isStopped is set later, and also rejects releases.
 	isClosed, isStopped bool
-	leases              map[*heldLock]struct{}
+	// ticks has every lease that needs a tick, ordered by the time of that tick.
+	ticks leaseQueue
+	// joins has the leases whose next renewal is a regular one, ordered by the time from which they
+	// join the regular renewal of another lease.
+	joins leaseQueue
 	// isRenewing reports whether renewLoop is running. Its next tick is at nextCheck.
 	isRenewing bool
 	nextCheck  time.Duration
@@ -112,7 +116,7 @@ func New(config Config) (*Client, error) {
 	}
 	client := &Client{
 		owner: config.Owner, onRenewalError: config.OnRenewalError,
-		leases: make(map[*heldLock]struct{}), wake: make(chan struct{}, 1),
+		wake: make(chan struct{}, 1),
 	}
 	if client.owner == "" {
 		client.owner = defaultOwner()

@@ -13,7 +13,7 @@ func (c *Client) Close() { c.closeOnce.Do(c.shutDown) }
 func (c *Client) shutDown() {
 	c.mu.Lock()
 	c.isClosed = true
-	for lease := range c.leases {
+	for _, lease := range c.ticks.leases() {
 		lease.releaseAfterNotice("the client was closed")
 	}
 	c.mu.Unlock()

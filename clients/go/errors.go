@@ -66,6 +66,8 @@ type Unavailable struct {
 	isTransportError bool
 	// isProxyResponse is set if a proxy reported the error, so that the request's result is known.
 	isProxyResponse bool
+	// code is the error code that a proxy reported, or empty.
+	code string
 }
 
 func (e *Unavailable) Error() string {

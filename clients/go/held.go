@@ -27,6 +27,11 @@ type heldLock struct {
 	released chan struct{}
 	outcome  error
 
+	// The client's mutex guards the lease's entries in the client's queues, and batchSize.
+	tickEntry, joinEntry queueEntry
+	// batchSize is the number of bytes that the lease adds to a batch, or 0 until its first batch.
+	batchSize int
+
 	mu sync.Mutex
 	// holders maps each lease that has not been released to the function that cancels its context.
 	holders  map[*Lease]context.CancelFunc
@@ -39,8 +44,10 @@ type heldLock struct {
 	releaseAt time.Duration
 	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
 	last, next *proxy
-	errs       proxyErrors
-	lost       *Lost
+	// hasAttempted is set from a renewal attempt until a success. The next renewal is then a retry.
+	hasAttempted bool
+	errs         proxyErrors
+	lost         *Lost
 	// isEnded is set once the release has started or the lease is detached.
 	isEnded bool
 }
@@ -55,15 +62,16 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 		released: make(chan struct{}), holders: make(map[*Lease]context.CancelFunc, 1),
 		end: grant.end, releaseAt: never,
 	}
+	at := now()
 	h.calls, h.cancelCalls = context.WithCancel(c.calls)
 	if options.AtMostEvery > 0 {
 		h.minHoldUntil = saturatingAdd(grant.sent, options.AtMostEvery)
 	}
 	if options.AtMostFor > 0 {
-		h.maxHoldEnd = saturatingAdd(grant.start(grant.sent), options.AtMostFor)
+		h.maxHoldEnd = saturatingAdd(grant.start(grant.sent, at), options.AtMostFor)
 		h.maxHoldSignal = h.maxHoldEnd - atMost(options.AtMostFor/2, options.Notice)
 	}
-	h.scheduleRenewal(grant.from)
+	h.planRenewal(grant.from, at)
 	ctx, lease := h.addHolder(ctx, name)
 	if !c.startRenewing(h) {
 		h.cancelContexts()
@@ -90,15 +98,13 @@ func (h *heldLock) removeHolder(lease *Lease, hasFailed bool) (isEnded bool) {
 	}
 	if len(h.holders) == 0 && !h.isEnded {
 		h.startRelease(false)
-		if c.isClosed {
-			c.wakeRenewer()
-		}
 	}
+	h.reschedule()
 	return h.isEnded
 }
 
 // releaseAfterNotice marks a held lease as lost, and schedules its release for the time at which
-// its holder must have stopped.
+// its holder must have stopped. It requires the client's mutex to be held.
 func (h *heldLock) releaseAfterNotice(reason string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -106,6 +112,7 @@ func (h *heldLock) releaseAfterNotice(reason string) {
 		h.releaseAt = atMost(h.maxHoldEnd, at+h.notice)
 		h.markLost(reason)
 	}
+	h.reschedule()
 }
 
 // finishRelease stores the outcome of the release and wakes the callers that wait for it.

@@ -5,9 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"path"
 	"runtime"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -243,6 +248,47 @@ func TestMalformedResponsesAreDescribed(t *testing.T) {
 		})
 		if !errors.As(err, &unavailable) || !strings.Contains(err.Error(), name) || strings.Contains(err.Error(), "\x1b") {
 			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestManyLeasesAreRenewedInBatches(t *testing.T) {
+	t.Parallel()
+	target, err := url.Parse(testcluster.Start(t, "--nodes-timeout", "2s", "--fencing-timeout", "2s").URL)
+	if err != nil {
+		t.Fatal(err)
+	}
+	var batches, singles atomic.Int32
+	forwarder := httputil.NewSingleHostReverseProxy(target)
+	forwarder.ModifyResponse = func(response *http.Response) error {
+		switch method := path.Base(response.Request.URL.Path); {
+		case method == "RenewBatch" && response.StatusCode == http.StatusOK:
+			batches.Add(1)
+		case method == "Renew":
+			singles.Add(1)
+		}
+		return nil
+	}
+	gateway := httptest.NewServer(forwarder)
+	t.Cleanup(gateway.Close)
+	client := connect(t, gateway.URL)
+	firstExpiry := make(map[*Lease]time.Duration)
+	for i := 0; i < 300; i++ {
+		_, lease, err := client.Lock(context.Background(), fmt.Sprint(i), Options{TTL: 15 * time.Second, Wait: time.Minute})
+		if err != nil {
+			t.Fatal(err)
+		}
+		firstExpiry[lease] = expiryOf(lease)
+	}
+	for lease, first := range firstExpiry {
+		testcluster.Until(t, "a renewal", func() bool { return expiryOf(lease) > first })
+	}
+	if batches.Load() == 0 || int(singles.Load()) >= len(firstExpiry) {
+		t.Errorf("%d batches and %d single renewals", batches.Load(), singles.Load())
+	}
+	for lease := range firstExpiry {
+		if err := lease.Release(); err != nil {
+			t.Fatal(err)
 		}
 	}
 }

@@ -110,10 +110,13 @@ func (l *Lease) Downgrade(ctx context.Context) error {
 	}
 	return h.client.callAnyProxy(ctx, first, retryTimeout, func(via *proxy) error {
 		result, err := via.renew(ctx, renewRequest{LockID: *h.lockID, TTL: jsonDuration(h.ttl), Downgrade: true})
+		h.client.mu.Lock()
+		defer h.client.mu.Unlock()
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		if err == nil && h.checkHeld(now()) {
-			h.applyRenewal(via, result)
+		if at := now(); err == nil && h.checkHeld(at) {
+			h.applyRenewal(via, result, at)
+			h.reschedule()
 		}
 		if !h.checkHeld(now()) {
 			return h.endedError()
@@ -129,6 +132,8 @@ func (l *Lease) Downgrade(ctx context.Context) error {
 // The error is a *Lost or an *Invalid.
 func (l *Lease) Detach() (lockID string, err error) {
 	h := l.held
+	h.client.mu.Lock()
+	defer h.client.mu.Unlock()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err := h.checkSoleHolder(l, "Detach"); err != nil {
@@ -136,6 +141,7 @@ func (l *Lease) Detach() (lockID string, err error) {
 	}
 	h.isEnded = true
 	h.cancelContexts()
+	h.reschedule()
 	close(h.released)
 	return *h.lockID, nil
 }

@@ -83,14 +83,14 @@ type leaseTerm struct {
 }
 
 // start returns the time on the lease clock at which the validity starts, for a request that was
-// sent at sent. It is never in the future, whatever ServedFor the proxy reports.
-func (t leaseTerm) start(sent time.Duration) time.Duration {
-	return atMost(saturatingAdd(sent, time.Duration(t.ServedFor)), now())
+// sent at sent. It is never after received, whatever ServedFor the proxy reports.
+func (t leaseTerm) start(sent, received time.Duration) time.Duration {
+	return atMost(saturatingAdd(sent, time.Duration(t.ServedFor)), received)
 }
 
-// end returns the expiry time on the lease clock for a request that was sent at sent.
-func (t leaseTerm) end(sent time.Duration) time.Duration {
-	return saturatingAdd(t.start(sent), time.Duration(t.Validity))
+// end returns the expiry time on the lease clock for a request with these send and receive times.
+func (t leaseTerm) end(sent, received time.Duration) time.Duration {
+	return saturatingAdd(t.start(sent, received), time.Duration(t.Validity))
 }
 
 type renewRequest struct {
@@ -102,6 +102,42 @@ type renewRequest struct {
 type renewResponse struct {
 	Renewed *leaseTerm `json:"renewed"`
 	Lost    *lost      `json:"lost"`
+}
+
+type renewBatchRequest struct {
+	Renewals []renewRequest `json:"renewals"`
+}
+
+type renewBatchResponse struct {
+	Results []renewResult `json:"results"`
+}
+
+type renewResult struct {
+	renewResponse
+	Failed *renewFailed `json:"failed"`
+}
+
+// renewFailed is the error of one renewal in a batch. Its retry hint is not decoded, because the
+// lease's remaining validity determines when a renewal is retried.
+type renewFailed struct {
+	Code    uint32 `json:"code"`
+	Message string `json:"message"`
+}
+
+// codeNames has the Connect protocol's name for each gRPC status code.
+var codeNames = [...]string{
+	"ok", "canceled", "unknown", "invalid_argument", "deadline_exceeded", "not_found", "already_exists",
+	"permission_denied", "resource_exhausted", "failed_precondition", "aborted", "out_of_range",
+	"unimplemented", "internal", "unavailable", "data_loss", "unauthenticated",
+}
+
+// toErrorResponse returns the error in the form in which a Renew request would have received it.
+func (f *renewFailed) toErrorResponse() errorResponse {
+	code := "unknown"
+	if f.Code < uint32(len(codeNames)) {
+		code = codeNames[f.Code]
+	}
+	return errorResponse{Code: code, Message: f.Message}
 }
 
 type lost struct {

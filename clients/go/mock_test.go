@@ -1,8 +1,10 @@
 package redlockd
 
 import (
+	"bytes"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -16,6 +18,7 @@ type recordedRequest struct {
 	at     time.Duration
 	method string
 	fields map[string]interface{}
+	body   bytes.Buffer
 }
 
 func (r recordedRequest) text(field string) string {
@@ -70,9 +73,10 @@ func (m *mock) requests(method string) []recordedRequest {
 
 func (m *mock) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	call := recordedRequest{at: now(), method: r.URL.Path[strings.LastIndex(r.URL.Path, "/")+1:]}
-	if err := json.NewDecoder(r.Body).Decode(&call.fields); err != nil {
+	if err := json.NewDecoder(io.TeeReader(r.Body, &call.body)).Decode(&call.fields); err != nil {
 		m.t.Errorf("the %s request is not valid JSON: %v", call.method, err)
 	}
+	r.Body = io.NopCloser(bytes.NewReader(call.body.Bytes()))
 	m.mu.Lock()
 	m.received = append(m.received, call)
 	handler := m.handlers[call.method]
@@ -87,6 +91,8 @@ func (m *mock) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		grants(ttl, "0s")(w, r)
 	case "Renew":
 		respondOK(fmt.Sprintf(`{"renewed": {"validity": %q}}`, ttl))(w, r)
+	case "RenewBatch":
+		renewsBatch(nil)(w, r)
 	case "Release":
 		respondOK(`{"outcome": "RELEASE_OUTCOME_RELEASED"}`)(w, r)
 	default:
@@ -99,6 +105,24 @@ const secretID = "rl1_topsecret"
 func grants(validity, servedFor string) http.HandlerFunc {
 	grant := `{"granted": {"lockId": %q, "fencingToken": "7", "validity": %q, "servedFor": %q}}`
 	return respondOK(fmt.Sprintf(grant, secretID, validity, servedFor))
+}
+
+// renewsBatch renews every lease of a batch, except those whose lock ID has an entry in results.
+func renewsBatch(results map[string]string) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var batch renewBatchRequest
+		// ServeHTTP has reported invalid JSON.
+		_ = json.NewDecoder(r.Body).Decode(&batch)
+		var entries []string
+		for _, renewal := range batch.Renewals {
+			entry, isOverridden := results[renewal.LockID]
+			if !isOverridden {
+				entry = fmt.Sprintf(`{"renewed": {"validity": "%fs"}}`, time.Duration(renewal.TTL).Seconds())
+			}
+			entries = append(entries, entry)
+		}
+		respondOK(`{"results": [`+strings.Join(entries, ",")+`]}`)(w, r)
+	}
 }
 
 func respondOK(text string) http.HandlerFunc {

@@ -22,7 +22,7 @@ const (
 	// separate pool, because each occupies a connection for its whole wait.
 	maxCallConns = 32
 	maxWaitConns = 1024
-	// maxResponseSize limits a response body, in bytes. Valid responses are far smaller.
+	// maxResponseSize limits a response body, in bytes. A batch response can reach about 1 MB.
 	maxResponseSize = 4 << 20
 
 	lockService = "redlock.v1.LockService/"
@@ -35,6 +35,9 @@ type proxy struct {
 	next         *proxy
 	credentials  *credentials
 	calls, waits *http.Transport
+	// noBatchUntil is the time until which renewals are sent singly because the proxy rejected a
+	// batch. The client's mutex guards it.
+	noBatchUntil time.Duration
 
 	// healthMu guards the time and the result of the last health check.
 	healthMu  sync.Mutex
@@ -85,17 +88,20 @@ func (p *proxy) closeIdle() {
 func (p *proxy) call(ctx context.Context, method string, request, response interface{}) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	return p.send(ctx, p.calls, method, request, response)
+	_, err := p.send(ctx, p.calls, method, request, response)
+	return err
 }
 
-func (p *proxy) send(ctx context.Context, via *http.Transport, method string, request, response interface{}) error {
+// send sends a request on a connection from via. The status is the HTTP status of the response, or
+// 0 if no complete response arrived.
+func (p *proxy) send(ctx context.Context, via *http.Transport, method string, request, response interface{}) (status int, err error) {
 	body, err := json.Marshal(request)
 	if err != nil {
-		return &Invalid{Detail: sanitize(err.Error())}
+		return 0, &Invalid{Detail: sanitize(err.Error())}
 	}
 	post, err := http.NewRequestWithContext(ctx, http.MethodPost, p.base+"/"+method, bytes.NewReader(body))
 	if err != nil {
-		return &Invalid{Detail: sanitize(err.Error())}
+		return 0, &Invalid{Detail: sanitize(err.Error())}
 	}
 	post.Header.Set("Content-Type", "application/json")
 	if method != lockService+"Acquire" && method != lockService+"Release" {
@@ -105,30 +111,37 @@ func (p *proxy) send(ctx context.Context, via *http.Transport, method string, re
 	}
 	bearer, err := p.credentials.bearer()
 	if err != nil {
-		return p.unavailable(err.Error())
+		return 0, p.unavailable(err.Error())
 	}
 	if bearer != "" {
 		post.Header.Set("Authorization", bearer)
 	}
 	reply, err := via.RoundTrip(post)
 	if err != nil {
-		return p.transportError(err)
+		return 0, p.transportError(err)
 	}
 	defer reply.Body.Close()
 	text, err := io.ReadAll(io.LimitReader(reply.Body, maxResponseSize+1))
 	if err != nil {
-		return p.transportError(err)
+		return 0, p.transportError(err)
 	}
-	return p.decode(reply, text, response, secretsOf(body, bearer))
+	return reply.StatusCode, p.decode(reply, text, response, secretsOf(body, bearer))
 }
 
-// secretsOf returns the lock ID, request ID and bearer token of a request, where present.
+// secretsOf returns the lock IDs, request ID and bearer token of a request, where present.
 func secretsOf(body []byte, bearer string) func() []string {
 	return func() []string {
-		var ids struct{ LockID, RequestID string }
+		var ids struct {
+			LockID, RequestID string
+			Renewals          []struct{ LockID string }
+		}
 		// The body is the output of json.Marshal, so it is valid.
 		_ = json.Unmarshal(body, &ids)
-		return []string{ids.LockID, ids.RequestID, strings.TrimPrefix(bearer, "Bearer ")}
+		secrets := []string{ids.LockID, ids.RequestID, strings.TrimPrefix(bearer, "Bearer ")}
+		for _, renewal := range ids.Renewals {
+			secrets = append(secrets, renewal.LockID)
+		}
+		return secrets
 	}
 }
 
@@ -151,7 +164,12 @@ func (p *proxy) decode(reply *http.Response, text []byte, response interface{}, 
 		failed.isTransportError = reply.StatusCode >= http.StatusBadGateway && reply.StatusCode <= http.StatusGatewayTimeout
 		return failed
 	}
-	for _, secret := range secrets() {
+	return p.toError(failure, secrets())
+}
+
+// toError converts an error that the proxy reported, and redacts the secrets from its message.
+func (p *proxy) toError(failure errorResponse, secrets []string) error {
+	for _, secret := range secrets {
 		if secret != "" {
 			failure.Message = strings.ReplaceAll(failure.Message, secret, "***")
 		}
@@ -164,7 +182,7 @@ func (p *proxy) decode(reply *http.Response, text []byte, response interface{}, 
 		return &NotAllowed{message}
 	}
 	failed := p.unavailable(failure.Code + ": " + failure.Message)
-	failed.retryAfter, failed.isProxyResponse = failure.retryAfter(), true
+	failed.retryAfter, failed.isProxyResponse, failed.code = failure.retryAfter(), true, failure.Code
 	return failed
 }
 

@@ -20,11 +20,12 @@ func init() {
 func (c *Client) simulateLoss(lockID string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for h := range c.leases {
+	for _, h := range c.ticks.leases() {
 		h.mu.Lock()
 		if at := now(); *h.lockID == lockID && h.checkHeld(at) {
 			h.end = at
 			h.markLost("the test simulated a loss")
+			h.reschedule()
 		}
 		h.mu.Unlock()
 	}

@@ -29,6 +29,7 @@ type request struct {
 	Slots                             int
 	Subtree, Downgrade                bool
 	TTL, Wait, KeepFor                duration
+	Renewals                          []request
 }
 
 // object is a JSON response, or a part of one.
@@ -68,6 +69,12 @@ func (s *Service) serve(method string, r request, servedFor time.Duration) (stat
 		response = s.acquire(r, servedFor)
 	case "Renew":
 		response = renew(held, r)
+	case "RenewBatch":
+		results := make([]object, len(r.Renewals))
+		for i, renewal := range r.Renewals {
+			results[i] = renew(s.table.lease(renewal.LockID), renewal)
+		}
+		response = object{"results": results}
 	case "Release":
 		response = release(held, r)
 	case "Check":

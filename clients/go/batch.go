@@ -1,0 +1,133 @@
+package redlockd
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"strings"
+	"time"
+)
+
+const (
+	renewBatchMethod = "redlock.v1.BatchService/RenewBatch"
+	// maxBatchRenewals and maxBatchSize, in bytes, limit one RenewBatch request.
+	maxBatchRenewals = 256
+	maxBatchSize     = 60000
+	// batchRetryInterval is how long a proxy that has rejected a batch gets only single renewals.
+	batchRetryInterval = time.Minute
+)
+
+var errBatchRejected = errors.New("the proxy or a gateway does not accept RenewBatch")
+
+// startRenewals starts the first renewal attempt of leases at one proxy, in as few requests as
+// possible. It requires c.mu to be held.
+func (c *Client) startRenewals(via *proxy, leases []*heldLock, at time.Duration) {
+	for len(leases) > 0 {
+		count := 1
+		if len(leases) > 1 && at >= via.noBatchUntil {
+			count = batchLength(leases)
+		}
+		if batch := leases[:count]; count == 1 {
+			batch[0].startSingleRenewal(via)
+		} else {
+			c.run(func() { c.renewBatch(via, batch) })
+		}
+		leases = leases[count:]
+	}
+}
+
+// batchLength returns how many of the first leases fit in one request, and at least 1. It requires
+// the client's mutex to be held.
+func batchLength(leases []*heldLock) int {
+	size := len(`{"renewals":[]}`)
+	for count, h := range leases {
+		if h.batchSize == 0 {
+			// A renewRequest always encodes.
+			encoded, _ := json.Marshal(h.renewRequest())
+			h.batchSize = len(encoded) + len(",")
+		}
+		size += h.batchSize
+		if count == maxBatchRenewals || count > 0 && size > maxBatchSize {
+			return count
+		}
+	}
+	return len(leases)
+}
+
+// renewBatch makes one renewal attempt for several leases. Leases whose attempt fails continue with
+// single requests.
+func (c *Client) renewBatch(via *proxy, leases []*heldLock) {
+	renewals := make([]renewRequest, len(leases))
+	for i, h := range leases {
+		renewals[i] = h.renewRequest()
+	}
+	// Close marks all leases as lost before it cancels c.open, so it need not wait for a batch.
+	outcomes, err := via.renewBatch(c.open, renewals)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	at := now()
+	for i, h := range leases {
+		switch err {
+		case nil:
+			h.finishAttempt(via, outcomes[i].renewal, outcomes[i].err, at)
+		case errBatchRejected:
+			via.noBatchUntil = at + batchRetryInterval
+			// A lease that has ended has canceled its context, so it sends no request.
+			h.startSingleRenewal(via)
+		default:
+			h.finishAttempt(via, renewal{}, err, at)
+		}
+	}
+}
+
+// batchOutcome is the result or the error of one renewal in a batch.
+type batchOutcome struct {
+	renewal renewal
+	err     error
+}
+
+// renewBatch sends one RenewBatch request and returns one outcome per renewal. The error is
+// errBatchRejected if the renewals must be sent singly instead.
+func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batchOutcome, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	// The token is read only to redact it. If it is unreadable, send reports that.
+	bearer, _ := p.credentials.bearer()
+	var response renewBatchResponse
+	sent := now()
+	status, err := p.send(ctx, p.calls, renewBatchMethod, renewBatchRequest{renewals}, &response)
+	received := now()
+	switch {
+	case isBatchRejection(status, err):
+		return nil, errBatchRejected
+	case err != nil:
+		return nil, err
+	case len(response.Results) != len(renewals):
+		const format = "the RenewBatch response has %d results for %d renewals"
+		return nil, p.unavailable(fmt.Sprintf(format, len(response.Results), len(renewals)))
+	}
+	outcomes := make([]batchOutcome, len(renewals))
+	for i, result := range response.Results {
+		if result.Failed != nil {
+			secrets := []string{renewals[i].LockID, strings.TrimPrefix(bearer, "Bearer ")}
+			outcomes[i].err = p.toError(result.Failed.toErrorResponse(), secrets)
+		} else {
+			outcomes[i].renewal, outcomes[i].err = p.toRenewal(result.renewResponse, sent, received)
+		}
+	}
+	return outcomes, nil
+}
+
+// isBatchRejection reports whether a response comes from an older proxy, or from a gateway that does
+// not forward the request.
+func isBatchRejection(status int, err error) bool {
+	switch status {
+	case http.StatusBadRequest, http.StatusForbidden, http.StatusNotFound, http.StatusMethodNotAllowed,
+		http.StatusRequestEntityTooLarge, http.StatusNotImplemented:
+		return true
+	}
+	failed, ok := err.(*Unavailable)
+	return ok && failed.code == "unimplemented"
+}

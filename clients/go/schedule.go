@@ -1,0 +1,137 @@
+package redlockd
+
+import "time"
+
+const (
+	// maxTickInterval is the longest that renewLoop sleeps. Timers stop while the host is suspended
+	// but leases still expire, so the loop must check the lease clock regularly.
+	maxTickInterval = 100 * time.Millisecond
+	// joinWindowDivisor limits how early a lease is renewed together with another lease: by its own
+	// TTL divided by this number, which is a quarter of its renewal period.
+	joinWindowDivisor = 12
+)
+
+// startRenewing registers a lease, or returns false if the client is closed. One goroutine,
+// renewLoop, schedules the renewals of all leases and runs for as long as there are any.
+func (c *Client) startRenewing(lease *heldLock) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.isClosed {
+		return false
+	}
+	if !c.isRenewing {
+		c.isRenewing = true
+		c.renewer.Add(1)
+		go c.renewLoop()
+	}
+	lease.mu.Lock()
+	defer lease.mu.Unlock()
+	lease.reschedule()
+	return true
+}
+
+// wakeRenewer makes renewLoop tick immediately.
+func (c *Client) wakeRenewer() {
+	select {
+	case c.wake <- struct{}{}:
+	default:
+	}
+}
+
+func (c *Client) renewLoop() {
+	defer c.renewer.Done()
+	for {
+		nextCheck, isRenewing := c.tick()
+		if !isRenewing {
+			return
+		}
+		timer := time.NewTimer(nextCheck - now())
+		select {
+		case <-timer.C:
+		case <-c.wake:
+		}
+		timer.Stop()
+	}
+}
+
+// tick starts all due renewals and forced releases. It returns the time of the next tick and
+// whether any leases remain.
+func (c *Client) tick() (nextCheck time.Duration, isRenewing bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	at := now()
+	// Keeps reschedule from waking the loop, which is running.
+	c.nextCheck = 0
+	hasRegularRenewal := false
+	for _, lease := range c.ticks.popDue(at) {
+		if lease.tick(at) {
+			hasRegularRenewal = true
+		}
+	}
+	if hasRegularRenewal {
+		c.startRegularRenewals(at)
+	}
+	c.nextCheck = atMost(at+maxTickInterval, c.ticks.earliest())
+	c.isRenewing = len(c.ticks) > 0
+	return c.nextCheck, c.isRenewing
+}
+
+// tick signals a loss, or starts a retry or a forced release, if one is due. It reports whether the
+// regular renewal is due, which the caller must then start.
+func (h *heldLock) tick(at time.Duration) (isRegularRenewalDue bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	defer h.reschedule()
+	switch {
+	case !h.checkHeld(at):
+		if !h.isEnded && at >= h.releaseAt {
+			h.startRelease(true)
+		}
+	case at >= h.due && h.hasAttempted:
+		h.startSingleRenewal(h.beginAttempt(at))
+	case at >= h.due:
+		return true
+	}
+	return false
+}
+
+// startRegularRenewals renews every lease whose regular renewal is due or nearly due. It requires
+// c.mu to be held.
+func (c *Client) startRegularRenewals(at time.Duration) {
+	byProxy := make(map[*proxy][]*heldLock)
+	for _, h := range c.joins.popDue(at) {
+		h.mu.Lock()
+		if h.checkHeld(at) {
+			via := h.beginAttempt(at)
+			byProxy[via] = append(byProxy[via], h)
+		}
+		h.reschedule()
+		h.mu.Unlock()
+	}
+	for via, leases := range byProxy {
+		c.startRenewals(via, leases, at)
+	}
+}
+
+// reschedule updates the lease's entries in the client's queues after its state has changed. It
+// requires the client's mutex and h.mu to be held.
+func (h *heldLock) reschedule() {
+	tickAt, joinAt := never, never
+	switch {
+	case h.isEnded:
+	case h.lost != nil:
+		tickAt = h.releaseAt
+	default:
+		tickAt = atMost(atMost(h.lostAt(), h.maxHoldSignal), h.due)
+		if !h.hasAttempted {
+			joinAt = h.due - h.ttl/joinWindowDivisor
+		}
+	}
+	c := h.client
+	c.ticks.set(&h.tickEntry, h, tickAt)
+	c.joins.set(&h.joinEntry, h, joinAt)
+	// Close waits for renewLoop, which ends at its first tick without leases.
+	if tickAt < c.nextCheck || c.isClosed && len(c.ticks) == 0 {
+		c.wakeRenewer()
+	}
+}
