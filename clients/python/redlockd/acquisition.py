@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import base64
+import binascii
 import contextlib
 import os
 
@@ -23,6 +23,9 @@ _MAX_WAIT_SLICE = 20.0
 # Seconds to wait for the response to a cancelled request before sending an abandon request.
 _ABANDON_DELAY = 1.0
 
+# Bytes in a request ID. `getrandom` never returns a partial result for up to 256 bytes.
+_REQUEST_ID_SIZE = 16
+
 
 class Acquisition:
     """The attempts that share one request ID."""
@@ -30,7 +33,7 @@ class Acquisition:
     def __init__(self, manager: LeaseManager, request: LockRequest) -> None:
         self._manager = manager
         self._request = request
-        self._message = request.message(base64.b64encode(os.urandom(16)).decode())
+        self._message = request.message(_create_request_id())
         self._attempt = 0
         self._started = clock.now()
         #: The time after which the latest attempt can no longer get a response.
@@ -64,7 +67,8 @@ class Acquisition:
         early_refusals = 0
         while True:
             proxy, began = failover.next(), clock.now()
-            wait = min(max(wait_deadline - began, 0.0), _MAX_WAIT_SLICE) if len(manager.waiters) < MAX_WAITERS else 0.0
+            can_wait = began < wait_deadline and len(manager.waiters) < MAX_WAITERS
+            wait = min(wait_deadline - began, _MAX_WAIT_SLICE) if can_wait else 0.0
             try:
                 outcome = await self._try_at(proxy, wait)
             except Unavailable as error:
@@ -158,6 +162,16 @@ class Acquisition:
                     self._manager.release_unwanted(proxy, response)
         finally:
             self._manager.acquires.discard(self)
+
+
+def _create_request_id() -> str:
+    """Returns 16 random bytes in Base64."""
+    try:
+        # Unlike `os.urandom`, this call keeps the GIL, so it causes no thread switch.
+        secret = os.getrandom(_REQUEST_ID_SIZE, os.GRND_NONBLOCK)  # type: ignore[attr-defined, unused-ignore]
+    except (AttributeError, OSError):  # Only Linux has the call, and a sandbox may deny it.
+        secret = os.urandom(_REQUEST_ID_SIZE)
+    return binascii.b2a_base64(secret, newline=False).decode()
 
 
 def _is_unknown_hold(error: Invalid) -> bool:

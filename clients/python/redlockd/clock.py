@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import time
+from typing import Callable
 
 # CLOCK_BOOTTIME includes suspended time on Linux, as does CLOCK_MONOTONIC_RAW on macOS. Platforms
 # with neither use time.monotonic, which may or may not include it.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", None))
 
-
-def now() -> float:
-    """Returns the current time in seconds. Values are comparable across processes on a host."""
-    return time.monotonic() if _CLOCK is None else time.clock_gettime(_CLOCK)
+#: Returns the current time in seconds. Values are comparable across processes on a host.
+now: Callable[[], float] = time.monotonic if _CLOCK is None else functools.partial(time.clock_gettime, _CLOCK)

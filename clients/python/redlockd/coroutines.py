@@ -11,7 +11,7 @@ import select
 import socket
 import time
 from collections.abc import Coroutine, Generator, Sequence
-from typing import Any, Callable, TypeVar, cast
+from typing import Any, Callable, TypeVar
 
 from . import clock
 
@@ -71,14 +71,16 @@ def run_blocking(work: Coroutine[Any, Any, T], is_cancelled: Callable[[], bool] 
             else:
                 wait = work.send(ready)
     except StopIteration as finished:
-        return cast(T, finished.value)
+        result: T = finished.value
+        return result
     finally:
         work.close()
 
 
 def _block(wait: Wait, is_cancelled: Callable[[], bool]) -> Sequence[socket.socket]:
     while not is_cancelled():
-        ready = _select(wait, min(max(wait.deadline - clock.now(), 0.0), _POLL_INTERVAL))
+        left = wait.deadline - clock.now()
+        ready = _select(wait, _POLL_INTERVAL if left > _POLL_INTERVAL else max(left, 0.0))
         if ready or clock.now() >= wait.deadline:
             return ready
     raise Cancelled
@@ -86,15 +88,19 @@ def _block(wait: Wait, is_cancelled: Callable[[], bool]) -> Sequence[socket.sock
 
 def _select(wait: Wait, timeout: float) -> Sequence[socket.socket]:
     # The functions are looked up on each call, because gevent may patch them after this import.
-    if not wait.sockets:
+    sockets = wait.sockets
+    if not sockets:
         time.sleep(timeout)
         return ()
     if not hasattr(select, "poll"):
-        readers, writers = ((), wait.sockets) if wait.is_write else (wait.sockets, ())
+        readers, writers = ((), sockets) if wait.is_write else (sockets, ())
         return [each for ready in select.select(readers, writers, writers, timeout) for each in ready]
     # Unlike `select`, `poll` accepts descriptors above 1,023.
     poll = select.poll()
-    for each in wait.sockets:
+    for each in sockets:
         poll.register(each, select.POLLOUT if wait.is_write else select.POLLIN)
-    events = dict(poll.poll(timeout * 1_000))
-    return [each for each in wait.sockets if each.fileno() in events]
+    events = poll.poll(timeout * 1_000)
+    if len(events) == len(sockets):
+        return sockets
+    descriptors = dict(events)
+    return [each for each in sockets if each.fileno() in descriptors]

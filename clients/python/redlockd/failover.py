@@ -13,17 +13,22 @@ class Failover:
     """Counts one operation's failures at each proxy."""
 
     def __init__(self, proxies: Sequence[Proxy], first: Proxy | None = None) -> None:
-        self._failures = dict.fromkeys(proxies, 0)
-        self._first = first
+        self._proxies = proxies
+        self._first = first or proxies[0]
+        #: The number of failures at each proxy. Empty until the first failure.
+        self._failures: dict[Proxy, int] = {}
 
     def next(self) -> Proxy:
         """Returns the proxy with the fewest failures. Ties favor responsive ones, then `first`."""
+        if not self._failures and not self._first.is_avoided:
+            return self._first
         return min(
-            self._failures, key=lambda proxy: (self._failures[proxy], proxy.is_avoided, proxy is not self._first)
+            self._proxies, key=lambda proxy: (self._failures.get(proxy, 0), proxy.is_avoided, proxy is not self._first)
         )
 
     def record_failure(self, proxy: Proxy, error: Error) -> float:
         """Counts a failure and returns the retry delay, which is 0 until every proxy has failed."""
+        self._failures = self._failures or dict.fromkeys(self._proxies, 0)
         self._failures[proxy] += 1
         rounds = min(self._failures.values())
         hint = error.retry_after if isinstance(error, Unavailable) else None

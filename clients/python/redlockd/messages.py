@@ -34,7 +34,8 @@ _CODE_NAMES = {
     16: "unauthenticated",
 }
 
-_ENCODER = json.JSONEncoder(separators=(",", ":"))
+_ENCODER = json.JSONEncoder(separators=(",", ":"), check_circular=False)
+_DECODER = json.JSONDecoder()
 
 
 class Renewal(NamedTuple):
@@ -56,7 +57,11 @@ def encode(message: Message) -> bytes:
 def decode(response: Response) -> Message:
     """Returns the message or Connect error in a response. Raises `MalformedResponse` otherwise."""
     try:
-        message = json.loads(response.body)
+        # `json.loads` would also detect the encoding and match whitespace, which takes longer.
+        text = response.body.decode().strip()
+        message, end = _DECODER.raw_decode(text)
+        if end < len(text):
+            message = None
     except (ValueError, RecursionError):
         message = None
     if not isinstance(message, dict) or (response.status != 200 and not isinstance(message.get("code"), str)):
@@ -133,7 +138,7 @@ def parse_duration(duration: str | None) -> float:
     if duration is None:
         return 0.0
     length = float(duration[:-1])
-    if not duration.endswith("s") or not 0 <= length < _MAX_DURATION:
+    if duration[-1] != "s" or not 0 <= length < _MAX_DURATION:
         raise ValueError("invalid duration")
     return length
 

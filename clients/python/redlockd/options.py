@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import getpass
+import math
 import os
 import socket
 from collections.abc import Mapping, Sequence
@@ -16,9 +17,6 @@ from .messages import Message, format_duration
 
 # Margin in seconds for corrections of the nodes' clocks.
 _CLOCK_STEP_MARGIN = 0.02
-
-_REQUIRED_DURATIONS = ("ttl", "wait")
-_DURATIONS = (*_REQUIRED_DURATIONS, "at_most_every", "at_most_for", "notice")
 
 
 class Options(TypedDict, total=False):
@@ -83,16 +81,13 @@ class LockRequest:
             raise Invalid(f"and_ must be a list of names, got {self.and_!r}")
         if not isinstance(self.slots, int) or self.slots < 1:
             raise Invalid(f"slots must be an integer of at least 1, got {self.slots!r}")
-        for field in _DURATIONS:
-            value = getattr(self, field)
-            if value is None and field not in _REQUIRED_DURATIONS:
-                continue
-            if isinstance(value, timedelta):
-                value = value.total_seconds()
-                setattr(self, field, value)
-            is_number = isinstance(value, (int, float)) and value >= 0 and (value < float("inf") or field == "wait")
-            if not is_number:
-                raise Invalid(f"{field} must be a non-negative number of seconds or a timedelta, got {value!r}")
+        self.ttl, self.wait = _to_seconds("ttl", self.ttl), _to_seconds("wait", self.wait)
+        if self.at_most_every is not None:
+            self.at_most_every = _to_seconds("at_most_every", self.at_most_every)
+        if self.at_most_for is not None:
+            self.at_most_for = _to_seconds("at_most_for", self.at_most_for)
+        if self.notice is not None:
+            self.notice = _to_seconds("notice", self.notice)
         if self.at_most_for == 0:
             raise Invalid("at_most_for must be greater than 0; omit it to hold the lock without a limit")
         if self.at_most_every and (self.shared or self.and_ or self.subtree):
@@ -120,8 +115,14 @@ class LockRequest:
         message["owner"] = _default_owner(os.getpid()) if self.owner is None else self.owner
         if self.slots > 1:
             message["slots"] = self.slots
-        optional = {"mode": self._mode, "moreNames": self.and_, "subtree": self.subtree, "reason": self.reason}
-        message.update({field: value for field, value in optional.items() if value})
+        if mode := self._mode:
+            message["mode"] = mode
+        if self.and_:
+            message["moreNames"] = self.and_
+        if self.subtree:
+            message["subtree"] = self.subtree
+        if self.reason:
+            message["reason"] = self.reason
         return message
 
     def long_hold_fields(self) -> Message:
@@ -135,6 +136,15 @@ class LockRequest:
             return "LOCK_MODE_SHARED"
         # Old proxies would silently ignore these options, but they reject this mode.
         return "LOCK_MODE_ALL" if self.and_ or self.subtree or self.at_most_every is not None else None
+
+
+def _to_seconds(field: str, value: object) -> float:
+    """Validates a duration option. Only `wait` may be infinite."""
+    if isinstance(value, timedelta):
+        value = value.total_seconds()
+    if isinstance(value, (int, float)) and value >= 0 and (value < math.inf or field == "wait"):
+        return value
+    raise Invalid(f"{field} must be a non-negative number of seconds or a timedelta, got {value!r}")
 
 
 def create_request(name: str, options: Mapping[str, Any]) -> LockRequest:

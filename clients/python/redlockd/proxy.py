@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections import deque
 from typing import Callable
 
@@ -30,6 +31,11 @@ _MAX_IDLE_CONNECTIONS = MAX_WAITERS + 2 * _MAX_CONCURRENT_CALLS
 
 # Seconds for which an idle connection is kept. Some load balancers drop older ones silently.
 _IDLE_TIMEOUT = 30.0
+
+# Seconds after its last response for which a connection is reused without checking that it is open.
+# The check is a system call, which lets another thread take the GIL. A close this recent could also
+# still be in transit, and the call then fails over as for any broken connection.
+_PROBE_DELAY = 0.001
 
 # Seconds for which a proxy that failed is tried last.
 _AVOID_DURATION = 5.0
@@ -74,8 +80,8 @@ class Proxy:
         self._connections: set[Connection] = set()
         self._idle: deque[Connection] = deque()
         self._is_closed = self._is_checking_health = False
-        self._last_response = self._last_success = self._last_failure = self._last_not_serving = float("-inf")
-        self._last_batch_rejection = float("-inf")
+        self._last_response = self._last_success = self._last_failure = self._last_not_serving = -math.inf
+        self._last_batch_rejection = -math.inf
 
     def __str__(self) -> str:
         return sanitize(self._address.url)
@@ -127,8 +133,9 @@ class Proxy:
         try:
             connection = self._take_idle() or await self._connect(min(deadline, clock.now() + CALL_TIMEOUT))
             sent = clock.now()
-            await connection.send(method, encode(message), token, min(deadline, sent + CALL_TIMEOUT))
-            response = await connection.receive(min(deadline, sent + CALL_TIMEOUT))
+            first_deadline = min(deadline, sent + CALL_TIMEOUT)
+            await connection.send(method, encode(message), token, first_deadline)
+            response = await connection.receive(first_deadline)
             response = response or await self._keep_waiting(connection, deadline, has_alternative)
             if method == RENEW_BATCH and _is_batch_rejection(response):
                 self._last_response = self._last_batch_rejection = clock.now()
@@ -154,7 +161,7 @@ class Proxy:
                 self._last_failure = self._last_response
             raise parse_error(result, message, token)
         if method != _HEALTH:
-            self._last_success, self._last_failure = self._last_response, float("-inf")
+            self._last_success, self._last_failure = self._last_response, -math.inf
         return sent, result
 
     async def receive_late(self, connection: Connection, deadline: float) -> Message | None:
@@ -215,7 +222,8 @@ class Proxy:
                 connection = self._idle.pop()
             except IndexError:
                 return None
-            if clock.now() - connection.idle_since < _IDLE_TIMEOUT and connection.is_open():
+            idle_time = clock.now() - connection.idle_since
+            if idle_time < _PROBE_DELAY or (idle_time < _IDLE_TIMEOUT and connection.is_open()):
                 return connection
             self._discard(connection)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import NamedTuple
 
 _MAX_BODY_SIZE = 4 << 20
@@ -23,6 +24,17 @@ class Response(NamedTuple):
     keeps_alive: bool
 
 
+class _Head(NamedTuple):
+    """The parts of a status line and its headers that the client uses."""
+
+    status: int
+    content_type: str
+    is_chunked: bool
+    #: The length of the body in bytes. `None` if it is chunked or ends with the connection.
+    length: int | None
+    keeps_alive: bool
+
+
 def parse_response(data: bytearray, is_closed: bool) -> Response | None:
     """Parses all bytes received so far. Returns `None` if the response is incomplete."""
     if len(data) > _MAX_HEAD_SIZE + _MAX_BODY_SIZE:
@@ -41,24 +53,33 @@ def _parse(data: bytearray, is_closed: bool) -> Response | None:
             if len(data) >= _MAX_HEAD_SIZE:
                 raise ValueError("the headers are too long")
             return None
-        first, *lines = data[start:end].decode("latin-1").lower().split("\r\n")
-        words = first.split(" ")
-        status, start = int(words[1]), end + 4
-    fields = {}
-    for line in lines:
-        name, _, value = line.partition(":")
-        fields[name] = value.strip()
-    keeps_alive = not is_closed and words[0] == "http/1.1" and fields.get("connection") != "close"
-    if fields.get("transfer-encoding") == "chunked":
+        status, content_type, is_chunked, length, keeps_alive = _parse_head(bytes(data[start:end]))
+        start = end + 4
+    if is_chunked:
         body, end = _parse_chunks(data, start)
-    elif "content-length" in fields:
-        end = start + _checked_length(int(fields["content-length"]))
+    elif length is not None:
+        end = start + length
         body = bytes(data[start:end]) if len(data) >= end else None
     else:
         body = bytes(data[start:]) if is_closed else None
     if body is None:
         return None
-    return Response(status, fields.get("content-type", ""), body, keeps_alive and end == len(data))
+    return Response(status, content_type, body, keeps_alive and not is_closed and end == len(data))
+
+
+# Within one second, the heads of a proxy's responses differ only in the length of the body.
+@functools.lru_cache(maxsize=16)
+def _parse_head(head: bytes) -> _Head:
+    first, *lines = head.decode("latin-1").lower().split("\r\n")
+    words = first.split(" ")
+    fields = {}
+    for line in lines:
+        name, _, value = line.partition(":")
+        fields[name] = value.strip()
+    is_chunked = fields.get("transfer-encoding") == "chunked"
+    length = _checked_length(int(fields["content-length"])) if "content-length" in fields and not is_chunked else None
+    keeps_alive = words[0] == "http/1.1" and fields.get("connection") != "close"
+    return _Head(int(words[1]), fields.get("content-type", ""), is_chunked, length, keeps_alive)
 
 
 def _parse_chunks(data: bytearray, start: int) -> tuple[bytes | None, int]:
@@ -68,7 +89,7 @@ def _parse_chunks(data: bytearray, start: int) -> tuple[bytes | None, int]:
         length = _checked_length(int(data[start:end].split(b";")[0], 16))
         if length == 0:
             end = data.find(b"\r\n\r\n", end)
-            return (None if end < 0 else b"".join(data[chunk] for chunk in chunks)), end + 4
+            return (None if end < 0 else b"".join(map(data.__getitem__, chunks))), end + 4
         start = end + 2 + length + 2
         chunks.append(slice(end + 2, start - 2))
     return None, 0

@@ -48,8 +48,6 @@ class LeaseState:
         self.is_downgraded = False
         #: The error from the last failed renewal. A successful renewal clears it.
         self.last_error = ""
-        #: Set when the lease is lost or released.
-        self.lost = threading.Event()
         #: Non-blocking functions that are called once, on any thread, when the lease is lost.
         self.listeners: dict[object, Callable[[Lost], None]] = {}
         #: One key for each unreleased handle. Only a reentrant lock has several.
@@ -59,6 +57,19 @@ class LeaseState:
         self._pid = os.getpid()
         self._row = row
         self._losses: list[Lost] = []
+        # Append-only like `_losses`. Most leases never need their event, which is costly to create.
+        self._events: list[threading.Event] = []
+
+    @property
+    def lost(self) -> threading.Event:
+        """An event that is set when the lease is lost or released."""
+        if not self._events:
+            self._events.append(threading.Event())
+        event = self._events[0]
+        # `mark_lost` writes and reads in the opposite order, so one of the two sets the event.
+        if self._losses and not event.is_set():
+            event.set()
+        return event
 
     @property
     def end(self) -> float:
@@ -88,13 +99,14 @@ class LeaseState:
     @property
     def lost_at(self) -> float:
         """The time at which the lease is declared lost unless it is renewed."""
-        return self.valid_until - self.notice
+        return min(self._row[_END], self.max_hold_until) - self.notice
 
     def next_event(self, fraction: float) -> float:
         """Returns when to renew (`fraction` of the TTL after the last renewal) or signal a loss."""
         # The proxy shortens renewals after an operator has lowered the maximum TTL.
-        delay = min(self.ttl * fraction, (self.expiry_signal_at - self.renewed) * 2 / 3)
-        return min(self.renewed + delay, self.lost_at)
+        renewed = self._row[_RENEWED]
+        delay = min(self.ttl * fraction, (self._row[_END] - self.notice - renewed) * 2 / 3)
+        return min(renewed + delay, self.lost_at)
 
     @property
     def loss(self) -> Lost | None:
@@ -143,8 +155,10 @@ class LeaseState:
         """Marks the lease as permanently lost and fires the loss signal."""
         if not self._losses:
             self._losses.append(Lost(self.name, detail))
-        self.lost.set()
-        self._notify()
+        if self._events:
+            self._events[0].set()
+        if self.listeners:
+            self._notify()
 
     def add_listener(self, key: object, listener: Callable[[Lost], None]) -> None:
         """Registers a listener. Calls it at once if the lease is already lost."""
@@ -161,7 +175,7 @@ class LeaseState:
         """Marks the lease as lost in a forked child, without calling the parent's listeners."""
         self._pid = os.getpid()
         # Replace the event: another thread may have held its lock at the time of the fork.
-        self.lost = threading.Event()
+        self._events = []
         self.listeners.clear()
         self.move_to([0.0] * ROW_WIDTH)
         self.mark_lost("the lease belongs to the parent of this forked process")

@@ -33,6 +33,8 @@ class UnexpectedResponses(ErrorTestCase):
         for response, expected in (
             ((502, page), "not a redlockd response (HTTP 502, text/html); check the address"),
             ((200, page), "HTTP 200, text/html"),
+            ((200, b"{} {}"), "not a redlockd response"),
+            ((200, b'{"a": "\xff"}'), "not a redlockd response"),
             ((200, b"[]"), "not a redlockd response"),
             ((200, b"[" * 100_000), "not a redlockd response"),
             ((307, {"location": "http://elsewhere"}), "HTTP 307"),

@@ -1,9 +1,13 @@
 """Where calls run, and how connections are opened and reused."""
 
 import asyncio
+import base64
+import math
+import os
 import socket
 import tempfile
 import threading
+import time
 import unittest
 from pathlib import Path
 from unittest.mock import patch
@@ -12,6 +16,7 @@ from mock_case import MockTestCase
 from mock_proxy import lock_service, until
 
 import redlockd.aio
+from redlockd import proxy
 from redlockd.connection import Connection
 from redlockd.response import parse_response
 
@@ -69,8 +74,34 @@ class Calls(MockTestCase):
         client.leader("a")
         server.disconnect()
         until("the connection to close", lambda: not server.open_connections())
+        time.sleep(proxy._PROBE_DELAY)
         with client.lock("a"):
             self.assertEqual([message["attempt"] for message in server.messages("Acquire")], [1])
+
+    def test_connection_that_closes_right_after_a_response_is_replaced(self):
+        self.enter(patch.object(proxy, "_PROBE_DELAY", math.inf))
+        server = self.start()
+        with self.client(server).lock("a", ttl=300):
+            server.disconnect()
+            until("the connection to close", lambda: not server.open_connections())
+        self.assertEqual((len(server.messages("Release")), server.accepted), (1, 2))
+
+    def test_request_ids_are_random_with_and_without_getrandom(self):
+        server = self.start()
+        lock = self.client(server).lock("a")
+        for _ in range(2):
+            lock.acquire().release()
+            with patch.object(os, "getrandom", side_effect=PermissionError, create=True):
+                lock.acquire().release()
+        request_ids = {base64.b64decode(message["requestId"]) for message in server.messages("Acquire")}
+        self.assertEqual([len(each) for each in request_ids], [16] * 4)
+
+    def test_loss_event_is_set_whether_it_is_first_read_before_or_after_the_release(self):
+        client = self.client(self.start())
+        with client.lock("a") as first, client.lock("b") as second:
+            event = first.lost
+            self.assertFalse(event.is_set())
+        self.assertEqual((event.is_set(), first.lost is event, second.lost.is_set()), (True, True, True))
 
     def test_every_address_of_a_host_is_tried_and_survives_a_dns_outage(self):
         server, refusing = self.start(), self.enter(socket.socket())
@@ -90,7 +121,7 @@ class Parsing(unittest.TestCase):
             b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nb\r\n3\r\nody\r\n0\r\n\r\n",
         ):
             for length in range(len(data)):
-                self.assertIsNone(parse_response(data[:length], is_closed=False))
+                self.assertIsNone(parse_response(bytearray(data[:length]), is_closed=False))
             self.assertEqual(parse_response(data, is_closed=False), (200, "", b"body", True))
             self.assertFalse(parse_response(data + b"x", is_closed=False).keeps_alive)
 
