@@ -26,16 +26,23 @@ class BenchmarkError(Exception):
 
 
 class Servers(NamedTuple):
-    """The proxy's URL and the loopback ports of the lock nodes."""
+    """The proxy's URL, the loopback ports of the lock nodes, and the process IDs."""
 
     proxy: str
     node_ports: list[int]
+    proxy_pid: int
+    #: The lock nodes and the token counter.
+    redis_pids: list[int]
+
+    def lock_keys(self) -> list[str]:
+        """Returns the keys of the benchmark's locks, once for each node that stores them."""
+        return [key for port in self.node_ports for key in _call_redis(port, "keys", "*bench/*").split()]
 
     def leftover_keys(self) -> list[str]:
         """Returns the keys of the workers' locks that remain on the nodes."""
         deadline = time.monotonic() + RELEASE_TIMEOUT
         while True:
-            keys = [key for port in self.node_ports for key in _call_redis(port, "keys", "*bench/*").split()]
+            keys = self.lock_keys()
             if not keys or time.monotonic() > deadline:
                 return keys
 
@@ -51,27 +58,35 @@ def running(command: list[str], stdin: int | None = None, stdout: int | None = N
             process.kill()
 
 
-@contextlib.contextmanager
-def start_servers() -> Iterator[Servers]:
-    """Runs the lock nodes, the token counter and a proxy on free loopback ports."""
+def find_proxy() -> str:
+    """Returns the path of the proxy binary under test."""
     binary = os.environ.get("REDLOCKD", str(ROOT / "target/dist/redlockd"))
     if not os.access(binary, os.X_OK):
         raise BenchmarkError(f"{binary} is not executable; set REDLOCKD to an optimized build of the proxy")
+    return binary
+
+
+@contextlib.contextmanager
+def start_servers(binary: str) -> Iterator[Servers]:
+    """Runs the lock nodes, the token counter and the given proxy binary on free loopback ports."""
     with contextlib.ExitStack() as stack:
-        counter, *nodes = (stack.enter_context(_start_redis()) for _ in range(NODE_COUNT + 1))
+        ports_by_pid = dict(stack.enter_context(_start_redis()) for _ in range(NODE_COUNT + 1))
+        counter, *nodes = ports_by_pid.values()
         command = [binary, "serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]
         command += ["--nodes-urls", ",".join(f"redis://127.0.0.1:{port}" for port in nodes)]
         command += ["--fencing-url", f"redis://127.0.0.1:{counter}", "--nodes-bootstrap", "now", "--log-level", "error"]
-        output = stack.enter_context(running(command, stdout=subprocess.PIPE)).stdout
+        proxy = stack.enter_context(running(command, stdout=subprocess.PIPE))
+        output = proxy.stdout
         assert output
         line = output.readline() if select.select([output], [], [], START_TIMEOUT)[0] else ""
         if not line.startswith("listening on "):
             raise BenchmarkError(f"{binary} did not start; see its error above")
-        yield Servers(f"http://{line.split()[2]}", nodes)
+        yield Servers(f"http://{line.split()[2]}", nodes, proxy.pid, list(ports_by_pid))
 
 
 @contextlib.contextmanager
-def _start_redis() -> Iterator[int]:
+def _start_redis() -> Iterator[tuple[int, int]]:
+    """Runs a Redis server. Yields its process ID and port."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     with tempfile.TemporaryDirectory() as directory:
@@ -84,7 +99,7 @@ def _start_redis() -> Iterator[int]:
                 if process.poll() is not None or time.monotonic() > deadline:
                     raise BenchmarkError(f"redis-server did not start:\n{log.read_text()}")
                 time.sleep(0.02)
-            yield port
+            yield process.pid, port
 
 
 def _call_redis(port: int, *command: str) -> str:

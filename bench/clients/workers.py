@@ -25,6 +25,20 @@ def build_worker(language: str, side: str) -> list[str]:
     return [*{"python": _build_python, "node": _build_node, "go": _build_go}[language](), side]
 
 
+def build_go_program(package: Path, name: str) -> list[str]:
+    """Builds the Go package in a directory, and returns the command that runs it."""
+    binary = BUILD / name
+    command = ("go", "build", "-C", package, "-modcacherw", "-buildvcs=false", "-o", binary, ".")
+    _run(*command, GOCACHE=f"{ROOT}/target/go/cache", GOMODCACHE=f"{ROOT}/target/go/mod")
+    return [str(binary)]
+
+
+@functools.cache
+def build_java_client() -> str:
+    """Builds the Java client and its `conformance` driver once, and returns their class path."""
+    return subprocess.check_output([ROOT / "clients/java/build-conformance"], text=True, timeout=BUILD_TIMEOUT).strip()
+
+
 def _run(*command: str | Path, **variables: str) -> None:
     subprocess.run(command, check=True, stdout=sys.stderr, env={**os.environ, **variables}, timeout=BUILD_TIMEOUT)
 
@@ -48,16 +62,13 @@ def _build_node() -> list[str]:
 
 @functools.cache
 def _build_go() -> list[str]:
-    binary = BUILD / "go-worker"
-    command = ("go", "build", "-C", SOURCES / "go", "-modcacherw", "-buildvcs=false", "-o", binary, ".")
-    _run(*command, GOCACHE=f"{ROOT}/target/go/cache", GOMODCACHE=f"{ROOT}/target/go/mod")
-    return [str(binary)]
+    return build_go_program(SOURCES / "go", "go-worker")
 
 
 @functools.cache
 def _build_java() -> list[str]:
     java, classes = ROOT / "clients/java", BUILD / "java"
-    client = subprocess.check_output([java / "build-conformance"], text=True, timeout=BUILD_TIMEOUT).strip()
+    client = build_java_client()
     _run(java / "maven", "--quiet", "--file", SOURCES / "java/pom.xml", "-Ppeer", "exec:exec")
     class_path = f"{classes}:{client}:{(classes / 'classpath').read_text().strip()}"
     _run("javac", "-proc:none", "-cp", class_path, "-d", classes, *SOURCES.glob("java/*.java"))
