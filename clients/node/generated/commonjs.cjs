@@ -12,27 +12,28 @@ name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner)
 now()+holdLeft).toISOString()}`;const message=`${sanitize(name)} is held by ${owner||"an unnamed client"}${until}${reason&&`: ${reason}`}`;return Object.assign(
 new import_error_classes.Contended(message),{owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
 `the lease of ${sanitize(subject)} is lost: ${reason}`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\
-ed",0);var Lease=class{#held;#isOutermost;#released;constructor(held,stopSignal){this.name=held.name;this.token=held.token;this.slot=held.slot;this.signal=stopSignal?AbortSignal.
-any([held.signal,stopSignal]):held.signal;this.#held=held;this.#isOutermost=held.holders++===0}get isValid(){return!this.#released&&this.#held.isValid}get validFor(){
-return this.#released?0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held=this.#held;if(this.#isOutermost)held.hasFailed=
-failed;this.#released=--held.holders===0?held.release():Promise.resolve(held.isValid);return this.#released}async downgrade(){await this.#unreleased("downgrade").
-downgrade()}async detach(){return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){if(this.#released)
-throw new import_error_classes.Invalid(`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var DEFAULTS={ttl:1e4,wait:0,slots:1,atMostEvery:0,atMostFor:Infinity};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","at\
-MostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","no\
-tice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(
-`the options must be an object, such as ${example}`)}const unknown=Object.keys(options).find(key=>!known.includes(key));if(unknown!==void 0)throw new import_error_classes.Invalid(
-`unknown option ${sanitize(unknown)}; the options are ${known.join(", ")}`)}function checkOptions(method,options){if(options?.reentrant!==void 0&&method!=="usin\
-g"){throw new import_error_classes.Invalid("reentrant requires a block that defines its scope; call `using` or `wrap`")}checkKeys(options,METHOD_OPTIONS[method],
-"{ ttl: 10_000 }");for(const key of["ttl","wait","atMostEvery","atMostFor","notice"]){const value=options[key];const isTime=typeof value==="number"&&value>=0&&(value<
-Infinity||key==="wait");if(value!==void 0&&!isTime)throw new import_error_classes.Invalid(`${key} must be a non-negative number of milliseconds`)}for(const key of[
-"reentrant","repeat"]){if(![void 0,true,false].includes(options[key]))throw new import_error_classes.Invalid(`${key} must be true or false`)}if(options.atMostFor===
-0)throw new import_error_classes.Invalid("atMostFor must be greater than 0; omit it for an unlimited hold");if(options.signal&&typeof options.signal.addEventListener!==
-"function"){throw new import_error_classes.Invalid("signal must be an AbortSignal, such as `controller.signal`")}if(options.atMostEvery&&(options.shared||options.
-and?.length||options.subtree)){throw new import_error_classes.Invalid("atMostEvery requires an exclusive lock on one name; omit `shared`, `and` and `subtree`")}}
-function lockSpec(method,name,options,owner){if(typeof name!=="string")throw new import_error_classes.Invalid("the lock name must be a string");checkOptions(method,
-options);const given=Object.fromEntries(Object.entries(options).filter(([key,value])=>value!==void 0&&key!=="signal"));const spec={name,owner,...DEFAULTS,...given};
-const notice=Math.min(given.notice??Math.min(spec.ttl/20,500),spec.ttl/2,spec.atMostFor/2);const firstTtl=spec.atMostEvery&&Math.max(spec.ttl,Math.ceil(spec.atMostEvery*
-1.01+CLOCK_STEP_MARGIN));return{...spec,notice,firstTtl:firstTtl||spec.ttl}}var import_node_os=__toESM(require("node:os"),1);var UNIX="unix:";function problem(url){if(!["http:","https:"].includes(url.protocol))return"the scheme must be http, https or unix";if(url.username||url.password)
+ed",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held,stopSignal){
+this.name=held.name;this.token=held.token;this.slot=held.slot;this.signal;Object.defineProperty(this,"signal",_Lease.#SIGNAL);this.#combinedSignal=stopSignal&&AbortSignal.
+any([held.signal,stopSignal]);this.#held=held;this.#isOutermost=held.holders++===0}get isValid(){return!this.#released&&this.#held.isValid}get validFor(){return this.#released?
+0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held=this.#held;if(this.#isOutermost)held.hasFailed=failed;this.#released=
+--held.holders===0?held.release():Promise.resolve(held.isValid);return this.#released}async downgrade(){await this.#unreleased("downgrade").downgrade()}async detach(){
+return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){if(this.#released)throw new import_error_classes.Invalid(
+`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
+lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){
+if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(`the options must be an object, such as ${example}`)}const unknown=Object.
+keys(options).find(key=>!known.includes(key));if(unknown!==void 0)throw new import_error_classes.Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.
+join(", ")}`)}function checkOptions(method,options){if(options?.reentrant!==void 0&&method!=="using"){throw new import_error_classes.Invalid("reentrant requires\
+ a block that defines its scope; call `using` or `wrap`")}checkKeys(options,METHOD_OPTIONS[method],"{ ttl: 10_000 }");for(const key of["ttl","wait","atMostEvery",
+"atMostFor","notice"]){const value=options[key];const isTime=typeof value==="number"&&value>=0&&(value<Infinity||key==="wait");if(value!==void 0&&!isTime)throw new import_error_classes.Invalid(
+`${key} must be a non-negative number of milliseconds`)}for(const key of["reentrant","repeat"]){if(![void 0,true,false].includes(options[key]))throw new import_error_classes.Invalid(
+`${key} must be true or false`)}if(options.atMostFor===0)throw new import_error_classes.Invalid("atMostFor must be greater than 0; omit it for an unlimited hold");
+if(options.signal&&typeof options.signal.addEventListener!=="function"){throw new import_error_classes.Invalid("signal must be an AbortSignal, such as `controll\
+er.signal`")}if(options.atMostEvery&&(options.shared||options.and?.length||options.subtree)){throw new import_error_classes.Invalid("atMostEvery requires an exc\
+lusive lock on one name; omit `shared`, `and` and `subtree`")}}function lockSpec(method,name,options,owner){if(typeof name!=="string")throw new import_error_classes.Invalid(
+"the lock name must be a string");checkOptions(method,options);const given={...options};const{ttl=DEFAULT_TTL,wait=0,slots=1,atMostEvery=0,atMostFor=Infinity,shared,
+and,subtree,reason}=given;const notice=Math.min(given.notice??Math.min(ttl/20,500),ttl/2,atMostFor/2);const firstTtl=atMostEvery?Math.max(ttl,Math.ceil(atMostEvery*
+1.01+CLOCK_STEP_MARGIN)):ttl;if(given.owner!==void 0)owner=given.owner;return{name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,
+reason}}var import_node_os=__toESM(require("node:os"),1);var UNIX="unix:";function problem(url){if(!["http:","https:"].includes(url.protocol))return"the scheme must be http, https or unix";if(url.username||url.password)
 return"a proxy address must not contain a user name or password";if(url.pathname!=="/"||url.search||url.hash)return"a proxy address must not contain a path, que\
 ry or fragment"}function address(text){const trimmed=text.trim();if(trimmed.startsWith(UNIX)){const path=trimmed.slice(UNIX.length).replace(/^\/\/(?=\/)/,"");if(path.
 startsWith("/"))return UNIX+path;throw new import_error_classes.Invalid(`${sanitize(trimmed)}: the socket path must be absolute`)}const full=trimmed.includes(":\
@@ -53,52 +54,57 @@ uptime()*1e3,uptime:()=>import_node_os2.default.uptime()*1e3,wall:()=>Date.now()
 let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after2=awake();highest=Math.max(highest,up-after2);if(after2-
 before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;
 this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),
-uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){if(!this.#source.stopsOnSuspend)return 0;const[awake,wall]=[this.#source.awake(),
-this.#source.wall()];const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,
-1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<
-known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}now(){return this.suspended+this.#source.
-awake()}};var MAX_RESPONSE_BYTES=4<<20;var LOST_AT=0;var toWholeMs=instant=>BigInt(Math.floor(instant));var Deadline=class _Deadline{#clock;#notice;constructor(clock,notice,shared=new BigInt64Array(new SharedArrayBuffer(8))){this.#clock=clock;this.#notice=notice;this.
-shared=shared}static from(clock,notice,end){const deadline=new _Deadline(clock,notice);deadline.shared[LOST_AT]=toWholeMs(end-notice);return deadline}get#value(){
-return Atomics.load(this.shared,LOST_AT)}#compareAndSwap(from,to){return Atomics.compareExchange(this.shared,LOST_AT,from,to)===from}get lostAt(){return Math.abs(
-Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
+uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();
+return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.
+awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(
+Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);
+Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
+new SharedArrayBuffer(CELLS_PER_PAGE*BigInt64Array.BYTES_PER_ELEMENT)),index:0}}var toWholeMs=instant=>BigInt(Math.floor(instant));var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock,notice,{page,index}){this.#clock=clock;this.#notice=notice;this.#page=page;this.#index=
+index}static from(clock,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock,notice,cell)}get#value(){return Atomics.
+load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.abs(Number(
+this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
 if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
 const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(){const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);return done});const deadline=process.
 uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){if(hooks.size===
-0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){this.#spec=
-spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.isShared=Boolean(spec.shared);this.signal=this.#loss.signal}get isValid(){
-if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.signal.aborted}get validFor(){return this.isValid?this.#backend.
-deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.signal.aborted)return;this.#backend.deadline.lose();this.#loss.abort(lostError(this.name,reason,
-Math.min(this.#backend.deadline.left,limit)))}release(){this.#released??=this.#backend.release(this.hasFailed);this.#noticeWait?.abort();return this.#released}async shutDown(){
-const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was closed",notice);this.#noticeWait??=new AbortController;if(!this.#released)
-await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(()=>{});await this.release().catch(()=>{})}async downgrade(){this.#checkChange(
-"downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid("downgrade requires an exclusive lock; do not call it on a `shared\
-` or `subtree` lock")}this.isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.isValid)this.signal.throwIfAborted();throw error}}detach(){this.#checkChange(
-"detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.detach();this.#noticeWait?.abort();this.#loss.abort(lostError(this.
-name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();const problem2=`cannot ${action} the lease of ${sanitize(
-this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(`${problem2}, which has a minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(
-`${problem2} while several reentrant blocks hold it; do so after the inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
-this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}async lock(spec,signal){signal?.
-throwIfAborted();const id=++this.#lastId;const cancel=()=>this.#cancel(id,signal?.reason);signal?.addEventListener("abort",cancel);try{return await this.#call({
-task:"lock",id,spec},response=>this.#addLease(id,spec,response))}finally{signal?.removeEventListener("abort",cancel)}}async attach(lockId,spec){const id=++this.#lastId;
-return this.#call({task:"attach",id,lockId,spec},response=>this.#addLease(id,spec,response))}async leader(name){return this.#call({task:"leader",name})}async close(){
+0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
+this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.isShared=Boolean(spec.shared)}get signal(){return this.#loss.
+signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.#isLost}get validFor(){return this.isValid?
+this.#backend.deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.#isLost)return;this.#isLost=true;this.#backend.deadline.lose();this.#loss.abort(
+lostError(this.name,reason,Math.min(this.#backend.deadline.left,limit)))}release(){this.#released??=this.#backend.release(this.hasFailed);this.#noticeWait?.abort();
+return this.#released}async shutDown(){const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was closed",notice);this.#noticeWait??=
+new AbortController;if(!this.#released)await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(()=>{});await this.release().catch(
+()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid("downgrade requires an\
+ exclusive lock; do not call it on a `shared` or `subtree` lock")}this.isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.isValid)this.signal.
+throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.detach();
+this.#noticeWait?.abort();this.#loss.abort(lostError(this.name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();
+const problem2=`cannot ${action} the lease of ${sanitize(this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(`${problem2}, which has a\
+ minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(`${problem2} while several reentrant blocks hold it; do so after the \
+inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(outcome.
+error);return outcome.result}var WorkerHandle=class{#settings;#onRenewalError;#clock=new Clock;#worker;#lastId=0;#lastCell;#calls=new Map;#leases=new Map;constructor(settings,onRenewalError){
+this.#settings={...settings,clock:this.#clock.shared,reportsRenewalErrors:Boolean(onRenewalError)};this.#onRenewalError=onRenewalError}lock(spec,signal){return signal?
+this.#lockCancellably(spec,signal):this.#startLease(++this.#lastId,"lock",spec)}async#lockCancellably(spec,signal){signal.throwIfAborted();const id=++this.#lastId;
+const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",cancel);try{return await this.#startLease(id,"lock",spec)}finally{signal.removeEventListener(
+"abort",cancel)}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async close(){
 this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
-flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#call({id=++this.#lastId,...message},convert=response=>response){
-const worker=this.#worker??=this.#start();worker.postMessage({id,...message});worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome2=>{
-this.#calls.delete(id);if(this.#calls.size===0)worker.unref();resolve("response"in outcome2?{result:convert(outcome2.response)}:outcome2)}});this.#calls.set(id,
-{task:message.task,settle,settled});const outcome=await settled;if("result"in outcome)return outcome.result;throw outcome.error?deserializeError(outcome.error):
-outcome.thrown}#cancel(id,reason){const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){
-for(const[id,{task}]of this.#calls)if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,{name,token,slot,shared}){const end=async message=>this.#leases.
-delete(id)&&this.#call({...message,lease:id});const lease=new HeldLock(spec,{name,token,slot,deadline:new Deadline(this.#clock,spec.notice,shared),release:failed=>end(
-{task:"release",failed}),detach:()=>end({task:"detach"}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){
+flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(
+this.#lastCell);const message={id,task,spec,index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(
+message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(
+await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);
+if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.
+unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){
+const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
+if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(
+message):Promise.resolve(false);const lease=new HeldLock(spec,{name,token,slot,deadline:new Deadline(this.#clock,spec.notice,cell),release:failed=>end({task:"re\
+lease",lease:id,failed}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){
 const worker=new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData:this.#settings,execArgv:[]});const removeExitHook=onProcessExit(
 done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was \
-closed";worker.on("message",message=>this.#onMessage(message));worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on(
-"exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.get(message.id);if(message.lost)lease?.
-lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)
-this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(
-error),{name,validFor})}#onExit(reason){this.#worker=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])
-settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
+closed";worker.on("message",messages=>{for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker\
+ thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.
+get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
+message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
+deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
+settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
 if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid("the work must not be or retu\
 rn a generator, which would run after the release; call `lock` inside the generator")}}function checkWork(work){if(typeof work!=="function")throw new import_error_classes.Invalid(
 "the work must be a function; pass the name, the options and then the work");rejectGenerator(work)}async function runBlock(held,work,stopSignal){const lock2=new Lease(
@@ -136,8 +142,8 @@ get(key);if(!lock2)return;this.#running.delete(key);const isLost=!lock2.isValid;
 return this.#running.get(`${task?.name}:${date.toISOString()}`)}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)
 this.#recent.delete(oldKey);if(this.#recent.has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each\
  task its own `name`");this.#recent.set(key,now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(
-error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;function after(delay,callback,keepsAlive=false){let timer;const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):callback,Math.min(
-left,MAX_TIMER_DELAY));if(!keepsAlive)timer.unref?.()};if(delay<Infinity||keepsAlive)arm(delay);return()=>clearTimeout(timer)}var FakeBackend=class{#locks;#leases=new Set;#waits=new Set;constructor(locks){
+error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;function after(delay,callback,keepsAlive=false){let timer;const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):
+callback,Math.min(left,MAX_TIMER_DELAY));if(!keepsAlive)timer.unref?.()};if(delay<Infinity||keepsAlive)arm(delay);return()=>clearTimeout(timer)}var FakeBackend=class{#locks;#leases=new Set;#waits=new Set;constructor(locks){
 this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waits.delete(fail);
 this.#locks.waiters.delete(attempt);signal?.removeEventListener("abort",cancel)};const fail=error=>{stop();reject(error)};const cancel=()=>fail(signal?.reason);
 const attempt=(isLast=false)=>{try{this.#checkAvailable();resolve(this.#addLease(spec,this.#locks.grant(spec)));stop()}catch(error){if(isLast||!(error instanceof

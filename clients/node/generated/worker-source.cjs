@@ -9,103 +9,153 @@ class NotAllowed extends Error{get name(){return"NotAllowed"}};exports2.Invalid=
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
 \`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\\
-ed",0);var MAX_RESPONSE_BYTES=4<<20;var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,unauthenticated:import_error_classes.NotAllowed,
-permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(error)??{};function withFailureDetails(error,details){
-failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.exec(duration);if(!match)throw new import_error_classes.Unavailable(
-"the response contains an invalid duration; check that the address is a redlockd proxy");return Number(match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(
-3)}s\`;function readResponse(response){return new Promise((resolve,reject)=>{const chunks=[];let size=0;response.on("data",chunk=>{size+=chunk.length;if(size<=MAX_RESPONSE_BYTES)
-return void chunks.push(chunk);reject(new Error("the response is larger than 4 MiB; check that the address is a redlockd proxy"));response.destroy()});response.
-on("error",reject);response.on("end",()=>resolve({status:response.statusCode,headers:response.headers,text:Buffer.concat(chunks).toString()}))})}function parseObject(text){
-try{const value=JSON.parse(text);return value instanceof Object&&!Array.isArray(value)?value:void 0}catch{return void 0}}function decodeResponse({status,headers,
-text},secrets){const body=parseObject(text);if(status===200&&body)return body;if(typeof body?.code!=="string"){const kind=sanitize(headers["content-type"]??"no \\
-content type");throw new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any load balancer\`)}const redacted=secrets.
-reduce((text2,secret)=>text2.replaceAll(secret,"***"),String(body.message??body.code));const error=new(FINAL_ERRORS[body.code]??import_error_classes.Unavailable)(
-redacted.split("\\n").map(sanitize).join("; "));const details=Array.isArray(body.details)?body.details:[];const detail=type=>details.find(detail2=>detail2?.type===
-\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequest")?.fieldViolations?.[0]?.field;throw withFailureDetails(
-error,{isResponse:true,field,retryAfter:delay?parseDuration(delay):void 0})}var LOST_AT=0;var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.
-now())+parseDuration(validity);var Deadline=class _Deadline{#clock;#notice;constructor(clock2,notice,shared=new BigInt64Array(new SharedArrayBuffer(8))){this.#clock=
-clock2;this.#notice=notice;this.shared=shared}static from(clock2,notice,end){const deadline=new _Deadline(clock2,notice);deadline.shared[LOST_AT]=toWholeMs(end-
-notice);return deadline}get#value(){return Atomics.load(this.shared,LOST_AT)}#compareAndSwap(from,to){return Atomics.compareExchange(this.shared,LOST_AT,from,to)===
-from}get lostAt(){return Math.abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){
-for(;;){const value=this.#value;if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){
-for(;;){if(this.isLost)return;const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){
-for(;;){const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
-max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#queue=[];constructor(permits){this.#free=permits}async run(work){if(this.#free>0)this.#free--;else
-await new Promise(enter=>this.#queue.push(enter));try{return await work()}finally{if(this.#queue.length>0)this.#queue.shift()?.();else this.#free++}}};var isFinal=error=>[
-import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(
-proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){this.#all=all;this.#clock=clock2}get current(){return this.#all[this.#index]}markFailed(proxy){
-if(this.current===proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,first,until,signal}){const errors=new Map;for(let failures2=0;;){
-let proxy=this.current;try{return await semaphore.run(()=>{signal?.throwIfAborted();proxy=first??this.current;return attempt(proxy)})}catch(error){if(signal?.aborted||
-isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;errors.set(
-proxy.address,describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=
-until){throw new import_error_classes.Unavailable(\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(
-wait,void 0,{signal})}}}};var import_node_fs=__toESM(require("node:fs"),1);var import_node_http=__toESM(require("node:http"),1);var import_node_https=__toESM(require("node:https"),1);var import_promises2=require("node:timers/promises");var import_node_url=require("node:url");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{protocol:"http:",socketPath:address.slice(UNIX.length)};const{protocol,hostname,port:port2}=(0,import_node_url.urlToHttpOptions)(
-new URL(address));return{protocol,hostname,port:port2}}var CALL_TIMEOUT=2e3;var MAX_TOKEN_LENGTH=16<<10;var GATEWAY_ERRORS=[502,503,504];var TlsAgent=class extends import_node_https.default.Agent{#files;constructor(options,{
-caFile:ca,certFile:cert,keyFile:key,serverName:servername}){super({...options,maxCachedSessions:0,...servername&&{servername}});this.#files=Object.entries({ca,cert,
-key}).filter(([,file])=>file)}createConnection(options,connected){const texts=this.#files.map(([what,file])=>[what,import_node_fs.default.readFileSync(file)]);return super.
-createConnection({...options,...Object.fromEntries(texts)},connected)}};function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(
-/^\\ufeff/,"").trim();if(token.length<=MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII with\\
-out spaces\`)}var RedlockProxy=class{#clock;#http;#options;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){this.address=
-address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;const to=route(address);const encrypted=to.protocol==="https:";this.#http=encrypted?import_node_https.default:
-import_node_http.default;const keep={keepAlive:true,timeout:15e3};this.#options={...to,method:"POST",agent:encrypted?new TlsAgent(keep,credentials2):new import_node_http.default.
-Agent(keep)}}async call(method,message,{timeout=CALL_TIMEOUT,isWaiting=false,signal,onUnanswered}={}){signal?.throwIfAborted();const token=this.#tokenFile&&readToken(
-this.#tokenFile);const secrets=[message.lockId,message.requestId,token].filter(Boolean);const exchange=this.#send(\`redlock.v1.LockService/\${method}\`,message,token);
-const pending2=exchange.reply.then(reply=>({sent:exchange.sent,response:decodeResponse(reply,secrets)}));try{return await this.#withTimeout(pending2,timeout,isWaiting,
-signal)}catch(error){exchange.close(Math.max(exchange.sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isConnected&&!failureDetails(error).isResponse)onUnanswered?.(
-pending2);throw error}}async#withTimeout(pending2,time,isWaiting=false,signal=void 0){let fail=()=>{};const failed=new Promise((_,reject)=>{fail=reject});const cancel2=()=>fail(
-signal?.reason);const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),time);signal?.addEventListener("abort",cancel2);if(isWaiting){
-this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()}try{return await Promise.race([pending2,failed])}finally{clearTimeout(timer);signal?.
-removeEventListener("abort",cancel2);this.#waiting.delete(fail)}}#send(path,message,token){const headers={"content-type":"application/json",...token&&{authorization:\`\\
-Bearer \${token}\`}};const request=this.#http.request({...this.#options,path:\`/\${path}\`,headers});let isSettled=false;const reply=new Promise((resolve,reject)=>{request.
-on("socket",socket=>{if(socket.connecting)socket.once("connect",()=>{exchange.isConnected=true});else exchange.isConnected=true;exchange.sent=this.#clock.now();
-request.end(JSON.stringify(message))});request.on("response",response=>readResponse(response).then(resolve,reject));request.on("error",error=>{const isStaleConnection=request.
-reusedSocket&&["ECONNRESET","EPIPE"].includes(error.code??"");reject(withFailureDetails(error,{isStaleConnection}))})});const exchange={sent:0,isConnected:false,
-reply:reply.finally(()=>{isSettled=true}),close(readFor){if(isSettled)return;if(!exchange.isConnected)return void request.destroy();request.socket?.end();const end=setTimeout(
-()=>request.destroy(),readFor);exchange.reply.finally(()=>clearTimeout(end)).catch(()=>{})}};return exchange}async#runHealthChecks(){this.#isCheckingHealth=true;
-while(this.#waiting.size>0){await(0,import_promises2.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){for(const fail of waiting)
-fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){let exchange;try{exchange=
-this.#send("grpc.health.v1.Health/Check",{});const reply=await this.#withTimeout(exchange.reply,CALL_TIMEOUT);if(GATEWAY_ERRORS.includes(reply.status??0))decodeResponse(
-reply,[]);return true}catch(error){exchange?.close(CALL_TIMEOUT);const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?this.#isAlive():
-isResponse}}};async function release({proxies:proxies2,clock:clock2,semaphores:semaphores2},{lockId,until,first,minHoldUntil=0}){const wasHeld=clock2.now()<until;let mayHaveReleased=false;
-const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();try{const{response}=await proxy.call("Release",{lockId,...keep>0&&{keepFor:formatDuration(keep)}});
+ed",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var NOT_ALLOWED_CODES=[7,16];var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
+unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(
+error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.
+exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");return Number(
+match[1])*1e3}var formatDuration=ms=>\`\${(ms/1e3).toFixed(3)}s\`;function parseObject(text){try{const value=JSON.parse(text);return value instanceof Object&&!Array.
+isArray(value)?value:void 0}catch{return void 0}}function redact(message,secrets){let text=String(message);for(const secret of secrets)if(secret)text=text.replaceAll(
+secret,"***");return text.split("\\n").map(sanitize).join("; ")}function decodeResponse({status,contentType,text},request,token){const body=parseObject(text);if(status===
+200&&body)return body;const isMethodRejected=REJECTION_STATUSES.includes(status)||body?.code==="unimplemented";if(typeof body?.code!=="string"){const kind=sanitize(
+contentType??"no content type");const error2=new import_error_classes.Unavailable(\`not a redlockd response (HTTP \${status}, \${kind}); check the address and any \\
+load balancer\`);throw withFailureDetails(error2,{isMethodRejected})}const lockIds=[request,...request.renewals??[]].map(({lockId})=>lockId);const error=new(FINAL_ERRORS[body.
+code]??import_error_classes.Unavailable)(redact(body.message??body.code,[...lockIds,request.requestId,token]));const details=Array.isArray(body.details)?body.details:
+[];const detail=type=>details.find(detail2=>detail2?.type===\`google.rpc.\${type}\`)?.debug;const delay=detail("RetryInfo")?.retryDelay;const field=detail("BadRequ\\
+est")?.fieldViolations?.[0]?.field;throw withFailureDetails(error,{isResponse:true,isMethodRejected,field,retryAfter:delay?parseDuration(delay):void 0})}function decodeBatchResponse(response,request,token){
+const{results}=decodeResponse(response,request,token);if(!Array.isArray(results)||results.length!==request.renewals.length){throw new import_error_classes.Unavailable(
+"the batch response does not have one result per renewal; check that the address is a redlockd proxy")}return{results:results.map((result,index)=>{if(!result?.failed)
+return result??{};const{code,message}=result.failed;const text=redact(message||\`the renewal failed with gRPC status \${code}\`,[request.renewals[index].lockId,token]);
+return NOT_ALLOWED_CODES.includes(code)?new import_error_classes.NotAllowed(text):new import_error_classes.Unavailable(text)})}}var toWholeMs=instant=>BigInt(Math.floor(instant));var leaseExpiry=(clock2,sent,{servedFor,validity})=>Math.min(sent+parseDuration(servedFor),clock2.now())+parseDuration(
+validity);var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock2,notice,{page,index}){this.#clock=clock2;this.#notice=notice;this.#page=page;
+this.#index=index}static from(clock2,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock2,notice,cell)}get#value(){
+return Atomics.load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.
+abs(Number(this.#value))}get end(){return this.lostAt+this.#notice}get left(){return Math.max(0,Math.floor(this.end-this.#clock.now()))}get isLost(){for(;;){const value=this.#value;
+if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.#compareAndSwap(value,-value))return true}}extend(end){for(;;){if(this.isLost)return;
+const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
+const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var import_promises=require("node:timers/promises");var RETRY_TIMEOUT=1e4;var BACKOFF={min:10,initial:100,max:1e3};function backoff(after=BACKOFF.initial){const delay=Math.min(Math.max(after,BACKOFF.min),BACKOFF.
+max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back=[];constructor(permits){this.#free=permits}async run(work){if(this.#free>0)this.#free--;else
+await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{if(this.#front.length===0&&this.#back.length>0)this.#front=this.#back.splice(0).
+reverse();if(this.#front.length>0)this.#front.pop()?.();else this.#free++}}};var isFinal=error=>[import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].
+some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){
+this.#all=all;this.#clock=clock2}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{
+semaphore,first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;try{return await semaphore.run(()=>{cancellation?.throwIfCancelled();
+proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(
+error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);
+const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy complet\\
+ed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_node_fs2=__toESM(require("node:fs"),1);var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
+hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
+80))};return{target,authority:host,isEncrypted}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_net=__toESM(require("node:net"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
+var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
+\`the response \${problem}; check that the address is a redlockd proxy\`);var ResponseParser=class{#state="head";#input="";#body="";#missing=0;#status=0;#contentType;#isKeepAlive=false;bytesReceived=0;get isReusable(){
+return this.#state==="done"&&this.#isKeepAlive&&this.#input===""}push(bytes){this.bytesReceived+=bytes.length;if(this.bytesReceived>MAX_RESPONSE_BYTES)throw malformed(
+"is larger than 4 MiB");this.#input+=bytes;while(this.#state!=="done")if(!this.#advance())return void 0;return this.#response()}end(){return this.#state==="unti\\
+lClose"?this.#response():void 0}#response(){const text=/[\\x80-\\xff]/.test(this.#body)?Buffer.from(this.#body,"latin1").toString():this.#body;return{status:this.#status,
+contentType:this.#contentType,text}}#advance(){const state=this.#state;if(state==="body"||state==="chunk"||state==="untilClose"){const count=Math.min(this.#missing,
+this.#input.length);this.#body+=this.#input.slice(0,count);this.#input=this.#input.slice(count);this.#missing-=count;if(this.#missing>0)return false;this.#state=
+state==="chunk"?"chunkEnd":"done";return true}if(state==="head"&&!VERSION_PREFIX.startsWith(this.#input.slice(0,VERSION_PREFIX.length)))throw malformed("is not \\
+HTTP/1.1");const text=this.#takeUntil(state==="head"?"\\r\\n\\r\\n":"\\r\\n");if(text===void 0)return false;if(state==="head"){this.#parseHead(text)}else if(state==="\\
+chunkSize"){if(!CHUNK_SIZE.test(text))throw malformed("has an invalid chunk size");this.#missing=parseInt(text,16);this.#state=this.#missing>0?"chunk":"trailer"}else if(state===
+"chunkEnd"){if(text!=="")throw malformed("has a chunk that exceeds its declared size");this.#state="chunkSize"}else if(text===""){this.#state="done"}return true}#takeUntil(delimiter){
+const input=this.#input;const index=input.indexOf(delimiter);const size=index<0?input.length:index+delimiter.length;if(size>MAX_HEAD_BYTES)throw malformed("has \\
+a header section or line that is larger than 16 KiB");if(index<0)return void 0;this.#input=input.slice(size);return input.slice(0,index)}#parseHead(head){if(!HEAD.
+test(head))throw malformed("has an invalid status line or header");const status=Number(head.slice(9,12));if(status===101)throw malformed("switches to another pr\\
+otocol");if(status<200)return;this.#status=status;const{contentType,length,encoding,connection}=parseHeaders(head);this.#contentType=contentType;this.#isKeepAlive=
+!/\\bclose\\b/.test(connection)&&(head.startsWith("HTTP/1.1")||/\\bkeep-alive\\b/.test(connection));if(status===204||status===304){this.#state="done"}else if(encoding!==
+void 0){if(encoding!=="chunked")throw malformed("has an unsupported transfer encoding");if(length!==void 0)throw malformed("has both a content length and a tran\\
+sfer encoding");this.#state="chunkSize"}else{if(length!==void 0&&!/^\\d{1,15}$/.test(length))throw malformed("has an invalid content length");this.#missing=Number(
+length??Infinity);this.#state=length===void 0?"untilClose":"body"}}};function parseHeaders(head){const text=head.toLowerCase();const headers={contentType:void 0,
+length:void 0,encoding:void 0,connection:""};for(let match;match=USED_HEADER.exec(text);){const value=match[2].trim();if(match[1]==="content-type")headers.contentType=
+value;else if(match[1]==="connection")headers.connection+=\`,\${value}\`;else if(match[1]==="content-length")headers.length=headers.length===void 0?value:\`\${headers.
+length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
+target,isEncrypted},{caFile,certFile,keyFile,serverName},onread){const options={...target,onread};if(!isEncrypted)return import_node_net.default.connect(options);
+const[ca,cert,key]=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(file):void 0);const servername=serverName||("host"in target&&!import_node_net.default.
+isIP(target.host)?target.host:void 0);return import_node_tls.default.connect({...options,ca,cert,key,servername})}var closedEarlyError=()=>Object.assign(new Error(
+"the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
+this.#onIdle=onIdle;const callback=size=>{this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
+callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=
+true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(
+error,false));this.#socket.on("close",()=>this.#current&&this.#finish(closedEarlyError(),false))}get isOpen(){return!this.#socket.destroyed}send(request,onOutcome){
+const exchange={isSent:false,close:readFor=>this.#halfClose(exchange,readFor)};this.#current={exchange,request,parser:new ResponseParser,onOutcome};if(this.#isConnected)
+this.#write();return exchange}destroy(){this.#socket.destroy()}#write(){if(!this.#current)return;this.#current.exchange.isSent=true;this.#socket.write(this.#current.
+request)}#halfClose(exchange,readFor){if(this.#current?.exchange!==exchange||this.#closeTimer)return;if(!exchange.isSent)return this.destroy();this.#socket.end();
+this.#closeTimer=setTimeout(()=>this.destroy(),readFor).unref()}#receive(bytes){if(!this.#current)return this.destroy();const{parser}=this.#current;let outcome;
+try{outcome=parser.push(bytes)}catch(error){return this.#finish(error,false)}if(outcome?.status===REQUEST_TIMEOUT_STATUS&&this.#isReused){this.#finish(withFailureDetails(
+new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else if(outcome){this.#finish(outcome,parser.isReusable&&!this.#closeTimer&&this.#socket.
+writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??
+"")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{
+clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must c\\
+onsist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;constructor(address,credentials2){this.
+address=address;this.#route=route(address);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
+host: \${checkPrintable("host",this.#route.authority)}\\r
+content-type: application/json\\r
+\`}post(path,token,body,onOutcome){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
+\`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}content-length: \${Buffer.byteLength(body)}\`;return this.#takeConnection().send(
+\`\${head}\\r
+\\r
+\${body}\`,onOutcome)}#takeConnection(){for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connection;return new HttpConnection(this.#route,
+this.#credentials,connection=>{this.#idle.push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){
+const oldest=++this.#checks-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.
+filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var MAX_TOKEN_LENGTH=16<<10;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var BATCH_PATH="/redlock.v1.Bat\\
+chService/RenewBatch";var LOCK_SERVICE_PATHS={Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",
+Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/Renew"};var decodeHealthResponse=(response,request)=>GATEWAY_ERRORS.includes(response.status)?
+decodeResponse(response,request):{};function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.
+length<=MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
+LOCK_SERVICE_PATHS[method],message,decodeResponse,options)}renewBatch(renewals){return this.#send(BATCH_PATH,{renewals},decodeBatchResponse)}#send(path,message,decode,{
+timeout=CALL_TIMEOUT,isWaiting=false,cancellation,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
+path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=JSON.stringify(message);const sent=this.#clock.now();let isPending=true;const exchange=this.#pool.
+post(path,token,body,outcome=>{const wasPending=isPending;stopWaiting();try{if(outcome instanceof Error)throw outcome;resolve({sent,response:decode(outcome,message,
+token)})}catch(error){if(wasPending&&exchange.isSent&&!failureDetails(error).isResponse)onUnanswered?.(Promise.reject(error));reject(error)}});const stopWaiting=()=>{
+if(!isPending)return;isPending=false;clearTimeout(timer);if(cancellation)cancellation.onCancel=void 0;if(isWaiting)this.#waiting.delete(fail)};const fail=error=>{
+if(!isPending)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise(
+(...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)
+cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=
+true;while(this.#waiting.size>0){await(0,import_promises2.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){
+for(const fail of waiting)fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){
+try{await this.#send(HEALTH_PATH,{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?
+this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2},{lockId,until,first,minHoldUntil=0}){const wasHeld=clock2.now()<until;let mayHaveReleased=false;
+const attempt=async proxy=>{const keep=minHoldUntil-clock2.now();try{const{response}=await proxy.call("Release",keep>0?{lockId,keepFor:formatDuration(keep)}:{lockId});
 if(response.outcome==="RELEASE_OUTCOME_RELEASED")return true;if(response.outcome==="RELEASE_OUTCOME_NOT_HELD")return wasHeld&&(mayHaveReleased||clock2.now()>=until);
 throw new import_error_classes.Unavailable("the release response has no outcome; check that the address is a redlockd proxy")}catch(error){mayHaveReleased=clock2.
-now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","abandon"];var AcquireRequest=class{#context;#spec;#signal;#waitDeadline;#requestId=(0,import_node_crypto.randomBytes)(
-16).toString("base64");#attempt=0;#firstSent;#ttlError;#unsupportedFields=new Set;#unanswered=new Map;constructor(context2,spec,signal){this.#context=context2;this.#spec=
-spec;this.#signal=signal;this.#waitDeadline=context2.clock.now()+spec.wait}async acquire(){try{return await this.#waitForGrant()}catch(error){for(const[proxy,isAnswered]of this.#unanswered)
-this.#context.cleanup.add(this.#abandon(proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;
-let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:semaphores2.calls;const options={semaphore,first,until:this.#waitDeadline+RETRY_TIMEOUT,
-signal:this.#signal};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)return result;first=result.proxy;const delay=clock2.
-now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)throw result.error;if(delay>0)await(0,import_promises3.setTimeout)(
-delay,void 0,{signal:this.#signal})}}async#tryAcquire(proxy){const{sent,response}=await this.#send(proxy,false);if(response.contended){const{owner="",reason="",
-name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return{sent,proxy,
-error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,response.granted??{})}catch(error){this.#releaseUnwanted(
-proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-
-now,0)),MAX_REQUEST_WAIT);const message=this.#message(now,wait,isAbandon);try{return await proxy.call("Acquire",message,{timeout:wait+CALL_TIMEOUT,isWaiting:wait>
-0,signal:isAbandon?void 0:this.#signal,onUnanswered:late=>this.#watchLateResponse(proxy,late)})}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){
-const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_\\
-ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,
-attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+1,ttl)),...slots!==1&&{slots},...this.#ttlError&&{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(
-atMostEvery),ttl:formatDuration(ttl)},...isAbandon?{abandon:true}:{wait:formatDuration(wait)},...wait>0&&this.#firstSent!==void 0&&{waited:formatDuration(now-this.#firstSent)}};
-this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(
-error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.add(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.
-ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade\\
- the proxies to use an atMostEvery beyond their maximum TTL\`)}else{throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
-fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a va\\
-lid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(clock2,sent,granted);if(expiry-this.#spec.
-notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,
-token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(
-failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
-const{cleanup:cleanup2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;for(;;){try{return this.#releaseUnwanted(
-proxy,(await semaphores2.calls.run(()=>this.#send(proxy,true))).response)}catch(error){if(!failureDetails(error).isStaleConnection)throw error}}}#releaseUnwanted(proxy,{
-granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{lockId:granted.lockId,first:proxy,until:clock2.
-now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,signal){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
-call("Check",{lockId},{signal})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has no ou\\
-tcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach only a\\
- lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{signal});if(response.lost)throw notAttachedError();
+now()<until;throw error}};return proxies2.retry(attempt,{semaphore:semaphores2.calls,first,until})}var MAX_REQUEST_WAIT=2e4;var MIN_QUEUED_TIME=1e3;var ABANDON_DELAY=1e3;var OPTIONAL_FIELDS=["waited","abandon"];var REQUEST_ID_BYTES=16;var randomPool=Buffer.alloc(
+256*REQUEST_ID_BYTES);var randomPoolOffset=randomPool.length;function newRequestId(){if(randomPoolOffset===randomPool.length){(0,import_node_crypto.randomFillSync)(
+randomPool);randomPoolOffset=0}return randomPool.toString("base64",randomPoolOffset,randomPoolOffset+=REQUEST_ID_BYTES)}var AcquireRequest=class{#context;#spec;#cancellation;#waitDeadline;#requestId=newRequestId();#attempt=0;#firstSent;#ttlError;#unsupportedFields=[];#unanswered=new Map;constructor(context2,spec,cancellation){
+this.#context=context2;this.#spec=spec;this.#cancellation=cancellation;this.#waitDeadline=context2.clock.now()+spec.wait}async acquire(){try{return await this.#waitForGrant()}catch(error){
+for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#abandon(proxy,isAnswered));throw error}}async#waitForGrant(){const{clock:clock2,semaphores:semaphores2,
+proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:semaphores2.calls;const options={semaphore,first,
+until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)
+return result;first=result.proxy;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)
+throw result.error;if(delay>0)await(0,import_promises3.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const{sent,response}=await this.#send(
+proxy,false);if(response.contended){const{owner="",reason="",name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?
+parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,
+response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const wait=isAbandon?
+0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),MAX_REQUEST_WAIT);const message=this.#message(now,wait,isAbandon);try{return await proxy.call("Acquire",
+message,{timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)})}catch(error){
+this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.
+length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(
+firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)
+Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(
+wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];
+return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.
+push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,
+error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{throw error}}#parseGrant(proxy,sent,granted){
+const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
+"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(
+clock2,sent,granted);if(expiry-this.#spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the gran\\
+t arrived");return{name:this.#spec.name,lockId,token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(
+proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).
+then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,
+ABANDON_DELAY))return;for(;;){try{return this.#releaseUnwanted(proxy,(await semaphores2.calls.run(()=>this.#send(proxy,true))).response)}catch(error){if(!failureDetails(
+error).isStaleConnection)throw error}}}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.
+add(release(this.#context,{lockId:granted.lockId,first:proxy,until:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||
+field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
+ no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
+only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
 const expiry=leaseExpiry(clock2,sent,response.renewed??{});if(expiry-spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired\\
 , or was about to, when the renewal arrived");return{name:held2.name,lockId,token:Number(held2.fencingToken),slot:0,sent,expiry,proxy}},{semaphore:semaphores2.calls,
-until:clock2.now()+RETRY_TIMEOUT,signal})}var import_promises4=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
+until:clock2.now()+RETRY_TIMEOUT,cancellation})}var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
+(this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises4=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
 const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises4.setTimeout)(time,void 0,{signal:delay.signal}).
 catch(()=>void 0)])}finally{this.#delays.delete(delay);delay.abort()}}async flush(){this.#flushTimeout??=(0,import_promises4.setTimeout)(CLEANUP_TIMEOUT);for(const delay of this.#delays)
@@ -114,53 +164,73 @@ uptime()*1e3,uptime:()=>import_node_os.default.uptime()*1e3,wall:()=>Date.now(),
 let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<
 MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.
 shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(
-source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){if(!this.#source.stopsOnSuspend)return 0;const[awake,wall]=[this.#source.awake(),this.#source.
-wall()];const age=Math.max(awake-this.#sampledAt.awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt=
-{awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(
-MIN_SUSPEND))return Number(known);Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}now(){return this.suspended+this.#source.awake()}};var import_promises5=require("node:timers/promises");var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#renewedAt;#isStopped=false;#expiryReason="no proxy renewed it in time";#cancelTimer={
-renewal:()=>{},end:()=>{},maxHold:()=>{}};constructor(context2,spec,grant,observer){this.#context=context2;this.#spec=spec;this.#grant=grant;this.#observer=observer;
-this.#proxy=grant.proxy;this.#expiry=grant.expiry;this.#maxHoldEnd=context2.clock.now()+spec.atMostFor;this.#renewedAt=grant.sent;this.deadline=Deadline.from(context2.
-clock,spec.notice,Math.min(this.#expiry,this.#maxHoldEnd));this.#scheduleRenewal(grant.sent+spec.ttl/3);this.#watchExpiry();if(spec.atMostFor===Infinity)return;
-this.#cancelTimer.maxHold=context2.timers.at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}async release(failed){const minHoldUntil=failed?0:this.#grant.
-sent+this.#spec.atMostEvery;return release(this.#context,{lockId:this.detach(),first:this.#proxy,until:this.#expiry,minHoldUntil})}detach(){this.#stop();this.#cancelTimer.
-maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+
-RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(!this.#isStopped&&!this.deadline.isLost)await this.#sendRenewal(proxy,true);if(this.#isStopped||
-this.deadline.isLost)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}#stop(){this.#isStopped=
-true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?
-this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){
-if(this.#isStopped)return;this.#stop();this.#observer.onLost(reason)}#scheduleRenewal(instant){this.#cancelTimer.renewal=this.#context.timers.at(instant,()=>this.#renew())}async#renew(){
-const{clock:clock2,semaphores:semaphores2,proxies:proxies2}=this.#context;const{ttl,notice}=this.#spec;const before=this.#renewedAt;const proxy=await semaphores2.
-renewals.run(async()=>{if(this.#isStopped||this.deadline.isLost)return void 0;const proxy2=proxies2.current;const timeout=Math.min(CALL_TIMEOUT,(this.#expiry-notice-
-clock2.now())/2);const stop=new AbortController;const renewal=this.#sendRenewal(proxy2,false).catch(error=>this.#reportFailure(proxy2,error));await Promise.race(
-[renewal,(0,import_promises5.setTimeout)(timeout,void 0,{signal:stop.signal}).catch(()=>{})]);stop.abort();return proxy2});if(!proxy||this.#isStopped)return;if(this.#renewedAt>
-before){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);return this.#scheduleRenewal(this.#renewedAt+delay)}proxies2.markFailed(proxy);this.#scheduleRenewal(
-clock2.now()+Math.min(backoff(),ttl/20))}async#sendRenewal(proxy,downgrade){const{clock:clock2}=this.#context;const message={lockId:this.#grant.lockId,ttl:formatDuration(
-this.#spec.ttl),...downgrade&&{downgrade}};const{sent,response}=await proxy.call("Renew",message);if(response.renewed){const expiry=leaseExpiry(clock2,sent,response.
-renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,
-sent);this.#proxy=proxy}else if(!response.lost){throw new import_error_classes.Unavailable("the renewal response has no outcome; check that the address is a red\\
-lockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,sent,response.lost));this.deadline.lose(this.#expiry);this.#lose(response.
-lost.revoked?"an operator revoked it":"the nodes no longer store it")}}#reportFailure(proxy,error){const failure=describeFailure(proxy,error);this.#expiryReason=
-\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(
-failure):new import_error_classes.Unavailable(failure))}};var SUSPEND_CHECK_INTERVAL=100;var MAX_TIMER_DELAY=2**31-1;var Timers=class{#clock;#pending=new Set;#suspendCheck;#suspended=0;constructor(clock2){this.#clock=clock2}at(instant,callback){
-const entry={instant,callback,timer:void 0};this.#pending.add(entry);this.#arm(entry);this.#suspendCheck??=setInterval(()=>this.#rearmAfterSuspend(),SUSPEND_CHECK_INTERVAL);
-return()=>this.#remove(entry)}#arm(entry){clearTimeout(entry.timer);const delay=Math.ceil(entry.instant-this.#clock.now());entry.timer=setTimeout(()=>this.#fire(
-entry),Math.min(Math.max(delay,0),MAX_TIMER_DELAY))}#fire(entry){if(this.#clock.now()<entry.instant)return this.#arm(entry);this.#remove(entry);entry.callback()}#remove(entry){
-clearTimeout(entry.timer);this.#pending.delete(entry);if(this.#pending.size>0)return;clearInterval(this.#suspendCheck);this.#suspendCheck=void 0}#rearmAfterSuspend(){
-const suspended=this.#clock.suspended;if(suspended===this.#suspended)return;this.#suspended=suspended;for(const entry of this.#pending)this.#arm(entry)}};var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;var clock=new Clock(import_node_worker_threads.workerData.
+source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(
+awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(
+wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(
+this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(
+this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
+index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
+const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
+2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_EARLY_FRACTION=1/12;var MAX_BATCH_RENEWALS=256;var MAX_BATCH_BYTES=6e4;var EMPTY_BATCH_BYTES=JSON.stringify({renewals:[]}).length;var BATCH_RETRY_INTERVAL=6e4;
+function splitIntoBatches(leases){const batches=[];let[count,bytes]=[Infinity,0];for(const lease of leases){const size=lease.renewalBytes+1;if(count>=MAX_BATCH_RENEWALS||
+bytes+size>MAX_BATCH_BYTES){batches.push([]);[count,bytes]=[0,EMPTY_BATCH_BYTES]}count=batches[batches.length-1].push(lease);bytes+=size}return batches}function waitAtMost(promise,timeout){
+return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve(void 0),timeout);promise.then(resolve,reject).finally(()=>clearTimeout(timer))})}var RenewalScheduler=class{#context;#scheduled=new Heap;#noBatchUntil=new Map;constructor(context2){
+this.#context=context2}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,
+{lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){return this.#context.timers.at(instant,()=>this.#renew(
+[lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();
+leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;
+semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];
+const isBatch=leases.length>1;if(isBatch&&now<(this.#noBatchUntil.get(proxy)??0))return this.#renewSingly(leases);const timeout=Math.min(...leases.map(lease=>lease.
+startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(proxy,leases[0]),timeout);if(result==="rejected")return this.#renewSingly(
+leases);for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){
+try{const{sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}return void 0}async#sendBatch(proxy,leases){
+let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal))}catch(error){if(failureDetails(error).isMethodRejected){this.#noBatchUntil.set(proxy,
+this.#context.clock.now()+BATCH_RETRY_INTERVAL);return"rejected"}for(const lease of leases)lease.reportFailure(proxy,error);return void 0}for(const[index,lease]of leases.
+entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,reply.sent,result)}catch(error){lease.
+reportFailure(proxy,error)}}return void 0}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
+no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
+this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;this.#maxHoldEnd=context2.clock.now()+spec.atMostFor;
+this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.
+renewal=context2.scheduler.schedule(this,grant.sent+spec.ttl/3);this.#watchExpiry();if(spec.atMostFor===Infinity)return;this.#cancelTimer.maxHold=context2.timers.
+at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){return!this.#isStopped&&!this.deadline.isLost}get renewal(){
+return{lockId:this.#grant.lockId,ttl:formatDuration(this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed){
+const minHoldUntil=failed?0:this.#grant.sent+this.#spec.atMostEvery;return release(this.#context,{lockId:this.detach(),first:this.#proxy,until:this.#expiry,minHoldUntil})}detach(){
+this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.
+min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.
+renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.
+calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){
+if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.#renewedAt>this.#renewedAtBefore){
+const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{proxies2.markFailed(
+proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;
+if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,
+this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable(
+"the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,
+sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
+proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?
+new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.
+end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){
+this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)
+return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
+Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
+now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;var clock=new Clock(import_node_worker_threads.workerData.
 clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(
-address,credentials,clock)),clock);var cleanup=new CleanupTasks;var context={timers:new Timers(clock),clock,semaphores,proxies,cleanup};var pending=new Map;var held=new Map;
-async function startLease(id,spec,obtain){const controller=new AbortController;const result=obtain(controller.signal);pending.set(id,{controller,result});const grant=await result.
-finally(()=>pending.delete(id));const renewer=new LeaseRenewer(context,spec,grant,{onLost:reason=>port.postMessage({id,lost:reason}),onError:error=>reportsRenewalErrors&&
-port.postMessage({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));port.postMessage({id,isReleased:true})}});held.set(id,
-renewer);return{name:grant.name,token:grant.token,slot:grant.slot,shared:renewer.deadline.shared}}function takeLease(id){const renewer=held.get(id);held.delete(
-id);return renewer}var releaseLease=async(id,failed)=>takeLease(id)?.release(failed)??false;function cancel(id){const call=pending.get(id);call?.controller.abort();
-cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:({id,spec})=>startLease(id,spec,signal=>new AcquireRequest(context,spec,signal).acquire()),attach:({
-id,spec,lockId})=>startLease(id,spec,signal=>attachLease(context,spec,lockId,signal)),async release({lease,failed}){return new Promise((resolve,reject)=>{const timer=setTimeout(
-()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);releaseLease(
-lease,failed).then(resolve,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(
-takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.
-call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);
-Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.
-on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{port.postMessage({id:message.id,response:await tasks[message.task](message)})}catch(error){
-port.postMessage({id:message.id,error:serializeError(error)})}});
+address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});
+var context={clock,timers,proxies,semaphores,cleanup,scheduler};var pending=new Map;var held=new Map;var deadlinePage;var outbox=[];function post(message){if(outbox.
+push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec,page=deadlinePage,index},obtain){
+deadlinePage=page;const cancellation=new Cancellation;const result=obtain(cancellation);pending.set(id,{cancellation,result});let grant;try{grant=await result}finally{
+pending.delete(id)}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post(
+{id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held.set(id,renewer);return{name:grant.name,
+token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}var releaseLease=(id,failed)=>takeLease(id)?.
+release(failed)??Promise.resolve(false);function cancel(id){const call=pending.get(id);call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}
+var tasks={lock:message=>startLease(message,cancellation=>new AcquireRequest(context,message.spec,cancellation).acquire()),attach:message=>startLease(message,cancellation=>attachLease(
+context,message.spec,message.lockId,cancellation)),release({lease,failed}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
+"no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);releaseLease(lease,failed).then(resolve,reject).finally(()=>clearTimeout(
+timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){
+const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.
+held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){
+if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(
+message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}});
 `;

@@ -1,6 +1,6 @@
 // Acquires a lock, retrying one request until it is granted or its deadline passes.
 
-import { randomBytes } from "node:crypto";
+import { randomFillSync } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { leaseExpiry } from "./deadline.js";
@@ -10,6 +10,7 @@ import { CALL_TIMEOUT } from "./proxy.js";
 import { release } from "./release.js";
 import { failureDetails, formatDuration, parseDuration } from "./response.js";
 
+/** @import { Cancellation } from "./cancellation.js" */
 /** @import { RedlockProxy, Reply } from "./proxy.js" */
 /** @import { Context, Grant, LockSpec, Message } from "./types.js" */
 
@@ -21,14 +22,27 @@ const MIN_QUEUED_TIME = 1_000;
 const ABANDON_DELAY = 1_000;
 /** The request fields that older proxies reject, and without which a request still works. */
 const OPTIONAL_FIELDS = ["waited", "abandon"];
+const REQUEST_ID_BYTES = 16;
+
+/** Random bytes for request IDs. Each call to the generator is slow, whatever its size. */
+const randomPool = Buffer.alloc(256 * REQUEST_ID_BYTES);
+let randomPoolOffset = randomPool.length;
+
+function newRequestId() {
+  if (randomPoolOffset === randomPool.length) {
+    randomFillSync(randomPool);
+    randomPoolOffset = 0;
+  }
+  return randomPool.toString("base64", randomPoolOffset, randomPoolOffset += REQUEST_ID_BYTES);
+}
 
 /** One acquire operation. All its attempts share a request ID. */
 export class AcquireRequest {
   #context;
   #spec;
-  #signal;
+  #cancellation;
   #waitDeadline;
-  #requestId = randomBytes(16).toString("base64");
+  #requestId = newRequestId();
   #attempt = 0;
   /** @type {number | undefined} */
   #firstSent;
@@ -37,8 +51,8 @@ export class AcquireRequest {
    * @type {Error | undefined}
    */
   #ttlError;
-  /** @type {Set<string>} */
-  #unsupportedFields = new Set();
+  /** @type {string[]} */
+  #unsupportedFields = [];
   /**
    * The proxies with attempts that got no response in time. Each promise resolves to whether all of
    * those attempts got a late response.
@@ -49,12 +63,12 @@ export class AcquireRequest {
   /**
    * @param {Context} context
    * @param {LockSpec} spec
-   * @param {AbortSignal} signal
+   * @param {Cancellation} cancellation
    */
-  constructor(context, spec, signal) {
+  constructor(context, spec, cancellation) {
     this.#context = context;
     this.#spec = spec;
-    this.#signal = signal;
+    this.#cancellation = cancellation;
     this.#waitDeadline = context.clock.now() + spec.wait;
   }
 
@@ -75,14 +89,14 @@ export class AcquireRequest {
     let first;
     for (;;) {
       const semaphore = this.#waitDeadline > clock.now() ? semaphores.waits : semaphores.calls;
-      const options = { semaphore, first, until: this.#waitDeadline + RETRY_TIMEOUT, signal: this.#signal };
+      const options = { semaphore, first, until: this.#waitDeadline + RETRY_TIMEOUT, cancellation: this.#cancellation };
       const result = await proxies.retry((proxy) => this.#tryAcquire(proxy), options);
       if ("lockId" in result) return result;
       // Each proxy has its own wait queue, so stay at this one.
       first = result.proxy;
       const delay = clock.now() - result.sent >= MIN_QUEUED_TIME ? 0 : backoff(result.error.retryAfter);
       if (clock.now() + delay >= this.#waitDeadline) throw result.error;
-      if (delay > 0) await sleep(delay, undefined, { signal: this.#signal });
+      if (delay > 0) await sleep(delay, undefined, { signal: this.#cancellation.signal });
     }
   }
 
@@ -118,7 +132,7 @@ export class AcquireRequest {
         return await proxy.call("Acquire", message, {
           timeout: wait + CALL_TIMEOUT,
           isWaiting: wait > 0,
-          signal: isAbandon ? undefined : this.#signal,
+          cancellation: isAbandon ? undefined : this.#cancellation,
           onUnanswered: (late) => this.#watchLateResponse(proxy, late),
         });
       } catch (error) {
@@ -138,11 +152,12 @@ export class AcquireRequest {
       ttl: formatDuration(firstTtl), requestId: this.#requestId, attempt: ++this.#attempt,
       // Reject a grant so short that it would immediately be reported as lost.
       minValidity: formatDuration(Math.min(notice + 1, ttl)),
-      ...(slots !== 1 && { slots }),
-      ...(this.#ttlError && { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) }),
-      ...(isAbandon ? { abandon: true } : { wait: formatDuration(wait) }),
-      ...(wait > 0 && this.#firstSent !== undefined && { waited: formatDuration(now - this.#firstSent) }),
     };
+    if (slots !== 1) message.slots = slots;
+    if (this.#ttlError) Object.assign(message, { mode: "LOCK_MODE_HOLD", holdFor: formatDuration(atMostEvery), ttl: formatDuration(ttl) });
+    if (isAbandon) message.abandon = true;
+    else message.wait = formatDuration(wait);
+    if (wait > 0 && this.#firstSent !== undefined) message.waited = formatDuration(now - this.#firstSent);
     this.#firstSent ??= now;
     for (const field of this.#unsupportedFields) delete message[field];
     return message;
@@ -156,7 +171,7 @@ export class AcquireRequest {
   #adaptOrThrow(error, message) {
     const { field = "" } = failureDetails(error);
     if (OPTIONAL_FIELDS.includes(field) && field in message) {
-      this.#unsupportedFields.add(field);
+      this.#unsupportedFields.push(field);
     } else if (field === "ttl" && !message.holdFor && this.#spec.firstTtl > this.#spec.ttl) {
       this.#ttlError ??= error;
     } else if (message.holdFor && isLongHoldUnknown(field, error)) {

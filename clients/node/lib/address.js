@@ -1,8 +1,14 @@
 // Parses proxy addresses: `http://host:port`, `https://host:port`, `unix:/path` or `host:port`.
 
-import { urlToHttpOptions } from "node:url";
-
 import { Invalid, sanitize } from "./errors.js";
+
+/**
+ * How to reach a proxy.
+ * @typedef {object} Route
+ * @property {{ path: string } | { host: string, port: number }} target the socket address
+ * @property {string} authority the value of the `host` header
+ * @property {boolean} isEncrypted
+ */
 
 const UNIX = "unix:";
 
@@ -32,11 +38,13 @@ export function address(text) {
 }
 
 /**
- * Returns the `http.request` options that connect to an address.
- * @param {string} address
+ * Returns the route to a canonical address.
+ * @type {(address: string) => Route}
  */
 export function route(address) {
-  if (address.startsWith(UNIX)) return { protocol: "http:", socketPath: address.slice(UNIX.length) };
-  const { protocol, hostname, port } = urlToHttpOptions(new URL(address));
-  return { protocol, hostname, port };
+  if (address.startsWith(UNIX)) return { target: { path: address.slice(UNIX.length) }, authority: "localhost", isEncrypted: false };
+  const { protocol, host, hostname, port } = new URL(address);
+  const isEncrypted = protocol === "https:";
+  const target = { host: hostname.replace(/^\[|\]$/g, ""), port: Number(port || (isEncrypted ? 443 : 80)) };
+  return { target, authority: host, isEncrypted };
 }

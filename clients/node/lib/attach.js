@@ -5,22 +5,23 @@ import { Invalid, Unavailable, notAttachedError } from "./errors.js";
 import { RETRY_TIMEOUT } from "./failover.js";
 import { formatDuration } from "./response.js";
 
+/** @import { Cancellation } from "./cancellation.js" */
 /** @import { Context, Grant, LockSpec } from "./types.js" */
 
 /**
  * Looks up and renews a lease, or rejects with `Lost` if it has ended.
- * @type {(context: Context, spec: LockSpec, lockId: string, signal: AbortSignal) => Promise<Grant>}
+ * @type {(context: Context, spec: LockSpec, lockId: string, cancellation: Cancellation) => Promise<Grant>}
  */
-export function attachLease({ clock, proxies, semaphores }, spec, lockId, signal) {
+export function attachLease({ clock, proxies, semaphores }, spec, lockId, cancellation) {
   return proxies.retry(async (proxy) => {
-    const { held, notHeld } = (await proxy.call("Check", { lockId }, { signal })).response;
+    const { held, notHeld } = (await proxy.call("Check", { lockId }, { cancellation })).response;
     if (notHeld) throw notAttachedError();
     if (!held) throw new Unavailable("the check response has no outcome; check that the address is a redlockd proxy");
     if (!held.fencingToken) throw new Invalid("the lease has no fencing token; attach only a lease that was acquired with one");
-    const { sent, response } = await proxy.call("Renew", { lockId, ttl: formatDuration(spec.ttl) }, { signal });
+    const { sent, response } = await proxy.call("Renew", { lockId, ttl: formatDuration(spec.ttl) }, { cancellation });
     if (response.lost) throw notAttachedError();
     const expiry = leaseExpiry(clock, sent, response.renewed ?? {});
     if (expiry - spec.notice <= clock.now()) throw new Unavailable("the lease had expired, or was about to, when the renewal arrived");
     return { name: held.name, lockId, token: Number(held.fencingToken), slot: 0, sent, expiry, proxy };
-  }, { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT, signal });
+  }, { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT, cancellation });
 }

@@ -62,8 +62,18 @@ export class Clock {
 
   /** The total time for which the host has been suspended since the clock was created. */
   get suspended() {
+    return this.#suspendedAt(this.#source.awake());
+  }
+
+  now() {
+    const awake = this.#source.awake();
+    return this.#suspendedAt(awake) + awake;
+  }
+
+  /** @param {number} awake the current reading of the monotonic clock */
+  #suspendedAt(awake) {
     if (!this.#source.stopsOnSuspend) return 0;
-    const [awake, wall] = [this.#source.awake(), this.#source.wall()];
+    const wall = this.#source.wall();
     const age = Math.max(awake - this.#sampledAt.awake, Math.abs(wall - this.#sampledAt.wall));
     if (age < MAX_SAMPLE_AGE) return Number(Atomics.load(this.shared, 1));
     this.#sampledAt = { awake, wall };
@@ -73,9 +83,5 @@ export class Clock {
       if (suspended < known + BigInt(MIN_SUSPEND)) return Number(known);
       Atomics.compareExchange(this.shared, 1, known, suspended + BigInt(SUSPEND_MARGIN));
     }
-  }
-
-  now() {
-    return this.suspended + this.#source.awake();
   }
 }

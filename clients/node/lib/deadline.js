@@ -8,10 +8,23 @@ import { parseDuration } from "./response.js";
 /** @import { Message } from "./types.js" */
 
 /**
- * The index of the time, in whole milliseconds, at which the lease is lost unless it is renewed.
- * The value is negated once the lease is permanently lost.
+ * A position in shared memory. It stores the time, in whole milliseconds, at which a lease is lost
+ * unless it is renewed. The value is negated once the lease is permanently lost.
+ * @typedef {{ page: BigInt64Array, index: number }} DeadlineCell
  */
-const LOST_AT = 0;
+
+/** The number of cells that share one buffer. Creating and sending a buffer per lease is slow. */
+const CELLS_PER_PAGE = 128;
+
+/**
+ * Returns the cell after `previous`, which has index 0 if it starts a new page. Cells are never
+ * reused, so that a late renewal cannot extend another lease. Unused pages are garbage collected.
+ * @type {(previous?: DeadlineCell) => DeadlineCell}
+ */
+export function nextCell(previous) {
+  if (previous && previous.index + 1 < CELLS_PER_PAGE) return { page: previous.page, index: previous.index + 1 };
+  return { page: new BigInt64Array(new SharedArrayBuffer(CELLS_PER_PAGE * BigInt64Array.BYTES_PER_ELEMENT)), index: 0 };
+}
 
 /** @param {number} instant */
 const toWholeMs = (instant) => BigInt(Math.floor(instant));
@@ -27,31 +40,34 @@ export const leaseExpiry = (clock, sent, { servedFor, validity }) =>
 export class Deadline {
   #clock;
   #notice;
+  #page;
+  #index;
 
   /**
    * @param {Clock} clock
    * @param {number} notice how long before its expiry the lease counts as lost
+   * @param {DeadlineCell} cell
    */
-  constructor(clock, notice, shared = new BigInt64Array(new SharedArrayBuffer(8))) {
+  constructor(clock, notice, { page, index }) {
     this.#clock = clock;
     this.#notice = notice;
-    this.shared = shared;
+    this.#page = page;
+    this.#index = index;
   }
 
-  /** @type {(clock: Clock, notice: number, end: number) => Deadline} */
-  static from(clock, notice, end) {
-    const deadline = new Deadline(clock, notice);
-    deadline.shared[LOST_AT] = toWholeMs(end - notice);
-    return deadline;
+  /** @type {(clock: Clock, notice: number, end: number, cell: DeadlineCell) => Deadline} */
+  static from(clock, notice, end, cell) {
+    Atomics.store(cell.page, cell.index, toWholeMs(end - notice));
+    return new Deadline(clock, notice, cell);
   }
 
-  get #value() { return Atomics.load(this.shared, LOST_AT); }
+  get #value() { return Atomics.load(this.#page, this.#index); }
 
   /**
    * Replaces the value. Returns false if the other thread changed it first.
    * @type {(from: bigint, to: bigint) => boolean}
    */
-  #compareAndSwap(from, to) { return Atomics.compareExchange(this.shared, LOST_AT, from, to) === from; }
+  #compareAndSwap(from, to) { return Atomics.compareExchange(this.#page, this.#index, from, to) === from; }
 
   get lostAt() { return Math.abs(Number(this.#value)); }
 

@@ -5,6 +5,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { Invalid, Lost, NotAllowed, Unavailable, sanitize } from "./errors.js";
 import { failureDetails } from "./response.js";
 
+/** @import { Cancellation } from "./cancellation.js" */
 /** @import { Clock } from "./clock.js" */
 /** @import { RedlockProxy } from "./proxy.js" */
 
@@ -23,8 +24,14 @@ export function backoff(after = BACKOFF.initial) {
 /** Limits the number of concurrent operations. Further ones wait in FIFO order. */
 export class Semaphore {
   #free;
+  /**
+   * The waiting operations are `#front` in reverse, followed by `#back`. A single array would need
+   * `shift`, which takes linear time on a long queue.
+   * @type {((value?: unknown) => void)[]}
+   */
+  #front = [];
   /** @type {((value?: unknown) => void)[]} */
-  #queue = [];
+  #back = [];
 
   /** @param {number} permits */
   constructor(permits) {
@@ -34,11 +41,12 @@ export class Semaphore {
   /** @type {<T>(work: () => Promise<T>) => Promise<T>} */
   async run(work) {
     if (this.#free > 0) this.#free--;
-    else await new Promise((enter) => this.#queue.push(enter));
+    else await new Promise((enter) => this.#back.push(enter));
     try {
       return await work();
     } finally {
-      if (this.#queue.length > 0) this.#queue.shift()?.();
+      if (this.#front.length === 0 && this.#back.length > 0) this.#front = this.#back.splice(0).reverse();
+      if (this.#front.length > 0) this.#front.pop()?.();
       else this.#free++;
     }
   }
@@ -84,31 +92,32 @@ export class ProxyPool {
    *
    * @template T
    * @param {(proxy: RedlockProxy) => Promise<T>} attempt
-   * @param {{ semaphore: Semaphore, until: number, first?: RedlockProxy, signal?: AbortSignal }} options
+   * @param {{ semaphore: Semaphore, until: number, first?: RedlockProxy, cancellation?: Cancellation }} options
    */
-  async retry(attempt, { semaphore, first, until, signal }) {
-    const errors = new Map();
+  async retry(attempt, { semaphore, first, until, cancellation }) {
+    /** @type {Map<string, string> | undefined} */
+    let errors;
     for (let failures = 0; ;) {
       let proxy = this.current;
       try {
         return await semaphore.run(() => {
-          signal?.throwIfAborted();
+          cancellation?.throwIfCancelled();
           proxy = first ?? this.current;
           return attempt(proxy);
         });
       } catch (error) {
-        if (signal?.aborted || isFinal(error)) throw error;
+        if (cancellation?.isCancelled || isFinal(error)) throw error;
         const { isStaleConnection, retryAfter } = failureDetails(error);
         // A load balancer may close an idle connection at any time, which is not a proxy failure.
         first = isStaleConnection ? proxy : undefined;
         if (isStaleConnection) continue;
-        errors.set(proxy.address, describeFailure(proxy, error));
+        (errors ??= new Map()).set(proxy.address, describeFailure(proxy, error));
         this.markFailed(proxy);
         const wait = ++failures % this.#all.length === 0 ? backoff(retryAfter) : 0;
         if (this.#clock.now() + wait >= until) {
           throw new Unavailable(`no proxy completed the request in time: ${[...errors.values()].join("; ")}`);
         }
-        await sleep(wait, undefined, { signal });
+        await sleep(wait, undefined, { signal: cancellation?.signal });
       }
     }
   }

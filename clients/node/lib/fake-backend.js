@@ -4,10 +4,12 @@ import { setImmediate } from "node:timers/promises";
 
 import { Contended, Unavailable, closedError, notAttachedError } from "./errors.js";
 import { HeldLock } from "./held-lock.js";
-import { MAX_TIMER_DELAY } from "./timers.js";
 
 /** @import { Entry, FakeLocks } from "./fake-locks.js" */
 /** @import { Backend, LockSpec } from "./types.js" */
+
+/** The longest delay that `setTimeout` accepts. */
+const MAX_TIMER_DELAY = 2 ** 31 - 1;
 
 /**
  * Calls `callback` after a delay of any length, and returns a function that cancels the call.

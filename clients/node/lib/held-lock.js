@@ -10,6 +10,7 @@ export class HeldLock {
   #spec;
   #backend;
   #loss = new AbortController();
+  #isLost = false;
   /**
    * A controller that a release aborts. Only `shutDown` creates it, because aborting is slow.
    * @type {AbortController | undefined}
@@ -34,14 +35,16 @@ export class HeldLock {
     this.token = backend.token;
     this.slot = backend.slot;
     this.isShared = Boolean(spec.shared);
-    this.signal = this.#loss.signal;
   }
+
+  /** The loss signal. Node creates it on first use, which is slow. */
+  get signal() { return this.#loss.signal; }
 
   get isValid() {
     if (this.#released) return false;
     // Check the clock, because the worker's loss message may not have been delivered yet.
     if (this.#backend.deadline.isLost) this.lose("it expired");
-    return !this.signal.aborted;
+    return !this.#isLost;
   }
 
   get validFor() {
@@ -54,7 +57,8 @@ export class HeldLock {
    * @param {number} limit the longest time, in milliseconds, that the holder has to stop
    */
   lose(reason, limit = Infinity) {
-    if (this.#released || this.signal.aborted) return;
+    if (this.#released || this.#isLost) return;
+    this.#isLost = true;
     this.#backend.deadline.lose();
     this.#loss.abort(lostError(this.name, reason, Math.min(this.#backend.deadline.left, limit)));
   }

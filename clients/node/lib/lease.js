@@ -4,7 +4,19 @@ import { Invalid, sanitize } from "./errors.js";
 
 /** One block's handle to a held lock. The last handle to be released releases the lock. */
 export class Lease {
+  /**
+   * The descriptor of `signal`. A getter avoids creating a signal that is never read, and an own
+   * property is preserved by `{ ...lease }`.
+   */
+  static #SIGNAL = {
+    enumerable: true,
+    configurable: true,
+    /** @this {Lease} */
+    get() { return this.#combinedSignal ?? this.#held.signal; },
+  };
+
   #held;
+  #combinedSignal;
   #isOutermost;
   /** @type {Promise<boolean> | undefined} */
   #released;
@@ -17,7 +29,10 @@ export class Lease {
     this.name = held.name;
     this.token = held.token;
     this.slot = held.slot;
-    this.signal = stopSignal ? AbortSignal.any([held.signal, stopSignal]) : held.signal;
+    /** @type {AbortSignal} */
+    this.signal;
+    Object.defineProperty(this, "signal", Lease.#SIGNAL);
+    this.#combinedSignal = stopSignal && AbortSignal.any([held.signal, stopSignal]);
     this.#held = held;
     this.#isOutermost = held.holders++ === 0;
   }

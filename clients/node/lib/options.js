@@ -4,7 +4,7 @@ import { Invalid, sanitize } from "./errors.js";
 
 /** @import { LockSpec } from "./types.js" */
 
-const DEFAULTS = { ttl: 10_000, wait: 0, slots: 1, atMostEvery: 0, atMostFor: Infinity };
+const DEFAULT_TTL = 10_000;
 const LOCK_OPTIONS = ["ttl", "wait", "owner", "shared", "and", "subtree", "slots", "atMostEvery", "atMostFor", "notice", "reason", "signal"];
 /** The options that each method of the client accepts. */
 const METHOD_OPTIONS = {
@@ -62,10 +62,11 @@ export function checkOptions(method, options) {
 export function lockSpec(method, name, options, owner) {
   if (typeof name !== "string") throw new Invalid("the lock name must be a string");
   checkOptions(method, options);
-  const given = Object.fromEntries(Object.entries(options).filter(([key, value]) => value !== undefined && key !== "signal"));
-  const spec = { name, owner, ...DEFAULTS, ...given };
-  const notice = Math.min(given.notice ?? Math.min(spec.ttl / 20, 500), spec.ttl / 2, spec.atMostFor / 2);
+  const given = /** @type {Partial<LockSpec>} */ ({ ...options });
+  const { ttl = DEFAULT_TTL, wait = 0, slots = 1, atMostEvery = 0, atMostFor = Infinity, shared, and, subtree, reason } = given;
+  const notice = Math.min(given.notice ?? Math.min(ttl / 20, 500), ttl / 2, atMostFor / 2);
   // The first TTL covers `atMostEvery` plus clock drift, in case this program crashes.
-  const firstTtl = spec.atMostEvery && Math.max(spec.ttl, Math.ceil(spec.atMostEvery * 1.01 + CLOCK_STEP_MARGIN));
-  return { ...spec, notice, firstTtl: firstTtl || spec.ttl };
+  const firstTtl = atMostEvery ? Math.max(ttl, Math.ceil(atMostEvery * 1.01 + CLOCK_STEP_MARGIN)) : ttl;
+  if (given.owner !== undefined) owner = given.owner;
+  return { name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason };
 }

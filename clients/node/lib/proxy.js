@@ -1,16 +1,14 @@
 // JSON calls to one proxy over HTTP, with timeouts and health checks.
 
 import fs from "node:fs";
-import http from "node:http";
-import https from "node:https";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { route } from "./address.js";
 import { Unavailable } from "./errors.js";
-import { decodeResponse, failureDetails, readResponse, withFailureDetails } from "./response.js";
+import { HttpPool } from "./http-pool.js";
+import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.js";
 
+/** @import { Cancellation } from "./cancellation.js" */
 /** @import { Clock } from "./clock.js" */
-/** @import { HttpResponse } from "./response.js" */
 /** @import { Credentials, Message } from "./types.js" */
 
 /**
@@ -19,12 +17,12 @@ import { decodeResponse, failureDetails, readResponse, withFailureDetails } from
  */
 
 /**
- * One HTTP request in flight.
- * @typedef {object} Exchange
- * @property {number} sent the time just before the request was sent
- * @property {boolean} isConnected whether the request may have reached the proxy
- * @property {Promise<HttpResponse>} reply
- * @property {(readFor: number) => void} close ends the request, but keeps reading for `readFor` ms
+ * @typedef {object} CallOptions
+ * @property {number} [timeout] in milliseconds
+ * @property {boolean} [isWaiting] whether the call also fails when a health check fails
+ * @property {Cancellation} [cancellation]
+ * @property {(response: Promise<Reply>) => void} [onUnanswered] called if the call ends without a
+ *   response although the proxy may have received it, with the response that may still arrive
  */
 
 /**
@@ -35,29 +33,21 @@ export const CALL_TIMEOUT = 2_000;
 const MAX_TOKEN_LENGTH = 16 << 10;
 /** The statuses with which a load balancer reports that it cannot reach a proxy. */
 const GATEWAY_ERRORS = [502, 503, 504];
+const HEALTH_PATH = "/grpc.health.v1.Health/Check";
+const BATCH_PATH = "/redlock.v1.BatchService/RenewBatch";
+const LOCK_SERVICE_PATHS = {
+  Acquire: "/redlock.v1.LockService/Acquire",
+  Check: "/redlock.v1.LockService/Check",
+  Get: "/redlock.v1.LockService/Get",
+  Release: "/redlock.v1.LockService/Release",
+  Renew: "/redlock.v1.LockService/Renew",
+};
 
 /**
- * An HTTPS agent that reads the TLS files for each new connection, so that certificates can be
- * rotated. Session resumption is disabled because it would keep using the old certificate.
+ * Accepts any response to a health check, except a gateway error.
+ * @type {typeof decodeResponse}
  */
-class TlsAgent extends https.Agent {
-  #files;
-
-  /**
-   * @param {https.AgentOptions} options
-   * @param {Credentials} credentials
-   */
-  constructor(options, { caFile: ca, certFile: cert, keyFile: key, serverName: servername }) {
-    super({ ...options, maxCachedSessions: 0, ...(servername && { servername }) });
-    this.#files = Object.entries({ ca, cert, key }).filter(([, file]) => file);
-  }
-
-  /** @type {https.Agent["createConnection"]} */
-  createConnection(options, connected) {
-    const texts = this.#files.map(([what, file]) => [what, fs.readFileSync(/** @type {string} */ (file))]);
-    return super.createConnection({ ...options, ...Object.fromEntries(texts) }, connected);
-  }
-}
+const decodeHealthResponse = (response, request) => (GATEWAY_ERRORS.includes(response.status) ? decodeResponse(response, request) : {});
 
 /**
  * Reads the bearer token. Every call does this, so that the file can be rotated.
@@ -71,8 +61,7 @@ function readToken(file) {
 
 export class RedlockProxy {
   #clock;
-  #http;
-  #options;
+  #pool;
   #tokenFile;
   /**
    * One function for each call that is waiting for a lock at this proxy, which fails that call.
@@ -90,99 +79,65 @@ export class RedlockProxy {
     this.address = address;
     this.#clock = clock;
     this.#tokenFile = credentials.tokenFile;
-    const to = route(address);
-    const encrypted = to.protocol === "https:";
-    this.#http = encrypted ? https : http;
-    const keep = { keepAlive: true, timeout: 15_000 };
-    this.#options = { ...to, method: "POST", agent: encrypted ? new TlsAgent(keep, credentials) : new http.Agent(keep) };
+    this.#pool = new HttpPool(address, credentials);
   }
 
   /**
-   * Calls a method. If `isWaiting` is set, the call also fails when a health check fails.
-   *
-   * If the call ends without a response although the proxy may have received it, `onUnanswered`
-   * receives a promise for a response that may still arrive.
-   *
-   * @param {string} method
-   * @param {Message} message
-   * @param {{
-   *   timeout?: number, isWaiting?: boolean, signal?: AbortSignal,
-   *   onUnanswered?: (response: Promise<Reply>) => void,
-   * }} options
-   * @returns {Promise<Reply>}
+   * Calls a method of the lock service.
+   * @type {(method: keyof typeof LOCK_SERVICE_PATHS, message: Message, options?: CallOptions) => Promise<Reply>}
    */
-  async call(method, message, { timeout = CALL_TIMEOUT, isWaiting = false, signal, onUnanswered } = {}) {
-    signal?.throwIfAborted();
-    const token = this.#tokenFile && readToken(this.#tokenFile);
-    const secrets = [message.lockId, message.requestId, token].filter(Boolean);
-    const exchange = this.#send(`redlock.v1.LockService/${method}`, message, token);
-    const pending = exchange.reply.then((reply) => ({ sent: exchange.sent, response: decodeResponse(reply, secrets) }));
-    try {
-      return await this.#withTimeout(pending, timeout, isWaiting, signal);
-    } catch (error) {
-      exchange.close(Math.max(exchange.sent + timeout - this.#clock.now(), CALL_TIMEOUT));
-      if (exchange.isConnected && !failureDetails(error).isResponse) onUnanswered?.(pending);
-      throw error;
-    }
+  call(method, message, options) {
+    return this.#send(LOCK_SERVICE_PATHS[method], message, decodeResponse, options);
   }
 
-  /** @type {<T>(pending: Promise<T>, time: number, isWaiting?: boolean, signal?: AbortSignal) => Promise<T>} */
-  async #withTimeout(pending, time, isWaiting = false, signal = undefined) {
-    /** @type {(error: unknown) => void} */
-    let fail = () => {};
-    /** @type {Promise<never>} */
-    const failed = new Promise((_, reject) => { fail = reject; });
-    const cancel = () => fail(signal?.reason);
-    const timer = setTimeout(() => fail(new Unavailable("the request timed out")), time);
-    signal?.addEventListener("abort", cancel);
-    if (isWaiting) {
+  /**
+   * Renews several leases. `decodeBatchResponse` describes the response.
+   * @param {Message[]} renewals
+   */
+  renewBatch(renewals) {
+    return this.#send(BATCH_PATH, { renewals }, decodeBatchResponse);
+  }
+
+  /** @type {(path: string, message: Message, decode: typeof decodeResponse, options?: CallOptions) => Promise<Reply>} */
+  #send(path, message, decode, { timeout = CALL_TIMEOUT, isWaiting = false, cancellation, onUnanswered } = {}) {
+    return new Promise((resolve, reject) => {
+      cancellation?.throwIfCancelled();
+      const token = this.#tokenFile && path !== HEALTH_PATH ? readToken(this.#tokenFile) : undefined;
+      const body = JSON.stringify(message);
+      const sent = this.#clock.now();
+      let isPending = true;
+      const exchange = this.#pool.post(path, token, body, (outcome) => {
+        const wasPending = isPending;
+        stopWaiting();
+        try {
+          if (outcome instanceof Error) throw outcome;
+          resolve({ sent, response: decode(outcome, message, token) });
+        } catch (error) {
+          if (wasPending && exchange.isSent && !failureDetails(error).isResponse) onUnanswered?.(Promise.reject(error));
+          reject(error);
+        }
+      });
+      const stopWaiting = () => {
+        if (!isPending) return;
+        isPending = false;
+        clearTimeout(timer);
+        if (cancellation) cancellation.onCancel = undefined;
+        if (isWaiting) this.#waiting.delete(fail);
+      };
+      const fail = (/** @type {unknown} */ error) => {
+        if (!isPending) return;
+        stopWaiting();
+        reject(error);
+        exchange.close(Math.max(sent + timeout - this.#clock.now(), CALL_TIMEOUT));
+        // From here on, the outcome of the exchange settles the promise for the late response.
+        if (exchange.isSent) onUnanswered?.(new Promise((...settlers) => { [resolve, reject] = settlers; }));
+      };
+      const timer = setTimeout(() => fail(new Unavailable("the request timed out")), timeout);
+      if (cancellation) cancellation.onCancel = fail;
+      if (!isWaiting) return;
       this.#waiting.add(fail);
       if (!this.#isCheckingHealth) this.#runHealthChecks();
-    }
-    try {
-      return await Promise.race([pending, failed]);
-    } finally {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", cancel);
-      this.#waiting.delete(fail);
-    }
-  }
-
-  /** @type {(path: string, message: Message, token?: string) => Exchange} */
-  #send(path, message, token) {
-    const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
-    const request = this.#http.request({ ...this.#options, path: `/${path}`, headers });
-    let isSettled = false;
-    /** @type {Promise<HttpResponse>} */
-    const reply = new Promise((resolve, reject) => {
-      request.on("socket", (socket) => {
-        if (socket.connecting) socket.once("connect", () => { exchange.isConnected = true; });
-        else exchange.isConnected = true;
-        exchange.sent = this.#clock.now();
-        request.end(JSON.stringify(message));
-      });
-      request.on("response", (response) => readResponse(response).then(resolve, reject));
-      request.on("error", (/** @type {NodeJS.ErrnoException} */ error) => {
-        const isStaleConnection = request.reusedSocket && ["ECONNRESET", "EPIPE"].includes(error.code ?? "");
-        reject(withFailureDetails(error, { isStaleConnection }));
-      });
     });
-    /** @type {Exchange} */
-    const exchange = {
-      sent: 0,
-      isConnected: false,
-      reply: reply.finally(() => { isSettled = true; }),
-      close(readFor) {
-        // After the response, the connection may already belong to another call.
-        if (isSettled) return;
-        if (!exchange.isConnected) return void request.destroy();
-        // Half-close, so that a grant in transit is still received and can be released.
-        request.socket?.end();
-        const end = setTimeout(() => request.destroy(), readFor);
-        exchange.reply.finally(() => clearTimeout(end)).catch(() => {});
-      },
-    };
-    return exchange;
   }
 
   async #runHealthChecks() {
@@ -203,15 +158,10 @@ export class RedlockProxy {
    * @returns {Promise<boolean>}
    */
   async #isAlive() {
-    /** @type {Exchange | undefined} */
-    let exchange;
     try {
-      exchange = this.#send("grpc.health.v1.Health/Check", {});
-      const reply = await this.#withTimeout(exchange.reply, CALL_TIMEOUT);
-      if (GATEWAY_ERRORS.includes(reply.status ?? 0)) decodeResponse(reply, []);
+      await this.#send(HEALTH_PATH, {}, decodeHealthResponse);
       return true;
     } catch (error) {
-      exchange?.close(CALL_TIMEOUT);
       const { isResponse = false, isStaleConnection } = failureDetails(error);
       return isStaleConnection ? this.#isAlive() : isResponse;
     }

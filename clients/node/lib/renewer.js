@@ -1,6 +1,5 @@
-// Renews a held lease on the worker thread until it is released, detached or lost.
-
-import { setTimeout as sleep } from "node:timers/promises";
+// The worker thread's state of a held lease, until it is released, detached or lost.
+// `RenewalScheduler` sends the renewals, and this module applies their results.
 
 import { Deadline, leaseExpiry } from "./deadline.js";
 import { NotAllowed, Unavailable, lostError } from "./errors.js";
@@ -9,8 +8,9 @@ import { CALL_TIMEOUT } from "./proxy.js";
 import { release } from "./release.js";
 import { formatDuration } from "./response.js";
 
+/** @import { DeadlineCell } from "./deadline.js" */
 /** @import { RedlockProxy } from "./proxy.js" */
-/** @import { Context, Grant, LockSpec } from "./types.js" */
+/** @import { Context, Grant, LockSpec, Message } from "./types.js" */
 
 /**
  * @typedef {object} LeaseObserver
@@ -18,6 +18,8 @@ import { formatDuration } from "./response.js";
  * @property {(error: Error) => void} onError called for each failed renewal
  * @property {() => void} onMaxHold called when the lease reaches `atMostFor` and must be released
  */
+
+const NO_TIMER = () => {};
 
 export class LeaseRenewer {
   #context;
@@ -32,17 +34,22 @@ export class LeaseRenewer {
   #maxHoldEnd;
   /** The send time of the last successful renewal, or of the acquire request. */
   #renewedAt;
+  /** The value of `#renewedAt` when the current attempt started. */
+  #renewedAtBefore;
+  /** @type {number | undefined} */
+  #renewalBytes;
   #isStopped = false;
   #expiryReason = "no proxy renewed it in time";
-  #cancelTimer = { renewal: () => {}, end: () => {}, maxHold: () => {} };
+  #cancelTimer = { renewal: NO_TIMER, end: NO_TIMER, maxHold: NO_TIMER };
 
   /**
    * @param {Context} context
    * @param {LockSpec} spec
    * @param {Grant} grant
+   * @param {DeadlineCell} cell
    * @param {LeaseObserver} observer
    */
-  constructor(context, spec, grant, observer) {
+  constructor(context, spec, grant, cell, observer) {
     this.#context = context;
     this.#spec = spec;
     this.#grant = grant;
@@ -50,9 +57,9 @@ export class LeaseRenewer {
     this.#proxy = grant.proxy;
     this.#expiry = grant.expiry;
     this.#maxHoldEnd = context.clock.now() + spec.atMostFor;
-    this.#renewedAt = grant.sent;
-    this.deadline = Deadline.from(context.clock, spec.notice, Math.min(this.#expiry, this.#maxHoldEnd));
-    this.#scheduleRenewal(grant.sent + spec.ttl / 3);
+    this.#renewedAt = this.#renewedAtBefore = grant.sent;
+    this.deadline = Deadline.from(context.clock, spec.notice, Math.min(this.#expiry, this.#maxHoldEnd), cell);
+    this.#cancelTimer.renewal = context.scheduler.schedule(this, grant.sent + spec.ttl / 3);
     this.#watchExpiry();
     if (spec.atMostFor === Infinity) return;
     this.#cancelTimer.maxHold = context.timers.at(this.#maxHoldEnd, () => {
@@ -61,11 +68,22 @@ export class LeaseRenewer {
     });
   }
 
+  get ttl() { return this.#spec.ttl; }
+
+  /** Whether the lease must still be renewed. */
+  get isActive() { return !this.#isStopped && !this.deadline.isLost; }
+
+  /** The request that renews the lease. It contains the secret lock ID. */
+  get renewal() { return { lockId: this.#grant.lockId, ttl: formatDuration(this.#spec.ttl) }; }
+
+  /** The size of `renewal` in JSON. */
+  get renewalBytes() { return (this.#renewalBytes ??= Buffer.byteLength(JSON.stringify(this.renewal))); }
+
   /**
    * Releases the lease and resolves to whether it was held.
    * @param {boolean} failed whether to skip the minimum hold
    */
-  async release(failed) {
+  release(failed) {
     const minHoldUntil = failed ? 0 : this.#grant.sent + this.#spec.atMostEvery;
     return release(this.#context, { lockId: this.detach(), first: this.#proxy, until: this.#expiry, minHoldUntil });
   }
@@ -82,9 +100,69 @@ export class LeaseRenewer {
     const { clock, proxies, semaphores } = this.#context;
     const until = Math.min(clock.now() + RETRY_TIMEOUT, this.deadline.lostAt);
     await proxies.retry(async (proxy) => {
-      if (!this.#isStopped && !this.deadline.isLost) await this.#sendRenewal(proxy, true);
-      if (this.#isStopped || this.deadline.isLost) throw lostError(this.#grant.name, "it ended before the downgrade", 0);
+      if (this.isActive) {
+        const { sent, response } = await proxy.call("Renew", { ...this.renewal, downgrade: true });
+        this.applyResult(proxy, sent, response);
+      }
+      if (!this.isActive) throw lostError(this.#grant.name, "it ended before the downgrade", 0);
     }, { semaphore: semaphores.calls, first: this.#proxy, until });
+  }
+
+  /**
+   * Records the start of an attempt. Returns its timeout, which leaves time to try the next proxy.
+   * @param {number} now
+   */
+  startAttempt(now) {
+    this.#renewedAtBefore = this.#renewedAt;
+    return Math.min(CALL_TIMEOUT, (this.#expiry - this.#spec.notice - now) / 2);
+  }
+
+  /**
+   * Schedules the next renewal after an attempt, or a retry if the attempt did not renew the lease.
+   * @param {RedlockProxy} proxy
+   */
+  finishAttempt(proxy) {
+    if (this.#isStopped) return;
+    const { clock, proxies, scheduler } = this.#context;
+    const { ttl, notice } = this.#spec;
+    if (this.#renewedAt > this.#renewedAtBefore) {
+      // The proxy shortens renewals after an operator has lowered the maximum TTL.
+      const delay = Math.min(ttl / 3, (this.#expiry - notice - this.#renewedAt) * 2 / 3);
+      this.#cancelTimer.renewal = scheduler.schedule(this, this.#renewedAt + delay);
+    } else {
+      proxies.markFailed(proxy);
+      this.#cancelTimer.renewal = scheduler.scheduleRetry(this, clock.now() + Math.min(backoff(), ttl / 20));
+    }
+  }
+
+  /**
+   * Applies the result of a renewal. Throws, and leaves the lease unchanged, if it is malformed.
+   * @type {(proxy: RedlockProxy, sent: number, result: Message) => void}
+   */
+  applyResult(proxy, sent, { renewed, lost }) {
+    const { clock } = this.#context;
+    if (renewed) {
+      const expiry = leaseExpiry(clock, sent, renewed);
+      if (!this.deadline.isLost) this.#expiry = Math.max(this.#expiry, expiry);
+      this.deadline.extend(Math.min(expiry, this.#maxHoldEnd));
+      this.#renewedAt = Math.max(this.#renewedAt, sent);
+      this.#proxy = proxy;
+      // Move the timer now, so that it does not wake the thread at the old deadline.
+      if (!this.#isStopped) this.#watchExpiry();
+    } else if (!lost) {
+      throw new Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy");
+    } else if (!this.#isStopped) {
+      this.#expiry = Math.min(this.#expiry, leaseExpiry(clock, sent, lost));
+      this.deadline.lose(this.#expiry);
+      this.#lose(lost.revoked ? "an operator revoked it" : "the nodes no longer store it");
+    }
+  }
+
+  /** @type {(proxy: RedlockProxy, error: Error) => void} */
+  reportFailure(proxy, error) {
+    const failure = describeFailure(proxy, error);
+    this.#expiryReason = `no proxy renewed it in time: ${failure}`;
+    if (!this.#isStopped) this.#observer.onError(error instanceof NotAllowed ? new NotAllowed(failure) : new Unavailable(failure));
   }
 
   #stop() {
@@ -94,6 +172,7 @@ export class LeaseRenewer {
   }
 
   #watchExpiry() {
+    this.#cancelTimer.end();
     this.#cancelTimer.end = this.#context.timers.at(this.deadline.lostAt, () =>
       (this.deadline.isLost ? this.#expire() : this.#watchExpiry()));
   }
@@ -108,67 +187,5 @@ export class LeaseRenewer {
     if (this.#isStopped) return;
     this.#stop();
     this.#observer.onLost(reason);
-  }
-
-  /** @param {number} instant */
-  #scheduleRenewal(instant) {
-    this.#cancelTimer.renewal = this.#context.timers.at(instant, () => this.#renew());
-  }
-
-  async #renew() {
-    const { clock, semaphores, proxies } = this.#context;
-    const { ttl, notice } = this.#spec;
-    const before = this.#renewedAt;
-    const proxy = await semaphores.renewals.run(async () => {
-      // Renewing a lost lease would block the next holder for another TTL.
-      if (this.#isStopped || this.deadline.isLost) return undefined;
-      const proxy = proxies.current;
-      // Leave time to try the next proxy. A late response from this one is still accepted.
-      const timeout = Math.min(CALL_TIMEOUT, (this.#expiry - notice - clock.now()) / 2);
-      const stop = new AbortController();
-      const renewal = this.#sendRenewal(proxy, false).catch((error) => this.#reportFailure(proxy, error));
-      await Promise.race([renewal, sleep(timeout, undefined, { signal: stop.signal }).catch(() => {})]);
-      stop.abort();
-      return proxy;
-    });
-    if (!proxy || this.#isStopped) return;
-    if (this.#renewedAt > before) {
-      // The proxy shortens renewals after an operator has lowered the maximum TTL.
-      const delay = Math.min(ttl / 3, (this.#expiry - notice - this.#renewedAt) * 2 / 3);
-      return this.#scheduleRenewal(this.#renewedAt + delay);
-    }
-    proxies.markFailed(proxy);
-    this.#scheduleRenewal(clock.now() + Math.min(backoff(), ttl / 20));
-  }
-
-  /**
-   * Sends one renewal and applies its result. A rejection leaves the lease unchanged.
-   * @param {RedlockProxy} proxy
-   * @param {boolean} downgrade
-   */
-  async #sendRenewal(proxy, downgrade) {
-    const { clock } = this.#context;
-    const message = { lockId: this.#grant.lockId, ttl: formatDuration(this.#spec.ttl), ...(downgrade && { downgrade }) };
-    const { sent, response } = await proxy.call("Renew", message);
-    if (response.renewed) {
-      const expiry = leaseExpiry(clock, sent, response.renewed);
-      if (!this.deadline.isLost) this.#expiry = Math.max(this.#expiry, expiry);
-      this.deadline.extend(Math.min(expiry, this.#maxHoldEnd));
-      this.#renewedAt = Math.max(this.#renewedAt, sent);
-      this.#proxy = proxy;
-    } else if (!response.lost) {
-      throw new Unavailable("the renewal response has no outcome; check that the address is a redlockd proxy");
-    } else if (!this.#isStopped) {
-      this.#expiry = Math.min(this.#expiry, leaseExpiry(clock, sent, response.lost));
-      this.deadline.lose(this.#expiry);
-      this.#lose(response.lost.revoked ? "an operator revoked it" : "the nodes no longer store it");
-    }
-  }
-
-  /** @type {(proxy: RedlockProxy, error: Error) => void} */
-  #reportFailure(proxy, error) {
-    const failure = describeFailure(proxy, error);
-    this.#expiryReason = `no proxy renewed it in time: ${failure}`;
-    if (!this.#isStopped) this.#observer.onError(error instanceof NotAllowed ? new NotAllowed(failure) : new Unavailable(failure));
   }
 }

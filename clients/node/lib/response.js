@@ -2,21 +2,23 @@
 
 import { Invalid, NotAllowed, Unavailable, sanitize } from "./errors.js";
 
-/** @import { IncomingHttpHeaders, IncomingMessage } from "node:http" */
+/** @import { HttpResponse } from "./http-parser.js" */
 /** @import { Message } from "./types.js" */
-
-/** @typedef {{ status?: number, headers: IncomingHttpHeaders, text: string }} HttpResponse */
 
 /**
  * Facts about a failed call that determine how it is retried. Callers of the client never see them.
  * @typedef {object} FailureDetails
  * @property {boolean} [isResponse] whether a proxy sent the error, so that nothing was granted
  * @property {boolean} [isStaleConnection] whether the peer had closed a reused connection
+ * @property {boolean} [isMethodRejected] whether the proxy, or a gateway, does not accept the method
  * @property {string} [field] the request field that the proxy rejected
  * @property {number} [retryAfter] the suggested retry delay, in milliseconds
  */
 
-const MAX_RESPONSE_BYTES = 4 << 20;
+/** The statuses with which an older proxy or a gateway rejects a method. */
+const REJECTION_STATUSES = [400, 403, 404, 405, 413, 501];
+/** The gRPC status codes PERMISSION_DENIED and UNAUTHENTICATED. */
+const NOT_ALLOWED_CODES = [7, 16];
 
 /**
  * Error codes that every proxy would return again, so they are not retried.
@@ -48,24 +50,6 @@ export function parseDuration(duration = "0s") {
 /** @param {number} ms */
 export const formatDuration = (ms) => `${(ms / 1000).toFixed(3)}s`;
 
-/** @type {(response: IncomingMessage) => Promise<HttpResponse>} */
-export function readResponse(response) {
-  // Events cost much less than the stream's async iterator.
-  return new Promise((resolve, reject) => {
-    /** @type {Buffer[]} */
-    const chunks = [];
-    let size = 0;
-    response.on("data", (chunk) => {
-      size += chunk.length;
-      if (size <= MAX_RESPONSE_BYTES) return void chunks.push(chunk);
-      reject(new Error("the response is larger than 4 MiB; check that the address is a redlockd proxy"));
-      response.destroy();
-    });
-    response.on("error", reject);
-    response.on("end", () => resolve({ status: response.statusCode, headers: response.headers, text: Buffer.concat(chunks).toString() }));
-  });
-}
-
 /** @type {(text: string) => Message | undefined} */
 function parseObject(text) {
   try {
@@ -77,23 +61,55 @@ function parseObject(text) {
 }
 
 /**
- * Returns the JSON message of a response, or throws the error that it represents. Any of the
- * request's `secrets` that the server echoes are redacted from the error.
- * @type {(response: HttpResponse, secrets: string[]) => Message}
+ * Returns a server's error message as one printable line, without the secrets that it echoes.
+ * @type {(message: unknown, secrets: (string | undefined)[]) => string}
  */
-export function decodeResponse({ status, headers, text }, secrets) {
+function redact(message, secrets) {
+  let text = String(message);
+  for (const secret of secrets) if (secret) text = text.replaceAll(secret, "***");
+  return text.split("\n").map(sanitize).join("; ");
+}
+
+/**
+ * Returns the JSON message of a response, or throws the error that it represents. The error contains
+ * neither the secrets of the request nor the bearer token.
+ * @type {(response: HttpResponse, request: Message, token?: string) => Message}
+ */
+export function decodeResponse({ status, contentType, text }, request, token) {
   const body = parseObject(text);
   if (status === 200 && body) return body;
+  const isMethodRejected = REJECTION_STATUSES.includes(status) || body?.code === "unimplemented";
   if (typeof body?.code !== "string") {
-    const kind = sanitize(headers["content-type"] ?? "no content type");
-    throw new Unavailable(`not a redlockd response (HTTP ${status}, ${kind}); check the address and any load balancer`);
+    const kind = sanitize(contentType ?? "no content type");
+    const error = new Unavailable(`not a redlockd response (HTTP ${status}, ${kind}); check the address and any load balancer`);
+    throw withFailureDetails(error, { isMethodRejected });
   }
-  const redacted = secrets.reduce((text, secret) => text.replaceAll(secret, "***"), String(body.message ?? body.code));
-  const error = new (FINAL_ERRORS[body.code] ?? Unavailable)(redacted.split("\n").map(sanitize).join("; "));
+  const lockIds = [request, ...request.renewals ?? []].map(({ lockId }) => lockId);
+  const error = new (FINAL_ERRORS[body.code] ?? Unavailable)(redact(body.message ?? body.code, [...lockIds, request.requestId, token]));
   /** @type {Message[]} */
   const details = Array.isArray(body.details) ? body.details : [];
   const detail = (/** @type {string} */ type) => details.find((detail) => detail?.type === `google.rpc.${type}`)?.debug;
   const delay = detail("RetryInfo")?.retryDelay;
   const field = detail("BadRequest")?.fieldViolations?.[0]?.field;
-  throw withFailureDetails(error, { isResponse: true, field, retryAfter: delay ? parseDuration(delay) : undefined });
+  throw withFailureDetails(error, { isResponse: true, isMethodRejected, field, retryAfter: delay ? parseDuration(delay) : undefined });
+}
+
+/**
+ * Decodes a RenewBatch response like `decodeResponse`. The returned `results` have one element per
+ * renewal, which is an error if that renewal failed.
+ * @type {typeof decodeResponse}
+ */
+export function decodeBatchResponse(response, request, token) {
+  const { results } = decodeResponse(response, request, token);
+  if (!Array.isArray(results) || results.length !== request.renewals.length) {
+    throw new Unavailable("the batch response does not have one result per renewal; check that the address is a redlockd proxy");
+  }
+  return {
+    results: results.map((result, index) => {
+      if (!result?.failed) return result ?? {};
+      const { code, message } = result.failed;
+      const text = redact(message || `the renewal failed with gRPC status ${code}`, [request.renewals[index].lockId, token]);
+      return NOT_ALLOWED_CODES.includes(code) ? new NotAllowed(text) : new Unavailable(text);
+    }),
+  };
 }

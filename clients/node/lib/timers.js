@@ -1,20 +1,19 @@
 // Timers that follow the lease clock. Node's own timers stop while the host is suspended, so they
-// would fire late by the suspended time.
+// would fire late by the suspended time. All timers share one Node timer.
 
-/** @typedef {{ instant: number, callback: () => void, timer?: NodeJS.Timeout }} Entry */
+import { Heap } from "./heap.js";
 
-/** The interval between checks for a host suspend, in milliseconds. */
+/** The longest time between checks for a host suspend, in milliseconds. */
 const SUSPEND_CHECK_INTERVAL = 100;
-/** The longest delay that `setTimeout` accepts. */
-export const MAX_TIMER_DELAY = 2 ** 31 - 1;
 
 export class Timers {
   #clock;
-  /** @type {Set<Entry>} */
-  #pending = new Set();
+  /** @type {Heap<() => void>} */
+  #pending = new Heap();
   /** @type {NodeJS.Timeout | undefined} */
-  #suspendCheck;
-  #suspended = 0;
+  #timer;
+  /** The time on the lease clock at which `#timer` fires, or `Infinity` if it is not set. */
+  #wakeAt = Infinity;
 
   /** @param {import("./clock.js").Clock} clock */
   constructor(clock) {
@@ -26,40 +25,22 @@ export class Timers {
    * @type {(instant: number, callback: () => void) => () => void}
    */
   at(instant, callback) {
-    const entry = { instant, callback, timer: undefined };
-    this.#pending.add(entry);
-    this.#arm(entry);
-    this.#suspendCheck ??= setInterval(() => this.#rearmAfterSuspend(), SUSPEND_CHECK_INTERVAL);
-    return () => this.#remove(entry);
+    const entry = this.#pending.add(instant, callback);
+    if (instant < this.#wakeAt) this.#arm();
+    return () => this.#pending.remove(entry);
   }
 
-  /** @param {Entry} entry */
-  #arm(entry) {
-    clearTimeout(entry.timer);
-    const delay = Math.ceil(entry.instant - this.#clock.now());
-    entry.timer = setTimeout(() => this.#fire(entry), Math.min(Math.max(delay, 0), MAX_TIMER_DELAY));
+  #arm() {
+    clearTimeout(this.#timer);
+    const now = this.#clock.now();
+    this.#wakeAt = Math.min(this.#pending.minKey, now + SUSPEND_CHECK_INTERVAL);
+    this.#timer = setTimeout(() => this.#fire(), Math.max(Math.ceil(this.#wakeAt - now), 0));
   }
 
-  /** @param {Entry} entry */
-  #fire(entry) {
-    if (this.#clock.now() < entry.instant) return this.#arm(entry);
-    this.#remove(entry);
-    entry.callback();
-  }
-
-  /** @param {Entry} entry */
-  #remove(entry) {
-    clearTimeout(entry.timer);
-    this.#pending.delete(entry);
-    if (this.#pending.size > 0) return;
-    clearInterval(this.#suspendCheck);
-    this.#suspendCheck = undefined;
-  }
-
-  #rearmAfterSuspend() {
-    const suspended = this.#clock.suspended;
-    if (suspended === this.#suspended) return;
-    this.#suspended = suspended;
-    for (const entry of this.#pending) this.#arm(entry);
+  #fire() {
+    const now = this.#clock.now();
+    while (this.#pending.minKey <= now) this.#pending.pop()();
+    if (this.#pending.minKey < Infinity) this.#arm();
+    else this.#wakeAt = Infinity;
   }
 }

@@ -7,6 +7,7 @@ import type { Deadline } from "./deadline.js";
 import type { ProxyPool, Semaphore } from "./failover.js";
 import type { HeldLock } from "./held-lock.js";
 import type { RedlockProxy } from "./proxy.js";
+import type { RenewalScheduler } from "./renewal-scheduler.js";
 import type { Timers } from "./timers.js";
 
 /** A request or response of the JSON API. */
@@ -40,6 +41,7 @@ export interface Context {
   timers: Timers;
   proxies: ProxyPool;
   cleanup: CleanupTasks;
+  scheduler: RenewalScheduler;
   semaphores: Record<"calls" | "renewals" | "waits", Semaphore>;
 }
 

@@ -4,12 +4,13 @@ import { Worker } from "node:worker_threads";
 
 import WORKER_SOURCE from "../generated/worker-source.cjs";
 import { Clock } from "./clock.js";
-import { Deadline } from "./deadline.js";
+import { Deadline, nextCell } from "./deadline.js";
 import { Unavailable, closedError, deserializeError } from "./errors.js";
 import { onProcessExit } from "./exit.js";
 import { HeldLock } from "./held-lock.js";
 
 /** @import { ClientOptions } from "../index.cjs" */
+/** @import { DeadlineCell } from "./deadline.js" */
 /** @import { Backend, Credentials, LockSpec, Message } from "./types.js" */
 
 /**
@@ -20,6 +21,17 @@ import { HeldLock } from "./held-lock.js";
 /** The tasks that closing the client, or exiting, cancels. */
 const CANCELLABLE_TASKS = ["lock", "attach", "leader"];
 
+/**
+ * Returns the result of a call, or throws its error. The error is created here, after the caller's
+ * `await`, so that its stack trace shows the caller.
+ * @param {Message} outcome
+ */
+function unwrap(outcome) {
+  if ("thrown" in outcome) throw outcome.thrown;
+  if (outcome.error) throw deserializeError(outcome.error);
+  return outcome.result;
+}
+
 /** @implements {Backend} */
 export class WorkerHandle {
   #settings;
@@ -28,6 +40,11 @@ export class WorkerHandle {
   /** @type {Worker | undefined} */
   #worker;
   #lastId = 0;
+  /**
+   * The latest deadline cell that the current worker has received.
+   * @type {DeadlineCell | undefined}
+   */
+  #lastCell;
   /** @type {Map<number, PendingCall>} */
   #calls = new Map();
   /**
@@ -47,22 +64,26 @@ export class WorkerHandle {
   }
 
   /** @type {Backend["lock"]} */
-  async lock(spec, signal) {
-    signal?.throwIfAborted();
+  lock(spec, signal) {
+    return signal ? this.#lockCancellably(spec, signal) : this.#startLease(++this.#lastId, "lock", spec);
+  }
+
+  /** @type {(spec: LockSpec, signal: AbortSignal) => Promise<HeldLock>} */
+  async #lockCancellably(spec, signal) {
+    signal.throwIfAborted();
     const id = ++this.#lastId;
-    const cancel = () => this.#cancel(id, signal?.reason);
-    signal?.addEventListener("abort", cancel);
+    const cancel = () => this.#cancel(id, signal.reason);
+    signal.addEventListener("abort", cancel);
     try {
-      return await this.#call({ task: "lock", id, spec }, (response) => this.#addLease(id, spec, response));
+      return await this.#startLease(id, "lock", spec);
     } finally {
-      signal?.removeEventListener("abort", cancel);
+      signal.removeEventListener("abort", cancel);
     }
   }
 
   /** @type {Backend["attach"]} */
-  async attach(lockId, spec) {
-    const id = ++this.#lastId;
-    return this.#call({ task: "attach", id, lockId, spec }, (response) => this.#addLease(id, spec, response));
+  attach(lockId, spec) {
+    return this.#startLease(++this.#lastId, "attach", spec, lockId);
   }
 
   /** @type {Backend["leader"]} */
@@ -81,16 +102,37 @@ export class WorkerHandle {
     await this.#worker?.terminate();
   }
 
+  /** @type {(id: number, task: string, spec: LockSpec, lockId?: string) => Promise<HeldLock>} */
+  async #startLease(id, task, spec, lockId) {
+    const cell = nextCell(this.#lastCell);
+    /** @type {Message} */
+    const message = { id, task, spec, index: cell.index };
+    if (lockId) message.lockId = lockId;
+    if (cell.index === 0) message.page = cell.page;
+    const outcome = this.#send(message, (response) => this.#addLease(id, spec, cell, response));
+    // Advance only now, because the worker receives no page if an option cannot be cloned.
+    this.#lastCell = cell;
+    return unwrap(await outcome);
+  }
+
+  /** @param {Message} message a request without an ID */
+  async #call(message) {
+    message.id = ++this.#lastId;
+    return unwrap(await this.#send(message, (response) => response));
+  }
+
   /**
-   * Sends a request to the worker. `convert` runs on the response before any later message.
+   * Sends a request to the worker at once, so that it proceeds even if the caller then blocks the
+   * event loop. `convert` runs on the response before any later message.
    * @param {Message} message
    * @param {(response: any) => any} convert
    */
-  async #call({ id = ++this.#lastId, ...message }, convert = (response) => response) {
+  #send(message, convert) {
     const worker = (this.#worker ??= this.#start());
-    worker.postMessage({ id, ...message });
+    const { id, task } = message;
+    worker.postMessage(message);
     // A pending call keeps the process alive, but a held lease does not.
-    worker.ref();
+    if (this.#calls.size === 0) worker.ref();
     /** @type {PendingCall["settle"]} */
     let settle = () => {};
     /** @type {Promise<Message>} */
@@ -98,14 +140,11 @@ export class WorkerHandle {
       settle = (outcome) => {
         this.#calls.delete(id);
         if (this.#calls.size === 0) worker.unref();
-        resolve("response" in outcome ? { result: convert(outcome.response) } : outcome);
+        resolve(outcome.error || "thrown" in outcome ? outcome : { result: convert(outcome.response) });
       };
     });
-    this.#calls.set(id, { task: message.task, settle, settled });
-    const outcome = await settled;
-    if ("result" in outcome) return outcome.result;
-    // Create the error here, so that its stack trace shows the caller.
-    throw outcome.error ? deserializeError(outcome.error) : outcome.thrown;
+    this.#calls.set(id, { task, settle, settled });
+    return settled;
   }
 
   /**
@@ -124,16 +163,15 @@ export class WorkerHandle {
     for (const [id, { task }] of this.#calls) if (CANCELLABLE_TASKS.includes(task)) this.#cancel(id, closedError());
   }
 
-  /** @type {(id: number, spec: LockSpec, response: Message) => HeldLock} */
-  #addLease(id, spec, { name, token, slot, shared }) {
-    const end = async (/** @type {Message} */ message) =>
-      // A lease is missing if it reached its maximum hold or its worker has stopped.
-      this.#leases.delete(id) && this.#call({ ...message, lease: id });
+  /** @type {(id: number, spec: LockSpec, cell: DeadlineCell, response: Message) => HeldLock} */
+  #addLease(id, spec, cell, { name, token, slot }) {
+    // A lease is missing if it reached its maximum hold or its worker has stopped.
+    const end = (/** @type {Message} */ message) => (this.#leases.delete(id) ? this.#call(message) : Promise.resolve(false));
     const lease = new HeldLock(spec, {
       name, token, slot,
-      deadline: new Deadline(this.#clock, spec.notice, shared),
-      release: (failed) => end({ task: "release", failed }),
-      detach: () => end({ task: "detach" }),
+      deadline: new Deadline(this.#clock, spec.notice, cell),
+      release: (failed) => end({ task: "release", lease: id, failed }),
+      detach: () => end({ task: "detach", lease: id }),
       downgrade: () => this.#call({ task: "downgrade", lease: id }),
     });
     this.#leases.set(id, lease);
@@ -149,7 +187,7 @@ export class WorkerHandle {
       worker.postMessage({ task: "flush", done });
     });
     let reason = "the client was closed";
-    worker.on("message", (message) => this.#onMessage(message));
+    worker.on("message", (messages) => { for (const message of JSON.parse(messages)) this.#onMessage(message); });
     worker.on("error", (error) => { reason = `the renewal worker thread failed: ${error.message}`; });
     worker.on("exit", () => {
       removeExitHook();
@@ -176,7 +214,7 @@ export class WorkerHandle {
 
   /** @param {string} reason */
   #onExit(reason) {
-    this.#worker = undefined;
+    this.#worker = this.#lastCell = undefined;
     const leases = [...this.#leases.values()];
     this.#leases.clear();
     for (const { settle } of [...this.#calls.values()]) settle({ thrown: new Unavailable(reason) });

@@ -7,15 +7,17 @@ import { parentPort, workerData } from "node:worker_threads";
 
 import { AcquireRequest } from "./acquire.js";
 import { attachLease } from "./attach.js";
+import { Cancellation } from "./cancellation.js";
 import { CleanupTasks } from "./cleanup.js";
 import { Clock } from "./clock.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
 import { RedlockProxy } from "./proxy.js";
+import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
 import { Timers } from "./timers.js";
 
-/** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
+/** @import { Context, Credentials, Grant, Message } from "./types.js" */
 
 const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPort);
 /** @type {{ servers: string[], credentials: Credentials, reportsRenewalErrors: boolean }} */
@@ -25,33 +27,61 @@ const clock = new Clock(workerData.clock);
 const semaphores = { calls: new Semaphore(64), renewals: new Semaphore(64), waits: new Semaphore(1_000) };
 const proxies = new ProxyPool(servers.map((address) => new RedlockProxy(address, credentials, clock)), clock);
 const cleanup = new CleanupTasks();
+const timers = new Timers(clock);
+const scheduler = new RenewalScheduler({ clock, timers, proxies, semaphores });
 /** @type {Context} */
-const context = { timers: new Timers(clock), clock, semaphores, proxies, cleanup };
+const context = { clock, timers, proxies, semaphores, cleanup, scheduler };
 
-/** @type {Map<number, { controller: AbortController, result: Promise<unknown> }>} */
+/** @type {Map<number, { cancellation: Cancellation, result: Promise<unknown> }>} */
 const pending = new Map();
 /**
  * The held leases, by the ID of the call that acquired them.
  * @type {Map<number, LeaseRenewer>}
  */
 const held = new Map();
+/**
+ * The page of the latest deadline cell. The main thread sends each page only with its first cell.
+ * @type {BigInt64Array}
+ */
+let deadlinePage;
+/** @type {Message[]} */
+let outbox = [];
 
-/** @type {(id: number, spec: LockSpec, obtain: (signal: AbortSignal) => Promise<Grant>) => Promise<Message>} */
-async function startLease(id, spec, obtain) {
-  const controller = new AbortController();
-  const result = obtain(controller.signal);
-  pending.set(id, { controller, result });
-  const grant = await result.finally(() => pending.delete(id));
-  const renewer = new LeaseRenewer(context, spec, grant, {
-    onLost: (reason) => port.postMessage({ id, lost: reason }),
-    onError: (error) => reportsRenewalErrors && port.postMessage({ id, renewalError: serializeError(error) }),
+/**
+ * Sends a message to the main thread. The messages of one event loop iteration travel together,
+ * because each transfer wakes that thread.
+ * @param {Message} message
+ */
+function post(message) {
+  if (outbox.push(message) > 1) return;
+  setImmediate(() => {
+    port.postMessage(JSON.stringify(outbox));
+    outbox = [];
+  });
+}
+
+/** @type {(message: Message, obtain: (cancellation: Cancellation) => Promise<Grant>) => Promise<Message>} */
+async function startLease({ id, spec, page = deadlinePage, index }, obtain) {
+  deadlinePage = page;
+  const cancellation = new Cancellation();
+  const result = obtain(cancellation);
+  pending.set(id, { cancellation, result });
+  let grant;
+  try {
+    grant = await result;
+  } finally {
+    pending.delete(id);
+  }
+  const renewer = new LeaseRenewer(context, spec, grant, { page, index }, {
+    onLost: (reason) => post({ id, lost: reason }),
+    onError: (error) => reportsRenewalErrors && post({ id, renewalError: serializeError(error) }),
     onMaxHold() {
       cleanup.add(releaseLease(id, false));
-      port.postMessage({ id, isReleased: true });
+      post({ id, isReleased: true });
     },
   });
   held.set(id, renewer);
-  return { name: grant.name, token: grant.token, slot: grant.slot, shared: renewer.deadline.shared };
+  return { name: grant.name, token: grant.token, slot: grant.slot };
 }
 
 /**
@@ -65,23 +95,23 @@ function takeLease(id) {
 }
 
 /** @type {(id: number, failed: boolean) => Promise<boolean>} */
-const releaseLease = async (id, failed) => takeLease(id)?.release(failed) ?? false;
+const releaseLease = (id, failed) => takeLease(id)?.release(failed) ?? Promise.resolve(false);
 
 /** @param {number} id */
 function cancel(id) {
   const call = pending.get(id);
-  call?.controller.abort();
+  call?.cancellation.cancel();
   // Without a pending call, the grant crossed the cancellation, and the caller never receives it.
   cleanup.add(call?.result ?? releaseLease(id, true));
 }
 
 /** @type {Record<string, (message: Message) => Promise<unknown>>} */
 const tasks = {
-  lock: ({ id, spec }) => startLease(id, spec, (signal) => new AcquireRequest(context, spec, signal).acquire()),
+  lock: (message) => startLease(message, (cancellation) => new AcquireRequest(context, message.spec, cancellation).acquire()),
 
-  attach: ({ id, spec, lockId }) => startLease(id, spec, (signal) => attachLease(context, spec, lockId, signal)),
+  attach: (message) => startLease(message, (cancellation) => attachLease(context, message.spec, message.lockId, cancellation)),
 
-  async release({ lease, failed }) {
+  release({ lease, failed }) {
     // The release is retried until the lease expires, but the caller gets an error sooner.
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
@@ -119,8 +149,8 @@ function requireLease(renewer) {
 port.on("message", async (/** @type {Message} */ message) => {
   if (message.cancel) return cancel(message.cancel);
   try {
-    port.postMessage({ id: message.id, response: await tasks[message.task](message) });
+    post({ id: message.id, response: await tasks[message.task](message) });
   } catch (error) {
-    port.postMessage({ id: message.id, error: serializeError(/** @type {Error} */ (error)) });
+    post({ id: message.id, error: serializeError(/** @type {Error} */ (error)) });
   }
 });

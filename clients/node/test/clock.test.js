@@ -8,7 +8,7 @@ import { test } from "node:test";
 
 import { Timers } from "../lib/timers.js";
 import { Clock } from "../lib/clock.js";
-import { Deadline } from "../lib/deadline.js";
+import { Deadline, nextCell } from "../lib/deadline.js";
 import { granted } from "./mock.js";
 import { Program, mock } from "./support.js";
 
@@ -71,7 +71,7 @@ test("the uptime is read rarely, but a suspend that the wall clock hides is stil
 test("a lease that expired during a suspend is lost, and its timer fires", async () => {
   const { state, read } = machine();
   const clock = new Clock(undefined, read);
-  const deadline = Deadline.from(clock, 100, clock.now() + 600_000);
+  const deadline = Deadline.from(clock, 100, clock.now() + 600_000, nextCell());
   const alarm = new Promise((resolve) => { new Timers(clock).at(deadline.lostAt, resolve); });
   assert(!deadline.isLost && deadline.left > 599_000);
   state.suspended += 700_000;

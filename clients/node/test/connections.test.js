@@ -10,7 +10,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, Invalid, Unavailable } from "../index.js";
-import { HANG, granted } from "./mock.js";
+import { HANG, granted, refused } from "./mock.js";
 import { Program, client, failure, folder, mock, script, until } from "./support.js";
 
 /** Creates a self-signed certificate for `name`. */
@@ -128,7 +128,7 @@ for (const [how, ending] of [["runs out of work", "cancel.abort()"], ["calls `pr
 test("hundreds of concurrent leases use few connections", async (t) => {
   let connections = 0;
   const acquire = ({ name }) => granted({ lockId: name, validity: "90s" });
-  const proxy = await mock(t, { Acquire: acquire, Renew: () => ({ renewed: { validity: "90s" } }) });
+  const proxy = await mock(t, { Acquire: acquire, Renew: () => ({ renewed: { validity: "90s" } }), RenewBatch: () => refused(404, "unimplemented") });
   proxy.server.on("connection", () => { connections++; });
   const one = client([proxy]);
   const leases = await Promise.all(Array.from({ length: 500 }, (_, number) => one.lock(`a${number}`, { ttl: 9_000 })));

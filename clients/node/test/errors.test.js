@@ -2,12 +2,10 @@
 
 import assert from "node:assert/strict";
 import fs from "node:fs";
-import { Readable } from "node:stream";
 import { test } from "node:test";
 import { inspect } from "node:util";
 
 import { Contended, Invalid, NotAllowed, Unavailable } from "../index.js";
-import { readResponse } from "../lib/response.js";
 import { granted, refused } from "./mock.js";
 import { client, failure, folder, mock } from "./support.js";
 
@@ -46,10 +44,6 @@ test("malformed and non-redlockd responses are described in the error", async (t
   const proxy = await mock(t, { Acquire: () => granted({ validity: "1s" }), Release: () => ({}) });
   const release = (await client([proxy]).lock("a")).release();
   await Promise.all([...locks, check("no outcome", release)]);
-});
-
-test("an oversized response is rejected", async () => {
-  await assert.rejects(readResponse(Readable.from([Buffer.alloc(3 << 20), Buffer.alloc(2 << 20)])), /larger than 4 MiB/);
 });
 
 test("control characters are escaped and multi-line messages are joined", async (t) => {

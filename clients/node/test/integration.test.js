@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Contended, Invalid, Lost } from "../index.js";
-import { Conformance, Program, client, failure, until } from "./support.js";
+import { Conformance, Program, client, failure, mock, until } from "./support.js";
 import { cluster } from "./cluster.js";
 
 test("with three nodes and two proxies", async (t) => {
@@ -31,6 +31,22 @@ test("with three nodes and two proxies", async (t) => {
     const next = await other.waitForEvent(2, "held");
     assert(next.token > held.token);
     await other.ask({ do: "release", id: 2 }, "released");
+  });
+
+  await t.test("many leases are renewed in batches", async (t) => {
+    const renewed = new Set();
+    const forward = async (message, { path }) => {
+      const request = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(message) };
+      const response = await fetch(proxies[0].url + path, request);
+      const json = await response.json();
+      json.results?.forEach((result, index) => result.renewed && renewed.add(message.renewals[index].lockId));
+      return { http: response.status, json };
+    };
+    const holder = client([await mock(t, { Acquire: forward, Renew: forward, RenewBatch: forward, Release: forward })]);
+    const leases = await Promise.all(Array.from({ length: 100 }, (_, number) => holder.lock(`many/${number}`, { ttl: 6_000 })));
+    const firstExpiry = performance.now() + 6_000;
+    await until("batch renewals past the first expiry", () => renewed.size >= 90 && performance.now() > firstExpiry);
+    assert.deepEqual(await Promise.all(leases.map((lease) => lease.isValid && lease.release())), Array(100).fill(true));
   });
 
   await t.test("slots limit the number of holders", async () => {

@@ -17,6 +17,22 @@ test("an excessive `servedFor` does not extend the lease", async (t) => {
   assert(lock.validFor <= 20_000, `${lock.validFor}`);
 });
 
+test("each lease has its own deadline, even after a request that could not be sent", async (t) => {
+  const proxy = await mock(t, { Acquire: ({ name }) => granted({ validity: `${name}000s` }) });
+  const one = client([proxy]);
+  await assert.rejects(one.lock("1", { reason: () => {} }), { name: "DataCloneError" });
+  const numbers = Array.from({ length: 130 }, (_, index) => index + 1);
+  const leases = await Promise.all(numbers.map((number) => one.lock(`${number}`, { ttl: LONG })));
+  assert.deepEqual(leases.map((lease) => Math.round(lease.validFor / 1e6)), numbers);
+});
+
+test("a signal that is first read after the loss is aborted, also in a copy of the lease", async (t) => {
+  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: () => ({ lost: {} }) });
+  const lock = await client([proxy]).lock("a", { ttl: 300 });
+  await until("the loss", () => !lock.isValid);
+  assert({ ...lock }.signal === lock.signal && lock.signal.reason instanceof Lost);
+});
+
 test("a failed renewal keeps the lease and is retried at every proxy", async (t) => {
   const first = await mock(t, { Acquire: () => granted({ validity: "20s" }), Renew: () => refused(503, "unavailable") });
   const second = await mock(t, { Renew: () => refused(403, "permission_denied") });

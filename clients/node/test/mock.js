@@ -9,6 +9,7 @@ const LEASE = { lockId: "rl1_secret", fencingToken: "7", validity: "2s", servedF
 export const DEFAULT_HANDLERS = {
   Acquire: () => ({ granted: LEASE }),
   Renew: () => ({ renewed: { validity: "2s" } }),
+  RenewBatch: ({ renewals }) => ({ results: renewals.map(({ ttl }) => ({ renewed: { validity: ttl } })) }),
   Release: () => ({ outcome: "RELEASE_OUTCOME_RELEASED" }),
   Get: () => ({ free: {} }),
   Check: () => ({ status: "SERVING" }),

@@ -2,19 +2,18 @@
 // calls stay in memory, so time advances only after all pending work has run.
 
 import { EventEmitter } from "node:events";
-import http from "node:http";
 import { syncBuiltinESMExports } from "node:module";
-import { Readable } from "node:stream";
 import timers from "node:timers/promises";
 import threads from "node:worker_threads";
 
 import { Client } from "../lib/client.js";
 import { Clock } from "../lib/clock.js";
+import { HttpPool } from "../lib/http-pool.js";
 import { DEFAULT_HANDLERS } from "./mock.js";
 
 /** @typedef {Record<string, (message: any) => any>} Handlers Responses by method, as in mock.js. */
 /** @typedef {{ proxy: number, path: string, at: number, message: any }} Call */
-/** @typedef {{ at: number, callback: () => void, interval?: number }} Timer */
+/** @typedef {{ at: number, callback: () => void }} Timer */
 
 /** Virtual milliseconds after which `run` fails. */
 const RUN_TIMEOUT = 120_000;
@@ -23,6 +22,8 @@ let workerCount = 0;
 export class Simulation {
   /** Virtual milliseconds since the start of the test. */
   now = 0;
+  /** @type {{ name: string, error: Error }[]} */
+  renewalErrors = [];
   /** @type {Call[]} */
   #calls = [];
   /** @type {Set<Timer>} */
@@ -46,22 +47,24 @@ export class Simulation {
     this.#cleanups.push(terminate);
     this.#replace(threads, {
       parentPort,
-      workerData: { servers, credentials: {} },
+      workerData: { servers, credentials: {}, reportsRenewalErrors: true },
       Worker: function () { return Object.assign(worker, { ref() {}, unref() {}, terminate }); },
     });
     this.#replace(Clock.prototype, { now: () => this.now });
-    this.#replace(http, { request: ({ port, path }) => this.#request(proxies, port - 1, path) });
+    const request = this.#request.bind(this, proxies);
+    this.#replace(HttpPool.prototype, {
+      post(path, _token, body, onOutcome) { return request(servers.indexOf(this.address), path, body, onOutcome); },
+    });
     this.#replace(timers, { setTimeout: (delay, _, more) => this.sleep(delay, more?.signal) });
     this.#replace(globalThis, {
       setTimeout: (callback, delay) => this.#schedule(callback, delay),
-      setInterval: (callback, delay) => this.#schedule(callback, delay, delay),
+      setImmediate: (callback) => process.nextTick(callback),
       clearTimeout: (timer) => this.#timers.delete(timer),
-      clearInterval: (timer) => this.#timers.delete(timer),
     });
     syncBuiltinESMExports();
     // A new query string makes Node evaluate the module again.
     await import(`../lib/worker.js?${++workerCount}`);
-    return new Client(/** @type {any} */ ({ servers }));
+    return new Client(/** @type {any} */ ({ servers, onRenewalError: (error, { name }) => this.renewalErrors.push({ name, error }) }));
   }
 
   /** Restores everything that `start` replaced. */
@@ -103,8 +106,7 @@ export class Simulation {
       const [next] = [...this.#timers].sort((a, b) => a.at - b.at);
       if (!next || next.at > RUN_TIMEOUT) throw new Error(`still pending at ${this.now} ms`);
       this.now = Math.max(this.now, next.at);
-      if (next.interval) next.at += next.interval;
-      else this.#timers.delete(next);
+      this.#timers.delete(next);
       next.callback();
     }
   }
@@ -114,10 +116,10 @@ export class Simulation {
     return this.run(this.sleep(duration));
   }
 
-  /** @type {(callback: () => void, delay: number, interval?: number) => Timer} */
-  #schedule(callback, delay, interval = 0) {
+  /** @type {(callback: () => void, delay: number) => Timer} */
+  #schedule(callback, delay) {
     if (delay >= 2 ** 31) throw new RangeError(`a real timer would overflow at ${delay} ms`);
-    const timer = { at: this.now + delay, callback, interval };
+    const timer = { at: this.now + delay, callback };
     this.#timers.add(timer);
     return timer;
   }
@@ -129,20 +131,19 @@ export class Simulation {
     Object.assign(target, properties);
   }
 
-  /** @type {(proxies: Handlers[], proxy: number, path: string) => object} */
-  #request(proxies, proxy, path) {
-    const request = new EventEmitter();
-    request.socket = { end() {} };
-    request.destroy = () => request.emit("error", new Error("socket hang up"));
-    request.end = async (body) => {
-      const message = JSON.parse(body);
-      this.#calls.push({ proxy, path, at: this.now, message });
-      const result = await proxies[proxy][path.split("/").at(-1)](message);
-      const { http: statusCode = 200, json = result, text = JSON.stringify(json) } = result;
-      const response = Readable.from([Buffer.from(text)]);
-      request.emit("response", Object.assign(response, { statusCode, headers: {} }));
+  /** @type {(proxies: Handlers[], proxy: number, path: string, body: string, onOutcome: (outcome: object) => void) => object} */
+  #request(proxies, proxy, path, body, onOutcome) {
+    let isSettled = false;
+    const settle = (outcome) => {
+      if (!isSettled) onOutcome(outcome);
+      isSettled = true;
     };
-    process.nextTick(() => request.emit("socket", request.socket));
-    return request;
+    const message = JSON.parse(body);
+    this.#calls.push({ proxy, path, at: this.now, message });
+    Promise.resolve(message).then(proxies[proxy][path.split("/").at(-1)]).then((result) => {
+      const { http: status = 200, json = result, text = JSON.stringify(json) } = result;
+      settle({ status, text });
+    });
+    return { isSent: true, close: (readFor) => this.#schedule(() => settle(new Error("the connection was closed")), readFor) };
   }
 }

@@ -1,0 +1,78 @@
+// Sends JSON POST requests to one address over keep-alive connections. This replaces `node:http`,
+// which costs several times as much CPU per request.
+
+import { route } from "./address.js";
+import { HttpConnection } from "./http-connection.js";
+
+/** @import { Exchange, OnOutcome } from "./http-connection.js" */
+/** @import { Credentials } from "./types.js" */
+
+/** How long an unused connection stays open, in milliseconds. */
+const IDLE_TIMEOUT = 15_000;
+/** The interval between checks for connections that have reached `IDLE_TIMEOUT`. */
+const IDLE_CHECK_INTERVAL = 1_000;
+
+/**
+ * Returns a value that is safe in a request line or header. The error omits the value, which may be
+ * a secret.
+ * @type {(what: string, value: string) => string}
+ */
+function checkPrintable(what, value) {
+  if (/^[!-~]+$/.test(value)) return value;
+  throw new Error(`the ${what} must consist of printable ASCII without spaces`);
+}
+
+export class HttpPool {
+  #route;
+  #credentials;
+  /** The part of a request between its path and its variable headers. */
+  #fixedHead;
+  /**
+   * The idle connections, oldest first, each with the value of `#checks` when it became idle.
+   * @type {{ connection: HttpConnection, since: number }[]}
+   */
+  #idle = [];
+  /** The number of idle checks so far, which serves as a coarse clock. */
+  #checks = 0;
+  /** @type {NodeJS.Timeout | undefined} */
+  #idleCheck;
+
+  /**
+   * @param {string} address
+   * @param {Credentials} credentials
+   */
+  constructor(address, credentials) {
+    this.address = address;
+    this.#route = route(address);
+    this.#credentials = credentials;
+    this.#fixedHead = ` HTTP/1.1\r\nhost: ${checkPrintable("host", this.#route.authority)}\r\ncontent-type: application/json\r\n`;
+  }
+
+  /**
+   * Sends a request on the most recently used idle connection, or on a new one. Throws, without
+   * sending anything, if the path, the bearer token or a TLS file is invalid.
+   * @type {(path: string, token: string | undefined, body: string, onOutcome: OnOutcome) => Exchange}
+   */
+  post(path, token, body, onOutcome) {
+    const authorization = token === undefined ? "" : `authorization: Bearer ${checkPrintable("bearer token", token)}\r\n`;
+    const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}content-length: ${Buffer.byteLength(body)}`;
+    return this.#takeConnection().send(`${head}\r\n\r\n${body}`, onOutcome);
+  }
+
+  #takeConnection() {
+    for (let idle; (idle = this.#idle.pop());) if (idle.connection.isOpen) return idle.connection;
+    return new HttpConnection(this.#route, this.#credentials, (connection) => {
+      this.#idle.push({ connection, since: this.#checks });
+      this.#idleCheck ??= setInterval(() => this.#closeExpired(), IDLE_CHECK_INTERVAL).unref();
+    });
+  }
+
+  #closeExpired() {
+    const oldest = ++this.#checks - IDLE_TIMEOUT / IDLE_CHECK_INTERVAL;
+    for (const { connection, since } of this.#idle) if (since <= oldest) connection.destroy();
+    this.#idle = this.#idle.filter(({ connection }) => connection.isOpen);
+    if (this.#idle.length > 0) return;
+    clearInterval(this.#idleCheck);
+    this.#idleCheck = undefined;
+  }
+}

@@ -1,0 +1,166 @@
+// Decides when and how leases are renewed: regular renewals share ticks and batch calls, and
+// retries are single calls.
+
+import { Heap } from "./heap.js";
+import { failureDetails } from "./response.js";
+
+/** @import { RedlockProxy } from "./proxy.js" */
+/** @import { LeaseRenewer } from "./renewer.js" */
+/** @import { Context } from "./types.js" */
+
+/** The fraction of its TTL by which a lease may be renewed early, to join another lease's tick. */
+const MAX_EARLY_FRACTION = 1 / 12;
+const MAX_BATCH_RENEWALS = 256;
+/** The size limit for the body of a batch request. The proxy accepts 64 KiB. */
+const MAX_BATCH_BYTES = 60_000;
+const EMPTY_BATCH_BYTES = JSON.stringify({ renewals: [] }).length;
+/** How long a proxy that rejected the batch method receives only single calls, in milliseconds. */
+const BATCH_RETRY_INTERVAL = 60_000;
+
+/**
+ * Splits leases into batches within the size limits. An oversized lease gets its own batch.
+ * @param {LeaseRenewer[]} leases
+ */
+function splitIntoBatches(leases) {
+  /** @type {LeaseRenewer[][]} */
+  const batches = [];
+  let [count, bytes] = [Infinity, 0];
+  for (const lease of leases) {
+    // Each renewal also needs a comma.
+    const size = lease.renewalBytes + 1;
+    if (count >= MAX_BATCH_RENEWALS || bytes + size > MAX_BATCH_BYTES) {
+      batches.push([]);
+      [count, bytes] = [0, EMPTY_BATCH_BYTES];
+    }
+    count = batches[batches.length - 1].push(lease);
+    bytes += size;
+  }
+  return batches;
+}
+
+/**
+ * Resolves to the result of `promise`, or to `undefined` after `timeout` milliseconds.
+ * @type {<T>(promise: Promise<T>, timeout: number) => Promise<T | undefined>}
+ */
+function waitAtMost(promise, timeout) {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => resolve(undefined), timeout);
+    promise.then(resolve, reject).finally(() => clearTimeout(timer));
+  });
+}
+
+export class RenewalScheduler {
+  #context;
+  /**
+   * The scheduled regular renewals, by the earliest time at which they may join a tick.
+   * @type {Heap<{ lease: LeaseRenewer, cancelTimer: () => void }>}
+   */
+  #scheduled = new Heap();
+  /**
+   * The time until which a proxy receives no batch.
+   * @type {Map<RedlockProxy, number>}
+   */
+  #noBatchUntil = new Map();
+
+  /** @param {Pick<Context, "clock" | "timers" | "proxies" | "semaphores">} context */
+  constructor(context) {
+    this.#context = context;
+  }
+
+  /**
+   * Schedules a regular renewal for the time `due` at the latest. Returns a function that cancels it.
+   * @type {(lease: LeaseRenewer, due: number) => () => void}
+   */
+  schedule(lease, due) {
+    const cancelTimer = this.#context.timers.at(due, () => this.#tick());
+    const entry = this.#scheduled.add(due - lease.ttl * MAX_EARLY_FRACTION, { lease, cancelTimer });
+    return () => {
+      cancelTimer();
+      this.#scheduled.remove(entry);
+    };
+  }
+
+  /**
+   * Schedules a single call that retries a failed renewal. Returns a function that cancels it.
+   * @type {(lease: LeaseRenewer, instant: number) => () => void}
+   */
+  scheduleRetry(lease, instant) {
+    return this.#context.timers.at(instant, () => this.#renew([lease]));
+  }
+
+  #tick() {
+    const now = this.#context.clock.now();
+    const leases = [];
+    while (this.#scheduled.minKey <= now) {
+      const { lease, cancelTimer } = this.#scheduled.pop();
+      cancelTimer();
+      leases.push(lease);
+    }
+    for (const batch of splitIntoBatches(leases)) this.#renew(batch);
+  }
+
+  /**
+   * Makes one attempt to renew the leases, after which each schedules its next renewal.
+   * @param {LeaseRenewer[]} candidates
+   */
+  #renew(candidates) {
+    const { clock, proxies, semaphores } = this.#context;
+    semaphores.renewals.run(async () => {
+      // Renewing a lost lease would block the next holder for another TTL.
+      const leases = candidates.filter((lease) => lease.isActive);
+      if (leases.length === 0) return;
+      const [proxy, now] = [proxies.current, clock.now()];
+      const isBatch = leases.length > 1;
+      if (isBatch && now < (this.#noBatchUntil.get(proxy) ?? 0)) return this.#renewSingly(leases);
+      const timeout = Math.min(...leases.map((lease) => lease.startAttempt(now)));
+      // A response that arrives after the timeout is still applied.
+      const result = await waitAtMost(isBatch ? this.#sendBatch(proxy, leases) : this.#sendSingle(proxy, leases[0]), timeout);
+      if (result === "rejected") return this.#renewSingly(leases);
+      for (const lease of leases) lease.finishAttempt(proxy);
+    });
+  }
+
+  /** @param {LeaseRenewer[]} leases */
+  #renewSingly(leases) {
+    for (const lease of leases) this.#renew([lease]);
+  }
+
+  /** @type {(proxy: RedlockProxy, lease: LeaseRenewer) => Promise<"rejected" | undefined>} */
+  async #sendSingle(proxy, lease) {
+    try {
+      const { sent, response } = await proxy.call("Renew", lease.renewal);
+      lease.applyResult(proxy, sent, response);
+    } catch (error) {
+      lease.reportFailure(proxy, /** @type {Error} */ (error));
+    }
+    return undefined;
+  }
+
+  /**
+   * Sends a batch and applies its results. Resolves to "rejected" if the method is unsupported.
+   * @type {(proxy: RedlockProxy, leases: LeaseRenewer[]) => Promise<"rejected" | undefined>}
+   */
+  async #sendBatch(proxy, leases) {
+    let reply;
+    try {
+      reply = await proxy.renewBatch(leases.map((lease) => lease.renewal));
+    } catch (error) {
+      if (failureDetails(error).isMethodRejected) {
+        this.#noBatchUntil.set(proxy, this.#context.clock.now() + BATCH_RETRY_INTERVAL);
+        return "rejected";
+      }
+      for (const lease of leases) lease.reportFailure(proxy, /** @type {Error} */ (error));
+      return undefined;
+    }
+    for (const [index, lease] of leases.entries()) {
+      const result = reply.response.results[index];
+      try {
+        if (result instanceof Error) throw result;
+        lease.applyResult(proxy, reply.sent, result);
+      } catch (error) {
+        lease.reportFailure(proxy, /** @type {Error} */ (error));
+      }
+    }
+    return undefined;
+  }
+}
