@@ -11,6 +11,7 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
+import java.util.concurrent.ScheduledFuture;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadFactory;
@@ -76,7 +77,7 @@ final class EventLoop implements Executor {
   }
 
   /** Runs a task on the protocol thread after a delay in nanoseconds. */
-  Future<?> schedule(long delay, Runnable task) {
+  ScheduledFuture<?> schedule(long delay, Runnable task) {
     Runnable logged =
         () -> {
           try {

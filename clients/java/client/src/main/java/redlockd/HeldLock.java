@@ -9,7 +9,6 @@ import java.time.Duration;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
-import java.util.concurrent.Future;
 import java.util.function.BiConsumer;
 import redlock.v1.Lock.Lost;
 import redlock.v1.Lock.RenewRequest;
@@ -20,8 +19,8 @@ import redlockd.Proxy.Reply;
 
 /** The state and renewal of one grant, which all of its re-entrant {@link Lease} handles share. */
 final class HeldLock {
-  /** The longest sleep. Timers stop while the host is suspended, but leases still expire. */
-  private static final long MAX_TICK_INTERVAL = 500 * MILLISECOND;
+  /** The divisor of the TTL that gives how early a lease may join another lease's renewal. */
+  private static final int JOIN_WINDOW_DIVISOR = 12;
 
   /** The growth of the minimum hold below which {@link #extend} does not store a new one. */
   private static final long HOLD_TOLERANCE = 100 * MILLISECOND;
@@ -35,6 +34,7 @@ final class HeldLock {
   final CompletableFuture<Void> unreferenced = new CompletableFuture<>();
 
   private final ProxyRing ring;
+  private final RenewalScheduler.Entry schedule;
   private final BiConsumer<String, RedlockdException> onRenewalFailure;
   private final CompletableFuture<LostException> signal = new CompletableFuture<>();
   private final CompletionStage<LostException> publicSignal = signal.minimalCompletionStage();
@@ -56,9 +56,14 @@ final class HeldLock {
 
   private Proxy nextProxy;
 
+  /** Whether a renewal was attempted since the last success, so that the next one is a retry. */
+  private boolean hasAttempted;
+
+  /** The request that every renewal sends, or null until the first one. */
+  private RenewRequest renewRequest;
+
   private int handles = 1;
   private Thread worker;
-  private Future<?> timer;
   private LostException loss;
   private boolean isDetached;
 
@@ -68,6 +73,7 @@ final class HeldLock {
   /** Starts renewing a grant. Runs on the event loop. */
   HeldLock(
       ProxyRing ring,
+      RenewalScheduler scheduler,
       Grant grant,
       LockOptions options,
       BiConsumer<String, RedlockdException> onRenewalFailure) {
@@ -79,8 +85,10 @@ final class HeldLock {
     expiry = grant.expiry();
     holdEnd = grant.holdEnd();
     limitHold(options.atMostFor);
-    scheduleRenewal(grant.proxy());
-    tick();
+    schedule = scheduler.newEntry(this);
+    long now = LeaseClock.now();
+    planRenewal(grant.proxy(), now);
+    tick(now);
   }
 
   private void limitHold(long atMostFor) {
@@ -88,81 +96,117 @@ final class HeldLock {
     signalAt = releaseAt - Math.min(notice, atMostFor / 2);
   }
 
-  private void scheduleRenewal(Proxy proxy) {
+  /** Sets the time and proxy of the regular renewal that follows a grant or a renewal. */
+  private void planRenewal(Proxy proxy, long now) {
     lastProxy = proxy;
     nextProxy = proxy;
+    hasAttempted = false;
     errors.clear();
-    long now = LeaseClock.now();
     renewalDue = now + Math.min(options.ttl / 3, (expiry - notice - now) / 2);
   }
 
-  /** Does whatever is due, and schedules the next call. Runs on the event loop. */
-  private synchronized void tick() {
-    if (timer != null) {
-      timer.cancel(false);
-    }
-    long now = LeaseClock.now();
-    long wakeAt;
-    if (isHeld()) {
-      if (now >= renewalDue) {
-        renew(nextProxy);
-        // If this proxy has not responded by the new due time, the next one is tried as well.
-        nextProxy = nextProxy.next;
-        long timeout = Math.max(options.ttl / 20, (expiry - notice - now) / 4);
-        renewalDue = now + Math.min(timeout, options.ttl / 3);
+  private void tick() {
+    tick(LeaseClock.now());
+  }
+
+  /**
+   * Signals a loss, or starts a retry or an automatic release, if one is due, and schedules the
+   * next call. Runs on the event loop.
+   *
+   * @return whether the regular renewal is due, which only the scheduler starts
+   */
+  synchronized boolean tick(long now) {
+    if (isHeld(now)) {
+      if (hasAttempted && now >= renewalDue) {
+        renew(beginAttempt(now));
       }
-      wakeAt = Math.min(renewalDue, Math.min(expiry - notice, signalAt));
-    } else if (release != null) {
-      return;
-    } else if (releaseAt >= FOREVER) {
+      long tickAt = Math.min(renewalDue, Math.min(expiry - notice, signalAt));
+      long joinAt = hasAttempted ? FOREVER : renewalDue - options.ttl / JOIN_WINDOW_DIVISOR;
+      schedule.set(tickAt, joinAt, now);
+      return !hasAttempted && now >= renewalDue;
+    }
+    schedule.cancel();
+    if (release != null) {
+      return false;
+    }
+    if (releaseAt >= FOREVER) {
       ended.complete(null);
-      return;
     } else if (now >= releaseAt) {
       startRelease(holdEnd);
-      return;
     } else {
-      wakeAt = releaseAt;
+      schedule.set(releaseAt, FOREVER, now);
     }
-    timer = ring.loop.schedule(Math.min(wakeAt - now, MAX_TICK_INTERVAL), this::tick);
+    return false;
   }
 
-  private RenewRequest.Builder renewRequest() {
-    return RenewRequest.newBuilder().setLockId(grant.lockId()).setTtl(Durations.proto(options.ttl));
+  /** Returns the proxy to which the caller must send the renewal, or null if the lease ended. */
+  synchronized Proxy beginRegularRenewal(long now) {
+    Proxy proxy = isHeld(now) ? beginAttempt(now) : null;
+    tick(now);
+    return proxy;
   }
 
-  private void renew(Proxy proxy) {
+  /** Records the start of a renewal attempt, and returns the proxy to send it to. */
+  private Proxy beginAttempt(long now) {
+    hasAttempted = true;
+    // If this proxy has not responded by the new due time, the next one is tried as well.
+    long timeout = Math.max(options.ttl / 20, (expiry - notice - now) / 4);
+    renewalDue = now + Math.min(timeout, options.ttl / 3);
+    Proxy proxy = nextProxy;
+    nextProxy = proxy.next;
+    return proxy;
+  }
+
+  synchronized RenewRequest renewRequest() {
+    if (renewRequest == null) {
+      renewRequest =
+          RenewRequest.newBuilder()
+              .setLockId(grant.lockId())
+              .setTtl(Durations.proto(options.ttl))
+              .build();
+    }
+    return renewRequest;
+  }
+
+  /** Sends a Renew call for this lease alone, unless the lease has ended. */
+  synchronized void renew(Proxy proxy) {
+    if (!isHeld()) {
+      return;
+    }
     proxy
-        .call(LockServiceGrpc.getRenewMethod(), renewRequest().build())
+        .call(LockServiceGrpc.getRenewMethod(), renewRequest())
         .whenComplete(
             (reply, error) -> {
               if (error instanceof RedlockdException failure) {
-                onRenewalError(proxy, failure);
+                onRenewalError(proxy, failure, LeaseClock.now());
               } else {
-                onRenewalReply(reply);
+                onRenewalReply(reply, LeaseClock.now());
               }
             });
   }
 
-  private synchronized void onRenewalReply(Reply<RenewResponse> reply) {
-    if (!isHeld()) {
+  synchronized void onRenewalReply(Reply<RenewResponse> reply, long now) {
+    if (!isHeld(now)) {
       return;
     }
     if (reply.response().hasRenewed()) {
       Renewed renewed = reply.response().getRenewed();
       expiry = Math.max(expiry, reply.expiry(renewed.getServedFor(), renewed.getValidity()));
-      scheduleRenewal(reply.proxy());
-      tick();
+      planRenewal(reply.proxy(), now);
+      tick(now);
     } else if (reply.response().hasLost()) {
       Lost lost = reply.response().getLost();
       expiry = Math.min(expiry, reply.expiry(lost.getServedFor(), lost.getValidity()));
-      lose(lost.getRevoked() ? "an operator revoked it" : "a quorum of nodes no longer stores it");
+      signalLoss(
+          lost.getRevoked() ? "an operator revoked it" : "a quorum of nodes no longer stores it",
+          FOREVER);
     } else {
-      onRenewalError(reply.proxy(), reply.proxy().unavailable("the response has no outcome"));
+      onRenewalError(reply.proxy(), reply.proxy().unavailable("the response has no outcome"), now);
     }
   }
 
-  private synchronized void onRenewalError(Proxy proxy, RedlockdException error) {
-    if (!isHeld()) {
+  synchronized void onRenewalError(Proxy proxy, RedlockdException error, long now) {
+    if (!isHeld(now)) {
       return;
     }
     errors.add(proxy, error);
@@ -170,14 +214,17 @@ final class HeldLock {
     onRenewalFailure.accept(grant.name(), error);
     if (nextProxy != lastProxy) {
       renewalDue = 0;
-      tick();
+      tick(now);
     }
   }
 
-  /** Returns whether the lock is held. Fires the loss signal if that is overdue. */
   private boolean isHeld() {
+    return loss == null && release == null && isHeld(LeaseClock.now());
+  }
+
+  /** Returns whether the lock is held. Fires the loss signal if that is overdue. */
+  private boolean isHeld(long now) {
     if (loss == null && release == null) {
-      long now = LeaseClock.now();
       if (now >= expiry - notice) {
         signalLoss(
             "no proxy renewed it in time" + (errors.isEmpty() ? "" : ": " + errors), FOREVER);
@@ -303,11 +350,10 @@ final class HeldLock {
         isStillStored && until > Math.max(grant.holdEnd(), LeaseClock.now()) + HOLD_TOLERANCE;
     Proxy proxy = lastProxy;
     long end = expiry;
-    Future<?> pendingTick = timer;
     release =
         ring.loop.submit(
             () -> {
-              pendingTick.cancel(false);
+              schedule.cancel();
               return needsLongerHold
                   ? releaseWithLongerHold(proxy, end, until)
                   : ring.release(proxy, grant.lockId(), end, Math.min(until, grant.holdEnd()));
@@ -354,14 +400,14 @@ final class HeldLock {
     require(holdEnd == 0, "downgrade cannot be combined with atMostEvery; omit one");
     require(handles == 1, "downgrade requires the only open lease; close the nested leases first");
     requireHeld();
-    RenewRequest request = renewRequest().setDowngrade(true).build();
+    RenewRequest request = renewRequest().toBuilder().setDowngrade(true).build();
     // Even a request that fails may take effect, so the lock no longer counts as exclusive.
     options = options.shared(true);
     return ring.loop.submit(() -> ring.renew(request).thenAccept(this::onDowngradeReply));
   }
 
   private synchronized void onDowngradeReply(Reply<RenewResponse> reply) {
-    onRenewalReply(reply);
+    onRenewalReply(reply, LeaseClock.now());
     requireHeld();
   }
 

@@ -31,6 +31,8 @@ import redlock.v1.Lock.NotHeld;
 import redlock.v1.Lock.ReleaseOutcome;
 import redlock.v1.Lock.ReleaseRequest;
 import redlock.v1.Lock.ReleaseResponse;
+import redlock.v1.Lock.RenewBatchRequest;
+import redlock.v1.Lock.RenewBatchResponse;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
 import redlock.v1.Lock.Renewed;
@@ -95,6 +97,8 @@ final class InMemoryProxy implements Transport {
       return acquire(acquire);
     } else if (request instanceof RenewRequest renew) {
       return renew(renew);
+    } else if (request instanceof RenewBatchRequest batch) {
+      return renewBatch(batch);
     } else if (request instanceof ReleaseRequest release) {
       return release(release);
     } else if (request instanceof CheckRequest check) {
@@ -173,6 +177,19 @@ final class InMemoryProxy implements Transport {
     return RenewResponse.newBuilder()
         .setRenewed(Renewed.newBuilder().setValidity(request.getTtl()))
         .build();
+  }
+
+  private RenewBatchResponse renewBatch(RenewBatchRequest request) {
+    RenewBatchResponse.Builder batch = RenewBatchResponse.newBuilder();
+    for (RenewRequest renewal : request.getRenewalsList()) {
+      RenewResponse response = renew(renewal);
+      if (response.hasRenewed()) {
+        batch.addResultsBuilder().setRenewed(response.getRenewed());
+      } else {
+        batch.addResultsBuilder().setLost(response.getLost());
+      }
+    }
+    return batch.build();
   }
 
   private ReleaseResponse release(ReleaseRequest request) {

@@ -37,6 +37,7 @@ public final class LockClient implements AutoCloseable {
 
   private final EventLoop loop;
   private final ProxyRing ring;
+  private final RenewalScheduler scheduler;
   private final String owner;
   private final BiConsumer<String, RedlockdException> renewalHook;
   private final Thread exitHook;
@@ -50,6 +51,7 @@ public final class LockClient implements AutoCloseable {
   LockClient(ProxyRing ring, Builder builder) {
     this.ring = ring;
     loop = ring.loop;
+    scheduler = new RenewalScheduler(loop);
     owner = builder.owner.isEmpty() ? Text.defaultOwner() : builder.owner;
     renewalHook = builder.renewalHook;
     // Leases are not released at exit, because their work may still be running.
@@ -270,7 +272,7 @@ public final class LockClient implements AutoCloseable {
       completer.execute(() -> result.completeExceptionally(error));
       return;
     }
-    HeldLock held = new HeldLock(ring, grant, options, this::reportRenewalFailure);
+    HeldLock held = new HeldLock(ring, scheduler, grant, options, this::reportRenewalFailure);
     heldLocks.add(held);
     held.ended.thenRun(() -> heldLocks.remove(held));
     Lease lease = new Lease(held, loop);

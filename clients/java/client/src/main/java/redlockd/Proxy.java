@@ -20,14 +20,25 @@ import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Future;
+import java.util.regex.Pattern;
 import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.AcquireResponse;
+import redlock.v1.Lock.RenewBatchRequest;
+import redlock.v1.Lock.RenewFailed;
+import redlock.v1.Lock.RenewRequest;
 import redlock.v1.LockServiceGrpc;
 
 /** Single calls to one proxy. Methods and their futures run on the event loop. */
 final class Proxy {
   /** The timeout of a call that does not wait for a lock, and the interval of health checks. */
   static final long CALL_TIMEOUT = 2 * SECOND;
+
+  /** How long a proxy that has rejected a batch gets only single renewals. */
+  private static final long BATCH_RETRY_INTERVAL = 60 * SECOND;
+
+  /** The description that grpc-java gives to HTTP rejections without a specific gRPC code. */
+  private static final Pattern HTTP_REJECTION =
+      Pattern.compile("HTTP status code (400|405|413|501)\\b");
 
   /** The standard health check. Any response counts as alive, so its fields are not decoded. */
   private static final MethodDescriptor<Empty, Empty> HEALTH_CHECK =
@@ -46,6 +57,11 @@ final class Proxy {
     }
   }
 
+  /** The error of a RenewBatch call that an older proxy or a gateway does not accept. */
+  static final class BatchRejectedException extends RuntimeException {
+    private static final long serialVersionUID = 1;
+  }
+
   /** The proxy to try if this one fails. The proxies form a ring. */
   Proxy next = this;
 
@@ -58,6 +74,7 @@ final class Proxy {
 
   private final Set<CompletableFuture<?>> waiters = new HashSet<>();
   private Future<?> nextHealthCheck;
+  private volatile long noBatchUntil;
 
   Proxy(String address, EventLoop loop, Transport calls, Transport waits) {
     this.address = address;
@@ -66,7 +83,19 @@ final class Proxy {
     this.waits = waits;
   }
 
-  /** Starts a call that does not wait for a lock. It fails with a {@link RedlockdException}. */
+  boolean acceptsBatches(long now) {
+    return now >= noBatchUntil;
+  }
+
+  /** Stops batches for the retry interval, which starts at the time of the rejection. */
+  void suspendBatches(long rejectedAt) {
+    noBatchUntil = rejectedAt + BATCH_RETRY_INTERVAL;
+  }
+
+  /**
+   * Starts a call that does not wait for a lock. It fails with a {@link RedlockdException}. A
+   * RenewBatch call can also fail with a {@link BatchRejectedException}.
+   */
   <Q extends Message, R> CompletableFuture<Reply<R>> call(
       MethodDescriptor<Q, R> method, Q request) {
     return send(calls, method, request, CALL_TIMEOUT);
@@ -118,6 +147,8 @@ final class Proxy {
                   () -> {
                     if (error == null) {
                       reply.complete(new Reply<>(response, this, sentAt));
+                    } else if (request instanceof RenewBatchRequest && isRejection(error)) {
+                      reply.completeExceptionally(new BatchRejectedException());
                     } else {
                       reply.completeExceptionally(convert(error, transport, request));
                     }
@@ -129,6 +160,21 @@ final class Proxy {
     return reply;
   }
 
+  /** Returns whether the method or the request's size was refused, so that a retry is futile. */
+  private static boolean isRejection(Throwable error) {
+    Status status = Status.fromThrowable(error);
+    return switch (status.getCode()) {
+      case UNIMPLEMENTED, PERMISSION_DENIED, INVALID_ARGUMENT -> true;
+      default -> HTTP_REJECTION.matcher(String.valueOf(status.getDescription())).lookingAt();
+    };
+  }
+
+  /** Returns the error that a Renew call would have had for a renewal that failed in a batch. */
+  RedlockdException toError(RenewFailed failed, RenewRequest request) {
+    Status status = Status.fromCodeValue(failed.getCode()).withDescription(failed.getMessage());
+    return convert(status.asRuntimeException(), calls, request);
+  }
+
   /** Converts a gRPC error, and redacts any secret that the server has echoed. */
   private RedlockdException convert(Throwable error, Transport transport, Message request) {
     Status status = Status.fromThrowable(error);
@@ -136,6 +182,11 @@ final class Proxy {
     FieldDescriptor lockId = request.getDescriptorForType().findFieldByName("lock_id");
     if (lockId != null && request.hasField(lockId)) {
       text = text.replace((String) request.getField(lockId), "***");
+    }
+    if (request instanceof RenewBatchRequest batch) {
+      for (RenewRequest renewal : batch.getRenewalsList()) {
+        text = text.replace(renewal.getLockId(), "***");
+      }
     }
     text = transport.redact(text);
     List<Any> details = details(status, Status.trailersFromThrowable(error));

@@ -10,6 +10,7 @@ import io.grpc.protobuf.StatusProto;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.BiFunction;
 import java.util.function.Function;
 import java.util.function.Predicate;
 
@@ -21,10 +22,14 @@ final class ScriptedProxy implements Transport {
   /** Selects the requests that take effect but get no response. */
   volatile Predicate<Object> dropResponse = request -> false;
 
-  private final InMemoryProxy locks;
+  /** Returns the response that the client gets for a request and the real response. */
+  volatile BiFunction<Object, Object, CompletableFuture<?>> rewrite =
+      (request, response) -> CompletableFuture.completedFuture(response);
+
+  private final Transport locks;
   private final List<Object> requests = new CopyOnWriteArrayList<>();
 
-  ScriptedProxy(InMemoryProxy locks) {
+  ScriptedProxy(Transport locks) {
     this.locks = locks;
   }
 
@@ -33,10 +38,20 @@ final class ScriptedProxy implements Transport {
     Throwable error = reject.apply(request);
     CompletableFuture<R> response =
         error == null
-            ? locks.call(method, request, timeout)
+            ? locks.call(method, request, timeout).thenCompose(real -> rewritten(request, real))
             : CompletableFuture.failedFuture(error);
     requests.add(request);
     return dropResponse.test(request) ? new CompletableFuture<>() : response;
+  }
+
+  @Override
+  public void close() {
+    locks.close();
+  }
+
+  @SuppressWarnings("unchecked") // Tests replace a response with one of the same type.
+  private <R> CompletableFuture<R> rewritten(Object request, R response) {
+    return (CompletableFuture<R>) rewrite.apply(request, response);
   }
 
   <T> List<T> requests(Class<T> type) {
