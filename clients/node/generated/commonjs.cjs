@@ -33,7 +33,8 @@ lusive lock on one name; omit `shared`, `and` and `subtree`")}}function lockSpec
 "the lock name must be a string");checkOptions(method,options);const given={...options};const{ttl=DEFAULT_TTL,wait=0,slots=1,atMostEvery=0,atMostFor=Infinity,shared,
 and,subtree,reason}=given;const notice=Math.min(given.notice??Math.min(ttl/20,500),ttl/2,atMostFor/2);const firstTtl=atMostEvery?Math.max(ttl,Math.ceil(atMostEvery*
 1.01+CLOCK_STEP_MARGIN)):ttl;if(given.owner!==void 0)owner=given.owner;return{name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,
-reason}}var import_node_os=__toESM(require("node:os"),1);var UNIX="unix:";function problem(url){if(!["http:","https:"].includes(url.protocol))return"the scheme must be http, https or unix";if(url.username||url.password)
+reason}}var packSpec=({name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,reason})=>[name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,
+atMostFor,shared,and,subtree,reason];var import_node_os=__toESM(require("node:os"),1);var UNIX="unix:";function problem(url){if(!["http:","https:"].includes(url.protocol))return"the scheme must be http, https or unix";if(url.username||url.password)
 return"a proxy address must not contain a user name or password";if(url.pathname!=="/"||url.search||url.hash)return"a proxy address must not contain a path, que\
 ry or fragment"}function address(text){const trimmed=text.trim();if(trimmed.startsWith(UNIX)){const path=trimmed.slice(UNIX.length).replace(/^\/\/(?=\/)/,"");if(path.
 startsWith("/"))return UNIX+path;throw new import_error_classes.Invalid(`${sanitize(trimmed)}: the socket path must be absolute`)}const full=trimmed.includes(":\
@@ -88,7 +89,7 @@ const cancel=()=>this.#cancel(id,signal.reason);signal.addEventListener("abort",
 "abort",cancel)}}attach(lockId,spec){return this.#startLease(++this.#lastId,"attach",spec,lockId)}async leader(name){return this.#call({task:"leader",name})}async close(){
 this.#cancelAll();const flush=()=>this.#worker&&this.#call({task:"flush"}).catch(()=>{});flush();await Promise.all([...this.#leases.values()].map(lease=>lease.shutDown()));
 flush();await Promise.all([...this.#calls.values()].map(({settled})=>settled));await this.#worker?.terminate()}async#startLease(id,task,spec,lockId){const cell=nextCell(
-this.#lastCell);const message={id,task,spec,index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(
+this.#lastCell);const message={id,task,spec:packSpec(spec),index:cell.index};if(lockId)message.lockId=lockId;if(cell.index===0)message.page=cell.page;const outcome=this.#send(
 message,response=>this.#addLease(id,spec,cell,response));this.#lastCell=cell;return unwrap(await outcome)}async#call(message){message.id=++this.#lastId;return unwrap(
 await this.#send(message,response=>response))}#send(message,convert){const worker=this.#worker??=this.#start();const{id,task}=message;worker.postMessage(message);
 if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise(resolve=>{settle=outcome=>{this.#calls.delete(id);if(this.#calls.size===0)worker.

@@ -168,7 +168,9 @@ source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.
 awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(
 wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(
 this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(
-this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={lock:LOCK_OPTIONS,
+using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var unpackSpec=([name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,atMostFor,shared,and,subtree,reason])=>({name,owner,ttl,firstTtl,wait,notice,slots,atMostEvery,
+atMostFor,shared,and,subtree,reason});var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
 this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
 index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
 const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
@@ -185,11 +187,11 @@ semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.i
 const isBatch=leases.length>1;if(isBatch&&now<(this.#noBatchUntil.get(proxy)??0))return this.#renewSingly(leases);const timeout=Math.min(...leases.map(lease=>lease.
 startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(proxy,leases[0]),timeout);if(result==="rejected")return this.#renewSingly(
 leases);for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){
-try{const{sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}return void 0}async#sendBatch(proxy,leases){
+try{const{sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){
 let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal))}catch(error){if(failureDetails(error).isMethodRejected){this.#noBatchUntil.set(proxy,
-this.#context.clock.now()+BATCH_RETRY_INTERVAL);return"rejected"}for(const lease of leases)lease.reportFailure(proxy,error);return void 0}for(const[index,lease]of leases.
+this.#context.clock.now()+BATCH_RETRY_INTERVAL);return"rejected"}for(const lease of leases)lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.
 entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,reply.sent,result)}catch(error){lease.
-reportFailure(proxy,error)}}return void 0}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
+reportFailure(proxy,error)}}}};var NO_TIMER=()=>{};var LeaseRenewer=class{#context;#spec;#grant;#observer;#proxy;#expiry;#maxHoldEnd;#renewedAt;#renewedAtBefore;#renewalBytes;#isStopped=false;#expiryReason="\\
 no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold:NO_TIMER};constructor(context2,spec,grant,cell,observer){this.#context=context2;
 this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;this.#maxHoldEnd=context2.clock.now()+spec.atMostFor;
 this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.
@@ -219,18 +221,19 @@ now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.min
 clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(
 address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});
 var context={clock,timers,proxies,semaphores,cleanup,scheduler};var pending=new Map;var held=new Map;var deadlinePage;var outbox=[];function post(message){if(outbox.
-push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec,page=deadlinePage,index},obtain){
-deadlinePage=page;const cancellation=new Cancellation;const result=obtain(cancellation);pending.set(id,{cancellation,result});let grant;try{grant=await result}finally{
-pending.delete(id)}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post(
-{id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});held.set(id,renewer);return{name:grant.name,
-token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}var releaseLease=(id,failed)=>takeLease(id)?.
-release(failed)??Promise.resolve(false);function cancel(id){const call=pending.get(id);call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}
-var tasks={lock:message=>startLease(message,cancellation=>new AcquireRequest(context,message.spec,cancellation).acquire()),attach:message=>startLease(message,cancellation=>attachLease(
-context,message.spec,message.lockId,cancellation)),release({lease,failed}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable(
-"no proxy has confirmed the release yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);releaseLease(lease,failed).then(resolve,reject).finally(()=>clearTimeout(
-timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){
-const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.
-held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){
-if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(
-message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}});
+push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){
+deadlinePage=page;const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending.set(id,{cancellation,result});
+let grant;try{grant=await result}finally{pending.delete(id)}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),
+onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});
+held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}
+var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending.get(id);call?.cancellation.cancel();
+cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).
+acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,failed}){return new Promise(
+(resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its T\\
+TL expires"))},RETRY_TIMEOUT);releaseLease(lease,failed).then(resolve,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(
+lease)).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+
+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){
+await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","i\\
+t reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{post({id:message.
+id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}});
 `;

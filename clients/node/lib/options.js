@@ -70,3 +70,14 @@ export function lockSpec(method, name, options, owner) {
   if (given.owner !== undefined) owner = given.owner;
   return { name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason };
 }
+
+/**
+ * Converts a spec for sending to the worker. Cloning an array is faster than cloning an object.
+ * @param {LockSpec} spec
+ */
+export const packSpec = ({ name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason }) =>
+  [name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason];
+
+/** @type {(packed: any[]) => LockSpec} */
+export const unpackSpec = ([name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason]) =>
+  ({ name, owner, ttl, firstTtl, wait, notice, slots, atMostEvery, atMostFor, shared, and, subtree, reason });

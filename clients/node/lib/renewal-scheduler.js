@@ -125,7 +125,7 @@ export class RenewalScheduler {
     for (const lease of leases) this.#renew([lease]);
   }
 
-  /** @type {(proxy: RedlockProxy, lease: LeaseRenewer) => Promise<"rejected" | undefined>} */
+  /** @type {(proxy: RedlockProxy, lease: LeaseRenewer) => Promise<void>} */
   async #sendSingle(proxy, lease) {
     try {
       const { sent, response } = await proxy.call("Renew", lease.renewal);
@@ -133,12 +133,11 @@ export class RenewalScheduler {
     } catch (error) {
       lease.reportFailure(proxy, /** @type {Error} */ (error));
     }
-    return undefined;
   }
 
   /**
    * Sends a batch and applies its results. Resolves to "rejected" if the method is unsupported.
-   * @type {(proxy: RedlockProxy, leases: LeaseRenewer[]) => Promise<"rejected" | undefined>}
+   * @type {(proxy: RedlockProxy, leases: LeaseRenewer[]) => Promise<"rejected" | void>}
    */
   async #sendBatch(proxy, leases) {
     let reply;
@@ -150,7 +149,7 @@ export class RenewalScheduler {
         return "rejected";
       }
       for (const lease of leases) lease.reportFailure(proxy, /** @type {Error} */ (error));
-      return undefined;
+      return;
     }
     for (const [index, lease] of leases.entries()) {
       const result = reply.response.results[index];
@@ -161,6 +160,5 @@ export class RenewalScheduler {
         lease.reportFailure(proxy, /** @type {Error} */ (error));
       }
     }
-    return undefined;
   }
 }

@@ -8,6 +8,7 @@ import { Deadline, nextCell } from "./deadline.js";
 import { Unavailable, closedError, deserializeError } from "./errors.js";
 import { onProcessExit } from "./exit.js";
 import { HeldLock } from "./held-lock.js";
+import { packSpec } from "./options.js";
 
 /** @import { ClientOptions } from "../index.cjs" */
 /** @import { DeadlineCell } from "./deadline.js" */
@@ -106,7 +107,7 @@ export class WorkerHandle {
   async #startLease(id, task, spec, lockId) {
     const cell = nextCell(this.#lastCell);
     /** @type {Message} */
-    const message = { id, task, spec, index: cell.index };
+    const message = { id, task, spec: packSpec(spec), index: cell.index };
     if (lockId) message.lockId = lockId;
     if (cell.index === 0) message.page = cell.page;
     const outcome = this.#send(message, (response) => this.#addLease(id, spec, cell, response));

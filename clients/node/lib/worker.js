@@ -12,12 +12,13 @@ import { CleanupTasks } from "./cleanup.js";
 import { Clock } from "./clock.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
+import { unpackSpec } from "./options.js";
 import { RedlockProxy } from "./proxy.js";
 import { RenewalScheduler } from "./renewal-scheduler.js";
 import { LeaseRenewer } from "./renewer.js";
 import { Timers } from "./timers.js";
 
-/** @import { Context, Credentials, Grant, Message } from "./types.js" */
+/** @import { Context, Credentials, Grant, LockSpec, Message } from "./types.js" */
 
 const port = /** @type {import("node:worker_threads").MessagePort} */ (parentPort);
 /** @type {{ servers: string[], credentials: Credentials, reportsRenewalErrors: boolean }} */
@@ -60,11 +61,12 @@ function post(message) {
   });
 }
 
-/** @type {(message: Message, obtain: (cancellation: Cancellation) => Promise<Grant>) => Promise<Message>} */
-async function startLease({ id, spec, page = deadlinePage, index }, obtain) {
+/** @type {(message: Message, obtain: (spec: LockSpec, cancellation: Cancellation) => Promise<Grant>) => Promise<Message>} */
+async function startLease({ id, spec: packed, page = deadlinePage, index }, obtain) {
   deadlinePage = page;
   const cancellation = new Cancellation();
-  const result = obtain(cancellation);
+  const spec = unpackSpec(packed);
+  const result = obtain(spec, cancellation);
   pending.set(id, { cancellation, result });
   let grant;
   try {
@@ -107,9 +109,9 @@ function cancel(id) {
 
 /** @type {Record<string, (message: Message) => Promise<unknown>>} */
 const tasks = {
-  lock: (message) => startLease(message, (cancellation) => new AcquireRequest(context, message.spec, cancellation).acquire()),
+  lock: (message) => startLease(message, (spec, cancellation) => new AcquireRequest(context, spec, cancellation).acquire()),
 
-  attach: (message) => startLease(message, (cancellation) => attachLease(context, message.spec, message.lockId, cancellation)),
+  attach: (message) => startLease(message, (spec, cancellation) => attachLease(context, spec, message.lockId, cancellation)),
 
   release({ lease, failed }) {
     // The release is retried until the lease expires, but the caller gets an error sooner.

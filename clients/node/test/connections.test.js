@@ -29,7 +29,8 @@ test("TLS certificates are read again for each new connection", async (t) => {
   const seen = [];
   const acquire = (_, { socket }) => {
     seen.push(socket.getPeerCertificate().subject.CN);
-    return granted();
+    // The padding makes the response span many TLS records and reads.
+    return granted({ padding: "x".repeat(1 << 20) });
   };
   const identity = { cert: read(server.certFile), key: read(server.keyFile) };
   const known = { ca: [read(one.certFile), read(other.certFile)], requestCert: true, rejectUnauthorized: true };

@@ -119,7 +119,8 @@ export class Simulation {
   /** @type {(callback: () => void, delay: number) => Timer} */
   #schedule(callback, delay) {
     if (delay >= 2 ** 31) throw new RangeError(`a real timer would overflow at ${delay} ms`);
-    const timer = { at: this.now + delay, callback };
+    // Node's timers also truncate their delay to whole milliseconds.
+    const timer = { at: this.now + Math.trunc(delay), callback };
     this.#timers.add(timer);
     return timer;
   }
