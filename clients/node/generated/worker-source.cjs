@@ -37,12 +37,12 @@ max);return delay*(.5+Math.random()/2)}var Semaphore=class{#free;#front=[];#back
 await new Promise(enter=>this.#back.push(enter));try{return await work()}finally{if(this.#front.length===0&&this.#back.length>0)this.#front=this.#back.splice(0).
 reverse();if(this.#front.length>0)this.#front.pop()?.();else this.#free++}}};var isFinal=error=>[import_error_classes.Invalid,import_error_classes.Lost,import_error_classes.NotAllowed].
 some(kind=>error instanceof kind);var describeFailure=(proxy,error)=>\`\${sanitize(proxy.address)}: \${error.message||error.code}\`;var ProxyPool=class{#all;#clock;#index=0;constructor(all,clock2){
-this.#all=all;this.#clock=clock2}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===proxy)this.#index=(this.#index+1)%this.#all.length}async retry(attempt,{
-semaphore,first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;try{return await semaphore.run(()=>{cancellation?.throwIfCancelled();
-proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;const{isStaleConnection,retryAfter}=failureDetails(
-error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,describeFailure(proxy,error));this.markFailed(proxy);
-const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(\`no proxy complet\\
-ed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_node_fs2=__toESM(require("node:fs"),1);var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
+this.#all=all;this.#clock=clock2}get size(){return this.#all.length}get current(){return this.#all[this.#index]}markFailed(proxy){if(this.current===proxy)this.#index=
+(this.#index+1)%this.#all.length}async retry(attempt,{semaphore,first,until,cancellation}){let errors;for(let failures2=0;;){let proxy=this.current;try{return await semaphore.
+run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;
+const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,
+describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(
+\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_node_fs2=__toESM(require("node:fs"),1);var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
 hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
 80))};return{target,authority:host,isEncrypted}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_net=__toESM(require("node:net"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
 var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
@@ -182,12 +182,13 @@ return new Promise((resolve,reject)=>{const timer=setTimeout(()=>resolve(void 0)
 this.#context=context2}schedule(lease,due){const cancelTimer=this.#context.timers.at(due,()=>this.#tick());const entry=this.#scheduled.add(due-lease.ttl*MAX_EARLY_FRACTION,
 {lease,cancelTimer});return()=>{cancelTimer();this.#scheduled.remove(entry)}}scheduleRetry(lease,instant){return this.#context.timers.at(instant,()=>this.#renew(
 [lease]))}#tick(){const now=this.#context.clock.now();const leases=[];while(this.#scheduled.minKey<=now){const{lease,cancelTimer}=this.#scheduled.pop();cancelTimer();
-leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;
+leases.push(lease)}for(const batch of splitIntoBatches(leases))this.#renew(batch)}#renew(candidates,isRepeated=false){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;
 semaphores2.renewals.run(async()=>{const leases=candidates.filter(lease=>lease.isActive);if(leases.length===0)return;const[proxy,now]=[proxies2.current,clock2.now()];
 const isBatch=leases.length>1;if(isBatch&&now<(this.#noBatchUntil.get(proxy)??0))return this.#renewSingly(leases);const timeout=Math.min(...leases.map(lease=>lease.
 startAttempt(now)));const result=await waitAtMost(isBatch?this.#sendBatch(proxy,leases):this.#sendSingle(proxy,leases[0]),timeout);if(result==="rejected")return this.#renewSingly(
-leases);for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){
-try{const{sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){
+leases);if(isBatch&&!isRepeated&&proxies2.size>1&&leases.every(lease=>lease.isActive&&!lease.wasRenewed)){proxies2.markFailed(proxy);return this.#renew(leases,true)}
+for(const lease of leases)lease.finishAttempt(proxy)})}#renewSingly(leases){for(const lease of leases)this.#renew([lease])}async#sendSingle(proxy,lease){try{const{
+sent,response}=await proxy.call("Renew",lease.renewal);lease.applyResult(proxy,sent,response)}catch(error){lease.reportFailure(proxy,error)}}async#sendBatch(proxy,leases){
 let reply;try{reply=await proxy.renewBatch(leases.map(lease=>lease.renewal))}catch(error){if(failureDetails(error).isMethodRejected){this.#noBatchUntil.set(proxy,
 this.#context.clock.now()+BATCH_RETRY_INTERVAL);return"rejected"}for(const lease of leases)lease.reportFailure(proxy,error);return}for(const[index,lease]of leases.
 entries()){const result=reply.response.results[index];try{if(result instanceof Error)throw result;lease.applyResult(proxy,reply.sent,result)}catch(error){lease.
@@ -196,25 +197,26 @@ no proxy renewed it in time";#cancelTimer={renewal:NO_TIMER,end:NO_TIMER,maxHold
 this.#spec=spec;this.#grant=grant;this.#observer=observer;this.#proxy=grant.proxy;this.#expiry=grant.expiry;this.#maxHoldEnd=context2.clock.now()+spec.atMostFor;
 this.#renewedAt=this.#renewedAtBefore=grant.sent;this.deadline=Deadline.from(context2.clock,spec.notice,Math.min(this.#expiry,this.#maxHoldEnd),cell);this.#cancelTimer.
 renewal=context2.scheduler.schedule(this,grant.sent+spec.ttl/3);this.#watchExpiry();if(spec.atMostFor===Infinity)return;this.#cancelTimer.maxHold=context2.timers.
-at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){return!this.#isStopped&&!this.deadline.isLost}get renewal(){
-return{lockId:this.#grant.lockId,ttl:formatDuration(this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=Buffer.byteLength(JSON.stringify(this.renewal))}release(failed){
-const minHoldUntil=failed?0:this.#grant.sent+this.#spec.atMostEvery;return release(this.#context,{lockId:this.detach(),first:this.#proxy,until:this.#expiry,minHoldUntil})}detach(){
-this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.
-min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.
-renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.
-calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){
-if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.#renewedAt>this.#renewedAtBefore){
-const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{proxies2.markFailed(
-proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;
-if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,
-this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable(
-"the renewal response has no outcome; check that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,
-sent,lost));this.deadline.lose(this.#expiry);this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(
-proxy,error);this.#expiryReason=\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?
-new import_error_classes.NotAllowed(failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.
-end()}#watchExpiry(){this.#cancelTimer.end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){
-this.deadline.lose();this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)
-return;this.#stop();this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
+at(this.#maxHoldEnd,()=>{this.#expire();observer.onMaxHold()})}get ttl(){return this.#spec.ttl}get isActive(){return!this.#isStopped&&!this.deadline.isLost}get wasRenewed(){
+return this.#renewedAt>this.#renewedAtBefore}get renewal(){return{lockId:this.#grant.lockId,ttl:formatDuration(this.#spec.ttl)}}get renewalBytes(){return this.#renewalBytes??=
+Buffer.byteLength(JSON.stringify(this.renewal))}release(failed){const minHoldUntil=failed?0:this.#grant.sent+this.#spec.atMostEvery;return release(this.#context,
+{lockId:this.detach(),first:this.#proxy,until:this.#expiry,minHoldUntil})}detach(){this.#stop();this.#cancelTimer.maxHold();return this.#grant.lockId}async downgrade(){
+const{clock:clock2,proxies:proxies2,semaphores:semaphores2}=this.#context;const until=Math.min(clock2.now()+RETRY_TIMEOUT,this.deadline.lostAt);await proxies2.retry(
+async proxy=>{if(this.isActive){const{sent,response}=await proxy.call("Renew",{...this.renewal,downgrade:true});this.applyResult(proxy,sent,response)}if(!this.isActive)
+throw lostError(this.#grant.name,"it ended before the downgrade",0)},{semaphore:semaphores2.calls,first:this.#proxy,until})}startAttempt(now){this.#renewedAtBefore=
+this.#renewedAt;return Math.min(CALL_TIMEOUT,(this.#expiry-this.#spec.notice-now)/2)}finishAttempt(proxy){if(this.#isStopped)return;const{clock:clock2,proxies:proxies2,
+scheduler:scheduler2}=this.#context;const{ttl,notice}=this.#spec;if(this.wasRenewed){const delay=Math.min(ttl/3,(this.#expiry-notice-this.#renewedAt)*2/3);this.#cancelTimer.
+renewal=scheduler2.schedule(this,this.#renewedAt+delay)}else{proxies2.markFailed(proxy);this.#cancelTimer.renewal=scheduler2.scheduleRetry(this,clock2.now()+Math.
+min(backoff(),ttl/20))}}applyResult(proxy,sent,{renewed,lost}){const{clock:clock2}=this.#context;if(renewed){const expiry=leaseExpiry(clock2,sent,renewed);if(!this.
+deadline.isLost)this.#expiry=Math.max(this.#expiry,expiry);this.deadline.extend(Math.min(expiry,this.#maxHoldEnd));this.#renewedAt=Math.max(this.#renewedAt,sent);
+this.#proxy=proxy;if(!this.#isStopped)this.#watchExpiry()}else if(!lost){throw new import_error_classes.Unavailable("the renewal response has no outcome; check \\
+that the address is a redlockd proxy")}else if(!this.#isStopped){this.#expiry=Math.min(this.#expiry,leaseExpiry(clock2,sent,lost));this.deadline.lose(this.#expiry);
+this.#lose(lost.revoked?"an operator revoked it":"the nodes no longer store it")}}reportFailure(proxy,error){const failure=describeFailure(proxy,error);this.#expiryReason=
+\`no proxy renewed it in time: \${failure}\`;if(!this.#isStopped)this.#observer.onError(error instanceof import_error_classes.NotAllowed?new import_error_classes.NotAllowed(
+failure):new import_error_classes.Unavailable(failure))}#stop(){this.#isStopped=true;this.#cancelTimer.renewal();this.#cancelTimer.end()}#watchExpiry(){this.#cancelTimer.
+end();this.#cancelTimer.end=this.#context.timers.at(this.deadline.lostAt,()=>this.deadline.isLost?this.#expire():this.#watchExpiry())}#expire(){this.deadline.lose();
+this.#lose(this.#maxHoldEnd<=this.#expiry?"it is reaching its maximum hold (atMostFor)":this.#expiryReason)}#lose(reason){if(this.#isStopped)return;this.#stop();
+this.#observer.onLost(reason)}};var SUSPEND_CHECK_INTERVAL=100;var Timers=class{#clock;#pending=new Heap;#timer;#wakeAt=Infinity;constructor(clock2){this.#clock=clock2}at(instant,callback){const entry=this.#pending.
 add(instant,callback);if(instant<this.#wakeAt)this.#arm();return()=>this.#pending.remove(entry)}#arm(){clearTimeout(this.#timer);const now=this.#clock.now();this.#wakeAt=
 Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout(()=>this.#fire(),Math.max(Math.ceil(this.#wakeAt-now),0))}#fire(){const now=this.#clock.
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;var clock=new Clock(import_node_worker_threads.workerData.

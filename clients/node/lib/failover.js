@@ -75,6 +75,8 @@ export class ProxyPool {
     this.#clock = clock;
   }
 
+  get size() { return this.#all.length; }
+
   /** The proxy to try first. It changes only when it fails. */
   get current() { return this.#all[this.#index]; }
 

@@ -1,5 +1,5 @@
-// Decides when and how leases are renewed: regular renewals share ticks and batch calls, and
-// retries are single calls.
+// Decides when and how leases are renewed: regular renewals share ticks and batch calls. A batch
+// that renews nothing is repeated once at the next proxy. All other retries are single calls.
 
 import { Heap } from "./heap.js";
 import { failureDetails } from "./response.js";
@@ -102,8 +102,9 @@ export class RenewalScheduler {
   /**
    * Makes one attempt to renew the leases, after which each schedules its next renewal.
    * @param {LeaseRenewer[]} candidates
+   * @param {boolean} isRepeated whether this batch has already failed at another proxy
    */
-  #renew(candidates) {
+  #renew(candidates, isRepeated = false) {
     const { clock, proxies, semaphores } = this.#context;
     semaphores.renewals.run(async () => {
       // Renewing a lost lease would block the next holder for another TTL.
@@ -116,6 +117,11 @@ export class RenewalScheduler {
       // A response that arrives after the timeout is still applied.
       const result = await waitAtMost(isBatch ? this.#sendBatch(proxy, leases) : this.#sendSingle(proxy, leases[0]), timeout);
       if (result === "rejected") return this.#renewSingly(leases);
+      // Single calls would open one connection per lease to the next proxy.
+      if (isBatch && !isRepeated && proxies.size > 1 && leases.every((lease) => lease.isActive && !lease.wasRenewed)) {
+        proxies.markFailed(proxy);
+        return this.#renew(leases, true);
+      }
       for (const lease of leases) lease.finishAttempt(proxy);
     });
   }

@@ -73,6 +73,9 @@ export class LeaseRenewer {
   /** Whether the lease must still be renewed. */
   get isActive() { return !this.#isStopped && !this.deadline.isLost; }
 
+  /** Whether the lease has been renewed since the current attempt started. */
+  get wasRenewed() { return this.#renewedAt > this.#renewedAtBefore; }
+
   /** The request that renews the lease. It contains the secret lock ID. */
   get renewal() { return { lockId: this.#grant.lockId, ttl: formatDuration(this.#spec.ttl) }; }
 
@@ -125,7 +128,7 @@ export class LeaseRenewer {
     if (this.#isStopped) return;
     const { clock, proxies, scheduler } = this.#context;
     const { ttl, notice } = this.#spec;
-    if (this.#renewedAt > this.#renewedAtBefore) {
+    if (this.wasRenewed) {
       // The proxy shortens renewals after an operator has lowered the maximum TTL.
       const delay = Math.min(ttl / 3, (this.#expiry - notice - this.#renewedAt) * 2 / 3);
       this.#cancelTimer.renewal = scheduler.schedule(this, this.#renewedAt + delay);

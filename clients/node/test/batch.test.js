@@ -122,8 +122,18 @@ for (const [name, response] of Object.entries({
   test(`a batch response with ${name} is a failed attempt of each lease`, async () => {
     await (await start({ RenewBatch: () => response }, {}))(["rl1_a", "rl1_b"]);
     await sim.advance(4_101);
-    assert.deepEqual([reported(), singleProxies()], ["rl1_arl1_b", ["rl1_a@1", "rl1_b@1"]]);
+    assert.deepEqual([reported(), batches()[1], singles()], ["rl1_arl1_b", [4_000, 1, "rl1_arl1_b"], []]);
     assert(sim.renewalErrors.every(({ error }) => !error.message.includes("rl1_")));
+  });
+}
+
+for (const count of [1, 3]) {
+  test(`single calls follow if batches fail at all of ${count} proxies`, async () => {
+    const leases = await (await start(...Array(count).fill({ RenewBatch: () => refused(503, "unavailable") })))("ab");
+    await sim.advance(4_101);
+    assert.deepEqual([batches().length, singles().length], [Math.min(count, 2), 2]);
+    await sim.advance(20_000);
+    assert(leases.every((lease) => lease.isValid));
   });
 }
 
@@ -134,8 +144,7 @@ test("a hung batch fails over after the shortest timeout of its leases", async (
   leases.push(...await lock("b", 3_000));
   await sim.advance(2_100);
   // Lease b is lost at 5,850 ms, and an attempt may take half of the remaining time.
-  assert(singles().every(([at]) => at >= 4_925 && at <= 5_026), `${singles()}`);
-  assert.deepEqual(singleProxies(), ["a@1", "b@1"]);
+  assert.deepEqual([batches(), singles()], [[[4_000, 0, "ab"], [4_925, 1, "ab"]], []]);
   await sim.advance(20_000);
   assert(leases.every((lease) => lease.isValid));
 });
