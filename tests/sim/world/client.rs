@@ -460,7 +460,7 @@ impl Client {
             Duration::ZERO
         };
         if self.release_with_minimum_hold(&held, keep_for).await == Some(ReleaseOutcome::Released) && shared.one_in(4) {
-            self.use_stale_lock_id(held).await;
+            self.use_stale_lock_id(held, keep_for).await;
         }
     }
 
@@ -484,7 +484,7 @@ impl Client {
     }
 
     /// Renews or releases an already released lease, and records whether that succeeded.
-    async fn use_stale_lock_id(&self, held: HeldLease) {
+    async fn use_stale_lock_id(&self, held: HeldLease, keep_for: Duration) {
         let shared = &self.world.shared;
         // Some delays are long enough for a resync.
         shared.sleep(shared.span(0, if shared.one_in(3) { 3_000 } else { 500 })).await;
@@ -499,6 +499,10 @@ impl Client {
             })
         };
         let Some(worked) = self.call_with_timeout(call).await else { return };
+        // A revoked minimum hold is stored as the revoked lease, which its holder may release.
+        if what == "release" && !keep_for.is_zero() && shared.state().is_revoked(&held.granted.id) {
+            return;
+        }
         let intrusion = StaleLockIdUse { at: shared.now(), lease: held.granted.lease, what: what.to_owned(), worked };
         shared.state().history.stale_id_uses.push(intrusion);
     }

@@ -304,7 +304,9 @@ fn delay(shared: &SharedWorld, line: NetworkRoute) -> Duration {
     if line.is_fixed {
         return line.usual;
     }
-    let usual = if shared.one_in(50) { shared.span(1, 20) } else { shared.up_to(line.usual) };
+    // On the slowest network, this minimum makes the proxies overlap their batches.
+    let least = line.usual / 8;
+    let usual = if shared.one_in(50) { shared.span(1, 20) } else { shared.up_to(line.usual).max(least) };
     if line.slow_until > shared.now() { usual + line.slow } else { usual }
 }
 
