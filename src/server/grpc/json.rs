@@ -82,6 +82,10 @@ fn field_names(descriptor: &MessageDescriptor) -> String {
 /// Describes the JSON values that a field accepts, for error messages.
 fn expected(field: &FieldDescriptor) -> String {
     let what = match field.kind() {
+        Kind::Message(descriptor) if field.is_list() => {
+            let fields = descriptor.fields().map(|field| format!("{} ({})", field.json_name(), expected(&field)));
+            return format!("a list of objects with these fields: {}", fields.collect::<Vec<_>>().join(", "));
+        }
         _ if field.is_list() => "a list",
         Kind::Enum(values) => {
             let field_names: Vec<String> = values.values().map(|value| value.name().to_owned()).collect();
@@ -179,6 +183,13 @@ mod tests {
         let others =
             r#"{"name":"a","ttl":"1.5s","token":2,"request_id":"_-8","min_validity":"0.001s","wait":null,"attempt":"0"}"#;
         assert_eq!(read(others).unwrap(), message);
+    }
+
+    #[test]
+    fn an_invalid_list_entry_is_explained_without_its_values() {
+        let descriptor = method("/redlock.v1.BatchService/RenewBatch").unwrap().input();
+        let status = parse(descriptor, br#"{"renewals":[{"lockId":"rl1_secret","ttl":"x"}]}"#).unwrap_err();
+        assert!(status.message().contains("ttl (a string of seconds") && !status.message().contains("secret"), "{status:?}");
     }
 
     #[test]
