@@ -350,13 +350,16 @@ final class HeldLock {
         isStillStored && until > Math.max(grant.holdEnd(), LeaseClock.now()) + HOLD_TOLERANCE;
     Proxy proxy = lastProxy;
     long end = expiry;
+    // The lease can expire before the event loop sends the release, but after the work has ended.
+    boolean wasValid = loss == null;
     release =
         ring.loop.submit(
             () -> {
               schedule.cancel();
               return needsLongerHold
                   ? releaseWithLongerHold(proxy, end, until)
-                  : ring.release(proxy, grant.lockId(), end, Math.min(until, grant.holdEnd()));
+                  : ring.release(proxy, grant.lockId(), end, Math.min(until, grant.holdEnd()))
+                      .thenApply(wasHeld -> wasHeld || (wasValid && LeaseClock.now() >= end));
             });
     release.whenComplete((wasHeld, error) -> ended.complete(null));
     ring.loop.addCleanup(release);

@@ -88,8 +88,7 @@ final class ProxyRing {
         .thenApply(
             reply -> {
               // The work finished under the lock even if the lease expired during the release, or
-              // if an
-              // attempt whose response was lost has released it.
+              // if an attempt whose response was lost has released it.
               boolean endedLater = LeaseClock.now() >= expiry || !call.errors.isEmpty();
               return isReleased(reply.response()) || (start < expiry && endedLater);
             });
