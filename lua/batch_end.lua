@@ -8,6 +8,12 @@ end
 function run_operations(letter, at, count)
   local operation = operation_for(letter)
   local width = arity[letter]
+  if letter == 'e' then
+    -- Tombstones share one key, and are stored together.
+    local entry = operation(keys[key + 1], at, count)
+    for i = key + 1, key + count do reply[i + 2] = entry end
+    return at + count * width
+  end
   for i = key + 1, key + count do
     local ok, entry = pcall(operation, keys[i], args[at], args[at + 1], args[at + 2], args[at + 3])
     reply[i + 2] = ok and entry or error_text(entry)

@@ -50,28 +50,43 @@ local function is_denied(problem)
   return string.find(text, 'NOPERM', 1, true) or string.find(text, 'ACL', 1, true) or string.find(text, 'The user executing', 1, true)
 end
 
-local function add_tombstones(key, members, ms, lock_key)
-  local hold_ms = lock_key ~= '' and member_ttl(hold_index_key, 'h' .. string.sub(members, 2, 33) .. lock_key)
-  if hold_ms then call('ZADD', hold_index_key, now + hold_ms, members) end
-  local ends = now + ms
-  for member in string.gmatch(members, '%S+') do
-    -- Moving a member to a page that a resync has already read would hide it from that resync.
-    if not call('ZSCORE', key, member) then call('ZADD', key, ends, member) end
+-- Runs a command on `words` in chunks, because Lua limits the number of arguments in one call.
+local function call_in_chunks(words, run)
+  for first = 1, #words, 1000 do run(unpack(words, first, math.min(first + 999, #words))) end
+end
+
+-- Stores the tombstones of `count` operations, whose arguments start at `at`. While a node is down,
+-- every release has one, so they share their commands.
+local function add_tombstones(key, at, count)
+  local has_holds, scored, ms, ends = call('ZCARD', hold_index_key) > 0, {}
+  for i = at, at + 3 * (count - 1), 3 do
+    local members, lock_key = args[i], args[i + 2]
+    local hold_ms = has_holds and lock_key ~= '' and member_ttl(hold_index_key, 'h' .. string.sub(members, 2, 33) .. lock_key)
+    if hold_ms then call('ZADD', hold_index_key, now + hold_ms, members) end
+    if args[i + 1] ~= ms then ms, ends = args[i + 1], string.format('%.0f', now + args[i + 1]) end
+    for member in string.gmatch(members, '%S+') do
+      scored[#scored + 1], scored[#scored + 2] = ends, member
+    end
   end
+  -- Moving a member to a page that a resync has already read would hide it from that resync.
+  call_in_chunks(scored, function(...) call('ZADD', key, 'NX', ...) end)
   local last = expire_with_last_member(key)
   local excess = call('ZCARD', key) - max_tombstones
   if excess <= 0 then return end
   -- The marker outlasts every dropped tombstone. A resync that finds it copies fewer leases.
   call('ZADD', key, last, 'overflow')
+  local dropped = {}
   for _, member in ipairs(call('ZRANGE', key, 0, excess)) do
-    if member ~= 'overflow' then call('ZREM', key, member) end
+    if member ~= 'overflow' then dropped[#dropped + 1] = member end
   end
+  call_in_chunks(dropped, function(...) call('ZREM', key, ...) end)
 end
 
 arity.e = 3
-operations.e = function(key, members, ms, lock_key)
-  local ok, problem = pcall(add_tombstones, key, members, ms, lock_key)
-  if not ok and not is_denied(problem) then error(problem, 0) end
+-- Unlike the other operations, this one runs once for a whole run. See batch_end.lua.
+operations.e = function(key, at, count)
+  local ok, problem = pcall(add_tombstones, key, at, count)
+  if not ok and not is_denied(problem) then return error_text(problem) end
   return 1
 end
 

@@ -1,6 +1,6 @@
 //! The scripts agree with the engine about a lease's versions, forms and tombstones.
 
-use redlockd_cluster::node::lua_scripts::RECORD_KEY;
+use redlockd_cluster::node::lua_scripts::{RECORD_KEY, RespValue};
 use redlockd_engine::lease::HoldMode;
 use redlockd_engine::lease_identity::LeaseForm;
 use redlockd_engine::tombstone::TombstoneKind;
@@ -85,6 +85,24 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
         assert_eq!(node.one(copy(HoldMode::Alone, &value(9))).await, Reply::Yes);
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=4;a>eu nodes=a+b", None);
         assert_eq!(node.one(copy(HoldMode::Alone, &value(9))).await, Reply::Absent, "the migration is over");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member() {
+    on_every_node(async |node| {
+        let add = |text: &str, ms| Op::Note { key: TOMBSTONES.into(), text: text.into(), ms, list: "".into() };
+        let many = Vec::from_iter((0..600).map(|number| format!("many{number}"))).join(" ");
+        let batch = [add("short", HALF), add(&many, LONG_MS), add("short long", LONG_MS), inspect("other"), add("last", HALF)];
+        assert_eq!(node.call(&batch).await.replies, [Reply::Yes, Reply::Yes, Reply::Yes, Reply::Absent, Reply::Yes]);
+        for (member, ms) in [("short", HALF), ("many599", LONG_MS), ("long", LONG_MS), ("last", HALF)] {
+            let script = "return tonumber(redis.call('ZSCORE', 'redlockd:ended', ARGV[1]))";
+            let Ok(RespValue::Integer(ends)) = node.control.eval(script, &[member.as_bytes()]) else { panic!("{member}") };
+            assert_ttl_about(Some(ends.unsigned_abs() - node.control.now().as_millis()), Some(ms));
+        }
+        node.control.put(TOMBSTONES, b"text", None);
+        node.call(&[add("a", HALF), add("b", HALF)]).await.replies.iter().for_each(|reply| assert_error(reply, "WRONGTYPE"));
     })
     .await;
 }

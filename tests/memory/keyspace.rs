@@ -108,11 +108,11 @@ const COMMANDS: [Command; 25] = [
     ("SCAN", [2, 6], false, false, Keyspace::scan),
     ("SET", [3, usize::MAX], true, true, Keyspace::set),
     ("TIME", [1, 1], false, false, Keyspace::time),
-    ("ZADD", [4, 4], true, true, Keyspace::zadd),
+    ("ZADD", [4, usize::MAX], true, true, Keyspace::zadd),
     ("ZCARD", [2, 2], false, false, Keyspace::zcard),
     ("ZINCRBY", [4, 4], true, true, Keyspace::zincrby),
     ("ZRANGE", [4, 9], false, false, Keyspace::zrange),
-    ("ZREM", [3, 3], true, false, Keyspace::zrem),
+    ("ZREM", [3, usize::MAX], true, false, Keyspace::zrem),
     ("ZREMRANGEBYSCORE", [4, 4], true, false, Keyspace::zremrangebyscore),
     ("ZREVRANGE", [4, 5], false, false, Keyspace::zrevrange),
     ("ZSCORE", [3, 3], false, false, Keyspace::zscore),
@@ -352,7 +352,18 @@ impl Keyspace {
     }
 
     /// Runs `ZADD`. Each member is recorded as a separate value, with its score as the expiry.
+    /// Runs `ZADD` with one member, or with `NX` and any number of them.
     fn zadd(&mut self, words: &[Vec<u8>]) -> CommandResult {
+        if words[1] == b"NX" {
+            let before = self.members(&words[0])?.len();
+            for pair in words[2..].chunks(2) {
+                if !self.members(&words[0])?.contains_key(&pair[1]) {
+                    self.zadd(&[&words[..1], pair].concat())?;
+                }
+            }
+            return Ok(count(self.members(&words[0])?.len() - before));
+        }
+        assert_eq!(words.len(), 3, "ZADD without NX takes one member here");
         let (mut members, score) = (self.members(&words[0])?, integer(&words[1])?);
         let is_new = members.insert(words[2].clone(), score).is_none();
         self.set_members(&words[0], members);
@@ -373,12 +384,12 @@ impl Keyspace {
 
     fn zrem(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let mut members = self.members(&words[0])?;
-        let was_there = members.remove(&words[1]).is_some();
-        if was_there {
+        let removed: Vec<&Vec<u8>> = words[1..].iter().filter(|member| members.remove(*member).is_some()).collect();
+        if !removed.is_empty() {
             self.set_members(&words[0], members);
-            self.changes.push(KeyChange::Deleted { key: text(&words[0]), value: words[1].clone() });
         }
-        Ok(count(usize::from(was_there)))
+        self.changes.extend(removed.iter().map(|member| KeyChange::Deleted { key: text(&words[0]), value: (*member).clone() }));
+        Ok(count(removed.len()))
     }
 
     /// Runs `ZREMRANGEBYSCORE`, assuming a minimum of `-inf`. Removing expired members records no
