@@ -13,7 +13,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install deb static sbom advisories auditable bench bench-clients bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
@@ -40,6 +40,7 @@ Develop
 
 Package
   install          Build with the dist profile and install redlockd and redlockd-bench
+  dist             Build the release binaries in target/pgo, with profile-guided optimization (PGO=no)
   deb              Build target/deb/redlockd_VERSION_ARCHITECTURE.deb
   static           Build a statically linked target/static/redlockd
   auditable        Build a binary that embeds its dependency list, for cargo audit bin
@@ -66,7 +67,8 @@ Long checks
 
 Measure
   bench            Run the benchmark suite (10 minutes); report in target/bench
-  bench-clients    Compare each client library with its language's Redlock library (4 minutes)
+  bench-clients    Compare each client library with its language's Redlock library (7 minutes)
+  bench-chart      Redraw docs/performance.svg from the results of bench and bench-clients
   bench-long       Run the large-scale benchmarks (20 minutes)
   compare          Compare throughput with rslock (ARGS='--clients 1,64')
   stream           Compare sessions with unary calls and rslock, on all cores
@@ -199,7 +201,7 @@ record-api:
 lint-tools: $(VENV)/ready
 	$(VENV)/bin/ruff format --no-cache --check tools
 	$(VENV)/bin/ruff check --no-cache tools
-	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api
+	$(VENV)/bin/mypy --strict --cache-dir target/mypy-tools tools/record_api tools/performance_chart.py
 
 lint: lint-tools
 	$(CARGO) fmt --all --check
@@ -211,10 +213,24 @@ install:
 	$(CARGO) install --locked --profile dist --path .
 	$(CARGO) install --locked --profile dist --path bench
 
-deb:
-	@tools/need dh=debhelper
+# The binaries for packages and benchmarks. PGO=no skips profile-guided optimization, which needs
+# llvm-profdata and two more builds.
+PGO ?= yes
+DIST := $(TARGET)/$(if $(filter no,$(PGO)),dist,pgo)
+
+dist:
 	$(CARGO) build --profile dist --locked --package redlockd --package redlockd-bench
-	tools/deb $(TARGET)/dist/redlockd target/deb
+ifneq ($(PGO),no)
+	$(MAKE) --no-print-directory $(DIST)/redlockd
+endif
+
+$(TARGET)/pgo/redlockd: $(TARGET)/dist/redlockd $(TARGET)/dist/redlockd-bench tools/pgo
+	@tools/need redis-server=redis-server
+	CARGO="$(CARGO)" PYTHON="$(PYTHON)" tools/pgo $(TARGET)/dist/redlockd-bench $(@D)
+
+deb: dist
+	@tools/need dh=debhelper
+	tools/deb $(DIST)/redlockd target/deb
 
 # Links glibc statically, so hostnames resolve only through /etc/hosts and DNS. The explicit
 # --target keeps RUSTFLAGS away from build scripts and procedural macros.
@@ -254,20 +270,29 @@ advisories: $(DENY)
 	@$(DENY) fetch db || { echo "advisories: cannot fetch the advisory database; this needs git and network access" >&2; exit 1; }
 	$(DENY) check advisories
 
-# Benchmarks use the same profile as releases.
-BENCH := $(TARGET)/dist/redlockd-bench
+# Benchmarks use the same build as releases.
+BENCH := $(DIST)/redlockd-bench
 
 .PHONY: bench-build
-bench-build:
-	@tools/need etcd=etcd-server redis-server=redis-server
-	$(CARGO) build --profile dist --locked --package redlockd --package redlockd-bench
+bench-build: dist
+	@tools/need etcd=etcd-server redis-server=redis-server valgrind=valgrind
+
+# The released proxy against which the cost of holding leases is measured.
+BASELINE := target/baseline/04e3ea4/output/dist/redlockd
+$(BASELINE):
+	CARGO="$(CARGO)" tools/cargo-at 04e3ea4 target/baseline/04e3ea4 build --profile dist --locked --bin redlockd
+
+bench-clients: dist $(BASELINE)
+	@$(NEED_CLIENTS) redis-server=redis-server
+	@mkdir -p target/bench
+	REDLOCKD=$(abspath $(DIST))/redlockd REDLOCKD_BASELINE=$(abspath $(BASELINE)) RUST_HOLDER="$(abspath $(BENCH)) holder" \
+	  bench/clients/run --json target/bench/clients.json $(ARGS)
+
+bench-chart:
+	$(PYTHON) tools/performance_chart.py target/bench/results.json target/bench/clients.json > target/bench/performance.svg
+	mv target/bench/performance.svg docs/
 
 # Writes the report even if a benchmark misses its floor.
-bench-clients:
-	@$(NEED_CLIENTS) redis-server=redis-server
-	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	REDLOCKD=$(abspath $(BUILT))/redlockd bench/clients/run $(ARGS)
-
 bench: bench-build
 	$(BENCH) suite --json target/bench/results.json $(ARGS); code=$$?; $(BENCH) report && exit $$code
 
