@@ -17,6 +17,8 @@ from servers import ROOT, BenchmarkError, running
 from workers import BUILD, BUILD_TIMEOUT, build_go_program, build_java_client
 
 BASELINE_COMMIT = "04e3ea4"
+# The baseline commit has no Java client. This is the last commit in which it renews leases singly.
+JAVA_BASELINE_COMMIT = "458140f"
 # Seconds for which a driver may stay silent while a command is in flight, including its startup.
 DRIVER_TIMEOUT = 60.0
 # Keeps the commands and events in flight below the capacity of a pipe, so that no write blocks.
@@ -29,8 +31,9 @@ def build_driver(language: str, is_baseline: bool) -> list[str]:
         return shlex.split(os.environ["RUST_HOLDER"])
     if language == "java":
         options = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
-        return ["java", *options, "-cp", build_java_client(), "redlockd.conformance.Main"]
-    source = (_extract_baseline() if is_baseline else ROOT) / "clients" / language
+        class_path = build_java_client(_extract(JAVA_BASELINE_COMMIT) if is_baseline else ROOT)
+        return ["java", *options, "-cp", class_path, "redlockd.conformance.Main"]
+    source = (_extract(BASELINE_COMMIT) if is_baseline else ROOT) / "clients" / language
     if language == "python":
         # `-m` searches the working directory first, so that directory selects the library.
         cache = f"PYTHONPYCACHEPREFIX={ROOT}/target/pycache"
@@ -40,17 +43,20 @@ def build_driver(language: str, is_baseline: bool) -> list[str]:
     return build_go_program(source / "cmd/conformance", "go-driver-baseline" if is_baseline else "go-driver")
 
 
-def _extract_baseline() -> Path:
-    destination = BUILD / BASELINE_COMMIT
+def _extract(commit: str) -> Path:
+    destination = BUILD / commit
     if not destination.exists():
-        command = ["git", "-C", str(ROOT), "archive", BASELINE_COMMIT, "clients"]
+        command = ["git", "-C", str(ROOT), "archive", commit, "clients", "proto"]
         archive = subprocess.run(command, stdout=subprocess.PIPE, timeout=BUILD_TIMEOUT)
         if archive.returncode:
-            raise BenchmarkError(f"cannot read commit {BASELINE_COMMIT}; use a Git clone with the full history")
+            raise BenchmarkError(f"cannot read commit {commit}; use a Git clone with the full history")
         BUILD.mkdir(parents=True, exist_ok=True)
         # Rename at the end, so that an interrupted run leaves no partial copy in its place.
         partial = Path(tempfile.mkdtemp(dir=BUILD))
         subprocess.run(["tar", "-x", "-C", partial], input=archive.stdout, check=True, timeout=BUILD_TIMEOUT)
+        # Share the Maven downloads of the working tree.
+        (ROOT / "target").mkdir(exist_ok=True)
+        (partial / "target").symlink_to(ROOT / "target")
         partial.rename(destination)
     return destination
 

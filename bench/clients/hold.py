@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from cpu import cpu_seconds, list_processes
-from drivers import BASELINE_COMMIT, Driver, build_driver, start_driver
+from drivers import BASELINE_COMMIT, JAVA_BASELINE_COMMIT, Driver, build_driver, start_driver
 from results import Result
 from servers import NODE_COUNT, BenchmarkError, Servers, find_proxy, start_servers
 
@@ -39,10 +39,7 @@ HOLD_ROWS = {
     "hold-node": HoldRow("Node.js", "node"),
     "hold-go": HoldRow("Go", "go"),
     "hold-java": HoldRow(
-        "Java",
-        "java",
-        f"{BASELINE_COMMIT} has no Java client. The baseline is the current client, "
-        "which falls back to single calls at the baseline proxy.",
+        "Java", "java", f"{BASELINE_COMMIT} has no Java client, so that of {JAVA_BASELINE_COMMIT} runs."
     ),
     "hold-rust": HoldRow(
         "Rust", "rust", "the same holder runs against both proxies, which renew its session's leases."

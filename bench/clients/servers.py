@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 import time
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -60,7 +61,7 @@ def running(command: list[str], stdin: int | None = None, stdout: int | None = N
 
 def find_proxy() -> str:
     """Returns the path of the proxy binary under test."""
-    binary = os.environ.get("REDLOCKD", str(ROOT / "target/dist/redlockd"))
+    binary = os.environ.get("REDLOCKD", str(ROOT / "target/pgo/redlockd"))
     if not os.access(binary, os.X_OK):
         raise BenchmarkError(f"{binary} is not executable; set REDLOCKD to an optimized build of the proxy")
     return binary
@@ -81,7 +82,19 @@ def start_servers(binary: str) -> Iterator[Servers]:
         line = output.readline() if select.select([output], [], [], START_TIMEOUT)[0] else ""
         if not line.startswith("listening on "):
             raise BenchmarkError(f"{binary} did not start; see its error above")
+        _wait_until_ready(line.split()[5])
         yield Servers(f"http://{line.split()[2]}", nodes, proxy.pid, list(ports_by_pid))
+
+
+def _wait_until_ready(address: str) -> None:
+    """Waits until the proxy with this metrics address can grant locks."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    deadline = time.monotonic() + START_TIMEOUT
+    while time.monotonic() < deadline:
+        with contextlib.suppress(OSError), opener.open(f"http://{address}/readyz", timeout=START_TIMEOUT):
+            return
+        time.sleep(0.02)
+    raise BenchmarkError(f"the proxy did not become ready within {START_TIMEOUT} s")
 
 
 @contextlib.contextmanager
