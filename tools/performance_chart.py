@@ -13,14 +13,17 @@ from typing import Any, NamedTuple
 WIDTH, LABEL_WIDTH, TOP, ROW_HEIGHT = 760, 350, 44, 26
 #: The ratios on the logarithmic axis.
 TICKS = (0.25, 0.5, 1, 2, 4, 8, 16)
-#: The suite's comparisons, each as a label, a target, its baseline and the number of clients.
-SUITE_ROWS = (
-    ("Session vs. etcd, 64 clients", "stream", "etcd", 64),
-    ("Unary calls vs. etcd, 64 clients", "unary", "etcd", 64),
-    ("Session vs. rslock, 64 clients", "stream", "rslock", 64),
-    ("Unary calls vs. rslock, 64 clients", "unary", "rslock", 64),
-    ("Unary calls vs. rslock, 256 clients", "unary", "rslock", 256),
-    ("Unary calls vs. rslock, 1 client", "unary", "rslock", 1),
+#: The comparisons with etcd, each as a label and the description of its performance goal.
+ETCD_ROWS = (
+    ("Session vs. etcd, 64 clients", "throughput ratio, stream vs. etcd, 64 clients"),
+    ("Unary calls vs. etcd, 64 clients", "throughput ratio, unary vs. etcd, 64 clients"),
+)
+#: The comparisons with rslock, each as a label, a target and the number of clients.
+RSLOCK_ROWS = (
+    ("Session vs. rslock, 64 clients", "stream", 64),
+    ("Unary calls vs. rslock, 64 clients", "unary", 64),
+    ("Unary calls vs. rslock, 256 clients", "unary", 256),
+    ("Unary calls vs. rslock, 1 client", "unary", 1),
 )
 #: The name of the one throughput row that compares a client with itself.
 SELF_COMPARISON = "go-wait"
@@ -34,12 +37,12 @@ class Bar(NamedTuple):
 
 
 def suite_bars(results: dict[str, Any]) -> list[Bar]:
-    """Returns the comparisons with etcd and rslock, as quotients of the median rates."""
-    rates: dict[tuple[str, int], float] = {}
-    # The target comparison comes first. Later rows have other setups.
-    for row in results["rows"]:
-        rates.setdefault((row["target"], row["clients"]), row["pairs_per_s"])
-    return [Bar(label, rates[ours, clients] / rates[theirs, clients]) for label, ours, theirs, clients in SUITE_ROWS]
+    """Returns the comparisons with etcd and rslock."""
+    goals = {goal["what"]: goal["measured"] for goal in results["aims"] if goal["measured"]}
+    compared = (row for row in results["rows"] if row["ratio_to_rslock"])
+    ratios = {(row["target"], row["clients"]): row["ratio_to_rslock"] for row in compared}
+    bars = [Bar(label, goals[goal]) for label, goal in ETCD_ROWS]
+    return bars + [Bar(label, ratios[target, clients]) for label, target, clients in RSLOCK_ROWS]
 
 
 def client_bars(rows: list[dict[str, Any]]) -> list[Bar]:
