@@ -1,6 +1,6 @@
 -- Closes shared_lock.lua and lazy_init.lua, and runs the main loop of batch.lua. Operations run in
 -- order, each under pcall, so that one failure (out of memory, a forbidden command) does not affect
--- the others.
+-- the others. Consecutive tombstone operations run together and share one result.
 
 end
 

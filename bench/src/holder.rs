@@ -1,6 +1,6 @@
 //! The hidden `holder` command, with which `bench/clients/run` measures the Rust client.
 //!
-//! It implements the `lock` and `release` commands of the conformance driver in `clients/README.md`.
+//! The command implements `lock` and `release` of the conformance driver in `clients/README.md`.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! A TCP relay that adds a fixed network latency in front of a server.
 //!
-//! It uses threads, because tokio's timers would add up to a millisecond in each direction.
+//! The relay uses threads, because tokio's timers would add up to a millisecond in each direction.
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};

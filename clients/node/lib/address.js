@@ -3,7 +3,7 @@
 import { Invalid, sanitize } from "./errors.js";
 
 /**
- * How to reach a proxy.
+ * The socket address and protocol of a proxy.
  * @typedef {object} Route
  * @property {{ path: string } | { host: string, port: number }} target the socket address
  * @property {string} authority the value of the `host` header

@@ -1,5 +1,5 @@
-//! Manages the connection to one node: connects, probes, sends batches, enforces timeouts,
-//! and reconnects after a failure.
+//! Manages the connection to one node: connects, probes, sends batches, enforces timeouts, and
+//! reconnects after a failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
