@@ -1,6 +1,6 @@
 -- Closes shared_lock.lua and lazy_init.lua, and runs the main loop of batch.lua. Operations run in
 -- order, each under pcall, so that one failure (out of memory, a forbidden command) does not affect
--- the others. Consecutive tombstone operations run together and share one result.
+-- the others.
 
 end
 
@@ -8,12 +8,6 @@ end
 function run_operations(letter, at, count)
   local operation = operation_for(letter)
   local width = arity[letter]
-  if letter == 'e' then
-    -- Tombstones share one key, and are stored together.
-    local entry = operation(keys[key + 1], at, count)
-    for i = key + 1, key + count do reply[i + 2] = entry end
-    return at + count * width
-  end
   for i = key + 1, key + count do
     local ok, entry = pcall(operation, keys[i], args[at], args[at + 1], args[at + 2], args[at + 3])
     reply[i + 2] = ok and entry or error_text(entry)

@@ -2,7 +2,8 @@
 -- although some node may still store it. `tombstone.rs` describes the members.
 --
 -- KEYS   the tombstone key
--- ARGV   e: the members, separated by spaces, their TTL in ms, and the lock key if there is only one
+-- ARGV   e: the members, separated by spaces, their TTL in ms, and their packed lock keys (empty: none
+--        is the tombstone of a long hold)
 --        f: the number of members to skip, starting with the one that expires last
 -- Reply  e: 1
 --        f: {member, ms, member, ms, ..}, which is empty after the last page
@@ -50,43 +51,39 @@ local function is_denied(problem)
   return string.find(text, 'NOPERM', 1, true) or string.find(text, 'ACL', 1, true) or string.find(text, 'The user executing', 1, true)
 end
 
--- Runs a command on `words` in chunks, because Lua limits the number of arguments in one call.
-local function call_in_chunks(words, run)
-  for first = 1, #words, 1000 do run(unpack(words, first, math.min(first + 999, #words))) end
+-- Stores the tombstones of long holds in the hold index.
+local function add_hold_tombstones(members, lock_keys)
+  local next_member = string.gmatch(members, '%S+')
+  for _, lock_key in ipairs(unpack_keys(lock_keys)) do
+    local member = next_member()
+    local hold_ms = member_ttl(hold_index_key, 'h' .. string.sub(member, 2, 33) .. lock_key)
+    if hold_ms then call('ZADD', hold_index_key, now + hold_ms, member) end
+  end
 end
 
--- Stores the tombstones of `count` operations, whose arguments start at `at`. While a node is down,
--- every release has one, so they share their commands.
-local function add_tombstones(key, at, count)
-  local has_holds, scored, ms, ends = call('ZCARD', hold_index_key) > 0, {}
-  for i = at, at + 3 * (count - 1), 3 do
-    local members, lock_key = args[i], args[i + 2]
-    local hold_ms = has_holds and lock_key ~= '' and member_ttl(hold_index_key, 'h' .. string.sub(members, 2, 33) .. lock_key)
-    if hold_ms then call('ZADD', hold_index_key, now + hold_ms, members) end
-    if args[i + 1] ~= ms then ms, ends = args[i + 1], string.format('%.0f', now + args[i + 1]) end
-    for member in string.gmatch(members, '%S+') do
-      scored[#scored + 1], scored[#scored + 2] = ends, member
-    end
+local function add_tombstones(key, members, ms, lock_keys)
+  if lock_keys ~= '' and call('ZCARD', hold_index_key) > 0 then add_hold_tombstones(members, lock_keys) end
+  local ends, scored, size, at = string.format('%.0f', now + ms), {}, 0, 1
+  while at <= #members do
+    local space = string.find(members, ' ', at, true) or #members + 1
+    scored[size + 1], scored[size + 2], size, at = ends, string.sub(members, at, space - 1), size + 2, space + 1
   end
-  -- Moving a member to a page that a resync has already read would hide it from that resync.
-  call_in_chunks(scored, function(...) call('ZADD', key, 'NX', ...) end)
+  -- Lua limits the number of arguments in one call. NX is needed because moving a member to a page
+  -- that a resync has already read would hide it from that resync.
+  for first = 1, size, 1000 do call('ZADD', key, 'NX', unpack(scored, first, math.min(first + 999, size))) end
   local last = expire_with_last_member(key)
   local excess = call('ZCARD', key) - max_tombstones
   if excess <= 0 then return end
   -- The marker outlasts every dropped tombstone. A resync that finds it copies fewer leases.
   call('ZADD', key, last, 'overflow')
-  local dropped = {}
-  for _, member in ipairs(call('ZRANGE', key, 0, excess)) do
-    if member ~= 'overflow' then dropped[#dropped + 1] = member end
-  end
-  call_in_chunks(dropped, function(...) call('ZREM', key, ...) end)
+  local newest_dropped = call('ZRANGE', key, excess, excess, 'WITHSCORES')[2]
+  call('ZREMRANGEBYSCORE', key, '-inf', math.min(newest_dropped, last - 1))
 end
 
 arity.e = 3
--- Unlike the other operations, this one runs once for a whole run. See batch_end.lua.
-operations.e = function(key, at, count)
-  local ok, problem = pcall(add_tombstones, key, at, count)
-  if not ok and not is_denied(problem) then return error_text(problem) end
+operations.e = function(key, members, ms, lock_keys)
+  local ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
+  if not ok and not is_denied(problem) then error(problem, 0) end
   return 1
 end
 

@@ -106,3 +106,28 @@ async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member
     })
     .await;
 }
+
+#[tokio::test]
+async fn only_the_long_hold_among_merged_tombstones_gets_one_in_the_hold_index() {
+    on_every_node(async |node| {
+        let keys = ["lock:a b", "lock:3:held", "lock:c"];
+        let members = keys.map(|key| TombstoneKind::Released.member(key, &value(1)));
+        let entry = format!("h{}{}", &members[1][1..33], keys[1]);
+        let ends = node.control.now().plus_millis(10 * LONG_MS).as_millis().to_string();
+        let store = "return redis.call('ZADD', 'redlockd:holds', ARGV[1], ARGV[2])";
+        node.control.eval(store, &[ends.as_bytes(), entry.as_bytes()]).unwrap();
+        let add = |(key, member): (&str, &String)| {
+            let list = format!("{}:{key}", key.len()).into();
+            Op::Note { key: TOMBSTONES.into(), text: member.as_str().into(), ms: LONG_MS, list }
+        };
+        let batch = Vec::from_iter(keys.into_iter().zip(&members).map(add));
+        assert_eq!(node.call(&batch).await.replies, [Reply::Yes, Reply::Yes, Reply::Yes]);
+        let mut has = |set: &str, member: &String| {
+            let script = "return redis.call('ZSCORE', ARGV[1], ARGV[2]) and 1 or 0";
+            node.control.eval(script, &[set.as_bytes(), member.as_bytes()]) == Ok(RespValue::Integer(1))
+        };
+        assert_eq!(members.each_ref().map(|member| has(TOMBSTONES, member)), [true; 3]);
+        assert_eq!(members.each_ref().map(|member| has("redlockd:holds", member)), [false, true, false]);
+    })
+    .await;
+}

@@ -82,7 +82,7 @@ async fn a_batch_waits_for_the_call_that_uses_one_of_its_keys() {
 #[tokio::test(start_paused = true)]
 async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
     let mut fixture = distant().await;
-    let tombstone = Op::Note { key: "redlockd:ended".into(), text: "r1".into(), ms: 1_000, list: "lock:1".into() };
+    let tombstone = Op::Note { key: "redlockd:ended".into(), text: "r1".into(), ms: 1_000, list: "6:lock:1".into() };
     let ((_, acquire), (_, tombstone)) = (fixture.send_now(set(1)).await, fixture.send_now(tombstone).await);
     acquire.all_yes();
     fixture.post(Op::Repair { key: "lock:1".into(), value: value(1), ends_at: NodeTimestamp { micros: 1 } });

@@ -105,7 +105,7 @@ async fn a_full_tombstone_set_drops_the_oldest_and_records_the_overflow() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let fill = "local now = redis.call('TIME')[1] * 1000 \
-        for number = 1, 100000 do redis.call('ZADD', KEYS[1], now + 500000 + number / 100, 'old' .. number) end";
+        for number = 1, 100000 do redis.call('ZADD', KEYS[1], now + 400000 + number, 'old' .. number) end";
     cluster.nodes[0].cli(&["EVAL", fill, "1", "redlockd:ended"]);
     let mut client = proxy.client().await;
     let lease = granted(&mut client, request_for("a")).await;
@@ -114,7 +114,8 @@ async fn a_full_tombstone_set_drops_the_oldest_and_records_the_overflow() {
     release(&mut client, &lease.lock_id).await;
     let score = |member| cluster.nodes[0].cli(&["ZSCORE", "redlockd:ended", member]).trim().to_owned();
     until("the overflow marker", || async { (!score("overflow").is_empty()).then_some(()) }).await;
-    assert_eq!((cluster.nodes[0].cli(&["ZCARD", "redlockd:ended"]).trim(), score("old1").as_str()), ("100000", ""));
+    assert_eq!(cluster.nodes[0].cli(&["ZCARD", "redlockd:ended"]).trim(), "100000");
+    assert_eq!(["old2", "old3"].map(|member| score(member).is_empty()), [true, false]);
 }
 
 #[tokio::test]

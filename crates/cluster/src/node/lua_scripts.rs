@@ -122,10 +122,12 @@ const HOLDER_CURSOR: char = '@';
 /// `Op` is a released type and cannot grow. These operations reuse the variant with the same
 /// arguments and reply, and are recognized by their reserved key or their cursor.
 impl Op {
-    /// Stores tombstones, given as space-separated members, for `ms` milliseconds. With the lock's
-    /// key, a single tombstone lasts as long as the lease's long hold, if it has one.
-    pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, lock_key: Option<Arc<str>>) -> Self {
-        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: lock_key.unwrap_or_default() }
+    /// Stores tombstones, given as space-separated members, for `ms` milliseconds.
+    ///
+    /// `packed_keys` is empty, or has each member's lock key (see [`pack`]). With its key, a tombstone
+    /// lasts as long as the lease's long hold, if it has one.
+    pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
+        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
     }
 
     /// Applies `action` to the long hold with this lease value.

@@ -18,6 +18,7 @@ use crate::coordinator::history::LeaseEvent;
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::LossReason;
+use crate::node::lua_scripts::pack;
 use crate::node::{Key, Op};
 
 mod in_flight_renewals;
@@ -209,7 +210,7 @@ impl Coordinator {
     /// A leftover copy lasts for up to the longest lease, and a renewal that was in flight can extend
     /// it once. The tombstone lasts for both.
     pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
-        Op::add_tombstones(kind.member(&key, value).into(), 2 * ceil_millis(self.longest_lease()), Some(key))
+        Op::add_tombstones(kind.member(&key, value).into(), 2 * ceil_millis(self.longest_lease()), pack([&key]))
     }
 }
 

@@ -124,7 +124,7 @@ impl<'a> Resync<'a> {
                 let members: Vec<&str> = page.iter().map(|(member, _)| &**member).collect();
                 members.iter().for_each(|member| tombstones.add(member));
                 if !mutant!("tombstones-are-not-copied") {
-                    let copy = Op::add_tombstones(members.join(" ").into(), ms, None);
+                    let copy = Op::add_tombstones(members.join(" ").into(), ms, Arc::default());
                     check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
                 }
             }

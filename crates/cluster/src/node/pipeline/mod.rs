@@ -42,10 +42,12 @@ use super::resp::{self, RespReply};
 use super::{BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, ServerInfo};
 
 mod batch_progress;
+mod merged_tombstones;
 #[cfg(test)]
 mod tests;
 
 use batch_progress::BatchProgress;
+use merged_tombstones::MergedTombstones;
 
 const MEMBERSHIP_CHANGED: &str =
     "the node's cluster membership changed during the call, for example after data loss; its replies are discarded";
@@ -136,6 +138,9 @@ impl PipelinePlanner {
         limit: BatchRoundTripLimit,
     ) -> Result<BatchReplies, ConnectionError> {
         let invalidations = self.monitor.invalidations();
+        let merged = MergedTombstones::of(batch);
+        let merged_batch = merged.as_ref().map(MergedTombstones::batch);
+        let batch = merged_batch.as_deref().unwrap_or(batch);
         let mut call = BatchProgress::new(self, batch, self.first_round_trip(batch, limit));
         while let commands @ 1.. = call.start_round_trip() {
             let sections = self.monitor.sections();
@@ -153,6 +158,9 @@ impl PipelinePlanner {
             self.check_evictions(wire).await?;
         }
         let mut replies = call.finish()?;
+        if let Some(merged) = &merged {
+            replies.replies = merged.split_replies(replies.replies);
+        }
         // The check that found the evictions can be that of an overlapping call.
         if self.monitor.invalidations() != invalidations
             && let Some(record) = MembershipRecord::parse(&replies.record)

@@ -1,0 +1,85 @@
+//! Merges consecutive tombstone operations into one.
+//!
+//! While a node is down, every release stores a tombstone on the other nodes. All tombstones are
+//! members of one sorted set, so a merged operation adds them, and trims the set, with one command
+//! each.
+
+use std::iter::repeat_n;
+
+use redlockd_engine::reply::Reply;
+
+use crate::node::Op;
+use crate::node::lua_scripts::TOMBSTONE_KEY;
+
+/// A batch in which each run of tombstones with the same TTL has become one operation.
+pub(super) struct MergedTombstones<'a> {
+    /// The original operations, each run with its replacement if it has several operations.
+    runs: Vec<(&'a [&'a Op], Option<Op>)>,
+}
+
+impl<'a> MergedTombstones<'a> {
+    /// Merges the tombstones of `batch`. Returns `None` if there is nothing to merge.
+    pub(super) fn of(batch: &'a [&'a Op]) -> Option<Self> {
+        let is_run = |one: &&Op, next: &&Op| tombstone(one).zip(tombstone(next)).is_some_and(|(one, next)| one.ms == next.ms);
+        batch
+            .windows(2)
+            .any(|pair| is_run(&pair[0], &pair[1]))
+            .then(|| Self { runs: batch.chunk_by(is_run).map(|run| (run, merge(run))).collect() })
+    }
+
+    /// Returns the operations to send.
+    pub(super) fn batch(&self) -> Vec<&Op> {
+        self.runs.iter().map(|(run, merged)| merged.as_ref().unwrap_or(run[0])).collect()
+    }
+
+    /// Converts the replies to [`Self::batch`] to one reply per original operation.
+    pub(super) fn split_replies(&self, replies: Vec<Reply>) -> Vec<Reply> {
+        self.runs.iter().zip(replies).flat_map(|((run, _), reply)| repeat_n(reply, run.len())).collect()
+    }
+}
+
+/// The arguments of a tombstone operation.
+struct Tombstone<'a> {
+    members: &'a str,
+    ms: u64,
+    packed_keys: &'a str,
+}
+
+/// Returns the arguments of `op` if it stores tombstones and has their lock keys. The script pairs
+/// members with keys by position, so an operation without keys cannot be merged.
+fn tombstone(op: &Op) -> Option<Tombstone<'_>> {
+    match op {
+        Op::Note { key, text, ms, list } if **key == *TOMBSTONE_KEY && !list.is_empty() => {
+            Some(Tombstone { members: text, ms: *ms, packed_keys: list })
+        }
+        _ => None,
+    }
+}
+
+/// Returns the operation that replaces `run`, or `None` if the run has a single operation.
+fn merge(run: &[&Op]) -> Option<Op> {
+    let tombstones: Vec<Tombstone<'_>> = run.iter().filter_map(|op| tombstone(op)).collect();
+    let ms = tombstones.get(1)?.ms;
+    let members: Vec<&str> = tombstones.iter().map(|tombstone| tombstone.members).collect();
+    let packed_keys: String = tombstones.iter().map(|tombstone| tombstone.packed_keys).collect();
+    Some(Op::add_tombstones(members.join(" ").into(), ms, packed_keys.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consecutive_tombstones_with_keys_and_one_ttl_are_merged() {
+        let add = |members: &str, ms, keys: &str| Op::add_tombstones(members.into(), ms, keys.into());
+        let inspect = || Op::Inspect { key: "other".into() };
+        let ops =
+            [add("a", 1, "1:A"), add("b", 1, "1:B"), add("c", 2, "1:C"), add("d e", 2, ""), inspect(), add("f", 2, "1:F")];
+        let batch: Vec<&Op> = ops.iter().collect();
+        let merged = MergedTombstones::of(&batch).unwrap();
+        assert_eq!(merged.batch(), [&add("a b", 1, "1:A1:B"), &ops[2], &ops[3], &ops[4], &ops[5]]);
+        let reply = |number| Reply::Counted { number };
+        assert_eq!(merged.split_replies([0, 1, 2, 3, 4].map(reply).into()), [0, 0, 1, 2, 3, 4].map(reply));
+        assert!(MergedTombstones::of(&batch[1..]).is_none());
+    }
+}
