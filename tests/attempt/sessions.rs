@@ -275,3 +275,26 @@ async fn leases_that_are_due_soon_are_renewed_with_the_one_that_is_due() {
     }
     assert_eq!(renewed_at, [10, 10, 13]);
 }
+
+/// With a TTL of 3 s, a lease is due after 1,000 ms and may be renewed 250 ms early.
+#[tokio::test(start_paused = true)]
+async fn a_due_renewal_is_joined_by_up_to_512_that_are_nearly_due() {
+    let world = world(3).await;
+    let start = Instant::now();
+    let mut client = Client::of(&world);
+    for (at_ms, count) in [(0, 1), (100, 600), (400, 1)] {
+        until_ms(start, at_ms).await;
+        for number in 0..count {
+            client.take_named(&format!("{at_ms}/{number}"), 3_000).await;
+        }
+    }
+    until_ms(start, 900).await;
+    client.send(ClientRequest::KeepAlive);
+    let mut renewals = std::collections::BTreeMap::new();
+    for _ in 0..602 {
+        let response = client.next().await.unwrap();
+        assert!(matches!(response.what, SessionEvent::Renewed(..)), "{response:?}");
+        *renewals.entry(ms_since(start) / 100 * 100).or_insert(0) += 1;
+    }
+    assert_eq!(Vec::from_iter(renewals), [(1_000, 513), (1_100, 88), (1_400, 1)]);
+}

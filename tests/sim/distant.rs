@@ -15,13 +15,12 @@ const ONE_WAY: Duration = Duration::from_millis(5);
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let quorum = WorldConfig { counter: FencingCounterKind::Quorum, ..SIZE };
+    let load = |name, size| ScriptedScenario { name, size, script: |stage| boxed(load_with_faults(stage)) };
     vec![
-        ScriptedScenario { name: "distant load", size: SIZE, script: |stage| boxed(load_with_faults(stage)) },
-        ScriptedScenario {
-            name: "distant load, quorum counter",
-            size: WorldConfig { nodes: 5, ..quorum },
-            script: |stage| boxed(load_with_faults(stage)),
-        },
+        load("distant load", SIZE),
+        load("distant load, five nodes", WorldConfig { nodes: 5, ..SIZE }),
+        load("distant load, quorum counter", quorum),
+        load("distant load, quorum counter, five nodes", WorldConfig { nodes: 5, ..quorum }),
         ScriptedScenario { name: "release behind a resent SET", size: SIZE, script: |stage| boxed(resent_set(stage)) },
         ScriptedScenario { name: "base above a used bucket", size: quorum, script: |stage| boxed(raised_base(stage)) },
     ]

@@ -359,3 +359,38 @@ fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
         assert_eq!(&*MembershipRecord::parse(&replies.unwrap().record).unwrap().run_id, EVICTED);
     }
 }
+
+/// Returns a planner that sends the acquire of bucket 7 in a transaction, and that acquire.
+fn counting_planner() -> (PipelinePlanner, Op) {
+    let planner = planner();
+    planner.counting.lock().support = TransactionSupport::Allowed;
+    planner.counting.lock().mark_initialized(7);
+    let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap();
+    (planner, Op::Acquire { key: "a".into(), value: value(1), ttl, bucket: Some(7) })
+}
+
+#[test]
+fn a_bucket_below_the_base_votes_only_if_it_is_raised() {
+    let transaction = "+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n*3\r\n+OK\r\n:5\r\n$2\r\n90\r\n";
+    for (raise, is_raised) in [(":1\r\n", true), (":0\r\n", false), ("$3\r\nOOM\r\n", false)] {
+        let (planner, acquire) = counting_planner();
+        let (replies, sent) = call(&planner, &[acquire], &[round_trip(&[transaction, LOOK]), script("m", &[raise]).leak()]);
+        assert_eq!(sent, ["MULTI SET HINCRBY HGET EXEC MGET TIME PUBSUB", "batch:B"]);
+        match &replies.unwrap().replies[..] {
+            [Reply::Counted { number: 91 }] if is_raised => {}
+            [Reply::Unknown(NodeError { may_have_landed: true, .. })] if !is_raised => {}
+            other => panic!("{other:?} after {raise:?}"),
+        }
+    }
+}
+
+/// Another client can increment the bucket between commands that run one by one.
+#[test]
+fn a_number_from_outside_a_transaction_is_not_a_vote() {
+    let (planner, acquire) = counting_planner();
+    let commands = "-NOPERM multi\r\n+OK\r\n:95\r\n$2\r\n90\r\n-ERR EXEC without MULTI\r\n";
+    let (replies, _) = call(&planner, &[acquire], &[round_trip(&[commands, LOOK])]);
+    let replies = replies.unwrap().replies;
+    assert!(matches!(replies[..], [Reply::Unknown(NodeError { may_have_landed: true, .. })]), "{replies:?}");
+    assert!(!planner.counting.lock().can_count(7));
+}
