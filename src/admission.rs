@@ -201,7 +201,7 @@ fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
 ///
 /// The caller has `own` requests in flight, out of `all` requests from `callers` callers.
 fn is_low_volume(own: usize, all: usize, callers: usize) -> bool {
-    own * callers * 4 <= all && !mutant!("no-admission")
+    own * callers * 4 <= all
 }
 
 /// One unit of a limited resource, returned to its pool on drop.

@@ -186,13 +186,6 @@ impl Api {
         let answer = match guard.admit(pool, &context.claim.caller(&self.caller)) {
             Err(full) => Err(full.into()),
             Ok(()) => {
-                let is_low_volume = guard.is_low_volume();
-                let timeout = async {
-                    if is_low_volume {
-                        self.coordinator.flush().await;
-                    }
-                    self.coordinator.deadline(context.deadline).await;
-                };
                 let work = async {
                     match context.trace.is_enabled() {
                         // Boxed, so that the many untraced requests do not pay for the larger
@@ -204,7 +197,7 @@ impl Api {
                 tokio::select! {
                     biased;
                     answer = work => answer,
-                    () = timeout => Err(ApiError::deadline_exceeded()),
+                    () = self.coordinator.deadline(context.deadline) => Err(ApiError::deadline_exceeded()),
                 }
             }
         };

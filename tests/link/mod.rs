@@ -327,56 +327,15 @@ async fn a_late_reply_is_delivered_after_its_timeout() {
     assert!(fixture.link.is_idle());
 }
 
-/// Sends a batch of eight operations and replies to it.
-async fn complete_batch_of_eight(fixture: &mut LinkFixture) {
-    (1..=8).for_each(|number| drop(fixture.post(set(number))));
-    let call = fixture.call().await;
-    assert_eq!(call.ops.len(), 8);
-    call.all_yes();
-    settle().await;
-}
-
 #[tokio::test(start_paused = true)]
-async fn a_batch_waits_until_it_is_nearly_as_large_as_the_previous_one() {
+async fn a_batch_is_sent_at_once_whatever_the_size_of_the_previous_one() {
     let mut fixture = LinkFixture::up().await;
-    complete_batch_of_eight(&mut fixture).await;
-    (11..=15).for_each(|number| drop(fixture.post(set(number))));
-    fixture.no_call().await;
-    fixture.post(release(1));
-    // Six of eight operations are enough to send the batch without waiting for the timer.
-    settle().await;
-    assert_eq!(fixture.calls.try_recv().expect("a call at once").ops.len(), 6);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_partial_batch_is_sent_after_a_short_delay() {
-    let mut fixture = LinkFixture::up().await;
-    complete_batch_of_eight(&mut fixture).await;
-    let answered = Instant::now();
-    fixture.post(set(9));
-    fixture.no_call().await;
-    let call = fixture.call().await;
-    assert_eq!(call.ops.len(), 1);
-    assert!(answered.elapsed() <= Duration::from_millis(2), "{:?}", answered.elapsed());
-    call.all_yes();
-    settle().await;
-
-    // The link does not wait for a batch to fill after an idle period.
-    complete_batch_of_eight(&mut fixture).await;
-    sleep(Duration::from_millis(5)).await;
-    fixture.post(set(10));
-    settle().await;
-    assert_eq!(fixture.calls.try_recv().expect("a call at once").ops.len(), 1);
-}
-
-/// Batching never delays a single sequential caller.
-#[tokio::test(start_paused = true)]
-async fn a_batch_of_one_does_not_delay_the_next() {
-    let mut fixture = LinkFixture::up().await;
-    for number in 1..=20 {
-        fixture.post(set(number));
+    for size in [8, 1, 1, 64, 2] {
+        (1..=size).for_each(|number| drop(fixture.post(set(number))));
         settle().await;
-        fixture.calls.try_recv().expect("a call at once").all_yes();
+        let call = fixture.calls.try_recv().expect("a call at once");
+        assert_eq!(call.ops.len(), size as usize);
+        call.all_yes();
         settle().await;
     }
 }

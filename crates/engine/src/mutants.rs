@@ -181,7 +181,7 @@ mod chosen {
 
     /// The switches that each disable one load-control mechanism, so that a benchmark can measure its
     /// effect. They break no guarantee, so mutation testing skips them.
-    const LOAD_CONTROL: [&str; 8] = [
+    const LOAD_CONTROL: [&str; 7] = [
         "no-admission",
         "no-attempt-limiter",
         "no-client-activity",
@@ -189,7 +189,6 @@ mod chosen {
         "no-memory-budget",
         "no-session-throttle",
         "no-wakeup-batching",
-        "no-batch-pacing",
     ];
 
     fn names() -> impl Iterator<Item = &'static str> {

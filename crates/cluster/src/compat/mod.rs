@@ -2,5 +2,6 @@
 
 mod background_scan;
 mod first_release;
+mod flush;
 mod leases;
 mod renamed_methods;

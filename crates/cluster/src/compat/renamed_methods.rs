@@ -116,12 +116,6 @@ impl Coordinator {
     }
 
     #[doc(hidden)]
-    #[deprecated = "renamed to `flush`"]
-    pub fn hurry(&self) {
-        self.flush()
-    }
-
-    #[doc(hidden)]
     #[deprecated = "renamed to `lease_metadata`"]
     pub async fn described(&self, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<(LeaseMetadata, Duration)>> {
         self.lease_metadata(leases).await
@@ -371,12 +365,6 @@ impl NodeGroupRouter {
     }
 
     #[doc(hidden)]
-    #[deprecated = "renamed to `flush`"]
-    pub async fn hurry(&self) {
-        self.flush().await
-    }
-
-    #[doc(hidden)]
     #[deprecated = "renamed to `start_migration`"]
     pub async fn begin_to_move(&self, prefix: &str, to: &str) -> Result<Arc<RoutingTable>, MigrationStartError> {
         self.start_migration(prefix, to).await
@@ -514,12 +502,6 @@ impl NodeLink {
     #[deprecated = "renamed to `run_subscription`"]
     pub async fn hear(&self, handler: &dyn MessageHandler) {
         self.run_subscription(handler).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `flush`"]
-    pub fn hurry(&self) {
-        self.flush()
     }
 
     #[doc(hidden)]

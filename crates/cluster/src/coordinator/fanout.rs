@@ -158,11 +158,6 @@ impl<R: QuorumReplyCounter> ReplyHandler for FanOut<R> {
 }
 
 impl Coordinator {
-    /// Sends the operations queued for each node now, without waiting for a larger batch.
-    pub fn flush(&self) {
-        self.links.iter().for_each(|link| link.flush());
-    }
-
     /// Posts `op` to every node, and records the replies in the current trace if there is one.
     pub(super) fn broadcast(&self, reply_to: &Arc<impl ReplyHandler + 'static>, now: Instant, op: Op) {
         self.broadcast_traced(&Trace::current(), reply_to, now, op);

@@ -253,16 +253,6 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Sends the current request's operations to the nodes without waiting for a larger batch.
-    ///
-    /// Yields first so that the request can post its operations. This keeps a low-volume client
-    /// from waiting for the next batch of busy clients.
-    pub async fn flush(&self) {
-        tokio::task::yield_now().await;
-        tokio::task::yield_now().await;
-        self.coordinators().for_each(|coordinator| coordinator.flush());
-    }
-
     /// Waits until the routing table changes, for at most 100 ms and no later than `until`.
     async fn wait_for_routing_change(&self, changes: u64, until: Instant) {
         let env = self.env();

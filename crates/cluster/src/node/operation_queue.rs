@@ -34,7 +34,7 @@ const MAX_RELEASES_WHILE_SILENT: usize = 16_384;
 /// The smallest number of operations that is efficient to send to Redis as one batch.
 ///
 /// At this size, the operations cost Redis about as much time as the fixed overhead of the call.
-pub(super) const MIN_EFFICIENT_BATCH: usize = 24;
+const MIN_EFFICIENT_BATCH: usize = 24;
 
 /// A callback that receives the reply to a node operation. It runs on the connection's task, so it
 /// must be fast and must not block.
@@ -321,7 +321,7 @@ impl OperationQueue {
         }
     }
 
-    /// Requests that the queued operations be sent now, without waiting for a fuller batch.
+    /// Ends a pending [`Self::wait_for_len`] early, unless the queue is empty.
     pub fn flush(&self) {
         let wakes = {
             let mut state = self.state();
@@ -364,30 +364,24 @@ impl OperationQueue {
     }
 
     fn take(&self, max: usize) -> Vec<QueuedOp> {
-        let taken: Vec<QueuedOp> = {
-            let mut state = self.state();
-            let count = state.queue.len().min(max);
-            state.queue.drain(..count).collect()
-        };
-        self.prepare(taken)
+        self.drain(self.state(), max)
     }
 
     /// Returns the next batch of up to `max` operations, provided that the node is up and that
     /// `allows` accepts all of them.
     pub(super) fn take_if_all(&self, max: usize, allows: impl Fn(&Op) -> bool) -> Option<Vec<QueuedOp>> {
-        let taken: Vec<QueuedOp> = {
-            let mut state = self.state();
-            if state.reach != Reachability::Up || !state.queue.iter().take(max).all(|entry| allows(&entry.op)) {
-                return None;
-            }
-            let count = state.queue.len().min(max);
-            state.queue.drain(..count).collect()
-        };
-        Some(self.prepare(taken))
+        let state = self.state();
+        let may_send = state.reach == Reachability::Up && state.queue.iter().take(max).all(|entry| allows(&entry.op));
+        may_send.then(|| self.drain(state, max))
     }
 
-    /// Removes the cancelled operations from a batch, and puts the others in sending order.
-    fn prepare(&self, taken: Vec<QueuedOp>) -> Vec<QueuedOp> {
+    /// Removes up to `max` operations from the queue. Returns those that are not cancelled, in sending
+    /// order.
+    fn drain(&self, mut state: MutexGuard<'_, OperationQueueState>, max: usize) -> Vec<QueuedOp> {
+        let count = state.queue.len().min(max);
+        let taken: Vec<QueuedOp> = state.queue.drain(..count).collect();
+        // The reply handlers may post to this queue.
+        drop(state);
         let to_send = |entry: QueuedOp| match entry.reply_to.on_sending(self.node) {
             true => Some(entry.refresh_token_count()),
             false if entry.op.is_release() => None,

@@ -1,4 +1,7 @@
 //! The send loop of one connection: starts calls, delivers their results and schedules probes.
+//!
+//! A nearby server has one batch in flight, because an extra call costs it more than 30 extra
+//! operations. The operations that arrive meanwhile form the next batch.
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -12,7 +15,6 @@ use redlockd_engine::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::NodeLink;
-use super::batch_pacing::BatchPacer;
 use super::overlap::{KeysInFlight, NetworkLatency};
 use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::operation_queue::{QueuedOp, Reachability};
@@ -72,7 +74,7 @@ impl NodeLink {
         self.set_reach(Reachability::Up);
         self.must_reconnect.store(false, Ordering::Relaxed);
         let mut next_probe = self.env.sleep_until(self.env.now());
-        let (mut pace, mut latency) = (BatchPacer::new(self.env.now()), NetworkLatency::new(self.env.now()));
+        let mut latency = NetworkLatency::new(self.env.now());
         loop {
             let is_distant = connection.allows_overlap() && latency.is_distant();
             self.is_distant.store(is_distant, Ordering::Relaxed);
@@ -80,13 +82,13 @@ impl NodeLink {
             let next_batch = async {
                 match is_distant {
                     true => self.next_overlapping_batch(&open.sent, &latency).await,
-                    false => self.next_batch(&pace).await,
+                    false => self.mailbox.next_batch(MAX_BATCH).await,
                 }
             };
             tokio::select! {
                 biased;
                 (index, result) = first_finished(&mut open.calls) => {
-                    let (operations, sent_at, now) = (open.sent[index].entries.len(), open.sent[index].sent_at, self.env.now());
+                    let (sent_at, now) = (open.sent[index].sent_at, self.env.now());
                     self.finish_call(open, index, result, now)?;
                     if open.sent.is_empty() {
                         self.recover(connection, &mut closed, std::mem::take(&mut open.rejected)).await?;
@@ -96,7 +98,6 @@ impl NodeLink {
                              resolve its hostname again".into());
                     }
                     latency.record(sent_at, now);
-                    pace = pace.after(operations, sent_at, self.env.now());
                 }
                 why = &mut closed => return Err(why),
                 // Poll before the batches, or a busy node would never be probed. The probe only
@@ -139,22 +140,6 @@ impl NodeLink {
             }
         }
         Ok(())
-    }
-
-    /// Returns the next batch for a nearby server, after waiting briefly for the batch to fill.
-    /// Cancel safe.
-    async fn next_batch(&self, pace: &BatchPacer) -> Vec<QueuedOp> {
-        if mutant!("no-batch-pacing") {
-            return self.mailbox.next_batch(MAX_BATCH).await;
-        }
-        if pace.target_size > 1 {
-            tokio::select! {
-                biased;
-                () = self.mailbox.wait_for_len(pace.target_size) => {}
-                () = self.env.sleep_until(pace.deadline()) => {}
-            }
-        }
-        self.mailbox.next_batch(pace.max_size).await
     }
 
     /// Returns the next batch for a distant server. Never returns if that batch must wait for a call

@@ -23,7 +23,6 @@ use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
 use crate::node::{Connection, Node, Op, ReplyMetadata, ServerInfo};
 
-mod batch_pacing;
 mod call_execution;
 mod dispatch;
 mod overlap;
@@ -272,11 +271,6 @@ impl NodeLink {
     /// later. See [`OperationQueue::post_acquire`].
     pub fn post_acquire(&self, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) -> Option<QueuePermit> {
         self.mailbox.post_acquire(op, reply_to, now)
-    }
-
-    /// Sends the queued operations now, without waiting for a fuller batch.
-    pub fn flush(&self) {
-        self.mailbox.flush();
     }
 
     /// Queues an operation, using the queue space that `permit` has reserved. See

@@ -1,0 +1,36 @@
+//! The methods that sent a batch before it had filled. A batch no longer waits to fill, so they do
+//! nothing.
+
+use crate::coordinator::Coordinator;
+use crate::groups::NodeGroupRouter;
+use crate::node::link::NodeLink;
+
+impl Coordinator {
+    #[doc(hidden)]
+    #[deprecated = "has no effect, because batches are sent without delay"]
+    pub fn flush(&self) {}
+
+    #[doc(hidden)]
+    #[deprecated = "has no effect, because batches are sent without delay"]
+    pub fn hurry(&self) {}
+}
+
+impl NodeGroupRouter {
+    #[doc(hidden)]
+    #[deprecated = "has no effect, because batches are sent without delay"]
+    pub async fn flush(&self) {}
+
+    #[doc(hidden)]
+    #[deprecated = "has no effect, because batches are sent without delay"]
+    pub async fn hurry(&self) {}
+}
+
+impl NodeLink {
+    #[doc(hidden)]
+    #[deprecated = "has no effect, because batches are sent without delay"]
+    pub fn flush(&self) {}
+
+    #[doc(hidden)]
+    #[deprecated = "has no effect, because batches are sent without delay"]
+    pub fn hurry(&self) {}
+}
