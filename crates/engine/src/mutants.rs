@@ -64,6 +64,7 @@ mod chosen {
         ("lost-attempt-is-left", "a failed attempt is not cleaned up"),
         ("grant-without-receiver-is-left", "a lease is not released when its caller has disconnected"),
         ("batches-overlap-on-one-key", "a batch is sent while an earlier call can still resend an operation on its key"),
+        ("token-retries-overlap", "overlapping token requests are resent without reserving a token block"),
         ("release-overtakes-its-set", "a release moves ahead of its own SET within a batch"),
         ("release-is-not-sent-again", "a release is not resent after its connection breaks"),
         ("queued-release-is-not-answered", "a release queued behind a timed-out call gets no reply until the node recovers"),

@@ -367,7 +367,7 @@ impl DesignatedCounter {
         let was_in_flight = {
             let mut queue = self.queue();
             receivers.into_iter().rev().for_each(|to| queue.waiting.push_front(to));
-            queue.needs_retry = true;
+            queue.needs_retry = !mutant!("token-retries-overlap");
             std::mem::replace(&mut queue.in_flight, true)
         };
         if !was_in_flight {
