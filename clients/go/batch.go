@@ -21,7 +21,7 @@ const (
 
 var errBatchRejected = errors.New("the proxy or a gateway does not accept RenewBatch")
 
-// startRenewals starts the first renewal attempt of leases at one proxy, in as few requests as
+// startRenewals starts a renewal attempt of several leases at one proxy, in as few requests as
 // possible. It requires c.mu to be held.
 func (c *Client) startRenewals(via *proxy, leases []*heldLock, at time.Duration) {
 	for len(leases) > 0 {
@@ -56,8 +56,8 @@ func batchLength(leases []*heldLock) int {
 	return len(leases)
 }
 
-// renewBatch makes one renewal attempt for several leases. Leases whose attempt fails continue with
-// single requests.
+// renewBatch makes one renewal attempt for several leases. The scheduler retries the leases whose
+// attempt fails.
 func (c *Client) renewBatch(via *proxy, leases []*heldLock) {
 	renewals := make([]renewRequest, len(leases))
 	for i, h := range leases {

@@ -170,8 +170,8 @@ func TestBatchResultsApplyPerLease(t *testing.T) {
 			"lost: redlockd: the lease of lost is lost: an operator revoked it",
 		}, "\n"))
 		runUntil(9 * time.Second)
-		b.expectRequests(b.second, "Renew", "5s:denied 5s:empty 5s:failed")
-		b.expectRequests(b.second, "RenewBatch", "9s:denied,empty,failed")
+		b.expectRequests(b.second, "Renew", "")
+		b.expectRequests(b.second, "RenewBatch", "5s:denied,empty,failed 9s:denied,empty,failed")
 	})
 }
 
@@ -189,8 +189,8 @@ func TestBatchFailureIsOneFailedAttemptPerLease(t *testing.T) {
 				b.lock(batchTTL, "a", "b")
 				runUntil(8 * time.Second)
 				b.expectRequests(b.first, "Renew", "")
-				b.expectRequests(b.second, "Renew", "4s:a 4s:b")
-				b.expectRequests(b.second, "RenewBatch", "8s:a,b")
+				b.expectRequests(b.second, "Renew", "")
+				b.expectRequests(b.second, "RenewBatch", "4s:a,b 8s:a,b")
 				errs := b.takeHookErrors()
 				expectEqual(b.T, "hook calls", len(errs), 2)
 				expectEqual(b.T, "contains a lock ID", strings.Contains(fmt.Sprint(errs), "id-"), false)
@@ -202,16 +202,52 @@ func TestBatchFailureIsOneFailedAttemptPerLease(t *testing.T) {
 func TestBatchAtAHungProxyFailsOverLikeASingleRenewal(t *testing.T) {
 	// The next proxy is tried after a quarter of the time until the loss, or after the call timeout.
 	for ttl, want := range map[time.Duration]string{batchTTL: "5.875s", time.Minute: "22s"} {
-		for _, names := range [][]string{{"a"}, {"a", "b"}} {
+		for method, names := range map[string][]string{"Renew": {"a"}, "RenewBatch": {"a", "b"}} {
 			simulateBatches(t, func(b batchTest) {
 				b.first.on("Renew", hangs)
 				b.first.on("RenewBatch", hangs)
 				b.lock(ttl, names...)
 				runUntil(ttl * 2 / 3)
-				b.expectRequests(b.second, "Renew", want+":"+strings.Join(names, " "+want+":"))
+				b.expectRequests(b.second, method, want+":"+strings.Join(names, ","))
 			})
 		}
 	}
+}
+
+func TestBatchAtAHungProxyIsRepeatedForLeasesOfDifferentAges(t *testing.T) {
+	simulateBatches(t, func(b batchTest) {
+		b.first.on("RenewBatch", hangs)
+		b.lock(batchTTL, "a")
+		runUntil(time.Second)
+		b.lock(batchTTL, "b")
+		runUntil(7 * time.Second)
+		b.expectRequests(b.second, "RenewBatch", "5.875s:a,b")
+		b.expectRequests(b.second, "Renew", "")
+	})
+}
+
+func TestBatchIsRepeatedOnlyOnce(t *testing.T) {
+	simulateBatches(t, func(b batchTest) {
+		b.first.on("RenewBatch", noQuorum)
+		b.second.on("RenewBatch", noQuorum)
+		b.lock(batchTTL, "a", "b")
+		runUntil(7 * time.Second)
+		b.expectRequests(b.first, "RenewBatch", "4s:a,b")
+		b.expectRequests(b.second, "RenewBatch", "4s:a,b")
+		b.expectRequests(b.first, "Renew", "5.875s:a 5.875s:b")
+	})
+}
+
+func TestBatchIsNotRepeatedAtTheOnlyProxy(t *testing.T) {
+	simulateBatches(t, func(b batchTest) {
+		only := b.client.first.Load()
+		only.next = only
+		b.first.on("RenewBatch", noQuorum)
+		b.lock(batchTTL, "a", "b")
+		runUntil(7 * time.Second)
+		b.expectRequests(b.first, "RenewBatch", "4s:a,b")
+		b.expectRequests(b.first, "Renew", "5.875s:a 5.875s:b")
+	})
 }
 
 func TestBatchRejectionFallsBackToSingleRenewalsForAMinute(t *testing.T) {

@@ -44,10 +44,10 @@ type heldLock struct {
 	releaseAt time.Duration
 	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
 	last, next *proxy
-	// hasAttempted is set from a renewal attempt until a success. The next renewal is then a retry.
-	hasAttempted bool
-	errs         proxyErrors
-	lost         *Lost
+	// attempts is the number of renewal attempts since the grant or the last successful renewal.
+	attempts int
+	errs     proxyErrors
+	lost     *Lost
 	// isEnded is set once the release has started or the lease is detached.
 	isEnded bool
 }

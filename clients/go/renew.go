@@ -86,11 +86,19 @@ func (c *Client) reportRenewalError(name string, err error) {
 
 // The methods below require h.mu to be held.
 
+// canBatch reports whether the next attempt may be part of a batch. That applies to the regular
+// renewal, and to the first retry if it goes to another proxy. Single retries would open many
+// connections there, whose TLS handshakes can outlast a short lease.
+func (h *heldLock) canBatch() bool {
+	return h.attempts == 0 || h.attempts == 1 && h.next != h.last
+}
+
 // beginAttempt records the start of a renewal attempt and returns the proxy to send it to. If that
 // proxy has not responded by the new due time, the next proxy is tried as well.
 func (h *heldLock) beginAttempt(at time.Duration) *proxy {
 	via := h.next
-	h.next, h.hasAttempted = via.next, true
+	h.next = via.next
+	h.attempts++
 	h.due = at + atLeast(h.ttl/20, (h.lostAt()-at)/4)
 	return via
 }
@@ -109,6 +117,6 @@ func (h *heldLock) applyRenewal(via *proxy, result renewal, at time.Duration) {
 
 // planRenewal sets the time and proxy of the regular renewal that follows a grant or a renewal.
 func (h *heldLock) planRenewal(by *proxy, at time.Duration) {
-	h.last, h.next, h.errs, h.hasAttempted = by, by, proxyErrors{}, false
+	h.last, h.next, h.errs, h.attempts = by, by, proxyErrors{}, 0
 	h.due = at + atMost(h.ttl/3, (h.lostAt()-at)/2)
 }

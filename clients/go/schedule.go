@@ -9,6 +9,9 @@ const (
 	// joinWindowDivisor limits how early a lease is renewed together with another lease: by its own
 	// TTL divided by this number, which is a quarter of its renewal period.
 	joinWindowDivisor = 12
+	// retryJoinWindowDivisor is the corresponding limit for a retry. The leases of a hung batch are
+	// retried after a quarter of their remaining time, so their retries lie four times closer.
+	retryJoinWindowDivisor = 4 * joinWindowDivisor
 )
 
 // startRenewing registers a lease, or returns false if the client is closed. One goroutine,
@@ -62,23 +65,23 @@ func (c *Client) tick() (nextCheck time.Duration, isRenewing bool) {
 	at := now()
 	// Keeps reschedule from waking the loop, which is running.
 	c.nextCheck = 0
-	hasRegularRenewal := false
+	hasBatchableRenewal := false
 	for _, lease := range c.ticks.popDue(at) {
 		if lease.tick(at) {
-			hasRegularRenewal = true
+			hasBatchableRenewal = true
 		}
 	}
-	if hasRegularRenewal {
-		c.startRegularRenewals(at)
+	if hasBatchableRenewal {
+		c.startBatchableRenewals(at)
 	}
 	c.nextCheck = atMost(at+maxTickInterval, c.ticks.earliest())
 	c.isRenewing = len(c.ticks) > 0
 	return c.nextCheck, c.isRenewing
 }
 
-// tick signals a loss, or starts a retry or a forced release, if one is due. It reports whether the
-// regular renewal is due, which the caller must then start.
-func (h *heldLock) tick(at time.Duration) (isRegularRenewalDue bool) {
+// tick signals a loss, or starts a single retry or a forced release, if one is due. It reports
+// whether an attempt that can be batched is due, which the caller must then start.
+func (h *heldLock) tick(at time.Duration) (isBatchableRenewalDue bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	defer h.reschedule()
@@ -87,7 +90,7 @@ func (h *heldLock) tick(at time.Duration) (isRegularRenewalDue bool) {
 		if !h.isEnded && at >= h.releaseAt {
 			h.startRelease(true)
 		}
-	case at >= h.due && h.hasAttempted:
+	case at >= h.due && !h.canBatch():
 		h.startSingleRenewal(h.beginAttempt(at))
 	case at >= h.due:
 		return true
@@ -95,9 +98,9 @@ func (h *heldLock) tick(at time.Duration) (isRegularRenewalDue bool) {
 	return false
 }
 
-// startRegularRenewals renews every lease whose regular renewal is due or nearly due. It requires
-// c.mu to be held.
-func (c *Client) startRegularRenewals(at time.Duration) {
+// startBatchableRenewals starts every attempt that can be batched and is due or nearly due. It
+// requires c.mu to be held.
+func (c *Client) startBatchableRenewals(at time.Duration) {
 	byProxy := make(map[*proxy][]*heldLock)
 	for _, h := range c.joins.popDue(at) {
 		h.mu.Lock()
@@ -123,8 +126,10 @@ func (h *heldLock) reschedule() {
 		tickAt = h.releaseAt
 	default:
 		tickAt = atMost(atMost(h.lostAt(), h.maxHoldSignal), h.due)
-		if !h.hasAttempted {
+		if h.attempts == 0 {
 			joinAt = h.due - h.ttl/joinWindowDivisor
+		} else if h.canBatch() {
+			joinAt = h.due - h.ttl/retryJoinWindowDivisor
 		}
 	}
 	c := h.client
