@@ -18,6 +18,12 @@ class Failover:
         #: The number of failures at each proxy. Empty until the first failure.
         self._failures: dict[Proxy, int] = {}
 
+    def copy(self) -> Failover:
+        """Returns an independent object that starts with the failures counted so far."""
+        other = Failover(self._proxies, self._first)
+        other._failures = dict(self._failures)
+        return other
+
     def next(self) -> Proxy:
         """Returns the proxy with the fewest failures. Ties favor responsive ones, then `first`."""
         if not self._failures and not self._first.is_avoided:

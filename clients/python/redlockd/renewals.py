@@ -1,4 +1,7 @@
-"""Renews held leases on a shared tick: in batches where possible, and singly after a failure."""
+"""Renews held leases on a shared tick, in batches where possible.
+
+A batch that renews nothing is repeated once at the next proxy. All other retries are single calls.
+"""
 
 from __future__ import annotations
 
@@ -75,9 +78,7 @@ class Renewals:
         groups: dict[Proxy, list[LeaseState]] = {proxy: [] for proxy in proxies if proxy.accepts_batches}
         for state in self._queue.take_due(now):
             proxy = first_choices[state.proxy]
-            # A lease that is about to end would cut the timeout of a whole batch to almost nothing.
-            is_ending = state.has_ended(now + call_timeout(state.expiry_signal_at, now))
-            if proxy in groups and not is_ending:
+            if proxy in groups and not _is_ending(state, now):
                 groups[proxy].append(state)
             else:
                 self._start_single(state, proxy)
@@ -90,7 +91,31 @@ class Renewals:
         return self._queue.next_due_time()
 
     async def _renew_batch(self, proxy: Proxy, states: list[LeaseState]) -> None:
-        """Makes the first attempt for several leases. Each that fails continues in its own task."""
+        """Renews several leases together. Each that is not renewed continues in its own task."""
+        unfinished = await self._attempt_batch(proxy, states)
+        failover, now = Failover(self._manager.proxies, proxy), clock.now()
+        repeated = {state: error for state, error in unfinished.items() if error and not _is_ending(state, now)}
+        should_repeat = len(unfinished) == len(states) and len(repeated) > 1
+        next_proxy = proxy
+        if should_repeat:
+            failover.record_failure(proxy, next(iter(repeated.values())))
+            next_proxy = failover.next()
+            should_repeat = next_proxy is not proxy and next_proxy.accepts_batches
+        for state, failure in unfinished.items():
+            if should_repeat and state in repeated:
+                self._report_failure(state, repeated[state])
+            else:
+                self._start_single(state, proxy, failure)
+        if should_repeat:
+            # Single calls would open many connections, whose TLS handshakes can outlast a lease.
+            for state, failure in (await self._attempt_batch(next_proxy, list(repeated))).items():
+                self._start_single(state, next_proxy, failure, failover.copy())
+
+    async def _attempt_batch(self, proxy: Proxy, states: list[LeaseState]) -> dict[LeaseState, Error | None]:
+        """Sends one batch and queues the leases that it renews. Returns the rest with their errors.
+
+        The error is `None` if the lease is lost or the attempt does not count as a failure.
+        """
         unfinished: dict[LeaseState, Error | None] = dict.fromkeys(states)
         try:
             now = clock.now()
@@ -111,16 +136,23 @@ class Renewals:
             unfinished = dict.fromkeys(states, error.with_traceback(None))
         except Exception:
             _log.exception("failed to renew a batch of leases; renewing them one by one")
-        for state, failure in unfinished.items():
-            self._start_single(state, proxy, failure)
+        return unfinished
 
-    def _start_single(self, state: LeaseState, proxy: Proxy, failure: Error | None = None) -> None:
-        self._tasks[state] = self._scheduler.spawn(self._maintain(state, proxy, failure))
+    def _report_failure(self, state: LeaseState, failure: Error) -> None:
+        state.last_error = str(failure)
+        if state in self._leases:
+            report_renewal_error(self._on_renewal_error, state.name, failure)
 
-    async def _maintain(self, state: LeaseState, proxy: Proxy, failure: Error | None) -> None:
+    def _start_single(
+        self, state: LeaseState, proxy: Proxy, failure: Error | None = None, failover: Failover | None = None
+    ) -> None:
+        failover = failover or Failover(self._manager.proxies, proxy)
+        self._tasks[state] = self._scheduler.spawn(self._maintain(state, proxy, failure, failover))
+
+    async def _maintain(self, state: LeaseState, proxy: Proxy, failure: Error | None, failover: Failover) -> None:
         """Renews a lease and queues it again. If the lease is lost, ends it at its expiry."""
         try:
-            await self._renew(state, proxy, failure)
+            await self._renew(state, proxy, failure, failover)
         except Exception:
             state.mark_lost("its renewal failed unexpectedly")
             _log.exception("%s: failed to renew the lease", state.name)
@@ -134,17 +166,16 @@ class Renewals:
                 self._on_expiry(state)
         del self._tasks[state]
 
-    async def _renew(self, state: LeaseState, proxy: Proxy, failure: Error | None) -> None:
+    async def _renew(self, state: LeaseState, proxy: Proxy, failure: Error | None, failover: Failover) -> None:
         """Sends single renewals until one succeeds or the lease ends.
 
-        `failure` is the error of an attempt that a batch has already made at `proxy`.
+        `failure` is the error of an attempt that a batch has already made at `proxy`. `failover`
+        has counted the failures before that attempt.
         """
-        failover, renewed = Failover(self._manager.proxies, proxy), state.renewed
+        renewed = state.renewed
         while True:
             if failure is not None:
-                state.last_error = str(failure)
-                if state in self._leases:
-                    report_renewal_error(self._on_renewal_error, state.name, failure)
+                self._report_failure(state, failure)
                 delay = min(failover.record_failure(proxy, failure), max((state.lost_at - clock.now()) / 4, 0.005))
                 await Wait(min(clock.now() + delay, state.lost_at))
                 proxy = failover.next()
@@ -156,6 +187,11 @@ class Renewals:
                 return
             except Error as error:
                 failure = error.with_traceback(None)
+
+
+def _is_ending(state: LeaseState, now: float) -> bool:
+    """Returns whether a lease has ended, or ends so soon that it would cut a batch's timeout."""
+    return state.has_ended(now + call_timeout(state.expiry_signal_at, now))
 
 
 def _attempt_timeout(state: LeaseState, now: float) -> float:

@@ -15,8 +15,10 @@ from simulation import Reply
 from test_timing import HANG, NO_QUORUM
 
 from redlockd import Error, Invalid, NotAllowed, Unavailable, clock, renewals
+from redlockd.config import Credentials, parse
 from redlockd.messages import Message, encode
 from redlockd.options import LockRequest
+from redlockd.proxy import Proxy
 from redlockd.response import Response
 from redlockd.state import LeaseState
 
@@ -177,11 +179,11 @@ class Results(BatchTestCase):
         self.first["RenewBatch"] = HANG
         self.hold(notice=0.5), self.hold(ttl=3.75)
         self.advance(2.7)
-        expected = [("first", 1, "0 1"), ("second", 1.5, "0"), ("second", 1.5, "1"), ("second", 2.5, "0 1")]
+        expected = [("first", 1, "0 1"), ("second", 1.5, "0 1"), ("second", 2.5, "0 1")]
         self.assertEqual((self.renewals(), len(self.errors)), (expected, 2))
 
     def test_losses_are_signalled_on_time_if_every_proxy_hangs(self) -> None:
-        self.first["RenewBatch"] = self.first["Renew"] = self.second["Renew"] = HANG
+        self.first["RenewBatch"] = self.second["RenewBatch"] = self.first["Renew"] = self.second["Renew"] = HANG
         self.hold(notice=1), self.hold(notice=0.5)
         self.advance(4)
         self.assertEqual(self.loss_times, [2, 2.5])
@@ -228,6 +230,67 @@ class Results(BatchTestCase):
         self.advance(1.4)
         self.assertEqual(self.renewals(), [("first", 1, "0 1 2"), ("first", 2, "2")])
         self.assertEqual(([state.end for state in released], held.loss, self.errors), ([3, 3], None, []))
+
+
+class Repetition(BatchTestCase):
+    def test_batch_that_renews_nothing_is_repeated_at_the_next_proxy(self) -> None:
+        reply: Reply
+        for reply in (NO_QUORUM, (0, None), results(FAILED, FAILED)):
+            with self.subTest(reply):
+                self.first["RenewBatch"], self.errors, self.calls = reply, [], []
+                states, due = (self.hold(), self.hold()), round(clock.now() + 1, 6)
+                self.advance(1.5)
+                for state in states:
+                    self.engine.forget(state)
+                self.advance(6)
+                calls = [call[:3] for call in self.calls]
+                self.assertEqual(calls, [("first", "RenewBatch", due), ("second", "RenewBatch", due)])
+                self.assertEqual(([state.proxy for state in states], len(self.errors)), ([1, 1], 2))
+
+    def test_single_calls_follow_the_second_failure(self) -> None:
+        self.first["RenewBatch"] = self.second["RenewBatch"] = NO_QUORUM
+        self.hold(), self.hold()
+        self.advance(1.5)
+        self.assertEqual(self.renewals()[:2], [("first", 1, "0 1"), ("second", 1, "0 1")])
+        self.assertEqual((len(self.renewals()), len(self.times("first", "Renew")), len(self.errors)), (4, 2, 4))
+
+    def test_single_calls_skip_both_failed_proxies(self) -> None:
+        self.engine.manager.proxies.append(Proxy(parse("third")[0], Credentials(), self.scheduler))
+        # A malformed response is a failure that does not make other calls avoid the proxy.
+        self.first["RenewBatch"] = self.second["RenewBatch"] = results()
+        self.hold(), self.hold()
+        self.advance(1.5)
+        self.assertEqual(self.renewals()[1:], [("second", 1, "0 1"), ("third", 1, "0"), ("third", 1, "1")])
+
+    def test_batch_is_not_repeated_at_the_only_proxy(self) -> None:
+        del self.engine.manager.proxies[1]
+        self.first["RenewBatch"] = NO_QUORUM
+        self.hold(), self.hold()
+        self.advance(1.5)
+        self.assertEqual([call[1] for call in self.calls], ["RenewBatch", "Renew", "Renew"])
+
+    def test_proxy_that_rejects_the_repetition_gets_single_calls_at_once(self) -> None:
+        self.first["RenewBatch"], self.second["RenewBatch"] = NO_QUORUM, UNIMPLEMENTED
+        self.hold(), self.hold()
+        self.advance(1.5)
+        self.assertEqual(self.renewals()[1:], [("second", 1, "0 1"), ("second", 1, "0"), ("second", 1, "1")])
+        self.assertEqual(len(self.errors), 2)
+        self.advance(6)
+        self.hold(), self.hold()
+        self.advance(1.5)
+        self.assertEqual((self.times("first", "RenewBatch"), self.times("second", "RenewBatch")), ([1, 8.5], [1]))
+
+    def test_repetition_omits_released_and_ending_leases(self) -> None:
+        self.first["RenewBatch"] = 0.5, NO_QUORUM[1]
+        self.second["RenewBatch"] = results(RENEWED, RENEWED, delay=0.25)
+        self.second["Renew"] = HANG
+        self.hold(), self.hold(), self.hold(at_most_for=1.95, notice=0.25)
+        released = self.hold()
+        self.advance(1.1)
+        self.engine.release_in_background(released, failed=False)
+        self.advance(0.8)
+        self.assertEqual(sorted(self.renewals()[1:]), [("second", 1.5, "0 1"), ("second", 1.5, "2")])
+        self.assertEqual(self.loss_times, [1.7])
 
 
 class Fallback(BatchTestCase):
