@@ -96,16 +96,17 @@ if(this.#calls.size===0)worker.ref();let settle=()=>{};const settled=new Promise
 unref();resolve(outcome.error||"thrown"in outcome?outcome:{result:convert(outcome.response)})}});this.#calls.set(id,{task,settle,settled});return settled}#cancel(id,reason){
 const call=this.#calls.get(id);if(!call)return;this.#worker?.postMessage({cancel:id});call.settle({thrown:reason})}#cancelAll(){for(const[id,{task}]of this.#calls)
 if(CANCELLABLE_TASKS.includes(task))this.#cancel(id,closedError())}#addLease(id,spec,cell,{name,token,slot}){const end=message=>this.#leases.delete(id)?this.#call(
-message):Promise.resolve(false);const lease=new HeldLock(spec,{name,token,slot,deadline:new Deadline(this.#clock,spec.notice,cell),release:failed=>end({task:"re\
-lease",lease:id,failed}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrade",lease:id})});this.#leases.set(id,lease);return lease}#start(){
-const worker=new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"redlockd",workerData:this.#settings,execArgv:[]});const removeExitHook=onProcessExit(
-done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage({cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was \
-closed";worker.on("message",messages=>{for(const message of JSON.parse(messages))this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker\
- thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.
-get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(
-message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(
-deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{
-settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
+message):Promise.resolve(false);const deadline=new Deadline(this.#clock,spec.notice,cell);const lease=new HeldLock(spec,{name,token,slot,deadline,release:failed=>end(
+{task:"release",lease:id,failed,validUntil:deadline.isLost?null:deadline.end}),detach:()=>end({task:"detach",lease:id}),downgrade:()=>this.#call({task:"downgrad\
+e",lease:id})});this.#leases.set(id,lease);return lease}#start(){const worker=new import_node_worker_threads.Worker(import_worker_source.default,{eval:true,name:"\
+redlockd",workerData:this.#settings,execArgv:[]});const removeExitHook=onProcessExit(done=>{for(const[id,{task}]of this.#calls)if(task==="lock")worker.postMessage(
+{cancel:id});worker.postMessage({task:"flush",done})});let reason="the client was closed";worker.on("message",messages=>{for(const message of JSON.parse(messages))
+this.#onMessage(message)});worker.on("error",error=>{reason=`the renewal worker thread failed: ${error.message}`});worker.on("exit",()=>{removeExitHook();this.#onExit(
+reason)});worker.unref();return worker}#onMessage(message){const lease=this.#leases.get(message.id);if(message.lost)lease?.lose(message.lost);else if(message.isReleased)
+this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,
+lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=
+this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
+reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
 if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid("the work must not be or retu\
 rn a generator, which would run after the release; call `lock` inside the generator")}}function checkWork(work){if(typeof work!=="function")throw new import_error_classes.Invalid(
 "the work must be a function; pass the name, the options and then the work");rejectGenerator(work)}async function runBlock(held,work,stopSignal){const lock2=new Lease(

@@ -230,12 +230,13 @@ onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)
 held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}
 var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending.get(id);call?.cancellation.cancel();
 cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).
-acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,failed}){return new Promise(
+acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise(
 (resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its T\\
-TL expires"))},RETRY_TIMEOUT);releaseLease(lease,failed).then(resolve,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(
-lease)).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+
-RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){
-await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","i\\
-t reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{post({id:message.
-id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(error)})}});
+TL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);releaseLease(lease,failed).then(settle,reject).
+finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),
+async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),
+options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,
+0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{
+if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
+error)})}});
 `;

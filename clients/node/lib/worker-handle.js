@@ -168,10 +168,11 @@ export class WorkerHandle {
   #addLease(id, spec, cell, { name, token, slot }) {
     // A lease is missing if it reached its maximum hold or its worker has stopped.
     const end = (/** @type {Message} */ message) => (this.#leases.delete(id) ? this.#call(message) : Promise.resolve(false));
+    const deadline = new Deadline(this.#clock, spec.notice, cell);
     const lease = new HeldLock(spec, {
-      name, token, slot,
-      deadline: new Deadline(this.#clock, spec.notice, cell),
-      release: (failed) => end({ task: "release", lease: id, failed }),
+      name, token, slot, deadline,
+      // Check the validity on this thread, because the lease can end before the worker reads this.
+      release: (failed) => end({ task: "release", lease: id, failed, validUntil: deadline.isLost ? null : deadline.end }),
       detach: () => end({ task: "detach", lease: id }),
       downgrade: () => this.#call({ task: "downgrade", lease: id }),
     });

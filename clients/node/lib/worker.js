@@ -113,13 +113,16 @@ const tasks = {
 
   attach: (message) => startLease(message, (spec, cancellation) => attachLease(context, spec, message.lockId, cancellation)),
 
-  release({ lease, failed }) {
+  /** `validUntil` is the end of the lease when its holder released it, or null if it was lost. */
+  release({ lease, failed, validUntil }) {
     // The release is retried until the lease expires, but the caller gets an error sooner.
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
         reject(new Unavailable("no proxy has confirmed the release yet; the lock is freed when its TTL expires"));
       }, RETRY_TIMEOUT);
-      releaseLease(lease, failed).then(resolve, reject).finally(() => clearTimeout(timer));
+      // A lease that expired or reached its maximum hold after the work had finished was not lost.
+      const settle = (/** @type {boolean} */ wasHeld) => resolve(wasHeld || (validUntil !== null && clock.now() >= validUntil));
+      releaseLease(lease, failed).then(settle, reject).finally(() => clearTimeout(timer));
     });
   },
 

@@ -22,6 +22,8 @@ let workerCount = 0;
 export class Simulation {
   /** Virtual milliseconds since the start of the test. */
   now = 0;
+  /** Virtual milliseconds that a message to the worker takes to arrive. */
+  messageDelay = 0;
   /** @type {{ name: string, error: Error }[]} */
   renewalErrors = [];
   /** @type {Call[]} */
@@ -41,7 +43,11 @@ export class Simulation {
     const servers = proxies.map((_, index) => `http://127.0.0.1:${index + 1}`);
     const [worker, parentPort] = [new EventEmitter(), new EventEmitter()];
     for (const [from, to] of [[worker, parentPort], [parentPort, worker]]) {
-      from.postMessage = (message) => process.nextTick(() => to.emit("message", message));
+      from.postMessage = (message) => {
+        const deliver = () => to.emit("message", message);
+        if (from === worker && this.messageDelay) this.#schedule(deliver, this.messageDelay);
+        else process.nextTick(deliver);
+      };
     }
     const terminate = () => worker.emit("exit");
     this.#cleanups.push(terminate);

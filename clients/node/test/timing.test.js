@@ -116,6 +116,22 @@ for (const [validity, timeout] of [["1s", 2_000], ["60s", 10_000]]) {
   });
 }
 
+for (const [name, options, start, stall, wasHeld] of [
+  ["expires before the worker receives the release", {}, 1_800, 300, true],
+  ["is missing before its expiry", {}, 1_800, 100, false],
+  ["expired before the release", {}, 2_000, 300, false],
+  ["was lost before the release", { notice: 500 }, 1_800, 300, false],
+  ["reaches `atMostFor` before the worker receives the release", { atMostFor: 1_000 }, 800, 300, true],
+]) {
+  test(`a release resolves to ${wasHeld} if the lease ${name}`, async () => {
+    const proxy = { Renew: () => HANG, Release: () => ({ outcome: "RELEASE_OUTCOME_NOT_HELD" }) };
+    const lock = await acquire({ ttl: 2_000, ...options }, proxy);
+    await sim.advance(start);
+    sim.messageDelay = stall;
+    assert.equal(await sim.run(lock.release()), wasHeld);
+  });
+}
+
 test("a release requests the remainder of `atMostEvery`", async () => {
   const lock = await acquire({ atMostEvery: 50_000 }, {});
   await sim.advance(300);
