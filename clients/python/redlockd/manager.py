@@ -116,7 +116,8 @@ class LeaseManager:
         """Returns a coroutine that releases a lease and returns whether it was still held.
 
         The lock stays unavailable until `hold_until`. If the coroutine times out or is interrupted,
-        the release continues in the background until `expiry`.
+        the release continues in the background until `expiry`. A lease that expires during the
+        release counts as held, so the caller must check for an earlier loss.
         """
         attempts = 0
 
@@ -127,8 +128,9 @@ class LeaseManager:
             if (keep_for := hold_until - now) > 0:
                 message["keepFor"] = format_duration(keep_for)
             _, response = await proxy.call(RELEASE, message, call_timeout(expiry, now))
-            # An earlier attempt may have succeeded even though its response was lost.
-            return attempts > 1 or response.get("outcome") == "RELEASE_OUTCOME_RELEASED"
+            # An earlier attempt may have succeeded even though its response was lost. The lease may
+            # also have expired during the release, after the work had finished.
+            return response.get("outcome") == "RELEASE_OUTCOME_RELEASED" or attempts > 1 or clock.now() >= expiry
 
         async def finish() -> None:
             try:

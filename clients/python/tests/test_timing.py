@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 from simulation import MemoryConnection, Reply, VirtualScheduler
 
-from redlockd import Contended, Invalid, Unavailable, clock, engine
+from redlockd import Contended, Invalid, Lost, Unavailable, clock, engine
 from redlockd.background import Task
 from redlockd.config import Address, Credentials, parse
 from redlockd.connection import Connection
@@ -196,6 +196,33 @@ class Timing(TimingTestCase):
         self.scheduler.finish(closing)
         self.assertLess(clock.now(), 0.5)
         self.assertEqual(len(self.messages("Release")), 1)
+
+
+class ExpiryDuringRelease(TimingTestCase):
+    def release_at(self, time: float, delay: float, notice: float = 0.01) -> None:
+        """Releases a lease that expires at 3 s, and receives NOT_HELD after `delay` seconds."""
+        self.first["Renew"] = self.second["Renew"] = HANG
+        self.first["Release"] = delay, {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
+        state = self.acquire(notice=notice)
+        self.advance(time)
+        sending = self.engine.release(state, failed=False)
+        assert sending is not None
+        self.scheduler.finish(self.scheduler.spawn(sending))
+
+    def test_expiry_during_the_release_is_not_a_loss(self) -> None:
+        self.release_at(2.98, delay=0.04)
+
+    def test_lease_that_is_missing_before_its_expiry_is_lost(self) -> None:
+        with self.assertRaisesRegex(Lost, "no longer stored"):
+            self.release_at(2.9, delay=0.04)
+
+    def test_lease_that_was_lost_before_the_release_stays_lost(self) -> None:
+        with self.assertRaisesRegex(Lost, "no proxy renewed"):
+            self.release_at(2.98, delay=0.04, notice=0.5)
+
+    def test_lease_that_expired_before_the_release_is_lost(self) -> None:
+        with self.assertRaises(Lost):
+            self.release_at(3.5, delay=0)
 
 
 class LongWaits(TimingTestCase):
