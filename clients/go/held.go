@@ -149,7 +149,11 @@ func (h *heldLock) startRelease(isForced bool) {
 		return
 	}
 	first, end, minHoldUntil := h.last, h.end, h.minHoldUntil
-	h.client.run(func() { h.finishRelease(h.client.release(first, *h.lockID, end, minHoldUntil), isForced) })
+	// Decide this now, because the lease can expire before the goroutine runs.
+	wasValid := h.lost == nil || now() < end
+	h.client.run(func() {
+		h.finishRelease(h.client.release(first, *h.lockID, end, minHoldUntil, wasValid), isForced)
+	})
 }
 
 // lostAt returns the time at which the lease is declared lost unless it is renewed.

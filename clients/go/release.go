@@ -9,9 +9,10 @@ var errNotHeld = errors.New("the nodes no longer stored it at the time of the re
 
 // release releases a lease. It tries first and then the other proxies, until one reports an outcome
 // or the lease expires at deadline. The lock stays unavailable until minHoldUntil. The error is
-// errNotHeld if the lease had already ended.
-func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil time.Duration) error {
-	wasValid, end := now() < deadline, deadline
+// errNotHeld if the lease had already ended. wasValid is set if the lease had not expired when its
+// holder finished.
+func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil time.Duration, wasValid bool) error {
+	end := deadline
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
 	deadline = atLeast(saturatingAdd(now(), callTimeout), deadline)
 	var errs proxyErrors

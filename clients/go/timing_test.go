@@ -154,6 +154,37 @@ func TestTimingExpiryDuringTheReleaseIsNotALoss(t *testing.T) {
 	})
 }
 
+func TestTimingExpiryBeforeTheReleaseIsSentIsNotALoss(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.on("Release", respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`))
+		_, lease := mustLock(t, client, Options{})
+		// Virtual time cannot pass while a goroutine is runnable. The test therefore moves the
+		// expiry between the two steps of removeHolder.
+		h := lease.held
+		client.mu.Lock()
+		h.mu.Lock()
+		isHeld := h.checkHeld(now())
+		h.end = now()
+		h.startRelease(false)
+		h.mu.Unlock()
+		client.mu.Unlock()
+		expectEqual(t, "held at the start of the release", isHeld, true)
+		expectEqual(t, "release error", lease.Release(), nil)
+	})
+}
+
+func TestTimingExpiryBeforeTheReleaseIsALoss(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, first, second *mock) {
+		first.on("Renew", hangs)
+		second.on("Renew", hangs)
+		first.on("Release", respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`))
+		_, lease := mustLock(t, client, Options{TTL: time.Second})
+		time.Sleep(time.Second)
+		var lost *Lost
+		expectEqual(t, "lost", errors.As(lease.Release(), &lost), true)
+	})
+}
+
 func TestTimingCancellationReturnsImmediately(t *testing.T) {
 	for _, wait := range []time.Duration{0, time.Minute} {
 		simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
