@@ -182,11 +182,10 @@ mod chosen {
 
     /// The switches that each disable one load-control mechanism, so that a benchmark can measure its
     /// effect. They break no guarantee, so mutation testing skips them.
-    const LOAD_CONTROL: [&str; 7] = [
+    const LOAD_CONTROL: [&str; 6] = [
         "no-admission",
         "no-attempt-limiter",
         "no-client-activity",
-        "no-fair-reader",
         "no-memory-budget",
         "no-session-throttle",
         "no-wakeup-batching",

@@ -1,9 +1,7 @@
-//! Reads from client connections in small chunks, so that one busy client cannot delay the others.
+//! Reads from a client connection, and delays connections that become active after an idle period.
 //!
-//! While several clients are active, a connection is read in small chunks and yields after each.
-//! Otherwise a burst of thousands of requests would delay all other clients until it had been read.
-//! Idle connections that become active are throttled too, because thousands of them can wake at
-//! once.
+//! Thousands of idle connections can wake at once, for example when their host shuts down. Without
+//! the delay, they would hold up every step of the requests that are already in flight.
 
 use std::io;
 use std::pin::Pin;
@@ -12,22 +10,16 @@ use std::task::{Context, Poll, ready};
 
 use bytes::BytesMut;
 use redlockd_cluster::coordinator::client_activity::ClientActivity;
-use redlockd_engine::mutant;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::io::poll_read_buf;
 
-/// Number of bytes to read from a connection at a time while several clients are active. This is
-/// enough for about ten requests.
-const CHUNK_SIZE: usize = 1_024;
-
 /// Maximum number of bytes to read ahead and buffer while checking whether a client has
 /// disconnected.
-const MAX_READ_AHEAD: usize = 16 * CHUNK_SIZE;
+const MAX_READ_AHEAD: usize = 16 * 1_024;
 
-/// A client connection that is read in small chunks, so that a busy client cannot delay other
-/// clients.
+/// A client connection that gives way to active connections when it resumes after an idle period.
 pub struct FairReader<S> {
     stream: S,
     /// Bytes already read from the stream, which the next read returns first.
@@ -40,9 +32,6 @@ pub struct FairReader<S> {
     activity: Arc<ClientActivity>,
     /// ID of the client that owns this connection.
     client_id: usize,
-    /// Whether the next read must first yield to other connections, because the previous read
-    /// filled a whole chunk.
-    should_yield: bool,
     /// Time of the last completed read, used to detect idle connections. See
     /// [`ClientActivity::throttle_resume`].
     last_read: Instant,
@@ -57,16 +46,7 @@ impl<S> FairReader<S> {
     /// Wraps the connection of the client with the given ID.
     pub fn new(stream: S, activity: Arc<ClientActivity>, client_id: usize) -> Self {
         let last_read = activity.now();
-        Self {
-            stream,
-            buffered: BytesMut::new(),
-            reads_ahead: false,
-            activity,
-            client_id,
-            should_yield: false,
-            last_read,
-            deferred_read: None,
-        }
+        Self { stream, buffered: BytesMut::new(), reads_ahead: false, activity, client_id, last_read, deferred_read: None }
     }
 
     /// Pushes `bytes` back, so that the next read returns them first.
@@ -84,18 +64,6 @@ impl<S> FairReader<S> {
 }
 
 impl<S: AsyncRead + Unpin> FairReader<S> {
-    fn poll_chunk(&mut self, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if !self.activity.has_multiple_clients() || mutant!("no-fair-reader") {
-            return Pin::new(&mut self.stream).poll_read(context, buffer);
-        }
-        let mut chunk = ReadBuf::new(buffer.initialize_unfilled_to(CHUNK_SIZE.min(buffer.remaining())));
-        ready!(Pin::new(&mut self.stream).poll_read(context, &mut chunk))?;
-        let read = chunk.filled().len();
-        buffer.advance(read);
-        self.should_yield = read == CHUNK_SIZE;
-        Poll::Ready(Ok(()))
-    }
-
     fn poll_deferred_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Some((turn, _)) = &mut self.deferred_read {
             drop(ready!(Pin::new(turn).poll(context)));
@@ -132,12 +100,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FairReader<S> {
             }
             return Poll::Ready(Ok(()));
         }
-        if std::mem::take(&mut this.should_yield) {
-            context.waker().wake_by_ref();
-            return Poll::Pending;
-        }
         let before = buffer.filled().len();
-        let read = ready!(this.poll_chunk(context, buffer));
+        let read = ready!(Pin::new(&mut this.stream).poll_read(context, buffer));
         if buffer.filled().len() > before {
             this.activity.record_activity(this.client_id);
         }
@@ -187,35 +151,6 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-
-    /// Returns how often another task ran while `bytes` already available bytes were read.
-    async fn other_task_polls(activity: Arc<ClientActivity>, bytes: usize) -> usize {
-        let (mut client, server) = tokio::io::duplex(bytes);
-        client.write_all(&vec![7; bytes]).await.unwrap();
-        let turns = Arc::new(AtomicUsize::new(0));
-        let other = tokio::spawn({
-            let turns = turns.clone();
-            async move {
-                loop {
-                    turns.fetch_add(1, Ordering::Relaxed);
-                    tokio::task::yield_now().await;
-                }
-            }
-        });
-        let mut read = vec![0; bytes];
-        FairReader::new(server, activity, 1).read_exact(&mut read).await.unwrap();
-        other.abort();
-        assert_eq!(read, vec![7; bytes]);
-        turns.load(Ordering::Relaxed)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn other_tasks_run_between_the_chunks_of_a_busy_client() {
-        let activity = Arc::new(ClientActivity::new(Arc::new(TokioClockEnv)));
-        assert_eq!(other_task_polls(activity.clone(), 20 * CHUNK_SIZE).await, 0, "a single client does not yield");
-        activity.record_activity(2);
-        assert!(other_task_polls(activity, 20 * CHUNK_SIZE).await >= 10);
-    }
 
     #[tokio::test(start_paused = true)]
     async fn an_active_connection_overtakes_a_herd_of_idle_ones_without_data_loss() {

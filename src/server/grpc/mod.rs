@@ -3,7 +3,7 @@
 //! Connections:
 //!
 //! - [`server`] accepts connections, and `http_version` identifies their HTTP version.
-//! - `fair_reader` reads in small chunks, so that one client cannot starve the others.
+//! - `fair_reader` delays idle connections that resume, so that they cannot starve the active ones.
 //! - [`memory_budget`] limits the memory that one connection can occupy.
 //! - `wakeup_batching` batches wakeups between server threads.
 //!

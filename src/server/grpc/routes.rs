@@ -95,7 +95,7 @@ impl GrpcRouter {
         }
     }
 
-    /// Wraps a client connection so that a burst of its requests cannot delay other clients.
+    /// Wraps a client connection so that it gives way to active ones after an idle period.
     pub fn fair_reader<S>(&self, stream: S) -> FairReader<S> {
         self.0.service.fair_reader(stream)
     }

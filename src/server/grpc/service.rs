@@ -35,7 +35,7 @@ impl GrpcService {
         Self(self.0.for_peer(peer))
     }
 
-    /// Wraps a client connection so that a burst of its requests cannot delay other clients.
+    /// Wraps a client connection so that it gives way to active ones after an idle period.
     pub fn fair_reader<S>(&self, stream: S) -> FairReader<S> {
         let (client_id, activity) = self.0.client_activity();
         FairReader::new(stream, activity, client_id)
