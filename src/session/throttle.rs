@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// Maximum number of lock releases that ending sessions may start concurrently.
 ///
 /// New acquires queue behind them in each batch sent to a node.
-const MAX_STARTING_RELEASES: usize = 16;
+const MAX_STARTING_RELEASES: usize = 8;
 
 /// Maximum time that one slow background lock release can delay the start of another.
 ///
