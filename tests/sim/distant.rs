@@ -22,6 +22,7 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         load("distant load, quorum counter", quorum),
         load("distant load, quorum counter, five nodes", WorldConfig { nodes: 5, ..quorum }),
         ScriptedScenario { name: "release behind a resent SET", size: SIZE, script: |stage| boxed(resent_set(stage)) },
+        ScriptedScenario { name: "lost token block", size: SIZE, script: |stage| boxed(lost_token_block(stage)) },
         ScriptedScenario { name: "base above a used bucket", size: quorum, script: |stage| boxed(raised_base(stage)) },
     ]
 }
@@ -101,4 +102,15 @@ async fn raised_base(stage: ScenarioDriver) {
     }
     stage.acquire_and_release("alice", 0).await;
     stage.acquire_and_release("bob", 1).await;
+}
+
+/// Deletes the designated counter while token requests overlap. The retry must reserve a new token
+/// block itself. The proxy's periodic probe would also do that, but up to a second later.
+async fn lost_token_block(stage: ScenarioDriver) {
+    move_away(&stage).await;
+    for _ in 0..2 {
+        stage.world.shared.state().sites[stage.world.size.nodes].server.delete("redlockd:fence:counter");
+        stage.acquire_and_release_within(250, "alice", 0).await;
+        stage.wait(100).await;
+    }
 }

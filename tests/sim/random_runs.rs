@@ -365,7 +365,7 @@ mod mutants {
     /// The mutants that a scripted scenario detects with only some seeds, each with that scenario.
     const SEED_DEPENDENT: [(&str, &str); 9] = [
         ("batches-overlap-on-one-key", "release behind a resent SET"),
-        ("token-retries-overlap", "distant load"),
+        ("token-retries-overlap", "lost token block"),
         ("native-count-ignores-the-base", "base above a used bucket"),
         ("either-half-commits", "competing removals"),
         ("recovering-node-commits", "competing removals"),
