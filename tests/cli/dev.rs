@@ -138,6 +138,8 @@ async fn dev_starts_redis_servers_and_a_proxy() {
 async fn first_start_prints_a_summary_and_logs_nothing_unless_asked() {
     let log_until_ready = |args: &[&str]| {
         let (temporary, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        // On a busy machine, the default timeouts would cause warnings.
+        let args = [args, &["--nodes-timeout", "5s", "--fencing-timeout", "5s"]].concat();
         let mut process = Process::spawn(dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(log.reopen().unwrap()));
         let mut lines = BufReader::new(process.stdout()).lines();
         lines.find(|line| line.as_ref().unwrap().starts_with("status page: http://")).expect("the summary").unwrap();

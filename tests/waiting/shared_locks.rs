@@ -59,12 +59,16 @@ async fn downgrade_admits_readers_but_no_writer() {
         let request = AcquireRequest { wait: seconds(100), ..request };
         tokio::spawn(async move { granted(&mut client, request).await })
     };
-    let reader = waits(shared("config"), other.client().await);
-    let writer = waits(long("config"), proxy.client().await);
-    for proxy in [&proxy, &other] {
+    let until_queued = async |proxy: &Proxy| {
         until("a queued waiter", || async { (get(&mut proxy.client().await, "config").await.waiters == 1).then_some(()) })
             .await;
-    }
+    };
+    // The reader must be first, because a waiting writer blocks newer readers.
+    let reader = waits(shared("config"), other.client().await);
+    until_queued(&other).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    let writer = waits(long("config"), proxy.client().await);
+    until_queued(&proxy).await;
     let renewal = RenewRequest { lock_id: alone.lock_id.clone(), ttl: seconds(200), downgrade: true };
     for _ in 0..2 {
         // Repeating the downgrade with the same lock ID succeeds.
