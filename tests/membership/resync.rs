@@ -101,11 +101,11 @@ async fn reads_do_not_trust_nodes_restored_from_a_snapshot() {
 }
 
 #[tokio::test]
-async fn a_full_tombstone_set_drops_the_oldest_and_records_the_overflow() {
+async fn a_full_tombstone_set_drops_all_that_expire_first_and_records_the_overflow() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let fill = "local now = redis.call('TIME')[1] * 1000 \
-        for number = 1, 100000 do redis.call('ZADD', KEYS[1], now + 400000 + number, 'old' .. number) end";
+        for number = 1, 100000 do redis.call('ZADD', KEYS[1], now + 400000 + math.floor(number / 10), 'old' .. number) end";
     cluster.nodes[0].cli(&["EVAL", fill, "1", "redlockd:ended"]);
     let mut client = proxy.client().await;
     let lease = granted(&mut client, request_for("a")).await;
@@ -114,8 +114,9 @@ async fn a_full_tombstone_set_drops_the_oldest_and_records_the_overflow() {
     release(&mut client, &lease.lock_id).await;
     let score = |member| cluster.nodes[0].cli(&["ZSCORE", "redlockd:ended", member]).trim().to_owned();
     until("the overflow marker", || async { (!score("overflow").is_empty()).then_some(()) }).await;
-    assert_eq!(cluster.nodes[0].cli(&["ZCARD", "redlockd:ended"]).trim(), "100000");
-    assert_eq!(["old2", "old3"].map(|member| score(member).is_empty()), [true, false]);
+    // The new tombstone and the marker replace the nine that expire in the earliest millisecond.
+    assert_eq!(cluster.nodes[0].cli(&["ZCARD", "redlockd:ended"]).trim(), "99993");
+    assert_eq!(["old9", "old10"].map(|member| score(member).is_empty()), [true, false]);
 }
 
 #[tokio::test]

@@ -63,7 +63,8 @@ async fn downgrade_admits_readers_but_no_writer() {
         until("a queued waiter", || async { (get(&mut proxy.client().await, "config").await.waiters == 1).then_some(()) })
             .await;
     };
-    // The reader must be first, because a waiting writer blocks newer readers.
+    // The reader must be first, because a waiting writer blocks newer readers. The nodes compare
+    // waiting times, so the pause gives the reader a lead that covers the delay of a request.
     let reader = waits(shared("config"), other.client().await);
     until_queued(&other).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
