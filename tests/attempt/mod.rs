@@ -720,6 +720,29 @@ async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
 
+/// The release cannot be a handover, because the failed attempt's cleanup would delete the new key
+/// (protocol section 5).
+#[tokio::test(start_paused = true)]
+async fn a_waiter_with_an_attempt_in_flight_retries_right_after_the_release() {
+    let world = world(3).await;
+    let held = hold(&world, spec(300_000)).await;
+    let queue = QueuedWaiters::of(&world, 2).await;
+    sleep(Duration::from_millis(100)).await;
+    world.set_delays(&[10, 10, 10]);
+    let sets = || world.nodes.iter().map(|node| node.with(|state| state.sets)).sum::<usize>();
+    let before_poll = sets();
+    while sets() == before_poll {
+        sleep(Duration::from_millis(1)).await;
+    }
+    let (start, before_release) = (Instant::now(), sets());
+    assert_eq!(world.coordinator.release(&held).await, Ok(ReleaseOutcome::Released));
+    let grant = next_grant(&queue, 1).await;
+    assert_eq!(queue.order(), [0]);
+    assert!(sets() >= before_release + 2, "the waiter makes its own attempt");
+    assert!(ms_since(start) <= 50, "the waiter does not wait for its next poll: {}", ms_since(start));
+    assert!(grant.token.clone().unwrap() > held.token.unwrap());
+}
+
 /// Releases a lease that has expired, so that its key is missing or has another client's value.
 #[tokio::test(start_paused = true)]
 async fn a_handover_of_an_expired_lease_grants_only_a_free_lock() {

@@ -250,7 +250,6 @@ async fn wait_queue_is_fifo_and_bounded() {
         assert!(token(&next) > token(&holder), "{next:?} after {holder:?}");
         holder = next;
     }
-    assert_eq!(proxy.metric("redlock_handovers_total").await, 5.0);
     assert_eq!(release(&mut client, &holder.lock_id).await, ReleaseOutcome::Released);
     assert_eq!(release(&mut client, &elsewhere.lock_id).await, ReleaseOutcome::Released);
     let proto::acquire_response::Outcome::Granted(sixth) = sixth.await.unwrap().unwrap() else { panic!("contended") };

@@ -96,6 +96,7 @@ async fn watch_reports_grants_handovers_releases_and_expiries() {
         events.expect_event(Kind::Granted, "orders/42").await;
         (held, tries) = (heir.lock_id, tries + 1);
     };
+    assert_eq!(watched.acting_proxy.metric("redlock_handovers_total").await, 1.0);
     watched.release_lock(&heir.lock_id).await;
     events.expect_event(Kind::Released, "orders/42").await;
 
