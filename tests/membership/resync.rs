@@ -50,6 +50,46 @@ async fn resync_removes_released_leases_and_keeps_application_data() {
     assert_eq!(cluster.nodes[0].keys(), ["lock:account:17"]);
 }
 
+/// A minority of the nodes keeps the released leases. Without their tombstones, the resync of one
+/// more node would give them a quorum again.
+#[tokio::test]
+async fn leases_with_merged_tombstones_stay_released_after_a_restart() {
+    const LEASES: u64 = 200;
+    const HIDE: &str = "for _, key in ipairs(redis.call('KEYS', 'lock:*')) do redis.call('RENAME', key, 'x' .. key) end";
+    const RESTORE: &str = "for _, key in ipairs(redis.call('KEYS', 'xlock:*')) do redis.call('RENAME', key, key:sub(2)) end";
+    for size in [3, 5] {
+        let mut cluster = Cluster::start(size);
+        let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+        let mut client = proxy.client().await;
+        let mut lock_ids = Vec::new();
+        for number in 0..LEASES {
+            lock_ids.push(granted(&mut client, long_lease(&format!("job-{number}"))).await.lock_id);
+        }
+        proxy.idle().await;
+        let minority = &cluster.nodes[size / 2 + 1..];
+        minority.iter().for_each(|node| drop(node.cli(&["EVAL", HIDE, "0"])));
+        let writes_before = cluster.nodes[1].command_count("zadd");
+        let releases = lock_ids.iter().map(|lock_id| {
+            let mut client = client.clone();
+            async move { release(&mut client, lock_id).await }
+        });
+        futures::future::join_all(releases).await;
+        let has_all = |node: &Redis| node.cli(&["ZCARD", "redlockd:ended"]).trim() == LEASES.to_string();
+        until("the tombstones", || async { cluster.nodes.iter().all(has_all).then_some(()) }).await;
+        assert!(cluster.nodes[1].command_count("zadd") - writes_before < LEASES, "no tombstones were merged");
+        minority.iter().for_each(|node| drop(node.cli(&["EVAL", RESTORE, "0"])));
+        assert!(minority.iter().all(|node| node.keys().len() as u64 == LEASES));
+
+        cluster.nodes[0].restart_empty();
+        wait_for_rejoin(&cluster.nodes[0]).await;
+        wait_for_voting(&proxy, size as u32).await;
+        assert_eq!(cluster.nodes[0].keys(), Vec::<String>::new(), "{size} nodes");
+        for lock_id in &lock_ids {
+            assert!(!is_held(&mut client, lock_id).await, "{size} nodes");
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_foreign_key_delays_the_rejoin_until_it_is_deleted() {
     let cluster = Cluster::start(3);
