@@ -381,7 +381,9 @@ async fn check_notifications(
         }
     };
     let nothing = "the Redis server refused the PUBSUB NUMSUB command, so watchers receive no events";
-    timeout(EVENT_TIMEOUT, event).await.unwrap_or(Ok(Some(nothing)))
+    let problem = timeout(EVENT_TIMEOUT, event).await.unwrap_or(Ok(Some(nothing)))?;
+    listener.unsubscribe(&channels).await?;
+    Ok(problem)
 }
 
 /// Tests whether a Redis server accepts the commands that the proxy needs, and returns an error for
@@ -418,7 +420,9 @@ async fn check_commands(connection: &dyn Connection, config: &Config, votes: boo
             Op::release(HoldMode::Shared, key(), value.clone(), None),
         ];
         batch.extend([acquire(&lock), renew, other, release(&lock), scan].into_iter().chain(shared));
-        if config.fencing.counter == FencingCounterKind::Quorum {
+        let has_quorum_counter = config.fencing.counter == FencingCounterKind::Quorum;
+        batch.push(Op::test_permissions(format!("{own}:scratch").into(), has_quorum_counter));
+        if has_quorum_counter {
             // Only read, because a write would change the real counters.
             batch.push(Op::TellCounters { key: COUNTERS_KEY.into(), from: "0".into() });
         }

@@ -290,10 +290,31 @@ fn slow_pubsub_checks_make_no_node_unreachable() {
     assert_eq!(found.iter().map(|(name, ..)| name.as_str()).collect::<Vec<_>>(), ["permission"; 5]);
 }
 
+/// Denies each command of the documented ACL rule in turn.
 #[test]
-fn the_quorum_counter_needs_the_hash_commands() {
+fn every_required_command_is_checked() {
+    // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID` and
+    // `CONFIG GET`. `EVAL` is needed only until the server has cached the scripts.
+    const NOT_A_PERMISSION_FINDING: [&str; 4] = ["info", "client|id", "config|get", "eval"];
+    let rule = include_str!("../../docs/operations.md").lines().find(|line| line.contains("~lock:* ~redlockd:*")).unwrap();
+    let documented = rule.split(' ').filter_map(|word| word.strip_prefix('+'));
     let node = Redis::start(&[]);
-    node.cli(&["ACL", "SETUSER", "default", "-@hash"]);
     let args = ["check", "-o", "json", "--nodes-urls", &node.url(), "--nodes-timeout", "1s", "--fencing-counter", "quorum"];
-    assert_only_finding(&redlockd().args(args).output().unwrap().into(), "permission", "warning", &node.address());
+    let is_reported =
+        || findings(&redlockd().args(args).output().unwrap().into()).iter().any(|(name, ..)| name == "permission");
+    assert!(!is_reported());
+    for command in documented.chain(["hget", "hset", "hincrby", "hscan"]) {
+        if !NOT_A_PERMISSION_FINDING.contains(&command) {
+            node.cli(&["ACL", "SETUSER", "default", "+@all", &format!("-{command}")]);
+            assert!(is_reported(), "{command}");
+        }
+    }
+    assert_eq!(node.cli(&["KEYS", "*scratch"]), "");
+}
+
+#[test]
+fn the_designated_counter_needs_no_hash_commands() {
+    let cluster = healthy_cluster();
+    cluster.nodes[0].cli(&["ACL", "SETUSER", "default", "-@hash"]);
+    assert_eq!(findings(&check(&cluster.urls(), &cluster.fence.url(), &[])), []);
 }

@@ -722,3 +722,14 @@ async fn all_buckets_are_returned_in_pages() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn the_permission_test_leaves_no_key() {
+    on_every_node(async |node| {
+        for has_quorum_counter in [false, true] {
+            assert_eq!(node.one(Op::test_permissions(KEY.into(), has_quorum_counter)).await, Reply::Yes);
+            assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
+        }
+    })
+    .await;
+}

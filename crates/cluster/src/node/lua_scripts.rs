@@ -77,6 +77,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/end_lease.lua"),
     include_str!("../../../../lua/holds.lua"),
     include_str!("../../../../lua/migration_ballot.lua"),
+    include_str!("../../../../lua/permissions.lua"),
     include_str!("../../../../lua/batch_end.lua"),
 );
 
@@ -104,6 +105,9 @@ const HOLD_INDEX_KEY: &str = "redlockd:holds";
 /// The prefix that distinguishes a [`HoldAction`] from a recovery ID.
 const HOLD_ACTION: &str = "hold:";
 
+/// The index name that turns an [`Op::Note`] into a permission test.
+const PERMISSION_TEST: &str = "redlockd:check";
+
 /// A write to the key of a long hold. `holds.lua` describes each.
 #[derive(Clone)]
 pub(crate) enum HoldAction {
@@ -128,6 +132,13 @@ impl Op {
     /// lasts as long as the lease's long hold, if it has one.
     pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
         Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
+    }
+
+    /// Runs the commands of `permissions.lua` on the scratch key `key`, and deletes that key.
+    #[doc(hidden)]
+    pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
+        let text = if has_quorum_counter { "1" } else { "0" };
+        Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
     }
 
     /// Applies `action` to the long hold with this lease value.
@@ -274,6 +285,7 @@ fn opcode(op: &Op) -> &'static str {
         Op::Inspect { .. } => "I",
         Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => "m",
         Op::Note { key, .. } if **key == *TOMBSTONE_KEY => "e",
+        Op::Note { list, .. } if **list == *PERMISSION_TEST => "p",
         Op::ReadNotes { key, .. } if **key == *TOMBSTONE_KEY => "f",
         Op::ReadNotes { key, .. } if **key == *BALLOT_KEY => "b",
         Op::ReadNotes { key, .. } if **key == *HOLD_INDEX_KEY => "i",
@@ -343,6 +355,7 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
         Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => args.push(Text(from)),
         Op::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
         Op::Look { keys, .. } | Op::ReadNotes { keys, .. } => args.push(Text(keys)),
+        Op::Note { text, list, .. } if **list == *PERMISSION_TEST => args.push(Text(text)),
         Op::Note { text, ms, list, .. } => args.extend([Text(text), Number(*ms), Text(list)]),
         Op::Describe { line, ms, before, .. } => {
             args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
