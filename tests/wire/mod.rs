@@ -37,21 +37,8 @@ const LOCK_ACL: [&str; 31] = [
     "+pubsub|numsub",
     "+scan",
 ];
-const FENCE_ACL: [&str; 13] = [
-    "on",
-    ">hush",
-    "resetkeys",
-    "~redlockd:*",
-    "-@all",
-    "+ping",
-    "+info",
-    "+eval",
-    "+evalsha",
-    "+get",
-    "+set",
-    "+exists",
-    "+incrby",
-];
+const FENCE_ACL: [&str; 11] =
+    ["on", ">hush", "resetkeys", "~redlockd:*", "-@all", "+ping", "+info", "+eval", "+evalsha", "+get", "+set"];
 
 /// Exercises acquire, renew, get, list, release, shared locks, waiting and watching through the
 /// proxy.
