@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use redlock_proto::operator_service_client::OperatorServiceClient;
-use redlock_proto::{GroupStatus, ListNodesRequest, ListNodesResponse, MoveNamesRequest, Route};
+use redlock_proto::{GroupStatus, ListNodesRequest, ListNodesResponse, MoveNamesRequest, PendingChange, Route, StoredSettings};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
-use crate::json::JsonObject;
+use crate::json::{JsonObject, millis};
 use crate::output;
 
 /// Interval between status checks while waiting for locks to migrate to another node group.
@@ -164,6 +164,22 @@ fn group_json(group: &GroupStatus, routes: &[Route]) -> JsonObject {
         .field("nodes", group.nodes)
         .field("not_ready", group.not_ready.as_slice())
         .list("prefixes", routes.iter().filter(|route| route.group == group.name).map(route_json))
+        .optional("settings", group.settings.as_ref().map(settings_json))
+}
+
+fn settings_json(settings: &StoredSettings) -> JsonObject {
+    let change_json = |change: &PendingChange| {
+        JsonObject::new().text("waiting_for", &change.waiting_for).optional("left_ms", change.left.map(millis))
+    };
+    JsonObject::new()
+        .field("nodes", settings.nodes.as_slice())
+        .field("pinned_nodes", settings.pinned_nodes.as_slice())
+        .millis("max_ttl_ms", settings.max_ttl)
+        .optional("pinned_max_ttl_ms", settings.pinned_max_ttl.map(millis))
+        .millis("grant_limit_ms", settings.grant_limit)
+        .optional("list_change", settings.list_change.as_ref().map(change_json))
+        .optional("max_ttl_change", settings.max_ttl_change.as_ref().map(change_json))
+        .field("differences", settings.differences.as_slice())
 }
 
 fn route_json(route: &Route) -> JsonObject {
@@ -184,6 +200,27 @@ mod tests {
             group_json(&group, &[route("eu"), route("us")]),
             r#"{"group":"eu","quorum":2,"voting":1,"nodes":3,"not_ready":["why"],
                 "prefixes":[{"prefix":"p/","group":"eu","moves_to":"asia"}]}"#,
+        );
+    }
+
+    #[test]
+    fn settings_json_is_stable() {
+        let seconds = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
+        let settings = StoredSettings {
+            nodes: vec!["a".into()],
+            pinned_nodes: vec!["b".into()],
+            max_ttl: seconds(3),
+            pinned_max_ttl: seconds(1),
+            grant_limit: seconds(2),
+            list_change: Some(PendingChange { waiting_for: "votes".into(), left: None }),
+            max_ttl_change: Some(PendingChange { waiting_for: "leases".into(), left: seconds(4) }),
+            differences: vec!["d".into()],
+        };
+        assert_json(
+            settings_json(&settings),
+            r#"{"nodes":["a"],"pinned_nodes":["b"],"max_ttl_ms":3000,"pinned_max_ttl_ms":1000,"grant_limit_ms":2000,
+                "list_change":{"waiting_for":"votes"},"max_ttl_change":{"waiting_for":"leases","left_ms":4000},
+                "differences":["d"]}"#,
         );
     }
 }
