@@ -68,6 +68,29 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     granted(&mut rolled_back.client().await, lease_for("late", 5)).await;
 }
 
+#[tokio::test]
+async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
+    let mut cluster = fresh_cluster(5);
+    drop(proxy_for(&cluster, 3, false, MAX_TTL).await);
+    let proxy = proxy_for(&cluster, 5, false, MAX_TTL).await;
+    until("two nodes on standby", || async {
+        proxy.nodes().await.nodes[3..5].iter().all(|node| node.detail.contains("standby")).then_some(())
+    })
+    .await;
+    assert_contains(&run(&proxy, &["groups", "-o", "json"]).stdout, &[r#""nodes":["n1","n2","n3"]"#, r#""max_ttl_ms":5000"#]);
+    let mut client = proxy.client().await;
+    granted(&mut client, lease_for("job", 5)).await;
+    proxy.idle().await;
+    for vote in &get(&mut client, "job").await.votes[3..] {
+        assert_eq!((vote.state(), vote.detail.starts_with("standby")), (proto::NodeVoteState::Unknown, true), "{vote:?}");
+    }
+
+    cluster.nodes[..2].iter_mut().for_each(Redis::kill);
+    let status = client.acquire(lease_for("other", 5)).await.unwrap_err();
+    assert_unavailable(&status, &["at least 2 of 3 nodes", &cluster.nodes[0].address()]);
+    assert!(!status.message().contains(&cluster.nodes[4].address()), "{status:?}");
+}
+
 /// Renews one lease until `is_over`. Fails if that lease is denied or lapses.
 async fn keep_one_lease(proxy: &Proxy, is_over: &AtomicBool) {
     let mut client = proxy.client().await;

@@ -1210,7 +1210,7 @@ pub enum NodeVoteState {
     Other = 2,
     /// The node has no key for this lock.
     Free = 3,
-    /// The node timed out or returned an error.
+    /// The node timed out, returned an error or cannot vote.
     Unknown = 4,
 }
 impl NodeVoteState {

@@ -72,9 +72,13 @@ impl Coordinator {
         let holders: Vec<HolderInfo> = holders.into_iter().map(|(held, _)| held).collect();
         let held = holders.first().cloned();
         let sharers = holders.into_iter().filter(|held| held.mode == HoldMode::Shared).collect();
-        let votes = fan_out.with(|state| {
-            state.round.replies().enumerate().map(|(node, r)| node_lock_state(r, by.contains(&node))).collect::<Vec<_>>()
-        });
+        let quorum = self.quorum();
+        let vote = |node, reply: &Reply| match quorum.includes(node) {
+            true => node_lock_state(reply, by.contains(&node)),
+            false => NodeLockState::Unknown("standby: the node is not in the stored node list".to_owned()),
+        };
+        let votes: Vec<NodeLockState> =
+            fan_out.with(|state| state.round.replies().enumerate().map(|(node, reply)| vote(node, reply)).collect());
         Ok(LockStatus { held, sharers, votes: self.addresses().cloned().zip(votes).collect() })
     }
 

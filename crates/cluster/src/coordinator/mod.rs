@@ -4,7 +4,6 @@
 //! decision, fetches fencing tokens and cleans up after failed attempts. The engine never reads a
 //! clock; the coordinator supplies the time.
 
-use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
@@ -441,13 +440,13 @@ impl Coordinator {
         key.into()
     }
 
-    fn node_diagnostics(&self, said: Vec<String>) -> Vec<NodeDiagnostic> {
-        let nodes = self.addresses().cloned();
-        nodes.zip(VecDeque::from(said)).map(|(node, said)| NodeDiagnostic { node, said }).collect()
-    }
-
+    /// Returns the error for one message per configured node. Omits the nodes outside the stored
+    /// list, because their replies do not count.
     fn no_quorum(&self, messages: Vec<String>) -> NoQuorum {
-        NoQuorum { needed: self.quorum().size(), nodes: self.node_diagnostics(messages) }
+        let quorum = self.quorum();
+        let nodes = self.addresses().zip(messages).enumerate().filter(|(node, _)| quorum.includes(*node));
+        let nodes = nodes.map(|(_, (address, said))| NodeDiagnostic { node: address.clone(), said });
+        NoQuorum { needed: quorum.size(), nodes: nodes.collect() }
     }
 
     /// Returns the error for a cause that affects every node alike.
