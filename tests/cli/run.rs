@@ -50,7 +50,7 @@ pub async fn wait_for_line(path: &Path) -> String {
 }
 
 /// Returns whether the process exists and is not a zombie.
-fn is_running(pid: &str) -> bool {
+pub fn is_running(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }

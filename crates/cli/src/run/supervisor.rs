@@ -241,14 +241,15 @@ impl SupervisedCommand {
             return Ok(false);
         }
         let kill_at = kill_at.unwrap_or_else(|| self.begin_termination(lease, policy));
-        let gone = kill_at + policy.margin;
+        let mut give_up_at = None;
         while self.reap(lease)? {
             let now = clock::now();
-            if now >= gone {
-                return Ok(true);
-            }
             if now >= kill_at || !lease.is_valid() {
                 self.kill();
+                // Count from the first SIGKILL, because this process may have woken up late.
+                if now >= *give_up_at.get_or_insert(now + policy.margin) {
+                    return Ok(true);
+                }
             }
             let next = if now < kill_at { kill_at.min(now + POLL_BACKOFF.1) } else { now + POLL_BACKOFF.0 };
             tokio::select! {
