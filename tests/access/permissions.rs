@@ -342,7 +342,7 @@ async fn removed_permission_applies_on_reload_without_affecting_others() {
             pairs
         }
     });
-    let lease = worker.lock(NAME).ttl(Duration::from_secs(2)).acquire().await.unwrap();
+    let lease = worker.lock(NAME).ttl(Duration::from_secs(10)).acquire().await.unwrap();
     let changed = |word: &'static str| {
         let proxy = &proxy;
         until(word, move || async move {

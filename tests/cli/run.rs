@@ -278,6 +278,27 @@ fn uptime() -> f64 {
     std::fs::read_to_string("/proc/uptime").unwrap().split(' ').next().unwrap().parse().unwrap()
 }
 
+/// Runs `future`, and also returns the longest time for which the machine delayed a timer meanwhile.
+async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration) {
+    const TICK: Duration = Duration::from_millis(2);
+    let (done, is_done) = std::sync::mpsc::channel::<()>();
+    let monitor = std::thread::spawn(move || {
+        let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+        loop {
+            let is_over = is_done.recv_timeout(TICK) != Err(std::sync::mpsc::RecvTimeoutError::Timeout);
+            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed().saturating_sub(TICK));
+            if is_over {
+                return longest;
+            }
+        }
+    });
+    let output = future.await;
+    drop(done);
+    (output, monitor.join().unwrap())
+}
+
+/// `run` cannot be in time if the machine pauses for longer than its margin. A late trial is
+/// therefore repeated up to twice, but only if such a pause was measured.
 #[tokio::test]
 async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let cluster = Cluster::start(3);
@@ -285,8 +306,11 @@ async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let directory = tempfile::tempdir().unwrap();
     let script = r#"trap "" TERM; while :; do cut -d' ' -f1 /proc/uptime >> "$1"; done"#;
     let trials: usize = std::env::var("TRIALS").ok().map_or(5, |trials| trials.parse().unwrap());
-    for trial in 0..trials {
-        let file = directory.path().join(format!("{trial}"));
+    // `run` sends SIGKILL 2% of the TTL before the lease expires.
+    let margin = Duration::from_millis(40);
+    let (mut trial, mut repeats) = (0, 0);
+    while trial < trials {
+        let file = directory.path().join(format!("{trial}-{repeats}"));
         let command = ["sh", "-c", script, "x", file.to_str().unwrap()];
         let mut process = spawn_run(&[&proxy], &["--ttl", "2s", "--grace", "200ms"], &command);
         wait_for_line(&file).await;
@@ -294,16 +318,25 @@ async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
         assert!(process.exit_status().is_none(), "the lease is renewed");
         proxy.process.signal(Signal::SIGSTOP);
         let mut client = other.client().await;
-        let next = granted(&mut client, AcquireRequest { wait: seconds(60), ..request_for("orders/42") }).await;
+        let request = AcquireRequest { wait: seconds(60), ..request_for("orders/42") };
+        let (next, pause) = with_longest_pause(granted(&mut client, request)).await;
         // The attempt that took it began no later than this.
         let spent = Duration::from_secs(10).saturating_sub(std_duration(next.validity));
         let taken = uptime() - spent.as_secs_f64();
         let text = std::fs::read_to_string(&file).unwrap();
         let last: f64 = text.lines().last().unwrap().parse().unwrap();
-        assert!(last < taken + 0.02, "trial {trial}: alive at {last}, taken at {taken}");
         assert_eq!(process.wait_for_exit().await.code(), Some(TEMPORARY));
-        assert_eq!(std::fs::read_to_string(&file).unwrap(), text, "it wrote on after the lock was taken");
-        println!("trial {trial}: the command was gone {:.2} s before the lock was somebody else's", taken - last);
+        let wrote_later = std::fs::read_to_string(&file).unwrap() != text;
+        if last < taken + 0.02 && !wrote_later {
+            println!("trial {trial}: the command was gone {:.2} s before the lock was somebody else's", taken - last);
+            (trial, repeats) = (trial + 1, 0);
+        } else {
+            let report =
+                format!("trial {trial}: alive at {last}, taken at {taken}, wrote later: {wrote_later}, pause: {pause:?}");
+            assert!(pause >= margin && repeats < 2, "{report}");
+            println!("{report}; repeating");
+            repeats += 1;
+        }
         proxy.process.signal(Signal::SIGCONT);
         release(&mut client, &next.lock_id).await;
         cluster.wait_for_no_keys().await;
