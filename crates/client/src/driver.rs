@@ -298,7 +298,13 @@ impl BackgroundTask {
             let Some(received) = self.session.as_mut().and_then(|session| session.next().now_or_never()) else { break };
             self.on_received(received);
         }
-        self.machine.on_timer(clock::now());
+        // The proxy stops renewing when it no longer accepts the session's token. Its denial comes
+        // only just before the lease expires, which is after the client's notice period has begun.
+        if let Some(overdue) = self.machine.on_timer(clock::now())
+            && self.session.as_ref().is_some_and(Session::has_stale_token)
+        {
+            self.machine.request_failover(overdue);
+        }
     }
 
     /// Closes the session and notifies the callers waiting for shutdown.

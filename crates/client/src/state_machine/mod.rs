@@ -262,6 +262,8 @@ pub(super) struct LockStateMachine {
     /// IDs of the locks for which the proxy's response is overdue. If there are any, the client
     /// fails over to a new session.
     overdue: BTreeSet<u64>,
+    /// The pending result of `on_timer`. `None` outside that call.
+    overdue_without_failover: Option<u64>,
     random: u64,
     is_closed: bool,
 }
@@ -281,6 +283,7 @@ impl LockStateMachine {
             adopting: BTreeSet::new(),
             unary_release_queue: VecDeque::new(),
             overdue: BTreeSet::new(),
+            overdue_without_failover: None,
             random,
             is_closed: false,
         }

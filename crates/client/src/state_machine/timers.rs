@@ -19,7 +19,11 @@ impl LockStateMachine {
         [self.next_timer(), self.keep_alive_due()].into_iter().flatten().min()
     }
 
-    pub(crate) fn on_timer(&mut self, now: Instant) {
+    /// Handles the timers that are due.
+    ///
+    /// Returns a lock whose response is overdue but caused no failover, because there is no other
+    /// proxy. The caller may still pass it to [`Self::request_failover`].
+    pub(crate) fn on_timer(&mut self, now: Instant) -> Option<u64> {
         while let Some((instant, id)) = self.timers.first().copied().filter(|(instant, _)| *instant <= now) {
             self.timers.remove(&(instant, id));
             if let Some(entry) = self.entries.get_mut(&id) {
@@ -27,6 +31,12 @@ impl LockStateMachine {
             }
             self.on_entry_timer(now, id);
         }
+        self.overdue_without_failover.take().filter(|id| self.entries.contains_key(id))
+    }
+
+    /// Requests a new session until the proxy responds for lock `id`.
+    pub(crate) fn request_failover(&mut self, id: u64) {
+        self.overdue.insert(id);
     }
 
     fn on_entry_timer(&mut self, now: Instant, id: u64) {
@@ -89,7 +99,9 @@ impl LockStateMachine {
         let Some(session) = &self.session else { return };
         let max_silence = self.entries.get(&id).map_or(Duration::ZERO, |entry| entry.options.lock.ttl / 2);
         if self.settings.has_other_proxies() || now.saturating_duration_since(session.last_received) >= max_silence {
-            self.overdue.insert(id);
+            self.request_failover(id);
+        } else {
+            self.overdue_without_failover = Some(id);
         }
     }
 }
