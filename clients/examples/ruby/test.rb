@@ -30,8 +30,8 @@ class RedlockdTest < Minitest::Test
   def lock(name = "orders/42", **options, &) = Redlockd.lock(name, servers: @servers, **options, &)
 
   def test_lock_is_exclusive_renewed_and_released
-    first = lock(ttl: 1) do |held|
-      sleep 2.5
+    first = lock(ttl: 5) do |held|
+      sleep 6
       assert held.valid?, "the lease should have been renewed"
       error = assert_raises(Redlockd::Contended) { lock { flunk } }
       assert_match(/held by/, error.message)
