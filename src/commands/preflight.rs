@@ -288,7 +288,9 @@ async fn within_timeout<T>(check: impl Future<Output = Result<T, ConnectionError
 }
 
 async fn inspect_connection(connection: &dyn Connection, config: &Config, votes: bool) -> Result<Inspection, ConnectionError> {
+    let probed = SystemEnv.now();
     let probe = connection.probe().await?;
+    let probe_duration = SystemEnv.now() - probed;
     // Skip the remaining checks on a replica or a Redis Cluster node, which would redirect the
     // commands.
     let is_node = &*probe.role == "master" && !probe.cluster;
@@ -314,7 +316,8 @@ async fn inspect_connection(connection: &dyn Connection, config: &Config, votes:
         fsync: settings.fsync,
         has_replicas: votes && is_node && replication.has_others,
         clock_offset_us,
-        round_trip,
+        // Use the faster of two samples, so that one pause of this host causes no finding.
+        round_trip: round_trip.min(probe_duration),
         refused,
         marker: MembershipStatus::None,
     };
