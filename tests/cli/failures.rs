@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use redlockd::proto::AcquireRequest;
 
-use super::run::{is_running, ran, run_command, spawn_run, wait_for_line, wait_for_process_exit};
+use super::run::{ran, run_command, spawn_run, wait_for_line, wait_for_process_exit};
 use super::{CONFLICT, DONE, TEMPORARY, USAGE};
 use crate::support::*;
 
@@ -113,14 +113,14 @@ async fn descendants_outside_the_process_group_are_terminated() {
     wait_for_process_exit(&worker).await;
 }
 
-/// The leftover process answers SIGTERM by stopping `redlockd run`, which stands for a busy machine.
+/// The leftover process stops `redlockd run` when it receives SIGTERM, to simulate a busy machine.
 #[tokio::test]
 async fn leftover_processes_are_killed_although_run_wakes_up_late() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
-    // Ends when the directory is deleted, so that a failed test leaves no process.
+    // The script exits when its PID file is deleted, so that a failed test leaves no process.
     let leftover = r#"trap "kill -STOP $REDLOCK_RUN" TERM; echo $$ > "$0"; while [ -e "$0" ]; do sleep 0.05; done"#;
     let script = format!("sh -c '{leftover}' \"$1\" & while [ ! -s \"$1\" ]; do sleep 0.01; done; exit 3");
     let command = ["sh", "-c", &script, "x", file.to_str().unwrap()];
@@ -132,11 +132,11 @@ async fn leftover_processes_are_killed_although_run_wakes_up_late() {
         stat.rsplit_once(") ").unwrap().1.starts_with(['T', 'Z']).then_some(())
     })
     .await;
-    // Longer than the grace period and the margin of 500 ms together.
+    // Keep `run` stopped for longer than the grace period plus its kill margin of 500 ms.
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     run.signal(nix::sys::signal::Signal::SIGCONT);
     assert_eq!(run.wait_for_exit().await.code(), Some(3));
-    assert!(!is_running(&pid), "a process of the command outlives the lock");
+    wait_for_process_exit(&pid).await;
 }
 
 /// Children that the process had before it exec'd `redlockd run` do not belong to the command, and

@@ -50,7 +50,7 @@ pub async fn wait_for_line(path: &Path) -> String {
 }
 
 /// Returns whether the process exists and is not a zombie.
-pub fn is_running(pid: &str) -> bool {
+fn is_running(pid: &str) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
 }
@@ -297,8 +297,8 @@ async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration)
     (output, monitor.join().unwrap())
 }
 
-/// `run` cannot be in time if the machine pauses for longer than its margin. A late trial is
-/// therefore repeated up to twice, but only if such a pause was measured.
+/// `run` kills the command too late if the machine pauses for longer than the kill margin. The test
+/// therefore repeats a failed trial up to twice, but only if it measured such a pause.
 #[tokio::test]
 async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let cluster = Cluster::start(3);
@@ -328,7 +328,7 @@ async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
         assert_eq!(process.wait_for_exit().await.code(), Some(TEMPORARY));
         let wrote_later = std::fs::read_to_string(&file).unwrap() != text;
         if last < taken + 0.02 && !wrote_later {
-            println!("trial {trial}: the command was gone {:.2} s before the lock was somebody else's", taken - last);
+            println!("trial {trial}: the command ended {:.2} s before another client acquired the lock", taken - last);
             (trial, repeats) = (trial + 1, 0);
         } else {
             let report =

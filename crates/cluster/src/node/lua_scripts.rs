@@ -105,7 +105,7 @@ const HOLD_INDEX_KEY: &str = "redlockd:holds";
 /// The prefix that distinguishes a [`HoldAction`] from a recovery ID.
 const HOLD_ACTION: &str = "hold:";
 
-/// The index name that turns an [`Op::Note`] into a permission test.
+/// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
 const PERMISSION_TEST: &str = "redlockd:check";
 
 /// A write to the key of a long hold. `holds.lua` describes each.
