@@ -10,7 +10,8 @@
 --
 -- The key is a sorted set, scored with each member's expiry on this node's clock. A Redis user
 -- without sorted set commands stores and reads no tombstones. The tombstone of a long hold is also
--- stored in the hold index, until the hold would have ended.
+-- stored in the hold index, until the hold would have ended. A full server stores tombstones too,
+-- because a release waits for its tombstone and frees memory.
 --
 -- This is a script so that the set expires with its last member. Safe to repeat.
 
@@ -83,6 +84,11 @@ end
 arity.e = 3
 operations.e = function(key, members, ms, lock_keys)
   local ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
+  if not ok and string.find(error_text(problem), 'OOM ', 1, true) then
+    -- A full server accepts DEL, and then all further writes of the script. This key is always unused.
+    call('DEL', 'redlockd:trial')
+    ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
+  end
   if not ok and not is_denied(problem) then error(problem, 0) end
   return 1
 end

@@ -690,6 +690,20 @@ async fn next_grant(queue: &QueuedWaiters, turns: usize) -> Grant {
     queue.pop().unwrap()
 }
 
+/// A release waits for a slow node for twice the quorum's time, and then stores a tombstone.
+#[tokio::test(start_paused = true)]
+async fn a_release_does_not_wait_for_a_node_that_is_much_slower_than_the_quorum() {
+    for (delays, expected_ms) in [([1, 1, 8], 8), ([1, 1, 45], 11), ([6, 6, 45], 18)] {
+        let world = world(3).await;
+        let held = hold(&world, spec(300_000)).await;
+        sleep(Duration::from_millis(100)).await;
+        world.set_delays(&delays);
+        let start = Instant::now();
+        let released = world.coordinator.release(&held).await.unwrap();
+        assert_eq!((released, ms_since(start)), (ReleaseOutcome::Released, expected_ms), "{delays:?}");
+    }
+}
+
 /// A handover releases and grants the lock in one round trip (protocol section 5).
 #[tokio::test(start_paused = true)]
 async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
@@ -700,7 +714,7 @@ async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
     world.fence.set_delay(15);
     let (start, sets) = (Instant::now(), world.nodes[0].with(|state| state.sets));
     let released = world.coordinator.release(&held).await.unwrap();
-    assert_eq!((released, ms_since(start)), (ReleaseOutcome::Released, 20));
+    assert_eq!((released, ms_since(start)), (ReleaseOutcome::Released, 30), "the release waits for the last node");
     let grant = next_grant(&queue, 1).await;
     assert!((35..=36).contains(&ms_since(start)), "the votes of a quorum, and the token: {}", ms_since(start));
     assert!(grant.token.clone().unwrap() > held.token.unwrap());

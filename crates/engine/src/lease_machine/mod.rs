@@ -8,7 +8,7 @@
 //!
 //! 1. [`Step::Primary`] sends the operation to the group that serves the key.
 //! 2. [`Step::Fallback`] follows if that fails, and looks for other forms of the lease.
-//! 3. [`Step::Tombstone`] makes a revocation final.
+//! 3. [`Step::Tombstone`] makes the end of a lease final, unless every node has executed it.
 //! 4. [`Step::Destination`] repeats the result in the destination group of a migration.
 
 use crate::lease::{HoldMode, LockValue};
@@ -71,7 +71,8 @@ pub struct KeyMachine {
     used_fallback: bool,
     /// The nodes that lack the lease and are not repaired yet, each with its clock reading.
     missing: Vec<(NodeIndex, u64)>,
-    needs_tombstone: bool,
+    /// Whether the nodes that have not replied yet count as having missed the operation.
+    is_overdue: bool,
     needs_wake_up: bool,
 }
 
@@ -86,7 +87,7 @@ impl KeyMachine {
             is_applied: false,
             used_fallback: false,
             missing: Vec::new(),
-            needs_tombstone: operation.tombstone().is_some(),
+            is_overdue: false,
             needs_wake_up: operation.ends_lease(),
             operation,
             entry,
@@ -108,13 +109,23 @@ impl KeyMachine {
     /// This copies a new lease to the destination group. It also completes a release or revocation
     /// whose replies revealed that a migration has begun.
     pub fn resume(&mut self, actions: &mut Vec<Action>) {
-        (self.is_applied, self.needs_tombstone) = (true, false);
+        self.is_applied = true;
         self.start_destination_step(actions);
     }
 
-    /// Returns the verdict once it is final. Later replies can still cause repairs and tombstones.
+    /// Stops waiting for slow nodes to end the lease, and stores a tombstone instead.
+    ///
+    /// Without this call, a release waits until every node has replied or timed out.
+    #[doc(hidden)]
+    pub fn skip_slow_nodes(&mut self, actions: &mut Vec<Action>) {
+        self.is_overdue = true;
+        self.make_final(actions);
+    }
+
+    /// Returns the verdict once it is final. Later replies can still cause repairs.
     pub fn verdict(&self) -> Option<Verdict> {
-        self.step.is_none().then_some(self.verdict)
+        let is_early = self.step == Some(Step::Tombstone) && mutant!("response-precedes-tombstone");
+        (self.step.is_none() || is_early).then_some(self.verdict)
     }
 
     /// Returns whether a quorum of the serving group has applied the operation, even if the
@@ -231,11 +242,26 @@ impl KeyMachine {
                 return;
             }
         }
-        if self.is_applied && self.operation == LeaseOperation::Revoke && !mutant!("no-tombstones") {
-            self.needs_tombstone = false;
-            self.start_later_step(Step::Tombstone, self.entry.serving, NodeRequest::Tombstone(TombstoneKind::Closed), actions);
+        if self.is_applied && self.tombstone_after_quorum().is_some() {
+            self.step = Some(Step::Tombstone);
         } else {
             self.start_destination_step(actions);
+        }
+    }
+
+    fn tombstone_after_quorum(&self) -> Option<TombstoneKind> {
+        self.operation.tombstone().filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"))
+    }
+
+    /// Ends the tombstone step if no node has a copy left, or sends the tombstone once one may.
+    fn make_final(&mut self, actions: &mut Vec<Action>) {
+        let Some(kind) = self.tombstone_after_quorum().filter(|_| self.step == Some(Step::Tombstone)) else { return };
+        let is_required = self.entry.may_receive_copies || self.operation == LeaseOperation::Revoke;
+        // A missing key does not count as ended, because a repair can be on its way to that node.
+        if !is_required && self.votes.is_unanimous() {
+            self.start_destination_step(actions);
+        } else if self.later_votes.is_none() && (is_required || self.is_overdue || !self.votes.may_be_unanimous()) {
+            self.start_later_step(Step::Tombstone, self.entry.serving, NodeRequest::Tombstone(kind), actions);
         }
     }
 
@@ -251,12 +277,7 @@ impl KeyMachine {
             actions.extend(self.missing.drain(..).map(repair));
             return;
         }
-        // A missing key does not count as ended, because a repair can be on its way to that node.
-        if self.needs_tombstone && (self.entry.may_receive_copies || !self.votes.may_be_unanimous()) {
-            self.needs_tombstone = false;
-            let kind = self.operation.tombstone().filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"));
-            actions.extend(kind.map(|kind| Action::Notify(GroupRole::Serving, NodeRequest::Tombstone(kind))));
-        }
+        self.make_final(actions);
         // The caller wakes the next waiter itself when it starts a plain exclusive release.
         let is_plain = !self.used_fallback && self.operation.primary_request(self.entry.mode) == NodeRequest::Release;
         if self.needs_wake_up && !is_plain && self.votes.is_freed() {
@@ -303,7 +324,9 @@ impl KeyMachine {
 
     fn record_later_step(&mut self, step: Step, response: NodeResponse, actions: &mut Vec<Action>) {
         let Some(votes) = &mut self.later_votes else { return };
-        votes.record(response.node, response.reply, response.proof);
+        // A node that was resynced since it ended the lease may have received it again.
+        let proof = response.proof.filter(|proof| step != Step::Tombstone || self.votes.confirmers_kept_data(proof));
+        votes.record(response.node, response.reply, proof);
         let is_copy = self.is_applied && self.operation.ttl().is_some();
         if !self.operation.ends_lease() && !is_copy {
             // An unreachable destination only shortens the time that the verdict can promise.

@@ -81,7 +81,7 @@ pub enum Step {
     Primary,
     /// The search for other forms of the lease, in the serving group.
     Fallback,
-    /// The tombstone of a revocation, in the serving group.
+    /// The tombstone of a lease that has ended, in the serving group.
     Tombstone,
     /// The operation's counterpart in the destination group.
     Destination,

@@ -1,5 +1,6 @@
 use super::*;
 use crate::lease::{AcquireAttemptId, Ttl};
+use crate::node_incarnation::IncarnationView;
 use crate::reply::{NodeError, NodeErrorKind, StoredLock};
 
 const HELD: Reply = Reply::Held { left_ms: 900 };
@@ -60,15 +61,46 @@ fn tombstone(role: GroupRole, kind: TombstoneKind) -> Action {
     Action::Notify(role, NodeRequest::Tombstone(kind))
 }
 
+const STORE_TOMBSTONE: Action = Action::Send(Step::Tombstone, NodeRequest::Tombstone(TombstoneKind::Released));
+
 #[test]
-fn only_a_release_that_misses_a_node_stores_a_tombstone() {
-    for (last, needs_tombstone) in [(RELEASED, false), (Reply::Absent, true), (DOWN, true)] {
-        let mut run = Run::new(release(), false);
-        assert_eq!(run.replies(Step::Primary, [RELEASED, RELEASED]), []);
-        assert_eq!(run.verdict().outcome, Outcome::Held, "the verdict does not wait for the last node");
-        let expected = needs_tombstone.then_some(tombstone(GroupRole::Serving, TombstoneKind::Released));
-        assert_eq!(run.reply(Step::Primary, 2, last), Vec::from_iter(expected));
+fn a_release_that_reaches_every_node_needs_no_tombstone() {
+    let mut run = Run::new(release(), false);
+    assert_eq!((run.replies(Step::Primary, [RELEASED, RELEASED]), run.0.verdict()), (vec![], None));
+    assert_eq!((run.reply(Step::Primary, 2, RELEASED), run.verdict().outcome), (vec![], Outcome::Held));
+}
+
+#[test]
+fn a_release_that_misses_a_node_succeeds_only_with_its_tombstone_on_a_quorum() {
+    for last in [Reply::Absent, DOWN] {
+        for (second, outcome) in [(Reply::Yes, Outcome::Held), (DOWN, UNDECIDED)] {
+            let mut run = Run::new(release(), false);
+            assert_eq!(run.replies(Step::Primary, [RELEASED, RELEASED, last.clone()]), [STORE_TOMBSTONE]);
+            assert_eq!(run.0.verdict(), None);
+            run.replies(Step::Tombstone, [Reply::Yes, second, DOWN]);
+            assert_eq!(run.verdict().outcome, outcome);
+        }
     }
+}
+
+#[test]
+fn a_slow_node_is_skipped_only_after_the_quorum_and_can_still_complete_the_release() {
+    let (mut run, mut actions) = (Run::new(release(), false), Vec::new());
+    run.0.skip_slow_nodes(&mut actions);
+    assert_eq!(actions, []);
+    assert_eq!(run.replies(Step::Primary, [RELEASED, RELEASED]), [STORE_TOMBSTONE]);
+    assert_eq!((run.reply(Step::Primary, 2, RELEASED), run.verdict().outcome), (vec![], Outcome::Held));
+}
+
+#[test]
+fn a_tombstone_does_not_count_after_a_releasing_node_has_lost_its_data() {
+    let mut run = Run::new(release(), false);
+    run.replies(Step::Primary, [RELEASED, RELEASED, DOWN]);
+    let proof = Some(MembershipProof { names: IncarnationView::new([1, 0, 0]), block_end: 0 });
+    for node in 0..3 {
+        run.0.record(Step::Tombstone, NodeResponse { node, reply: Reply::Yes, proof, node_us: Some(5) }, &mut Vec::new());
+    }
+    assert_eq!(run.verdict().outcome, UNDECIDED);
 }
 
 #[test]
@@ -84,7 +116,8 @@ fn a_partly_downgraded_lease_is_released_in_two_steps() {
     let actions = run.replies(Step::Primary, [RELEASED, Reply::Absent, DOWN]);
     assert_eq!(actions, [Action::Send(Step::Fallback, NodeRequest::End(0))]);
     let actions = run.replies(Step::Fallback, [Reply::Absent, RELEASED]);
-    assert_eq!(actions, [tombstone(GroupRole::Serving, TombstoneKind::Released), Action::WakeWaiters]);
+    assert_eq!(actions, [STORE_TOMBSTONE, Action::WakeWaiters]);
+    run.replies(Step::Tombstone, [Reply::Yes, Reply::Yes]);
     assert_eq!(run.verdict().outcome, Outcome::Held);
 }
 

@@ -168,6 +168,18 @@ impl LeaseVotes {
         self.held() + self.pending() >= self.tally().quorum().listed()
     }
 
+    /// Returns whether all listed nodes, as voters, have applied the operation.
+    #[inline]
+    pub(super) fn is_unanimous(&self) -> bool {
+        self.held() >= self.tally().quorum().listed()
+    }
+
+    /// Returns whether the nodes that applied the operation have the same incarnation in `proof`.
+    pub(super) fn confirmers_kept_data(&self, proof: &MembershipProof) -> bool {
+        let confirmers = self.tally().voters(|reply| reply.as_ref().is_some_and(holds));
+        confirmers.iter().all(|node| self.tally().is_same_incarnation(node, proof))
+    }
+
     /// Returns whether a quorum has reported that the key has no holder left.
     pub(super) fn is_freed(&self) -> bool {
         self.tally().quorum().reached(self.replies().filter(|reply| matches!(reply, Reply::Released { .. })).count())

@@ -64,6 +64,8 @@ pub(super) struct KeyDriver {
     key: Key,
     trace: Trace,
     state: Mutex<DriverState>,
+    /// Signals that the serving group has applied the operation, or that the verdict is final.
+    applied: Notify,
     finished: Notify,
     this: Weak<Self>,
 }
@@ -76,8 +78,6 @@ struct DriverState {
     others_wait: bool,
     /// Whether a node of the destination group has deleted the lease.
     is_deleted_in_destination: bool,
-    /// Whether the reply that completed the verdict also queued a tombstone.
-    has_queued_tombstone: bool,
 }
 
 /// The handler for the replies to every step after the primary one.
@@ -110,6 +110,10 @@ impl Drop for KeyDriver {
             self.serving.renewals.end(operation.new_value(&self.id.value));
         }
     }
+}
+
+fn has_quorum_or_verdict(machine: &KeyMachine) -> bool {
+    machine.is_applied() || machine.verdict().is_some()
 }
 
 impl KeyDriver {
@@ -145,13 +149,8 @@ impl KeyDriver {
             destination: destination.cloned(),
             is_migrating,
             trace: Trace::current(),
-            state: Mutex::new(DriverState {
-                machine,
-                yielding: None,
-                others_wait: false,
-                is_deleted_in_destination: false,
-                has_queued_tombstone: false,
-            }),
+            state: Mutex::new(DriverState { machine, yielding: None, others_wait: false, is_deleted_in_destination: false }),
+            applied: Notify::new(),
             finished: Notify::new(),
             this: this.clone(),
         });
@@ -169,18 +168,24 @@ impl KeyDriver {
     pub(super) async fn verdict(&self) -> Verdict {
         loop {
             self.finished.notified().await;
-            let (verdict, has_queued_tombstone) = {
-                let state = self.state.lock();
-                (state.machine.verdict(), state.has_queued_tombstone)
-            };
-            if has_queued_tombstone {
-                // Let the node connections send the tombstone before the caller gets its response.
-                tokio::task::yield_now().await;
-            }
-            if let Some(verdict) = verdict {
+            if let Some(verdict) = self.inspect(KeyMachine::verdict) {
                 return verdict;
             }
         }
+    }
+
+    /// Waits until a quorum has applied the operation, or the verdict is final.
+    pub(super) async fn applied(&self) {
+        while !self.inspect(has_quorum_or_verdict) {
+            self.applied.notified().await;
+        }
+    }
+
+    /// See [`KeyMachine::skip_slow_nodes`].
+    pub(super) fn skip_slow_nodes(&self) {
+        let mut actions = Vec::new();
+        self.state.lock().machine.skip_slow_nodes(&mut actions);
+        actions.into_iter().for_each(|action| self.perform(action));
     }
 
     pub(super) fn inspect<T>(&self, read: impl FnOnce(&KeyMachine) -> T) -> T {
@@ -193,7 +198,10 @@ impl KeyDriver {
     /// release with an outdated routing table deletes it there, although the source group lacks it.
     pub(super) fn applied_in(&self) -> Option<Arc<Coordinator>> {
         let state = self.state.lock();
-        if state.machine.is_applied() {
+        // An operation without its tombstone is undecided, although a quorum has applied it.
+        let is_undecided =
+            state.machine.verdict().is_some_and(|verdict| verdict.outcome == Outcome::Undecided(GroupRole::Serving));
+        if state.machine.is_applied() && !is_undecided {
             return Some(self.serving.clone());
         }
         let has_quorum = state.machine.verdict().is_some_and(|verdict| matches!(verdict.outcome, Outcome::NotHeld(_)));
@@ -221,18 +229,21 @@ impl KeyDriver {
         if step == Step::Destination && matches!(state.machine.operation(), LeaseOperation::Release(_)) {
             state.is_deleted_in_destination |= matches!(reply, Reply::Yes | Reply::Released { .. });
         }
-        let was_finished = state.machine.verdict().is_some();
+        let (was_finished, had_quorum) = (state.machine.verdict().is_some(), has_quorum_or_verdict(&state.machine));
         let (proof, node_us) = (metadata.and_then(|metadata| metadata.vote), metadata.map(|metadata| metadata.time.micros));
         state.machine.record(step, NodeResponse { node, reply, proof, node_us }, &mut actions);
         let is_finishing = !was_finished && state.machine.verdict().is_some();
-        state.has_queued_tombstone |=
-            is_finishing && actions.iter().any(|action| matches!(action, Action::Notify(_, NodeRequest::Tombstone(_))));
-        let (yielding, others_wait) = (state.yielding.take_if(|_| is_finishing), state.others_wait);
+        let has_new_quorum = !had_quorum && has_quorum_or_verdict(&state.machine);
+        let is_free = is_finishing || (has_new_quorum && self.destination.is_none());
+        let (yielding, others_wait) = (state.yielding.take_if(|_| is_free), state.others_wait);
         // An unreachable node replies from within the call that posts to it.
         drop(state);
         actions.into_iter().for_each(|action| self.perform(action));
         if let Some(head) = yielding {
             head.wake(if others_wait { WakeReason::Yield } else { WakeReason::Released });
+        }
+        if has_new_quorum {
+            self.applied.notify_one();
         }
         if is_finishing {
             self.finished.notify_one();

@@ -1,5 +1,7 @@
 //! Runs a request on all keys of a lease, and converts the verdict to a response.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +17,10 @@ use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::{LossReason, RenewalOutcome};
+
+/// The shortest time that a release assumes for its quorum. It waits as long again for the other
+/// nodes, because a release that reaches every node needs no tombstone.
+const MIN_QUORUM_TIME: Duration = Duration::from_millis(5);
 
 /// A request that applies to every key of a lease.
 #[derive(Clone, Copy)]
@@ -69,7 +75,6 @@ impl LeaseRun {
     /// Starts `request`. `groups_of` returns the groups that store the key with a given index.
     pub(crate) fn start<'a>(lease: &LockId, request: LeaseRequest<'_>, groups_of: impl Fn(usize) -> KeyGroups<'a>) -> Self {
         let serving = groups_of(0).serving;
-        // Only the time that an operation reports depends on these two readings.
         let (started, suspend_count) = (serving.now(), serving.suspend_count());
         let start = |(index, key): (usize, LockId)| {
             let groups = groups_of(index);
@@ -87,6 +92,26 @@ impl LeaseRun {
 
     /// Waits for every key, and returns the verdict for the whole lease. Call this only once.
     pub(crate) async fn verdict(&self) -> Verdict {
+        tokio::select! {
+            biased;
+            verdict = self.combined_verdict() => verdict,
+            never = self.skip_slow_nodes(), if self.first.inspect(|machine| machine.operation().ends_lease()) => match never {},
+        }
+    }
+
+    /// Lets every key stop waiting for slow nodes after twice the time that the quorum took.
+    async fn skip_slow_nodes(&self) -> Infallible {
+        let env = &self.first.serving.env;
+        env.sleep_until(self.started + MIN_QUORUM_TIME).await;
+        for key in self.keys() {
+            key.applied().await;
+        }
+        env.sleep_until(self.started + 2 * (env.now() - self.started)).await;
+        self.keys().for_each(|key| key.skip_slow_nodes());
+        pending().await
+    }
+
+    async fn combined_verdict(&self) -> Verdict {
         let mut verdict = self.first.verdict().await;
         for key in &self.rest {
             verdict = verdict.and(key.verdict().await, key.inspect(|machine| machine.operation().ends_lease()));
