@@ -6,6 +6,7 @@
 --        m: the lock key
 -- ARGV   K: the SCAN cursor (0 to start), then 1 to list every shared holder or 0 to list only the
 --        one that expires last. In place of a cursor, `=` and a list of keys as for k reads those keys.
+--        A space and a prefix after the cursor replace the prefix in KEYS.
 --        k: the keys, each preceded by its length and a colon
 --        m: `@` and the expiry of the last holder on the previous page (0 to start)
 -- Reply  {next cursor (0 at the end), {key, value, ms, holders, key, value, ms, holders, ..}}
@@ -76,6 +77,8 @@ end
 
 local function find_keys(prefix, cursor)
   if string.sub(cursor, 1, 1) == '=' then return '0', unpack_keys(string.sub(cursor, 2)) end
+  local space = string.find(cursor, ' ', 1, true)
+  if space then cursor, prefix = string.sub(cursor, 1, space - 1), string.sub(cursor, space + 1) end
   local found = {}
   for _ = 1, max_scans do
     local scanned = scan(prefix, cursor)

@@ -53,3 +53,21 @@ async fn a_hold_of_23_hours_survives_maintenance() {
     assert_eq!(run(&proxy, &["revoke", "eu/report", "--now", "--reason", "run again"]).code, 0);
     granted(&mut proxy.client().await, proto::AcquireRequest { wait: seconds(120), ..short_request() }).await;
 }
+
+#[tokio::test]
+async fn a_migration_moves_the_holds_of_another_key_prefix() {
+    let world = TwoGroups::new("");
+    let other = world.proxy(&[&FLAGS[..], &["--nodes-key-prefix", "billing:"]].concat()).await;
+    granted(
+        &mut other.client().await,
+        proto::AcquireRequest { mode: proto::LockMode::Hold.into(), hold_for: seconds(3_600), ..short_request() },
+    )
+    .await;
+    let lists_prefix = |node: &Redis| node.cli(&["GET", "redlockd:member"]).contains("billing:");
+    until("the prefix to be stored", || async { world.home.nodes.iter().all(lists_prefix).then_some(()) }).await;
+    drop(other);
+    let proxy = world.proxy(&FLAGS).await;
+    until("the migration", || async { (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(()) }).await;
+    let has_hold = |node: &&Redis| node.cli(&["EXISTS", "billing:eu/report"]) == "1";
+    assert!(world.eu.nodes.iter().filter(has_hold).count() >= 2);
+}

@@ -223,10 +223,12 @@ impl Redis {
     /// Writes a membership record for a cluster of `nodes` nodes with the given `max_ttl_ms`.
     pub fn seed_membership_with_max_ttl(&self, nodes: usize, max_ttl_ms: u64) {
         let record = format!(
-            "redlockd/1 run_id={} max_ttl_ms={max_ttl_ms} counter=designated listed_ms=0 id=0 seats={} replid={} nodes={}",
+            "redlockd/1 run_id={} max_ttl_ms={max_ttl_ms} counter=designated listed_ms=0 id=0 seats={} replid={} \
+             prefixes=lock:@{} nodes={}",
             self.info("run_id"),
             vec!["0"; nodes].join(","),
             self.info("master_replid"),
+            self.cli(&["TIME"]).lines().next().unwrap(),
             node_names(nodes)
         );
         assert_eq!(self.cli(&["SET", "redlockd:member", &record]), "OK");

@@ -150,7 +150,8 @@ pub struct RecordedRecovery {
     pub mark: Arc<str>,
     /// The reason for the recovery.
     pub because: RecoveryReason,
-    /// The start of the recovery, in Unix milliseconds on the node's clock.
+    /// The start of the quarantine, in Unix milliseconds on the node's clock. It is later than the
+    /// start of the recovery if the node's old server may still be running.
     pub since_ms: u64,
     /// The last heartbeat of the proxy that runs the recovery, in Unix milliseconds on the node's
     /// clock.

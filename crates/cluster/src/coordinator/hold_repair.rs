@@ -38,6 +38,12 @@ fn error_of(reply: Reply) -> NodeErrorKind {
     if let Reply::Unknown(error) = reply { error.kind } else { NodeErrorKind::NotAwaited }
 }
 
+/// Returns whether an error means that the Redis user may not run a command or access a key.
+pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
+    let is_acl_error = |text: &str| ["NOPERM", "ACL", "The user executing"].iter().any(|word| text.contains(word));
+    matches!(error, NodeErrorKind::ServerError(text) if is_acl_error(text))
+}
+
 /// Some nodes of one group, with the union of their hold indexes.
 pub(crate) struct HoldStore<'a> {
     links: &'a [Arc<NodeLink>],
@@ -89,7 +95,7 @@ impl<'a> HoldStore<'a> {
     /// Reads `keys` on every node of this store.
     pub(crate) async fn read<'k>(&'k self, keys: &'k [Key]) -> Result<Vec<KeyReading<'k>>, NodeErrorKind> {
         let mut readings: Vec<_> = keys.iter().map(|key| KeyReading::new(key, &self.index, self.quorum)).collect();
-        for (node, (reply, metadata)) in self.ask_all(Op::read_keys(self.key_prefix.into(), keys)).await {
+        for (node, (reply, metadata)) in self.ask_all(Op::read_keys(keys)).await {
             let Reply::Scanned { locks, .. } = reply else { return Err(error_of(reply)) };
             let mut locks: BTreeMap<Key, StoredLock> = locks.into_iter().collect();
             for (key, reading) in keys.iter().zip(&mut readings) {

@@ -182,11 +182,15 @@ impl Coordinator {
     }
 
     /// Reads the hold indexes of the voting nodes. Fails unless they are a quorum.
-    pub(crate) async fn hold_store(&self) -> Result<HoldStore<'_>, NodeErrorKind> {
+    pub(crate) async fn hold_store<'a>(&'a self, key_prefix: &'a str) -> Result<HoldStore<'a>, NodeErrorKind> {
         let (quorum, voters) = (self.quorum(), self.voters());
         if !quorum.reached(voters.count()) {
             return Err(NodeErrorKind::ServerError("too few nodes can vote".into()));
         }
-        HoldStore::open(&self.links, &*self.env, &self.settings.key_prefix, (quorum, voters)).await
+        HoldStore::open(&self.links, &*self.env, key_prefix, (quorum, voters)).await
+    }
+
+    pub(crate) fn key_prefix(&self) -> &str {
+        &self.settings.key_prefix
     }
 }

@@ -9,10 +9,10 @@ use redlockd_engine::lease_identity::is_minimum_hold;
 use redlockd_engine::mutant;
 use redlockd_engine::reply::NodeErrorKind;
 use redlockd_engine::routing_table::{DEFAULT_GROUP, MigrationPhase, RoutingTable};
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::hold_repair::HOLD_BATCH_SIZE;
+use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, is_denied};
 use crate::coordinator::holder_queries::{LockStatus, NodeLockState};
 
 /// The interval between checks of which nodes vote.
@@ -49,7 +49,7 @@ impl NodeGroupRouter {
                 let serves =
                     |name: &str| *self.routes().place(name).map_or(DEFAULT_GROUP, |place| place.group()) == *group.name;
                 let repair = async {
-                    let store = coordinator.hold_store().await?;
+                    let store = coordinator.hold_store(coordinator.key_prefix()).await?;
                     has_holds = store.names().next().is_some();
                     store.repair(serves).await
                 };
@@ -70,12 +70,30 @@ impl NodeGroupRouter {
     /// While the source group alone decides, this also deletes the destination's holds that have
     /// ended since an earlier migration.
     pub(super) async fn migrate_holds(&self, routes: &RoutingTable) -> Result<(), NodeErrorKind> {
-        let Some((prefix, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else { return Ok(()) };
+        let Some((_, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else { return Ok(()) };
+        let source = self.group_named(place.group()).map_err(|_| NodeErrorKind::NotAwaited)?;
+        let own = source.first().key_prefix();
+        self.migrate_holds_under(routes, own).await?;
+        // The routing table also applies to the other applications on these nodes.
+        let listed = source.shards[0].membership.iter().flat_map(|membership| membership.stored_key_prefixes());
+        for key_prefix in Vec::from_iter(listed.filter(|listed| !listed.is_empty() && **listed != *own)) {
+            match self.migrate_holds_under(routes, &key_prefix).await {
+                Err(why) if is_denied(&why) => {
+                    warn!(%why, "cannot migrate the long holds under the key prefix of another proxy")
+                }
+                outcome => outcome?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn migrate_holds_under(&self, routes: &RoutingTable, key_prefix: &str) -> Result<(), NodeErrorKind> {
+        let Some((prefix, place)) = routes.moving() else { return Ok(()) };
         let [Ok(from), Ok(to)] = [place.group(), place.destination()].map(|name| self.group_named(name)) else {
             return Err(NodeErrorKind::NotAwaited);
         };
         let voters = to.first().voters();
-        let (destination, source) = (to.first().hold_store().await?, from.first().hold_store().await?);
+        let (destination, source) = (to.first().hold_store(key_prefix).await?, from.first().hold_store(key_prefix).await?);
         let is_moving = |name: &&str| routes.entry(name).is_some_and(|(longest, _)| longest == prefix);
         let names: BTreeSet<&str> = source.names().chain(destination.names()).filter(is_moving).collect();
         for names in Vec::from_iter(names).chunks(HOLD_BATCH_SIZE) {

@@ -165,8 +165,15 @@ impl Op {
     }
 
     /// Reads the given lock keys, naming only one holder of a shared lock.
-    pub(crate) fn read_keys(prefix: Arc<str>, keys: &[Arc<str>]) -> Self {
-        Self::Scan { key: prefix, from: format!("={}", pack(keys)).into(), all: false }
+    pub(crate) fn read_keys(keys: &[Arc<str>]) -> Self {
+        Self::Scan { key: RECORD_KEY.into(), from: format!("={}", pack(keys)).into(), all: false }
+    }
+
+    /// Reads one page of the locks under `prefix`, with all their holders.
+    ///
+    /// The prefix is not passed as a key, because an ACL that denies it would fail the whole batch.
+    pub(crate) fn scan_prefix(prefix: &str, cursor: &str) -> Self {
+        Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
     }
 
     /// Reads one page of tombstones, after skipping the `skip` that expire last.

@@ -111,6 +111,22 @@ impl SharedMembershipState {
         Quorum::from_bits(self.quorum.load(Ordering::Relaxed)).expect("the bits of a quorum are never zero")
     }
 
+    /// See [`MembershipView::set_failover_margin`].
+    #[doc(hidden)]
+    pub fn set_failover_margin(&self, margin: Duration) {
+        self.members().set_failover_margin(margin);
+    }
+
+    /// See [`MembershipView::stored_key_prefixes`].
+    pub(crate) fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
+        self.members().stored_key_prefixes()
+    }
+
+    /// See [`MembershipView::prefixes_to_recover`].
+    pub(crate) fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
+        self.members().prefixes_to_recover(own)
+    }
+
     /// See [`MembershipView::resync_quorum`].
     pub(crate) fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
         self.members().resync_quorum(sources)
@@ -355,6 +371,11 @@ impl MembershipHandle {
             self.membership.members().on_connected(self.node, probe.run_id.clone(), probe.replication.clone(), now);
         }
         duplicate
+    }
+
+    /// See [`MembershipView::on_backlog_ttl`].
+    pub(super) fn on_backlog_ttl(&self, backlog_ttl: Option<Duration>) {
+        self.membership.members().on_backlog_ttl(self.node, backlog_ttl);
     }
 
     /// Records whether the node is responding.

@@ -26,22 +26,29 @@ use crate::reconfiguration::{self, NodeListMatch};
 use crate::routing_table::RoutingTable;
 use crate::validity::{DriftFactor, ceil_millis};
 
+mod key_prefixes;
 mod list_target;
 mod node_groups;
 mod node_list_change;
 mod record_updates;
 mod recovery;
 mod redis_failover;
+mod replaced_server;
 mod settings;
 mod standby;
 mod stored_list;
 mod stored_max_ttl;
 mod vote_status;
 
+use key_prefixes::KeyPrefixes;
+#[doc(hidden)]
+pub use key_prefixes::listed_key_prefixes;
 pub use node_groups::{NodeGroupConfig, ServedLockNames};
 pub use node_list_change::FencingCounterHandoff;
-use redis_failover::ReplicationHistory;
 pub use redis_failover::ReplicationInfo;
+use redis_failover::{MAX_PROBE_GAP, ReplicationHistory};
+#[doc(hidden)]
+pub use replaced_server::DEFAULT_FAILOVER_MARGIN;
 pub use settings::{SettingFlags, SettingsError, SettingsWait, StoredSettings};
 use stored_list::NodeLists;
 pub use vote_status::VoteStatus;
@@ -146,11 +153,15 @@ struct NodeMembership {
     /// The time at which the current connection was established.
     connected: Duration,
     replication: ReplicationHistory,
+    /// The longest interval between two probes in which a failback of this server is still visible.
+    max_probe_gap: Duration,
     reachable: bool,
     text: Arc<str>,
     record_state: MembershipRecordState,
     /// The pinned settings in the node's record.
     pins: PinnedSettings,
+    /// The key prefixes in the node's record.
+    prefixes: KeyPrefixes,
     /// Whether the node's record has the field that marks its node list as not yet committed.
     is_uncommitted: bool,
     /// The node's clock in its last reply, in Unix milliseconds.
@@ -177,6 +188,8 @@ struct NodeMembership {
     ///
     /// Set once the proxy has read its own membership record update back from the node.
     owned_recovery: Option<Arc<str>>,
+    /// The ID of the recovery for which an operator has confirmed that the old server is stopped.
+    confirmed_recovery: Option<Arc<str>>,
     /// The number of locks read so far from healthy nodes for this node's recovery.
     progress: u64,
     /// The time at which this Redis server was found to have been replaced by a newer one at the
@@ -219,6 +232,10 @@ pub struct MembershipView {
     lists: NodeLists,
     /// The latest known pinned settings.
     pins: PinnedSettings,
+    /// The key prefixes that any proxy uses.
+    prefixes: KeyPrefixes,
+    /// The time for which an old primary may stay writable after its replica was promoted.
+    failover_margin: Duration,
     /// The settings whose stored value no running proxy uses.
     unused: SettingFlags,
     nodes: Vec<NodeMembership>,
@@ -274,10 +291,12 @@ impl MembershipView {
             run_id: "".into(),
             connected: Duration::ZERO,
             replication: ReplicationHistory::default(),
+            max_probe_gap: MAX_PROBE_GAP,
             reachable: false,
             text: "".into(),
             record_state: MembershipRecordState::Unread,
             pins: PinnedSettings::default(),
+            prefixes: KeyPrefixes::default(),
             is_uncommitted: false,
             node_ms: 0,
             last_reply_at: Duration::ZERO,
@@ -286,6 +305,7 @@ impl MembershipView {
             settled: false,
             last_written: None,
             owned_recovery: None,
+            confirmed_recovery: None,
             progress: 0,
             superseded_since: None,
             rejoin_count: 0,
@@ -300,6 +320,8 @@ impl MembershipView {
             clocks: ClusterClocks::new(cluster.drift, quorum),
             lists: NodeLists::new(&cluster.nodes, quorum),
             pins: PinnedSettings::default(),
+            prefixes: KeyPrefixes::default(),
+            failover_margin: DEFAULT_FAILOVER_MARGIN,
             unused: SettingFlags::default(),
             nodes: vec![unknown; nodes],
             latest: vec![IncarnationId::NONE; nodes],
@@ -333,7 +355,7 @@ impl MembershipView {
             self.clocks.on_new_process(node);
         }
         let known = &mut self.nodes[node];
-        known.replication.on_probe(replication, now);
+        known.replication.on_probe(replication, now, known.max_probe_gap);
         (known.run_id, known.reachable, known.connected) = (run_id, true, now);
         (known.record_state, known.incarnations, known.settled, known.text) =
             (MembershipRecordState::Unread, None, false, "".into());
@@ -344,7 +366,7 @@ impl MembershipView {
     pub fn on_replication(&mut self, node: NodeIndex, replication: ReplicationInfo) {
         let known = &mut self.nodes[node];
         let has_changed = known.replication.awaits_probe || known.replication.current != replication;
-        known.replication.on_probe(replication, known.last_reply_at);
+        known.replication.on_probe(replication, known.last_reply_at, known.max_probe_gap);
         if has_changed {
             self.review();
         }
@@ -395,7 +417,7 @@ impl MembershipView {
 
     fn on_record(&mut self, node: NodeIndex, text: &str, now: Duration) {
         let known = &mut self.nodes[node];
-        (known.text, known.pins) = (text.into(), PinnedSettings::parse(text));
+        (known.text, known.pins, known.prefixes) = (text.into(), PinnedSettings::parse(text), KeyPrefixes::parse(text));
         known.is_uncommitted = stored_list::is_marked_uncommitted(text);
         let record = MembershipRecord::parse(text);
         if let (MembershipRecordState::Record(old), Some(new)) = (&known.record_state, &record)
@@ -432,7 +454,7 @@ impl MembershipView {
     /// Updates this proxy's knowledge of the cluster from the membership record that a node stores.
     ///
     /// This covers the owner of the node's recovery, the incarnation IDs, the maximum TTL, the
-    /// pinned settings and the routing table.
+    /// pinned settings, the key prefixes and the routing table.
     fn learn_from_record(&mut self, node: NodeIndex, record: &MembershipRecord, now: Duration) {
         let is_compatible = self.is_of_our_group(record)
             && self.has_enough_addresses()
@@ -463,6 +485,7 @@ impl MembershipView {
         }
         self.learn_routes(&record.routes);
         let known = &mut self.nodes[node];
+        self.prefixes.merge(&known.prefixes);
         let limit = self.pins.max_ttl_ms.clone();
         self.needs_broadcast |= self.pins.merge(&known.pins);
         self.limit_stored_since.take_if(|_| limit != self.pins.max_ttl_ms);
@@ -488,6 +511,7 @@ impl MembershipView {
         self.review_max_ttl();
         self.choose_and_learn(None, self.last_reply());
         self.review_max_ttl();
+        self.review_prefixes();
         for node in 0..self.nodes.len() {
             let status = self.status_by_record(node);
             let previous = self.lists.previous.as_ref().filter(|list| self.status_in(list, node) == VoteStatus::Votes);
@@ -509,7 +533,9 @@ impl MembershipView {
             };
             self.nodes[node].settled = match self.record(node) {
                 _ if !self.list_quorum().includes(node) => self.non_member_record(node).is_none_or(is_stored),
-                Some(record) if status == VoteStatus::Votes => is_stored(self.updated_record(node, record)),
+                Some(record) if status == VoteStatus::Votes => {
+                    is_stored(self.updated_record(node, record)) && self.nodes[node].prefixes.covers(&self.prefixes)
+                }
                 _ => false,
             };
         }

@@ -102,8 +102,16 @@ impl MembershipView {
     /// Returns whether a quorum has been recovering for so long that no lease in this group is
     /// valid. Only then can a restored table assign its names to other groups.
     pub(super) fn has_no_leases(&self) -> bool {
-        let is_over = |node: &NodeIndex| self.recovery_age_ms(*node).is_some_and(|ms| ms >= self.longest_ms());
-        self.list_quorum().reached(self.members().filter(is_over).count())
+        self.list_quorum().reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())
+    }
+
+    /// Returns whether a reachable node has been recovering for so long that every lease that it may
+    /// have lost has expired.
+    pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
+        let has_lost_data_again = self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
+        self.recovery_age_ms(node).is_some_and(|ms| ms >= self.longest_ms())
+            && !has_lost_data_again
+            && !self.clocks.is_untrusted(node)
     }
 
     /// Returns how long a reachable node has been recovering from data loss, as of its last reply.

@@ -112,6 +112,7 @@ impl MembershipView {
             None if record.id == IncarnationId::NONE && known.last_full_record.is_some() => VoteStatus::Unread,
             _ if record.id < self.latest[node] && !mutant!("earlier-members-vote") => VoteStatus::OutNamed,
             Some(joining) => quarantined(joining.because),
+            None if !self.lists_own_prefix(node) => VoteStatus::Unread,
             None => VoteStatus::Votes,
         }
     }
@@ -134,7 +135,7 @@ impl MembershipView {
             return None;
         }
         let new = self.record_text(node, &self.desired_record(node, now, random)?);
-        (new != known.text).then(|| MembershipRecordChange { expected: known.text.clone(), new, lift: None })
+        self.needs_write(node, &new).then(|| MembershipRecordChange { expected: known.text.clone(), new, lift: None })
     }
 
     /// Notes that this proxy has sent an update of the node's membership record.
@@ -187,7 +188,7 @@ impl MembershipView {
         if self.lists.is_proposal && !self.is_intact(node) {
             return None;
         }
-        let is_recent = |joining: &RecordedRecovery| known.node_ms.abs_diff(joining.since_ms) < EVICTION_RETRY_INTERVAL_MS;
+        let is_recent = |joining: &RecordedRecovery| known.node_ms.abs_diff(joining.seen_ms) < EVICTION_RETRY_INTERVAL_MS;
         if *record.run_id == *EVICTED && record.joining.as_ref().is_some_and(is_recent) {
             return None;
         }
@@ -207,6 +208,7 @@ impl MembershipView {
             if is_abandoned && joining.because != RecoveryReason::Clock && record.id == IncarnationId::NONE {
                 return Some(self.recovery_record(node, joining.because, random));
             }
+            joining.since_ms = self.due_quarantine_start_ms(node, record.id, joining);
             // A proxy that cannot make progress stops its heartbeat, so that another one takes
             // over.
             let can_progress = joining.ahead_ms.is_some() || self.has_other_voters(node);
@@ -279,7 +281,7 @@ impl MembershipView {
     ) -> MembershipRecord {
         let known = &self.nodes[node];
         let id = IncarnationId::after(self.latest[node], known.node_ms * 1_000, random() as u32);
-        let (since_ms, seen_ms) = (known.node_ms, known.node_ms);
+        let (since_ms, seen_ms) = (self.first_quarantine_start_ms(node, id), known.node_ms);
         let joining = Some(RecordedRecovery { mark: id.to_string().into(), because, since_ms, seen_ms, ahead_ms: None });
         let latest_id = |name: &Arc<str>| match self.index_of(name) {
             Some(index) => {
@@ -328,13 +330,15 @@ impl MembershipView {
             // The node is already recovering. Restart the resync, and shift the start of its
             // quarantine by the step.
             let mut new = self.recovery_record(node, *because, random);
-            new.joining.iter_mut().for_each(|joining| joining.since_ms = since_ms.saturating_add(step_ms).min(known.node_ms));
+            if let Some(joining) = new.joining.as_mut().filter(|joining| !joining.awaits_old_server()) {
+                joining.since_ms = since_ms.saturating_add(step_ms).min(self.latest_start_ms(node));
+            }
             return new;
         }
         let earlier_ms = record.joining.as_ref().and_then(|joining| joining.ahead_ms).unwrap_or_default();
         let ms = step_ms.saturating_add(earlier_ms);
         let quarantine_ms = self.longest_ms();
-        let ahead_ms = if self.cluster.teaches {
+        let ahead_ms = if self.can_scan_locks() {
             ms.saturating_add(self.cluster.drift.drift_ms(ms)).min(quarantine_ms)
         } else {
             quarantine_ms

@@ -36,7 +36,7 @@ impl MembershipView {
             let passed_ms = self.now_ms(node, now).saturating_sub(joining.since_ms);
             // Proxies of format 1 do not record the size of a clock step, so such a node must wait
             // out the quarantine.
-            let can_resync = self.cluster.teaches && joining.because != RecoveryReason::Clock;
+            let can_resync = self.can_scan_locks() && joining.because != RecoveryReason::Clock;
             let source_nodes = if can_resync { self.source_nodes(node, now) } else { None };
             let care = match (joining.ahead_ms, source_nodes) {
                 (Some(ms), _) => RecoveryAction::Lengthen { ms, over: passed_ms >= ms },

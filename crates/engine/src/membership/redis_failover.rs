@@ -1,20 +1,22 @@
 //! Decides whether a new replication ID means that a node has lost data (protocol section 6).
 //!
-//! Redis changes `master_replid` on promotion, but also when the first replica connects. Only a
-//! promotion sets `master_replid2`, and Redis clears that field later. A change is therefore
-//! harmless only if the proxy has seen the previous ID shortly before.
+//! Redis changes `master_replid` on promotion, but also when the first replica connects and when it
+//! frees its replication backlog. Only a promotion sets `master_replid2`, and Redis clears that field
+//! after `repl-backlog-ttl`. A change is therefore harmless only if the proxy has seen the previous
+//! ID within that time.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest interval between two probes of a node in which a failover is still reliably
-/// detected.
-///
-/// If the replication ID has changed after a longer interval, the proxy assumes a failover.
-///
-/// By default, Redis clears `master_replid2`, the evidence of a failover, after an hour
-/// (`repl-backlog-ttl`).
-const MAX_PROBE_GAP: Duration = Duration::from_secs(30);
+use super::MembershipView;
+use crate::quorum::NodeIndex;
+
+/// The longest interval between two probes of a node after which a new replication ID can count as
+/// harmless. It applies if `repl-backlog-ttl` is longer, as it is by default.
+pub(super) const MAX_PROBE_GAP: Duration = Duration::from_secs(30);
+
+/// The `repl-backlog-ttl` that is assumed for a server that does not report it.
+const ASSUMED_BACKLOG_TTL: Duration = Duration::from_secs(5);
 
 /// The replication state that a server reports in `INFO`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,9 +42,9 @@ pub(super) struct ReplicationHistory {
 }
 
 impl ReplicationHistory {
-    pub(super) fn on_probe(&mut self, replication: ReplicationInfo, now: Duration) {
+    pub(super) fn on_probe(&mut self, replication: ReplicationInfo, now: Duration, max_gap: Duration) {
         if replication.replid != self.current.replid {
-            let is_recent = self.probed.is_some_and(|probed| now.saturating_sub(probed) <= MAX_PROBE_GAP);
+            let is_recent = self.probed.is_some_and(|probed| now.saturating_sub(probed) <= max_gap);
             self.continues = (is_recent && !replication.was_replica).then(|| self.current.replid.clone());
         }
         (self.current, self.probed, self.awaits_probe) = (replication, self.probed.max(Some(now)), false);
@@ -54,5 +56,15 @@ impl ReplicationHistory {
     /// An empty ID, as in a membership record of format 1, always matches.
     pub(super) fn includes(&self, replid: &str) -> bool {
         replid.is_empty() || *self.current.replid == *replid || self.continues.as_deref() == Some(replid)
+    }
+}
+
+impl MembershipView {
+    /// Records the `repl-backlog-ttl` of a server, before [`Self::on_connected`]. Zero means that
+    /// the backlog is never freed, and `None` that the server does not report the setting.
+    #[doc(hidden)]
+    pub fn on_backlog_ttl(&mut self, node: NodeIndex, backlog_ttl: Option<Duration>) {
+        let ttl = backlog_ttl.unwrap_or(ASSUMED_BACKLOG_TTL);
+        self.nodes[node].max_probe_gap = if ttl.is_zero() { MAX_PROBE_GAP } else { ttl.min(MAX_PROBE_GAP) };
     }
 }

@@ -245,10 +245,13 @@ impl MembershipView {
         let has_first_node = has_first_node.is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
         let is_decided = has_first_node || self.shows_commit(names);
         let half_counts = has_first_node || ((is_decided || mutant!("either-half-commits")) && !has_rival);
-        // A recovering node may have been in that half, and its quarantine outlasts the other list's
-        // leases. An unreachable node may have joined that half since it was read.
-        let counts = |node: NodeIndex, record| {
-            is_decided || (self.nodes[node].reachable && !is_recovering(record)) || mutant!("recovering-node-commits")
+        // A recovering node may have been in that half, so it counts only when its quarantine has
+        // outlasted the other list's leases. An unreachable node may have joined that half since it
+        // was read.
+        let counts = |node: NodeIndex, record: &MembershipRecord| {
+            let is_quarantined =
+                is_recovering(record) && (!self.has_served_quarantine(node) || mutant!("commit-awaits-recovery"));
+            is_decided || (self.nodes[node].reachable && !is_quarantined) || mutant!("recovering-node-commits")
         };
         let on_previous = changed.filter(|(node, record)| before.contains(&self.cluster.nodes[*node]) && counts(*node, record));
         let ages: Vec<u64> =
@@ -274,14 +277,11 @@ impl MembershipView {
         can_split && !is_committed && (is_changed || self.nodes[node].is_uncommitted)
     }
 
-    /// Returns the text that stores `new` as the record of `node`, with the pinned settings.
+    /// Returns the text that stores `new` as the record of `node`, with the pinned settings and the
+    /// key prefixes.
     pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
-        let text = self.pins.write_into(new);
-        if self.needs_mark(node, new) {
-            text.replacen(" nodes=", &format!("{UNCOMMITTED_FIELD} nodes="), 1).into()
-        } else {
-            text
-        }
+        let mark = if self.needs_mark(node, new) { UNCOMMITTED_FIELD } else { "" };
+        self.pins.write_into(new).replacen(" nodes=", &format!("{mark}{} nodes=", self.prefixes.to_field()), 1).into()
     }
 
     /// Returns whether the current list may get votes.

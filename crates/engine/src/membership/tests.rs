@@ -4,6 +4,9 @@ use recovery::RESYNC_DELAY;
 use super::*;
 use crate::cluster_clocks::ALL_NODES_TIMEOUT;
 
+mod key_prefixes;
+mod replaced_server;
+
 const RUN: &str = "run-1";
 const TTL_MS: u64 = 10_000;
 

@@ -8,6 +8,9 @@ use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::RecoveryReason;
 use crate::quorum::NodeIndex;
 
+/// The remaining time of a quarantine that waits for the node's old server to be excluded.
+const INDEFINITE: Duration = Duration::MAX;
+
 /// A node's current ability to vote, with the reason and remaining time if it cannot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VoteStatus {
@@ -33,6 +36,7 @@ pub enum VoteStatus {
         /// The reason why the node may have lost leases.
         because: RecoveryReason,
         /// The time until the node can vote again. `None` if the waiting period has not started.
+        /// `Duration::MAX` if it cannot start because the node's old server may still be running.
         left: Option<Duration>,
     },
     /// The connected Redis server has been replaced: the other nodes have recorded a newer server
@@ -58,9 +62,15 @@ impl VoteStatus {
     /// vote. Returns `None` if no such wait is running.
     pub fn left(&self) -> Option<Duration> {
         match self {
-            Self::Quarantined { left, .. } | Self::New { left } => *left,
+            Self::Quarantined { left, .. } | Self::New { left } => left.filter(|left| *left != INDEFINITE),
             _ => None,
         }
+    }
+
+    /// Returns whether the quarantine cannot start, because the node's old server may still vote.
+    #[doc(hidden)]
+    pub fn awaits_old_server(&self) -> bool {
+        matches!(self, Self::Quarantined { left: Some(INDEFINITE), .. })
     }
 }
 
@@ -99,6 +109,10 @@ impl fmt::Display for VoteStatus {
             Self::Quarantined { because, left: None } => {
                 write!(f, "quarantined from now on, so the node cannot vote until its earlier leases have expired: {because}")
             }
+            Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(
+                "quarantined until a majority of the other nodes is reachable: this server has taken over from another \
+                 one, which may still grant locks. If the old server is stopped, run `redlockd nodes confirm-stopped NODE`",
+            ),
             Self::Quarantined { because, left: Some(left) } => {
                 write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())
             }
@@ -128,8 +142,8 @@ impl MembershipView {
     /// Returns whether the node may vote and, if not, why. Used for status output and metrics.
     pub fn vote_status(&self, node: NodeIndex, now: Duration) -> VoteStatus {
         match self.status_by_clock(node, now) {
-            VoteStatus::Quarantined { because: RecoveryReason::Missing, left } if self.seems_new(node) => {
-                VoteStatus::New { left }
+            status @ VoteStatus::Quarantined { because: RecoveryReason::Missing, .. } if self.seems_new(node) => {
+                VoteStatus::New { left: status.left() }
             }
             status => status,
         }
@@ -155,13 +169,11 @@ impl MembershipView {
             return status;
         };
         let Some(joining) = record.joining.as_ref().filter(|_| record.run_id == known.run_id) else { return status };
-        if joining.ahead_ms.is_none() && self.cluster.teaches && self.has_other_voters(node) {
+        if joining.ahead_ms.is_none() && self.can_scan_locks() && self.has_other_voters(node) {
             return VoteStatus::Seating { because: *because, read: known.progress };
         }
         let ends_ms = joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
-        VoteStatus::Quarantined {
-            because: *because,
-            left: Some(Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)))),
-        }
+        let left = Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)));
+        VoteStatus::Quarantined { because: *because, left: Some(if joining.awaits_old_server() { INDEFINITE } else { left }) }
     }
 }

@@ -9,16 +9,25 @@ use redlockd_engine::resync_writes::ResyncOp;
 use tracing::warn;
 
 use super::{NodeRecovery, RecoveryError, check_recovery_reply};
-use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore};
+use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
 use crate::node::{Key, Op};
 
 impl NodeRecovery {
     /// Copies every hold that a reachable node has to the recovering node, whether or not that node
     /// can vote. Otherwise the nodes that lost their data would outvote the ones that kept it.
+    ///
+    /// This covers every key prefix, unless the Redis user may access only this proxy's own.
     pub(super) async fn restore_holds(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
+        match self.restore_holds_under(recovering, "").await {
+            Err(RecoveryError::Node(why)) if is_denied(&why) => self.restore_holds_under(recovering, &self.key_prefix).await,
+            outcome => outcome,
+        }
+    }
+
+    async fn restore_holds_under(&self, recovering: &RecoveringNode, prefix: &str) -> Result<(), RecoveryError> {
         let (quorum, target) = (self.membership.quorum(), NodeSet::default().with(recovering.node));
         let reachable = quorum.members().filter(|node| self.links[*node].is_up()).fold(target, NodeSet::with);
-        let store = HoldStore::open(&self.links, &*self.env, &self.key_prefix, (quorum, reachable)).await?;
+        let store = HoldStore::open(&self.links, &*self.env, prefix, (quorum, reachable)).await?;
         let mut restored = 0;
         for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = store.keys(names);

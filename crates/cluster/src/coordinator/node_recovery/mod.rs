@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::join;
 use parking_lot::Mutex;
+use redlock_types::text;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::{FencingCounterKind, RecoveringNode, RecoveryAction};
 use redlockd_engine::migration::Ballot;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::fanout::{ask, latest_time};
+use super::hold_repair::is_denied;
 use super::migration_ballot::BallotAction;
 use super::rollout_detection;
 use super::token::counter_sync;
@@ -245,18 +247,46 @@ impl NodeRecovery {
         if let Some((_, finished)) = earlier.filter(|(mark, _)| *mark == recovering.mark) {
             return Ok(finished);
         }
+        for prefix in self.membership.prefixes_to_recover(&self.key_prefix) {
+            let outcome = self.extend_prefix(recovering, &prefix, ms).await;
+            self.outlast_if_denied(recovering, &prefix, outcome).await?;
+        }
+        let finished = self.env.now();
+        *lengthened.lock() = Some((recovering.mark.clone(), finished));
+        Ok(finished)
+    }
+
+    async fn extend_prefix(&self, recovering: &RecoveringNode, prefix: &Key, ms: u64) -> Result<(), RecoveryError> {
         let mut from = Arc::from("0");
-        while !self.key_prefix.is_empty() && !mutant!("locks-are-not-lengthened") {
-            let (key, mark) = (self.key_prefix.clone(), recovering.mark.clone());
+        while !mutant!("locks-are-not-lengthened") {
+            let (key, mark) = (prefix.clone(), recovering.mark.clone());
             match self.ask(recovering.node, Op::Lengthen { key, mark, ms, from }).await.0 {
                 Reply::Scanned { next, .. } if &*next == "0" => break,
                 Reply::Scanned { next, .. } => from = next,
                 reply => return Err(unexpected(reply)),
             }
         }
-        let finished = self.env.now();
-        *lengthened.lock() = Some((recovering.mark.clone(), finished));
-        Ok(finished)
+        Ok(())
+    }
+
+    /// Returns the `outcome` of restoring the locks under `prefix`. If the Redis user may not access
+    /// that prefix of another proxy, waits until its leases have expired instead.
+    async fn outlast_if_denied<T: Default>(
+        &self,
+        recovering: &RecoveringNode,
+        prefix: &Key,
+        outcome: Result<T, RecoveryError>,
+    ) -> Result<T, RecoveryError> {
+        if *prefix == self.key_prefix || !matches!(&outcome, Err(RecoveryError::Node(why)) if is_denied(why)) {
+            return outcome;
+        }
+        let (node, prefix) = (self.links[recovering.node].address(), text::visible(prefix));
+        warn!(%node, %prefix, "the Redis user may not access the key prefix of another proxy, so the node rejoins only \
+             after max_ttl; add the prefix to the user's ACL");
+        while self.membership.may_lack_leases(recovering, self.env.now()) {
+            self.env.sleep_until(self.env.now() + RETRY_DELAY).await;
+        }
+        Ok(T::default())
     }
 
     /// Copies the ballot of a migration. Unless every source has that ballot, the recovering node

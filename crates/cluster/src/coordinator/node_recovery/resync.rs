@@ -9,7 +9,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use redlock_types::text;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::long_hold;
+use redlockd_engine::long_hold::{self, HoldIndex};
 use redlockd_engine::membership::RecoveringNode;
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
@@ -21,7 +21,7 @@ use redlockd_engine::vote_tally::ScanEligibility;
 use tracing::warn;
 
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, check_recovery_reply, unexpected, verify_source};
-use crate::coordinator::hold_repair::index_page;
+use crate::coordinator::hold_repair::{index_page, is_denied};
 use crate::node::{Key, Op, ReplyMetadata, lua_scripts};
 
 /// The number of locks copied to a recovering node per call. A batch delays other operations by
@@ -108,12 +108,33 @@ impl<'a> Resync<'a> {
             recovery.membership.resync_quorum(sources).ok_or(RecoveryError::RecoverySuperseded(super::RecoverySuperseded))?;
         let (incarnations, tombstones, large_keys) = Default::default();
         let mut resync = Self { recovery, recovering, sources, quorum, incarnations, tombstones, large_keys };
-        resync.tombstones = Arc::new(resync.copy_tombstones().await?);
-        resync.copy_locks().await
+        let mut holds = HoldIndex::default();
+        resync.tombstones = Arc::new(resync.copy_tombstones(&mut holds).await?);
+        let (prefixes, mut locks) = (recovery.membership.prefixes_to_recover(&recovery.key_prefix), 0);
+        for prefix in &prefixes {
+            let mut outcome = resync.copy_locks(prefix).await;
+            if matches!(&outcome, Err(RecoveryError::Node(why)) if is_denied(why))
+                && *prefix != recovery.key_prefix
+                && recovery.key_prefix.starts_with(&**prefix)
+            {
+                // The denied prefix includes this proxy's own, whose long holds outlast any wait.
+                outcome = resync.copy_locks(&recovery.key_prefix).await.and(outcome);
+            }
+            locks += recovery.outlast_if_denied(recovering, prefix, outcome).await?;
+        }
+        // A long hold can outlast the entry of its prefix.
+        let is_covered = |key: &Key| prefixes.iter().any(|prefix| key.starts_with(&**prefix));
+        let others: Vec<Key> = holds.keys().filter(|key| !is_covered(key)).cloned().collect();
+        match resync.read_keys(&others).await {
+            Err(RecoveryError::Node(why)) if is_denied(&why) => {}
+            held => _ = resync.resync_keys(ResyncState::new(HashSeed::default()), held?).await?,
+        }
+        Ok(locks)
     }
 
-    /// Copies every source's tombstones to the recovering node, and returns them.
-    async fn copy_tombstones(&self) -> Result<Tombstones, RecoveryError> {
+    /// Copies every source's tombstones and hold index to the recovering node. Returns the tombstones,
+    /// and adds the index to `holds`.
+    async fn copy_tombstones(&self, holds: &mut HoldIndex) -> Result<Tombstones, RecoveryError> {
         let mut tombstones = Tombstones::default();
         for source in self.sources.iter() {
             for skip in (0..).step_by(TOMBSTONE_PAGE_SIZE) {
@@ -128,18 +149,26 @@ impl<'a> Resync<'a> {
                     check_recovery_reply(self.request(self.recovering.node, copy).await?)?;
                 }
             }
-            self.copy_hold_index(source, &mut tombstones).await?;
+            self.copy_hold_index(source, &mut tombstones, holds).await?;
         }
         Ok(tombstones)
     }
 
-    /// Copies a source's hold index to the recovering node, and adds its tombstones to `tombstones`.
-    async fn copy_hold_index(&self, source: NodeIndex, tombstones: &mut Tombstones) -> Result<(), RecoveryError> {
+    /// Copies a source's hold index to the recovering node, and adds its members to `tombstones` and
+    /// `holds`.
+    async fn copy_hold_index(
+        &self,
+        source: NodeIndex,
+        tombstones: &mut Tombstones,
+        holds: &mut HoldIndex,
+    ) -> Result<(), RecoveryError> {
         let mut cursor = Some(Arc::from("0"));
         while let Some(from) = cursor {
             let page;
             (page, cursor) = index_page(self.request(source, Op::read_hold_index(from)).await?)?;
-            page.iter().filter(|(member, _)| long_hold::is_tombstone(member)).for_each(|(member, _)| tombstones.add(member));
+            for (member, _) in &page {
+                if long_hold::is_tombstone(member) { tombstones.add(member) } else { holds.add(source, member) }
+            }
             if !page.is_empty() && !mutant!("hold-index-is-not-resynced") {
                 check_recovery_reply(self.request(self.recovering.node, Op::update_hold_index(&page)).await?)?;
             }
@@ -192,11 +221,11 @@ impl<'a> Resync<'a> {
         SourceNodeLocks::with_tombstones(self.sources.count(), self.quorum, seed, self.tombstones.clone())
     }
 
-    async fn copy_locks(&self) -> Result<usize, RecoveryError> {
+    async fn copy_locks(&self, prefix: &str) -> Result<usize, RecoveryError> {
         // 64 of the 128 random bits are enough for the seed.
         let seed = HashSeed(self.recovery.env.secret() as u64);
-        let found = self.scan_existing_locks(seed).await?;
-        let mut held = self.read_all(seed).await?;
+        let found = self.scan_existing_locks(prefix, seed).await?;
+        let mut held = self.read_all(prefix, seed).await?;
         let locks = held.len();
         held.include_names(found.names());
         if mutant!("nothing-is-taught") {
@@ -262,23 +291,23 @@ impl<'a> Resync<'a> {
     ///
     /// This runs before the source nodes are read, so that a lock which they also hold at that time
     /// is not deleted.
-    async fn scan_existing_locks(&self, seed: HashSeed) -> Result<ResyncState, RecoveryError> {
+    async fn scan_existing_locks(&self, prefix: &str, seed: HashSeed) -> Result<ResyncState, RecoveryError> {
         let mut resync = ResyncState::new(seed);
-        self.scan(self.recovering.node, |locks| {
+        self.scan(self.recovering.node, prefix, |locks| {
             locks.into_iter().for_each(|(key, stored)| resync.record_existing(key, &stored));
         })
         .await?;
         Ok(resync)
     }
 
-    async fn read_all(&self, seed: HashSeed) -> Result<SourceNodeLocks, RecoveryError> {
+    async fn read_all(&self, prefix: &str, seed: HashSeed) -> Result<SourceNodeLocks, RecoveryError> {
         let held = Mutex::new(self.no_locks(seed));
-        try_join_all(self.sources.iter().map(|source| self.read_one(source, &held))).await?;
+        try_join_all(self.sources.iter().map(|source| self.read_one(source, prefix, &held))).await?;
         Ok(held.into_inner())
     }
 
-    async fn read_one(&self, source: NodeIndex, held: &Mutex<SourceNodeLocks>) -> Result<(), RecoveryError> {
-        self.scan(source, |locks| {
+    async fn read_one(&self, source: NodeIndex, prefix: &str, held: &Mutex<SourceNodeLocks>) -> Result<(), RecoveryError> {
+        self.scan(source, prefix, |locks| {
             let mut held = held.lock();
             add_locks(&mut held, source, locks);
             self.recovery.membership.on_progress(self.recovering.node, held.len() as u64);
@@ -286,12 +315,11 @@ impl<'a> Resync<'a> {
         .await
     }
 
-    /// Reads all locks on `node`, and passes each reply to `on_page`.
-    async fn scan(&self, node: NodeIndex, mut on_page: impl PageHandler) -> Result<(), RecoveryError> {
+    /// Reads all locks under `prefix` on `node`, and passes each reply to `on_page`.
+    async fn scan(&self, node: NodeIndex, prefix: &str, mut on_page: impl PageHandler) -> Result<(), RecoveryError> {
         let mut from = Arc::from("0");
         loop {
-            let scan = Op::Scan { key: self.recovery.key_prefix.clone(), from, all: true };
-            let (next, locks) = self.request_locks(node, scan).await?;
+            let (next, locks) = self.request_locks(node, Op::scan_prefix(prefix, &from)).await?;
             let by_key = locks.chunk_by(|one, other| one.0 == other.0);
             let is_truncated = |holders: &&[(Key, StoredLock)]| {
                 holders.len() >= HOLDER_PAGE_SIZE && holders.len() < holders[0].1.sharers as usize

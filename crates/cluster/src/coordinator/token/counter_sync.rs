@@ -12,7 +12,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
-use crate::coordinator::hold_repair::HoldStore;
+use crate::coordinator::hold_repair::{HoldStore, is_denied};
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
 use crate::node::Op;
 use crate::node::link::NodeLink;
@@ -33,7 +33,13 @@ pub(crate) async fn run(
     let Some(handoff) = membership.begin_handoff() else { return Ok(()) };
     if !mutant!("list-change-drops-holds") {
         // Like a token, a hold from before the previous change may be on only half of the list.
-        HoldStore::open(links, env, key_prefix, (handoff.quorum(), handoff.nodes)).await?.repair(|_| false).await?;
+        let nodes = (handoff.quorum(), handoff.nodes);
+        let repair = |prefix| async move { HoldStore::open(links, env, prefix, nodes).await?.repair(|_| false).await };
+        match repair("").await {
+            // The Redis user may not access the key prefixes of other proxies.
+            Err(why) if is_denied(&why) => repair(key_prefix).await?,
+            outcome => outcome?,
+        };
     }
     let links: Vec<&NodeLink> = handoff.nodes.iter().map(|node| &*links[node]).collect();
     if counter == FencingCounterKind::Quorum {

@@ -1,6 +1,7 @@
 //! Delivers a node's replies to their handlers. Discards lock grants from a node that is currently
 //! excluded from the quorum.
 
+use std::mem::discriminant;
 use std::sync::atomic::Ordering;
 
 use redlockd_engine::membership::VoteStatus;
@@ -99,7 +100,9 @@ impl NodeLink {
         let changed = {
             let mut known = self.state();
             let same = match (&known.no_vote, no_vote) {
-                (Some(before), Some(after)) => std::mem::discriminant(before) == std::mem::discriminant(after),
+                (Some(before), Some(after)) => {
+                    discriminant(before) == discriminant(after) && before.awaits_old_server() == after.awaits_old_server()
+                }
                 (before, after) => before.is_none() && after.is_none(),
             };
             known.no_vote = no_vote.cloned();

@@ -1,0 +1,117 @@
+//! Delays the quarantine of a node whose old server may still be running (protocol section 6).
+//!
+//! After a failover, the old primary can keep renewing leases for the proxies that still reach it.
+//! The quarantine of the new server therefore starts only when the old one cannot be in a quorum.
+//! The delay is stored as a `since_ms` in the future, which older proxies also wait for.
+
+use std::time::Duration;
+
+use super::MembershipView;
+use crate::membership_record::{IncarnationId, RecordedRecovery};
+use crate::quorum::{NodeIndex, Quorum};
+use crate::validity::ceil_millis;
+
+/// The default for `nodes.failover_margin`.
+#[doc(hidden)]
+pub const DEFAULT_FAILOVER_MARGIN: Duration = Duration::from_secs(30);
+
+/// The `since_ms` of a quarantine that has not started. It is a time in the year 5138.
+const NOT_STARTED_MS: u64 = 100_000_000_000_000;
+
+impl RecordedRecovery {
+    /// Returns whether the quarantine has not started, because the node's old server may still vote.
+    pub(super) fn awaits_old_server(&self) -> bool {
+        self.since_ms >= NOT_STARTED_MS
+    }
+}
+
+impl MembershipView {
+    /// Sets `nodes.failover_margin`.
+    #[doc(hidden)]
+    pub fn set_failover_margin(&mut self, margin: Duration) {
+        self.failover_margin = margin;
+    }
+
+    /// Records an operator's statement that the node's old server is stopped, so that the quarantine
+    /// starts with the next update of the record. Has no effect on a later recovery.
+    #[doc(hidden)]
+    pub fn confirm_old_server_stopped(&mut self, node: NodeIndex) {
+        self.nodes[node].confirmed_recovery = self.recovery_of(node).map(|joining| joining.mark.clone());
+        self.needs_broadcast = true;
+    }
+
+    /// Returns whether the node is recovering and its quarantine has yet to start.
+    #[doc(hidden)]
+    pub fn is_quarantine_delayed(&self, node: NodeIndex) -> bool {
+        self.recovery_of(node).is_some_and(|joining| joining.since_ms > self.nodes[node].node_ms)
+    }
+
+    fn recovery_of(&self, node: NodeIndex) -> Option<&RecordedRecovery> {
+        self.record(node)?.joining.as_ref()
+    }
+
+    /// Returns the `since_ms` of a new recovery with the incarnation ID `id`.
+    ///
+    /// A recovery that replaces an unfinished one keeps that one's delay.
+    pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
+        let earlier = self.recovery_of(node);
+        if self.may_replace_running_server(node) || earlier.is_some_and(RecordedRecovery::awaits_old_server) {
+            return self.start_after_exclusion_ms(node, id);
+        }
+        earlier.map_or(0, |joining| joining.since_ms).clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
+    }
+
+    /// Returns the `since_ms` that the running recovery `joining` should have now.
+    pub(super) fn due_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId, joining: &RecordedRecovery) -> u64 {
+        let known = &self.nodes[node];
+        if known.confirmed_recovery.as_ref() == Some(&joining.mark) {
+            joining.since_ms.min(known.node_ms)
+        } else if joining.awaits_old_server() {
+            self.start_after_exclusion_ms(node, id)
+        } else {
+            joining.since_ms
+        }
+    }
+
+    /// Returns the node's time plus the failover margin.
+    pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
+        let margin_ms = if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
+        self.nodes[node].node_ms.saturating_add(margin_ms)
+    }
+
+    fn start_after_exclusion_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
+        let mut lists = [Some(self.list_quorum()), self.previous_quorum()].into_iter().flatten();
+        let is_excluded = lists.all(|list| self.excludes_old_server(list, node, id)) || mutant!("old-primary-is-not-excluded");
+        if is_excluded { self.latest_start_ms(node) } else { NOT_STARTED_MS }
+    }
+
+    /// Returns whether another server has held the node's position since its record was written.
+    ///
+    /// That is true after a promotion, and for a superseded server. A new replication ID in the same
+    /// process may be a failback whose traces Redis has already cleared.
+    fn may_replace_running_server(&self, node: NodeIndex) -> bool {
+        let (known, record) = (&self.nodes[node], self.record(node));
+        let current = &known.replication.current;
+        let was_promoted = current.was_replica && record.is_none_or(|record| record.replid != current.replid);
+        let may_have_failed_back =
+            record.is_some_and(|record| record.run_id == known.run_id && !known.replication.includes(&record.replid));
+        was_promoted || may_have_failed_back || known.superseded_since.is_some()
+    }
+
+    /// Returns whether so many other nodes store `id` that an earlier server of `node` cannot be in a
+    /// quorum of `list`.
+    ///
+    /// A node that has failed over too does not count, because its own old server lacks `id`. If such
+    /// nodes are a quorum, as the only node of a list is, nothing but the margin protects them.
+    fn excludes_old_server(&self, list: Quorum, node: NodeIndex, id: IncarnationId) -> bool {
+        let has_failed_over = |other: &NodeIndex| *other == node || self.is_quarantine_delayed(*other);
+        let stores_id = |other: &NodeIndex| {
+            let stored = self.record(*other).filter(|record| record.id >= self.latest[*other]);
+            self.nodes[*other].reachable
+                && stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node])) == Some(id)
+        };
+        !list.includes(node)
+            || list.reached(list.members().filter(has_failed_over).count())
+            || list.impossible(list.members().filter(|other| !has_failed_over(other) && stores_id(other)).count())
+    }
+}
