@@ -55,7 +55,12 @@ fn a_restart_drops_the_scripts_and_unselected_keys() {
     let ping = format!("*3\r\n$7\r\nEVALSHA\r\n$40\r\n{}\r\n$1\r\n0\r\n", scripts().free.hash);
     let knows_script = |server: &mut Server| !format!("{:?}", server.answer(START, ping.as_bytes())).contains("NOSCRIPT");
     assert!(!knows_script(&mut server));
-    call(&mut server, START, Op::Release { key: "lock:c".into(), value: value(1), wake: None });
+    let (planner, release) =
+        (PipelinePlanner::new(scripts(), true), Op::Release { key: "lock:c".into(), value: value(1), wake: None });
+    // The first call of a connection uses only the batch script.
+    for _ in 0..2 {
+        server.call(START, &planner, &[&release], BatchRoundTripLimit::RoundTrips).unwrap();
+    }
     assert!(knows_script(&mut server));
     server.restart("two", |key| key == "lock:b");
     assert_eq!(&*server.probe().run_id, "two");

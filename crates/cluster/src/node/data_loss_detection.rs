@@ -2,8 +2,8 @@
 //!
 //! A connection belongs to one server process and one replication ID. On a server that can fail
 //! over or evict keys, every round trip ends with the `INFO` sections that would reveal it, so no
-//! reply from after the loss counts. On other servers only the periodic probe is checked. See
-//! protocol section 6.
+//! reply from after the loss counts. On other servers, the link requests those sections at short
+//! intervals. See protocol section 6.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -26,6 +26,9 @@ const EVICTION_SCRIPT: &str = include_str!("../../../../lua/eviction.lua");
 ///
 /// The baseline is the count at the start of the node's last recovery.
 const BASELINE_KEY: &str = "redlockd:evictions";
+
+/// The Redis key that stores the statistics which reveal a later `CONFIG RESETSTAT`.
+const STATISTICS_KEY: &str = "redlockd:evictions:statistics";
 
 /// The failover and eviction detection state of one Redis address. All connections to that address
 /// share it.
@@ -55,6 +58,8 @@ pub(super) struct DataLossDetector {
     /// server reports none.
     pub replid: OnceLock<Arc<str>>,
     may_evict: AtomicBool,
+    /// Whether the next call must read every `INFO` section that can reveal data loss.
+    is_check_requested: AtomicBool,
     evictions: Mutex<EvictedKeyCounts>,
     invalidations: AtomicU64,
 }
@@ -66,7 +71,10 @@ struct EvictedKeyCounts {
     /// The `evicted_keys` count that has already been handled. A higher count means that the server
     /// has evicted more keys since.
     accounted: Option<u64>,
-    /// Whether the Lua script that checks for evicted keys has run on this connection.
+    /// The latest `total_commands_processed`. A lower value means that the statistics were reset.
+    commands: u64,
+    /// Whether the Lua script that checks for evicted keys has run on this connection since the
+    /// statistics were last reset.
     has_baseline: bool,
     /// Whether Redis may evict the key in which the proxy saves the server's eviction count.
     ///
@@ -102,11 +110,20 @@ impl DataLossDetector {
         }
     }
 
-    /// Returns the `INFO` sections to request after every round trip in order to detect a failover
-    /// or evicted keys.
-    pub(super) fn sections(&self) -> &'static [&'static str] {
-        let may_fail_over = self.endpoint.may_fail_over.load(Ordering::Relaxed) && !mutant!("no-batch-replication-check");
-        match (may_fail_over, self.may_evict.load(Ordering::Relaxed)) {
+    pub(super) fn request_check(&self) {
+        self.is_check_requested.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn take_check_request(&self) -> bool {
+        self.is_check_requested.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns the `INFO` sections to request after a round trip in order to detect a failover or
+    /// evicted keys.
+    pub(super) fn sections(&self, is_check_requested: bool) -> &'static [&'static str] {
+        let may_fail_over = is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
+        let may_evict = (is_check_requested && self.endpoint.checks_eviction) || self.may_evict.load(Ordering::Relaxed);
+        match (may_fail_over && !mutant!("no-batch-replication-check"), may_evict) {
             (false, false) => &[],
             (true, false) => &["replication"],
             (false, true) => &["stats"],
@@ -156,10 +173,12 @@ impl DataLossDetector {
         let Some(count) = field(info, "evicted_keys").and_then(|count| count.parse().ok()) else { return };
         let mut evictions = self.evictions();
         evictions.latest = Some(count);
+        let commands = field(info, "total_commands_processed").and_then(|count| count.parse().ok()).unwrap_or_default();
+        evictions.has_baseline &= commands >= std::mem::replace(&mut evictions.commands, commands);
         let has_evicted = count > *evictions.accounted.get_or_insert(count);
         let policy = field(info, "maxmemory_policy");
         let can_evict = policy.is_some_and(|policy| policy != "noeviction") && field(info, "maxmemory") != Some("0");
-        evictions.may_lose_baseline |= policy.is_some_and(|policy| policy.starts_with("allkeys"));
+        evictions.may_lose_baseline |= can_evict && policy.is_some_and(|policy| policy.starts_with("allkeys"));
         if (can_evict || has_evicted) && !self.may_evict.swap(true, Ordering::Relaxed) {
             warn!(
                 node = self.endpoint.label,
@@ -173,10 +192,10 @@ impl DataLossDetector {
     /// Returns whether the proxy must check the server for newly evicted keys before counting its
     /// replies as votes.
     pub(super) fn needs_eviction_check(&self) -> bool {
-        self.may_evict.load(Ordering::Relaxed) && {
-            let evictions = self.evictions();
-            !evictions.has_baseline || evictions.latest != evictions.accounted
-        }
+        let evictions = self.evictions();
+        // A server that cannot evict now may have done so while no proxy was connected.
+        (self.may_evict.load(Ordering::Relaxed) || evictions.latest > Some(0))
+            && (!evictions.has_baseline || evictions.latest != evictions.accounted)
     }
 
     /// Returns how many eviction checks on this connection may have invalidated the membership
@@ -189,7 +208,7 @@ impl DataLossDetector {
         let evictions = self.evictions();
         let assumed = evictions.accounted.filter(|_| !evictions.may_lose_baseline).unwrap_or(0).to_string();
         let run_id = self.run_id.get().map_or("", |run_id| run_id);
-        resp::write_command(out, &["EVAL", EVICTION_SCRIPT, "2", RECORD_KEY, BASELINE_KEY, run_id, &assumed]);
+        resp::write_command(out, &["EVAL", EVICTION_SCRIPT, "3", RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, run_id, &assumed]);
     }
 
     /// Processes the reply of the Lua script that checks for evicted keys.
@@ -204,7 +223,8 @@ impl DataLossDetector {
             warn!(
                 node = self.endpoint.label,
                 evicted_keys = count,
-                "the Redis server has evicted keys and may have lost locks; it cannot vote until it has recovered"
+                "the Redis server has evicted keys or reset its statistics, and may have lost locks; it cannot vote until \
+                 it has recovered"
             );
         }
         let (mut evictions, count) = (self.evictions(), Some(count.unsigned_abs()));

@@ -79,6 +79,17 @@ pub trait Connection: Send + Sync {
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>>;
 
+    /// Returns the server's `repl-backlog-ttl` as of the probe, or `None` if it is unknown.
+    #[doc(hidden)]
+    fn backlog_ttl(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Makes the next call check for a failover and for evictions, even if the server has shown no
+    /// sign that it is capable of either.
+    #[doc(hidden)]
+    fn request_data_loss_check(&self) {}
+
     /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in flight.
     fn allows_overlap(&self) -> bool {
         false

@@ -10,7 +10,8 @@ use super::resp::RespReply;
 use super::{ConnectionError, ServerInfo, ServerSettings};
 
 /// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
-pub(super) const SETTINGS: [&str; 4] = ["maxmemory-policy", "appendonly", "appendfsync", "no-appendfsync-on-rewrite"];
+pub(super) const SETTINGS: [&str; 5] =
+    ["maxmemory-policy", "appendonly", "appendfsync", "no-appendfsync-on-rewrite", "repl-backlog-ttl"];
 
 /// Returns the value of a field in a reply to `INFO`.
 pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
@@ -54,8 +55,9 @@ pub(super) fn parse_replication(info: &str) -> ReplicationInfo {
     }
 }
 
-/// Parses the `CONFIG GET` replies for `SETTINGS`. A refused or missing setting becomes `None`.
-pub(super) fn settings(answers: impl Iterator<Item = RespReply>) -> ServerSettings {
+/// Parses the `CONFIG GET` replies for `SETTINGS`, and returns `repl-backlog-ttl` separately. A
+/// refused or missing setting becomes `None`.
+pub(super) fn settings(answers: impl Iterator<Item = RespReply>) -> (ServerSettings, Option<Duration>) {
     let mut values = answers.map(|answer| match answer {
         Ok(RespValue::List(pair)) => match pair.as_slice() {
             [_, RespValue::Bytes(value)] => Some(Arc::from(String::from_utf8_lossy(value))),
@@ -65,5 +67,6 @@ pub(super) fn settings(answers: impl Iterator<Item = RespReply>) -> ServerSettin
     });
     let mut next = || values.next().flatten();
     // In the order of `SETTINGS`.
-    ServerSettings { eviction: next(), append_only: next(), fsync: next(), no_fsync_on_rewrite: next() }
+    let settings = ServerSettings { eviction: next(), append_only: next(), fsync: next(), no_fsync_on_rewrite: next() };
+    (settings, next().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs))
 }

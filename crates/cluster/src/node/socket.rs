@@ -55,6 +55,7 @@ pub struct RedisConnection {
     /// A lock that serializes calls in the order in which they are first polled.
     calls: tokio::sync::Mutex<()>,
     planner: PipelinePlanner,
+    backlog_ttl: Mutex<Option<Duration>>,
 }
 
 struct SocketState {
@@ -98,7 +99,7 @@ impl RedisConnection {
             close_waker: None,
         };
         let (state, calls) = (Arc::new(Mutex::new(state)), tokio::sync::Mutex::new(()));
-        let socket = Self { state, calls, planner: PipelinePlanner::new(scripts, is_lock_node) };
+        let socket = Self { state, calls, planner: PipelinePlanner::new(scripts, is_lock_node), backlog_ttl: Mutex::default() };
         socket.log_in(address).await?;
         Ok(socket)
     }
@@ -156,7 +157,9 @@ impl RedisConnection {
                 ));
             }
         };
-        let mut probe = parse_info(&info, settings(answers))?;
+        let (settings, backlog_ttl) = settings(answers);
+        *self.backlog_ttl.lock() = backlog_ttl;
+        let mut probe = parse_info(&info, settings)?;
         probe.run_id = self.planner.bind_run_id(probe.run_id);
         self.planner.on_probe(&probe);
         if probe.unusable_reason().is_none() {
@@ -194,6 +197,14 @@ impl CommandTransport for RedisConnection {
 impl Connection for RedisConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
         Box::pin(self.run_probe())
+    }
+
+    fn backlog_ttl(&self) -> Option<Duration> {
+        *self.backlog_ttl.lock()
+    }
+
+    fn request_data_loss_check(&self) {
+        self.planner.request_data_loss_check();
     }
 
     fn call<'a>(

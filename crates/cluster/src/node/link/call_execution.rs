@@ -31,6 +31,12 @@ const SUSPENDED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// [`BatchRoundTripLimit`]).
 const MAX_ROUND_TRIPS: u32 = 3;
 
+/// The longest time after a check for data loss in which a call may grant without another check.
+///
+/// A server that had no replica and no eviction policy at the check cannot plausibly gain one and
+/// lose data in this time. Other servers are checked in every call.
+const DATA_LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
 impl NodeLink {
     pub(super) fn is_suspended(&self) -> bool {
         self.consecutive_timeouts.load(Ordering::Relaxed) >= BREAKER_THRESHOLD
@@ -223,12 +229,26 @@ impl NodeLink {
             self.set_reach(Reachability::Silent);
         };
         let ops: Vec<&Op> = batch.iter().map(|entry| &*entry.op).collect();
+        if self.is_data_loss_check_due(&ops, sent_at) {
+            connection.request_data_loss_check();
+        }
         let call = connection.call_overlapping(&ops, self.round_trip_limit(&ops));
         let (stage, outcome) = self.wait_for(call, sent_at, on_timeout).await;
         if !matches!(outcome, Err(ConnectionError::Closed(_))) {
             self.record_response(stage);
         }
         outcome
+    }
+
+    /// Returns whether a call with `ops` must check for data loss, and if so, records that it does.
+    fn is_data_loss_check_due(&self, ops: &[&Op], now: Instant) -> bool {
+        let last_check = &mut self.state().last_check;
+        let grants = |op: &&Op| op.granted_ttl().is_some() || matches!(op, Op::Tokens { .. });
+        let is_due = last_check.is_none_or(|last| now >= last + DATA_LOSS_CHECK_INTERVAL) && ops.iter().any(grants);
+        if is_due {
+            *last_check = Some(now);
+        }
+        is_due
     }
 
     /// Waits for a call to the node to finish. Returns the call's timeout state together with its

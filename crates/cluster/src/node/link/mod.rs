@@ -135,6 +135,8 @@ struct LinkState {
     /// The time at which the server's identity and settings were read, just after connecting.
     probed: Option<Instant>,
     last_reply: Option<Instant>,
+    /// The time of the last call for which the link requested a check for data loss.
+    last_check: Option<Instant>,
     round_trip: Option<Duration>,
     restarts: u64,
     in_flight: usize,
@@ -420,6 +422,7 @@ impl NodeLink {
                 return Err(Reachability::Down(format!("the Redis connection attempt timed out after {ms} ms").into()));
             }
         };
+        self.membership.iter().for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
         self.validate_server(&probe, self.env.now() - started)?;
         Ok(connection)
     }

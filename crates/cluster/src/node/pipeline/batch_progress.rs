@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use redlockd_engine::membership_record::MembershipRecord;
 use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
 
 use super::{
-    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands, ScriptEvalMode, is_plain_set,
+    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands, ScriptEvalMode,
+    has_other_identity, is_plain_set,
 };
 use crate::node::counted_acquire::{self, AcquireResult, bucket_of};
 use crate::node::lua_scripts::{self, HEAD_KEYS, LuaScriptOperation, RECORD_KEY, RespValue, Script, ScriptArg};
@@ -297,13 +297,7 @@ impl<'a> BatchProgress<'a> {
     /// More precisely, it fails if the identity in the membership record has changed, which
     /// invalidates the node's earlier votes. For other changes, the later membership record wins.
     fn record_snapshot(&mut self, now: NodeSnapshot) -> Result<(), ConnectionError> {
-        let identity = |text: &str| {
-            let record = MembershipRecord::parse(text)
-                .map(|record| (record.run_id, record.id, record.joining.map(|joining| joining.mark)));
-            (text.is_empty(), record)
-        };
-        if self.state.as_ref().is_some_and(|seen| seen.record != now.record && identity(&seen.record) != identity(&now.record))
-        {
+        if self.state.as_ref().is_some_and(|seen| has_other_identity(&seen.record, &now.record)) {
             return Err(ConnectionError::Server(MEMBERSHIP_CHANGED.into()));
         }
         self.earlier.extend(self.state.replace(now).map(|earlier| earlier.time));

@@ -11,8 +11,11 @@
 //! 3. the rest, as one call of `batch.lua`.
 //!
 //! After the `SET`s, the pipeline reads the membership record and `TIME`, which every vote needs
-//! (protocol section 6), and the subscriber counts. Most calls end there. A second round trip runs
-//! the batch script in four cases:
+//! (protocol section 6), and the subscriber counts. A whole recovery can happen between two commands
+//! of a pipeline, so the first two parts count only if the connection's previous reading has the
+//! same incarnation. They are not used until the node has been seen outside a recovery.
+//!
+//! Most calls end there. A second round trip runs the batch script in four cases:
 //!
 //! - A `SET` was refused. It may be a retry that can replace an earlier attempt, and otherwise the
 //!   caller needs to know the holder.
@@ -32,6 +35,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use redlockd_engine::membership_record::{EVICTED, MembershipRecord};
+use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::FxHashSet;
 
@@ -122,6 +126,12 @@ impl PipelinePlanner {
         self.monitor.on_probe(probe);
     }
 
+    /// See [`Connection::request_data_loss_check`](super::Connection::request_data_loss_check).
+    #[doc(hidden)]
+    pub fn request_data_loss_check(&self) {
+        self.monitor.request_check();
+    }
+
     /// Checks whether the Redis server has evicted keys, and if so, excludes it from voting.
     ///
     /// The check invalidates the node's stored membership record.
@@ -141,9 +151,19 @@ impl PipelinePlanner {
         let merged = MergedTombstones::of(batch);
         let merged_batch = merged.as_ref().map(MergedTombstones::batch);
         let batch = merged_batch.as_deref().unwrap_or(batch);
-        let mut call = BatchProgress::new(self, batch, self.first_round_trip(batch, limit));
+        let previous = self.newest_snapshot.lock().as_ref().map(|snapshot| snapshot.record.clone());
+        let previous = previous.filter(|record| !is_recovering(record));
+        let first = self.first_round_trip(
+            batch,
+            limit,
+            previous.is_some() || !self.is_lock_node || mutant!("record-is-read-only-afterwards"),
+        );
+        let has_unchecked_commands = !first.free.is_empty() || !first.sets.is_empty();
+        let previous = previous.filter(|_| has_unchecked_commands && !mutant!("record-is-read-only-afterwards"));
+        let mut call = BatchProgress::new(self, batch, first);
+        let is_check_requested = self.monitor.take_check_request();
         while let commands @ 1.. = call.start_round_trip() {
-            let sections = self.monitor.sections();
+            let sections = self.monitor.sections(is_check_requested);
             let write = |out: &mut Vec<u8>| {
                 call.write(out);
                 sections.iter().for_each(|section| resp::write_command(out, &["INFO", section]));
@@ -158,6 +178,9 @@ impl PipelinePlanner {
             self.check_evictions(wire).await?;
         }
         let mut replies = call.finish()?;
+        if previous.is_some_and(|previous| has_rejoined(&previous, &replies.record)) {
+            return Err(ConnectionError::Server(MEMBERSHIP_CHANGED.into()));
+        }
         if let Some(merged) = &merged {
             replies.replies = merged.split_replies(replies.replies);
         }
@@ -193,8 +216,10 @@ impl PipelinePlanner {
         Ok(())
     }
 
-    fn first_round_trip(&self, batch: &[&Op], limit: BatchRoundTripLimit) -> RoundTripCommands {
-        let releases = batch.iter().take_while(|op| matches!(op, Op::Release { .. })).count();
+    /// Plans the first round trip. Without `has_reading`, only the batch script is used, because it
+    /// reads the record atomically with its operations.
+    fn first_round_trip(&self, batch: &[&Op], limit: BatchRoundTripLimit, has_reading: bool) -> RoundTripCommands {
+        let releases = batch.iter().take_while(|op| has_reading && matches!(op, Op::Release { .. })).count();
         let told = batch[..releases].iter().find_map(|op| lua_scripts::sender(op));
         // The release script takes a single sender ID.
         let releases = batch[..releases]
@@ -207,7 +232,7 @@ impl PipelinePlanner {
         // the script returns.
         let changes_record = batch.iter().any(|op| matches!(op, Op::Record { .. }));
         let (sets, is_transaction) =
-            if may_use_set && !changes_record { self.native_acquires(&batch[releases..]) } else { (0, false) };
+            if may_use_set && has_reading && !changes_record { self.native_acquires(&batch[releases..]) } else { (0, false) };
         let sets = releases..releases + sets;
         // The release script expects the releases without a wake-up first.
         let (silent, told) = (0..releases).partition::<Vec<_>, _>(|at| lua_scripts::sender(batch[*at]).is_none());
@@ -244,6 +269,25 @@ impl PipelinePlanner {
         let count = ops.iter().take_while(is_native).count();
         (count, ops[..count].iter().any(|op| bucket_of(op).is_some()))
     }
+}
+
+fn is_recovering(record: &str) -> bool {
+    record.contains(" joining=")
+}
+
+/// Returns whether two records of one node differ in its process, incarnation or recovery.
+fn has_other_identity(earlier: &str, later: &str) -> bool {
+    let identity = |text: &str| {
+        let record = MembershipRecord::parse(text);
+        (text.is_empty(), record.map(|record| (record.run_id, record.id, record.joining.map(|joining| joining.mark))))
+    };
+    earlier != later && identity(earlier) != identity(later)
+}
+
+/// Returns whether the node has completed a recovery between two readings of its record.
+fn has_rejoined(earlier: &str, later: &str) -> bool {
+    let is_member = |record: MembershipRecord| record.joining.is_none() && *record.run_id != *EVICTED;
+    has_other_identity(earlier, later) && MembershipRecord::parse(later).is_some_and(is_member)
 }
 
 /// Returns whether `op` is an acquire that can be sent as a native `SET`.

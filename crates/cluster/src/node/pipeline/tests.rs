@@ -54,10 +54,18 @@ fn summarize_commands(mut request: &[u8]) -> String {
     shown.join(" ")
 }
 
+/// Returns a planner whose connection has read the record `m`.
 fn planner() -> PipelinePlanner {
+    planner_after(Some("m"))
+}
+
+fn planner_after(record: Option<&str>) -> PipelinePlanner {
     let name = |text: &str| if text.contains("UNCHANGED") { "free" } else { "batch" }.to_owned();
     let planner = PipelinePlanner::new(Arc::new(Scripts::with_hasher(name)), true);
     planner.release_script_cached.store(true, Ordering::Relaxed);
+    let time = NodeTimestamp { micros: 0 };
+    *planner.newest_snapshot.lock() =
+        record.map(|record| NodeSnapshot { round_trip: 0, record: record.into(), block: "b".into(), time });
     planner
 }
 
@@ -393,4 +401,38 @@ fn a_number_from_outside_a_transaction_is_not_a_vote() {
     let replies = replies.unwrap().replies;
     assert!(matches!(replies[..], [Reply::Unknown(NodeError { may_have_landed: true, .. })]), "{replies:?}");
     assert!(!planner.counting.lock().can_count(7));
+}
+
+/// Returns the record of a node with the incarnation number `id`.
+fn member_record(id: u8, fields: &str) -> String {
+    format!("redlockd/1 run_id=r{fields} max_ttl_ms=1 counter=designated listed_ms=0 id={id}.00000000 seats=0 nodes=a")
+}
+
+fn look_at(record: &str) -> String {
+    LOOK.replacen("$1\r\nm", &format!("${}\r\n{record}", record.len()), 1)
+}
+
+const JOINING: &str = " joining=2.00000000 because=missing since_ms=1";
+
+#[test]
+fn only_the_batch_script_is_used_until_the_node_is_seen_outside_a_recovery() {
+    for previous in [None, Some(member_record(2, JOINING))] {
+        let (planner, batch) = (planner_after(previous.as_deref()), [release("a"), acquire("b")]);
+        let (_, sent) = call(&planner, &batch, &[round_trip(&[&script(&member_record(2, ""), &[":1\r\n", ":1\r\n"])])]);
+        assert_eq!(sent, ["batch:RA"]);
+        let (replies, sent) = call(&planner, &batch, &[round_trip(&[":1\r\n+OK\r\n", &look_at(&member_record(2, ""))])]);
+        assert!(replies.is_ok() && sent == ["free: SET MGET TIME PUBSUB"], "{sent:?}");
+    }
+}
+
+#[test]
+fn a_reply_is_discarded_if_the_node_has_rejoined_since_the_previous_reading() {
+    for (op, reply) in [(acquire("a"), "+OK\r\n"), (release("a"), ":1\r\n")] {
+        for (later, counts) in [(member_record(2, ""), false), (member_record(1, " other=1"), true)] {
+            let planner = planner_after(Some(&member_record(1, "")));
+            let run = || call(&planner, std::slice::from_ref(&op), &[round_trip(&[reply, &look_at(&later)])]).0;
+            assert_eq!(run().is_ok(), counts, "{later}");
+            assert!(run().is_ok(), "the next call agrees with this reading");
+        }
+    }
 }
