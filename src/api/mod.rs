@@ -45,6 +45,7 @@ mod multi_key;
 mod node_groups;
 pub mod operators;
 pub mod page_token;
+mod recovery;
 mod renew_batch;
 pub mod session;
 mod settings;

@@ -28,15 +28,12 @@ impl Api {
         context.claim.may(Permission::Operate, "")?;
         let proto::SetNodesRequest { nodes, group, dry_run, reason } = message;
         check_reason(&reason)?;
-        let name = if group.is_empty() { DEFAULT_GROUP } else { &group };
-        let group = self.coordinator.iter().find(|group| *group.name == *name).ok_or_else(|| {
-            invalid_field("group", format!("{:?} is not a configured group; `redlockd groups` lists them", abbreviate(name)))
-        })?;
+        let group = self.node_group(&group)?;
         let before = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
-        let target = nodes.iter().map(|node| node_name(node, group, &before)).collect::<Result<Vec<_>, _>>()?;
+        let target = nodes.iter().map(|node| node_name("nodes", node, group, &before)).collect::<Result<Vec<_>, _>>()?;
         let steps = group.plan_nodes(&target)?;
         if !dry_run {
-            let fields = vec![("group", json!(name)), ("nodes", json!(texts(&target))), ("reason", json!(reason))];
+            let fields = vec![("group", json!(*group.name)), ("nodes", json!(texts(&target))), ("reason", json!(reason))];
             context.claim.log_event_confirmed("set_nodes", fields).await?;
             group.set_nodes(&target).await.map_err(unconfirmed)?;
         }
@@ -44,6 +41,15 @@ impl Api {
             stored: texts(&before.nodes),
             steps: steps.iter().map(|nodes| proto::NodeList { nodes: texts(nodes) }).collect(),
             step_interval: Some(proto_duration(2 * before.max_ttl)),
+        })
+    }
+
+    /// Returns the group with this name, or the default group for an empty name.
+    pub(super) fn node_group(&self, name: &str) -> Result<&NodeGroup, ApiError> {
+        let name = if name.is_empty() { DEFAULT_GROUP } else { name };
+        self.coordinator.iter().find(|group| *group.name == *name).ok_or_else(|| {
+            let problem = format!("{:?} is not a configured group; `redlockd groups` lists them", abbreviate(name));
+            invalid_field("group", problem).into()
         })
     }
 
@@ -85,8 +91,14 @@ pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the name of the node that `text` gives by its name, address or URL.
-fn node_name(text: &str, group: &NodeGroup, settings: &StoredSettings) -> Result<Arc<str>, ApiError> {
+/// Returns the name of the node that `text`, from the request field `field`, gives by its name,
+/// address or URL.
+pub(super) fn node_name(
+    field: &'static str,
+    text: &str,
+    group: &NodeGroup,
+    settings: &StoredSettings,
+) -> Result<Arc<str>, ApiError> {
     let (text, names) = (text.trim(), &settings.configured_nodes);
     if let Some(name) = names.iter().find(|name| ***name == *text) {
         return Ok(name.clone());
@@ -94,7 +106,7 @@ fn node_name(text: &str, group: &NodeGroup, settings: &StoredSettings) -> Result
     // Such a text can contain a password, so an error must not repeat it.
     let address = match text.contains("://") || text.contains('@') {
         true => RedisAddress::parse(text).map(|address| address.label().to_owned()).map_err(|_| {
-            invalid_field("nodes", "one node is not a valid Redis URL; give each node as `redlockd nodes` shows it".to_owned())
+            invalid_field(field, "one node is not a valid Redis URL; give each node as `redlockd nodes` shows it".to_owned())
         })?,
         false => text.to_owned(),
     };

@@ -6,23 +6,25 @@ use std::time::Duration;
 use redlockd_cli::output;
 use redlockd_cluster::groups::{NodeGroup, NodeGroupRouter};
 use redlockd_cluster::metrics::Registry;
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
 use super::{UNAVAILABLE, output_exit_code, report_config_errors, runtime};
 use crate::commands::args::BootstrapArgs;
 use crate::commands::preflight;
-use crate::config::Config;
+use crate::config::{Config, ExtraConfig};
 use crate::proxy;
 
 /// Runs `redlockd bootstrap`: initialises a new cluster and waits until every node can vote.
 ///
 /// Starts a proxy without listeners, and gives up when `--wait` has elapsed.
 pub fn run(args: &BootstrapArgs) -> ExitCode {
-    let config = match args.layers().resolve() {
+    let layers = args.layers();
+    let config = match layers.resolve() {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
-    match runtime(1).block_on(until_all_vote(&config, args.wait)) {
+    match runtime(1).block_on(until_all_vote(&config, layers.extra(), args.wait)) {
         Ok(nodes) => {
             output_exit_code(output::lines(&format!("{nodes} of {nodes} nodes can vote: the cluster is ready to grant locks")))
         }
@@ -33,10 +35,10 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
     }
 }
 
-async fn until_all_vote(config: &Config, wait: Duration) -> Result<usize, proxy::StartError> {
+async fn until_all_vote(config: &Config, extra: ExtraConfig, wait: Duration) -> Result<usize, proxy::StartError> {
     preflight::must_be_safe_to_bootstrap(config).await?;
     let mut background = JoinSet::new();
-    let groups = proxy::start(config, &Registry::new()?, &mut background)?;
+    let groups = proxy::start_on(&[Handle::current()], (config, extra), &Registry::new()?, &mut background)?;
     let began = groups.now();
     loop {
         let problems = missing(&groups);

@@ -79,7 +79,7 @@ impl ProxyProcess {
     async fn run(self, cluster: Option<Cluster>) -> Result<(), proxy::StartError> {
         // Install the handlers first, so that a signal during startup is not missed.
         let signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
-        let (config, max_hold) = (self.config.clone(), self.layers.max_hold().unwrap_or_default());
+        let (config, extra) = (self.config.clone(), self.layers.extra());
         let grpc = bind(config.listen, "listen").await?;
         let http = bind(config.metrics_listen, "metrics_listen").await?;
         let addresses = (grpc.local_addr()?, http.local_addr()?);
@@ -105,7 +105,7 @@ impl ProxyProcess {
                 });
             }
         }
-        proxy::serve_with_max_hold((config, max_hold), grpc, http, shutdown, reload, ready).await
+        proxy::serve_with((config, extra), grpc, http, shutdown, reload, ready).await
     }
 
     async fn handle_signals(mut self, signals: [std::io::Result<Signal>; 3], shutdown: CancellationToken, reload: Arc<Notify>) {

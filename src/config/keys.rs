@@ -185,6 +185,13 @@ pub const KEYS: &[Key] = &[
         "How often to check an idle node for data loss and clock jumps, 10ms to 1h",
     ),
     key(
+        "nodes.failover_margin",
+        "30s",
+        ConfigValueKind::Text,
+        "How long an old primary may stay writable after a failover, 0s to 1h. It delays the quarantine of a promoted \
+         replica",
+    ),
+    key(
         "nodes.bootstrap",
         "wait",
         ConfigValueKind::Text,

@@ -13,7 +13,8 @@ use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;
 use redlockd_engine::lease::TtlBounds;
-use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
+use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
+use redlockd_engine::membership::{ClusterConfig, DEFAULT_FAILOVER_MARGIN, FencingCounterKind, NodeGroupConfig};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::validity::DriftFactor;
 use tracing_subscriber::filter::Targets;
@@ -73,6 +74,21 @@ pub struct Config {
     pub tracing: Tracing,
     /// Logging settings.
     pub log: Log,
+}
+
+/// The settings for which the released type [`Config`] has no fields.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ExtraConfig {
+    /// The value of `limits.max_hold`.
+    pub max_hold: Duration,
+    /// The value of `nodes.failover_margin`.
+    pub failover_margin: Duration,
+}
+
+impl Default for ExtraConfig {
+    fn default() -> Self {
+        Self { max_hold: DEFAULT_MAX_HOLD, failover_margin: DEFAULT_FAILOVER_MARGIN }
+    }
 }
 
 /// Settings for the proxy's front ends: TLS, the Unix socket, CORS and the status page.

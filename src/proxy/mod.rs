@@ -18,7 +18,6 @@ use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::tls::server::{AlpnProtocols, ServerTls};
-use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
 use redlockd_engine::preflight::PLAINTEXT_TOKENS;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use serde_json::json;
@@ -34,10 +33,11 @@ use tracing::{info, warn};
 
 use crate::admission::AdmissionControl;
 use crate::api::Api;
-use crate::config::{Config, OtelSampler, ServerTlsFiles, Tracing};
+use crate::config::{Config, ExtraConfig, OtelSampler, ServerTlsFiles, Tracing};
 use crate::proto::batch_service_server::BatchServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
+use crate::proto::recovery_service_server::RecoveryServiceServer;
 use crate::proto::settings_service_server::SettingsServiceServer;
 use crate::proxy::threads::ServerThreads;
 use crate::server::admin::{self, AdminService};
@@ -82,12 +82,12 @@ pub async fn serve(
     reload: Arc<Notify>,
     ready: oneshot::Sender<()>,
 ) -> Result<(), StartError> {
-    serve_with_max_hold((config, DEFAULT_MAX_HOLD), grpc, http, shutdown, reload, ready).await
+    serve_with((config, ExtraConfig::default()), grpc, http, shutdown, reload, ready).await
 }
 
-/// Runs a proxy like [`serve`], with the given `limits.max_hold`.
-pub(crate) async fn serve_with_max_hold(
-    (config, max_hold): (Config, Duration),
+/// Runs a proxy like [`serve`], with the settings that `Config` lacks.
+pub(crate) async fn serve_with(
+    (config, extra): (Config, ExtraConfig),
     grpc: TcpListener,
     http: TcpListener,
     shutdown: CancellationToken,
@@ -97,7 +97,7 @@ pub(crate) async fn serve_with_max_hold(
     let registry = Arc::new(Registry::new()?);
     let mut background = JoinSet::new();
     let threads = ServerThreads::start(config.threads)?;
-    let coordinator = start_on(threads.all(), &config, &registry, &mut background)?;
+    let coordinator = start_on(threads.all(), (&config, extra), &registry, &mut background)?;
     let limits = &config.limits;
     let admission = AdmissionControl::new(
         limits.max_inflight,
@@ -109,8 +109,9 @@ pub(crate) async fn serve_with_max_hold(
     coordinator.set_name(&format!("{host}:{}", grpc.local_addr()?.port()));
     let rules = reload::load_rules(&config, &coordinator)?;
     let traces = traces(&config.tracing, &coordinator)?;
-    let api =
-        Api::new(coordinator.clone(), admission, limits.ttl, rules.clone()).with_max_hold(max_hold).with_tracer(traces.clone());
+    let api = Api::new(coordinator.clone(), admission, limits.ttl, rules.clone())
+        .with_max_hold(extra.max_hold)
+        .with_tracer(traces.clone());
 
     let pages = config.faces.page.then(|| {
         let is_encrypted = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);
@@ -143,6 +144,7 @@ pub(crate) async fn serve_with_max_hold(
     let service = GrpcService::new(api.clone());
     let others = Routes::new(OperatorServiceServer::new(service.clone()))
         .add_service(SettingsServiceServer::new(service.clone()))
+        .add_service(RecoveryServiceServer::new(service.clone()))
         .add_service(BatchServiceServer::new(service.clone()))
         .add_service(health_service)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
@@ -171,13 +173,13 @@ pub(crate) async fn serve_with_max_hold(
 ///
 /// Benchmarks use this to measure the overhead of the front ends.
 pub fn start(config: &Config, registry: &Registry, background: &mut JoinSet<()>) -> Result<Arc<NodeGroupRouter>, StartError> {
-    start_on(&[Handle::current()], config, registry, background)
+    start_on(&[Handle::current()], (config, ExtraConfig::default()), registry, background)
 }
 
 /// Starts a lock coordinator and its Redis connections for every node group, on each of `threads`.
-fn start_on(
+pub(crate) fn start_on(
     threads: &[Handle],
-    config: &Config,
+    (config, extra): (&Config, ExtraConfig),
     registry: &Registry,
     background: &mut JoinSet<()>,
 ) -> Result<Arc<NodeGroupRouter>, StartError> {
@@ -187,7 +189,7 @@ fn start_on(
         let mut shards = Vec::new();
         for thread in threads {
             let _runtime_guard = thread.enter();
-            shards.push(start_shard(&config, registry, background, &activity, shards.is_empty())?);
+            shards.push(start_shard((&config, extra), registry, background, &activity, shards.is_empty())?);
         }
         all.push(NodeGroup { name: if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group }, shards });
     }
@@ -197,7 +199,7 @@ fn start_on(
 }
 
 fn start_shard(
-    config: &Config,
+    (config, extra): (&Config, ExtraConfig),
     registry: &Registry,
     background: &mut JoinSet<()>,
     activity: &Arc<ClientActivity>,
@@ -225,6 +227,7 @@ fn start_shard(
     };
     let addresses = config.nodes.addresses.iter().enumerate();
     let membership = SharedMembershipState::new(config.cluster(), config.nodes.quorum, env.now(), env.random());
+    membership.set_failover_margin(extra.failover_margin);
     let links: Vec<Arc<NodeLink>> = addresses
         .map(|(i, address)| {
             link(i, address, config.nodes.timeout, metrics.node(i), Some(MembershipHandle::new(&membership, i)))

@@ -34,7 +34,7 @@ enum RequiredAccess {
     Operate,
 }
 
-const RPC_REQUIREMENTS: [(&str, RequiredAccess); 18] = [
+const RPC_REQUIREMENTS: [(&str, RequiredAccess); 19] = [
     ("Acquire", RequiredAccess::Lock),
     ("Release", RequiredAccess::Identity),
     ("Renew", RequiredAccess::Lock),
@@ -54,6 +54,7 @@ const RPC_REQUIREMENTS: [(&str, RequiredAccess); 18] = [
     ("MoveNames", RequiredAccess::Operate),
     ("SetNodes", RequiredAccess::Operate),
     ("SetLimits", RequiredAccess::Operate),
+    ("ConfirmStopped", RequiredAccess::Operate),
 ];
 
 /// Access required by each session message. `renew` needs none because it can only refer to the
@@ -169,6 +170,10 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             }
             _ => Ok(()),
         };
+    }
+    if method == "ConfirmStopped" {
+        let request = proto::ConfirmStoppedRequest { node: "n1".to_owned(), ..Default::default() };
+        return proto::recovery_service_client::RecoveryServiceClient::new(calls).confirm_stopped(request).await.map(drop);
     }
     if method.starts_with("Set") {
         let (mut client, dry_run) = (proto::settings_service_client::SettingsServiceClient::new(calls), true);

@@ -26,6 +26,7 @@ use crate::json::JsonObject;
 use crate::output::WriteOutcome;
 
 pub mod acquire;
+mod confirm_stopped;
 pub mod format;
 pub mod get;
 pub mod groups;

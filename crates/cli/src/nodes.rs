@@ -8,6 +8,7 @@ use redlock_proto::{GroupStatus, ListNodesRequest, ListNodesResponse, NodeRole, 
 
 use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, wall_clock};
+use crate::confirm_stopped::{self, ConfirmStoppedArgs};
 use crate::format::duration::{format_proto_duration, from_proto};
 use crate::format::health::word;
 use crate::format::settings;
@@ -29,13 +30,17 @@ pub struct NodesArgs {
 enum NodesSubcommand {
     /// Change the node list that the Redis nodes store
     Set(SetNodesArgs),
+    /// Confirm that a node's old server is stopped after a failover
+    ConfirmStopped(ConfirmStoppedArgs),
 }
 
 /// Prints the state of each Redis server that the proxy uses to store locks or issue fencing
-/// tokens, or runs the `set` subcommand.
+/// tokens, or runs a subcommand.
 pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
-    if let Some(NodesSubcommand::Set(args)) = args.action {
-        return set_nodes(args).await;
+    match args.action {
+        Some(NodesSubcommand::Set(args)) => return set_nodes(args).await,
+        Some(NodesSubcommand::ConfirmStopped(args)) => return confirm_stopped::run(args).await,
+        None => {}
     }
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let response = OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();

@@ -16,7 +16,8 @@ use super::layers::{ConfigError, Layers, Origin, RawConfigValue};
 use super::log_filter;
 use super::trace_export::{ENDPOINT, RATIO, check_endpoint, ratio};
 use super::{
-    AccessRules, AuditRules, Config, FrontEndConfig, Limits, Log, LogFormat, ServerTlsFiles, Tracing, WaitQueueLimits,
+    AccessRules, AuditRules, Config, ExtraConfig, FrontEndConfig, Limits, Log, LogFormat, ServerTlsFiles, Tracing,
+    WaitQueueLimits,
 };
 
 mod servers;
@@ -30,10 +31,10 @@ impl Layers {
         config(self, self.errors.clone())
     }
 
-    /// Returns `limits.max_hold`, for which the released type `Config` has no field. Returns `None`
-    /// if the value is invalid, which [`Self::resolve`] reports.
-    pub(crate) fn max_hold(&self) -> Option<Duration> {
-        ConfigValidator { layers: self, errors: Vec::new() }.max_hold()
+    /// Returns the settings that `Config` lacks. Returns the defaults if a value is invalid, which
+    /// [`Self::resolve`] reports.
+    pub(crate) fn extra(&self) -> ExtraConfig {
+        ConfigValidator { layers: self, errors: Vec::new() }.extra().unwrap_or_default()
     }
 }
 
@@ -184,13 +185,18 @@ impl ConfigValidator<'_> {
         }
     }
 
-    fn max_hold(&mut self) -> Option<Duration> {
-        let duration = humantime::parse_duration(&self.text("limits.max_hold")).ok().filter(|hold| *hold <= MAX_HOLD_LIMIT);
-        duration.or_else(|| self.invalid("limits.max_hold", "the value must be a duration such as 25h or 35d, from 0s to 400d"))
+    fn extra(&mut self) -> Option<ExtraConfig> {
+        let mut duration = |path: &str, longest: Duration, expected: &str| {
+            let duration = humantime::parse_duration(&self.text(path)).ok().filter(|duration| *duration <= longest);
+            duration.or_else(|| self.invalid(path, &format!("the value must be a duration such as {expected}")))
+        };
+        let max_hold = duration("limits.max_hold", MAX_HOLD_LIMIT, "25h or 35d, from 0s to 400d");
+        let failover_margin = duration("nodes.failover_margin", Duration::from_secs(3_600), "30s, from 0s to 1h");
+        Some(ExtraConfig { max_hold: max_hold?, failover_margin: failover_margin? })
     }
 
     fn limits(&mut self) -> Option<Limits> {
-        self.max_hold();
+        self.extra();
         let max_ttl = self.ttl("limits.max_ttl", Ttl::LONGEST);
         // If `default_ttl` is unset, cap it at `max_ttl` instead of reporting an error.
         let default_ttl = match self.raw_value("limits.default_ttl").1 {

@@ -12,6 +12,7 @@ use crate::proto;
 use crate::proto::batch_service_server::BatchService;
 use crate::proto::lock_service_server::LockService;
 use crate::proto::operator_service_server::OperatorService;
+use crate::proto::recovery_service_server::RecoveryService;
 use crate::proto::settings_service_server::SettingsService;
 
 use super::fair_reader::FairReader;
@@ -164,6 +165,17 @@ impl SettingsService for GrpcService {
     ) -> Result<Response<proto::SetLimitsResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.set_limits(message, context).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl RecoveryService for GrpcService {
+    async fn confirm_stopped(
+        &self,
+        request: Request<proto::ConfirmStoppedRequest>,
+    ) -> Result<Response<proto::ConfirmStoppedResponse>, Status> {
+        let (message, context) = self.split_request(request);
+        Ok(Response::new(self.0.confirm_stopped(message, context).await?))
     }
 }
 

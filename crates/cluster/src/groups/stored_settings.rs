@@ -6,12 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::{Ttl, TtlBounds};
-use redlockd_engine::membership::{SettingsError, StoredSettings};
+use redlockd_engine::membership::{MembershipView, SettingsError, StoredSettings};
+use redlockd_engine::quorum::NodeIndex;
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::node::membership::SharedMembershipState;
+use crate::node::operation_queue::Reachability;
 
-/// How long to wait for a quorum to store a pinned value.
+/// How long to wait for the nodes to store an operator's change.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -39,10 +41,32 @@ impl NodeGroup {
         self.wait_until_pins_are_stored().await
     }
 
+    /// Starts the quarantine of a node that waits for its old server, which an operator has stopped.
+    /// Returns whether the node was waiting.
+    ///
+    /// After [`SettingsError::Unreachable`], the change may still take effect.
+    #[doc(hidden)]
+    pub async fn confirm_old_server_stopped(&self, node: NodeIndex) -> Result<bool, SettingsError> {
+        let (state, server) = (self.settings_state()?, self.nodes().swap_remove(node));
+        if server.status.reach != Reachability::Up {
+            return Err(SettingsError::Unreachable(server.address));
+        }
+        if !state.update(|view| view.is_quarantine_delayed(node)) {
+            return Ok(false);
+        }
+        state.update(|view| view.confirm_old_server_stopped(node));
+        let started = self.wait_until(|view| !view.is_quarantine_delayed(node)).await;
+        started.map(|()| true).map_err(|_| SettingsError::Unreachable(server.address))
+    }
+
     async fn wait_until_pins_are_stored(&self) -> Result<(), SettingsError> {
+        self.wait_until(MembershipView::are_pins_stored).await
+    }
+
+    async fn wait_until(&self, is_stored: impl Fn(&MembershipView) -> bool) -> Result<(), SettingsError> {
         let (state, env) = (self.settings_state()?, self.first().env());
         let deadline = env.now() + STORE_TIMEOUT;
-        while !state.update(|view| view.are_pins_stored()) {
+        while !state.update(|view| is_stored(view)) {
             if env.now() >= deadline {
                 return Err(SettingsError::NoQuorum);
             }

@@ -1,0 +1,56 @@
+//! The `redlockd nodes confirm-stopped` command, which ends a node's wait for its old server.
+
+use std::time::Duration;
+
+use clap::Args;
+use redlock_proto::ConfirmStoppedRequest;
+use redlock_proto::recovery_service_client::RecoveryServiceClient;
+use tonic::{Code, Status};
+
+use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT};
+use crate::format::duration::{format_duration, from_proto};
+use crate::json::JsonObject;
+use crate::output;
+
+/// Arguments of `redlockd nodes confirm-stopped`.
+#[derive(Args, Debug)]
+#[command(after_help = "After a failover, a node does not vote until a majority of the other nodes has recorded the new \
+    server. If they are unreachable, stop the old server and run this command. The node then votes after limits.max_ttl. \
+    If the old server still runs, two clients can hold the same lock.")]
+pub(crate) struct ConfirmStoppedArgs {
+    /// Node that has failed over, by name, address or URL
+    node: String,
+    /// Node group that contains the node
+    #[arg(long, default_value = "default")]
+    group: String,
+    /// Reason to record in the proxy's audit log
+    #[arg(long, default_value = "", hide_default_value = true)]
+    reason: String,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// Runs `redlockd nodes confirm-stopped`.
+pub(crate) async fn run(ConfirmStoppedArgs { node, group, reason, client }: ConfirmStoppedArgs) -> Result<ExitCode, CliError> {
+    let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
+    let result = RecoveryServiceClient::new(channel).confirm_stopped(ConfirmStoppedRequest { node, group, reason }).await;
+    let explain = |status: Status| match status.code() {
+        Code::Unimplemented => Status::failed_precondition("this proxy is too old for the command; use an upgraded proxy"),
+        _ => status,
+    };
+    let response = result.map_err(explain)?.into_inner();
+    let left = from_proto(response.quarantine_left);
+    let written = if client.output == OutputFormat::Json {
+        let left_ms = left.map(|left| left.as_millis() as u64);
+        output::objects([JsonObject::new()
+            .field("was_waiting", response.was_waiting)
+            .field("quarantine_left_ms", left_ms)
+            .into()])
+    } else {
+        let result =
+            if response.was_waiting { "confirmed" } else { "nothing to confirm: the node is not waiting for an old server" };
+        let votes = left.map(|left| format!("; the node votes again in {}", format_duration(left)));
+        output::lines(&format!("{result}{}", votes.unwrap_or_default()))
+    };
+    written.map(|_| ExitCode::DONE).map_err(CliError::output)
+}
