@@ -74,3 +74,32 @@ async fn allow_unsafe_disables_the_check() {
     evict(&cluster.nodes[0]);
     granted(&mut proxy.client().await, long_lease("job")).await;
 }
+
+#[tokio::test]
+async fn an_eviction_is_detected_after_the_statistics_were_reset() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[0] = Redis::start(&[&EVICTING[..], &["--rename-command", "CONFIG", "ADMIN-CONFIG"]].concat());
+    let node = &cluster.nodes[0];
+    node.seed_membership(3);
+    // Redis 6.2 reveals the reset only by a lower number of processed commands.
+    node.cli(&["-r", "2000", "PING"]);
+    hold_on_first(2, &cluster, &Proxy::start_all_voting(&cluster, &[]).await, "job").await;
+    evict(node);
+    assert_eq!(node.cli(&["ADMIN-CONFIG", "RESETSTAT"]), "OK");
+    assert_recovers(&cluster, &Proxy::start(&cluster, &[]).await).await;
+}
+
+#[tokio::test]
+async fn a_policy_change_with_an_eviction_is_detected_without_a_probe() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
+    hold_on_first(2, &cluster, &proxy, "job").await;
+    for setting in EVICTING.chunks(2).rev() {
+        cluster.nodes[0].cli(&["CONFIG", "SET", &setting[0][2..], setting[1]]);
+    }
+    evict(&cluster.nodes[0]);
+    // The proxy checks at most one call in 20 ms.
+    tokio::time::sleep(std::time::Duration::from_millis(25)).await;
+    assert_not_granted(&proxy, "job").await;
+    wait_for_rejoin(&cluster.nodes[0]).await;
+}

@@ -1,4 +1,4 @@
-//! Tests failovers between a Redis primary and its replica while the proxy's connection stays open.
+//! Tests failovers between a Redis primary and its replica.
 
 use nix::sys::signal::Signal;
 
@@ -90,4 +90,82 @@ async fn the_proxy_leaves_a_demoted_counter() {
     name.redirect_new_connections_to(successor.port);
     replicate(&cluster.fence, &successor).await;
     assert!(next_token(&proxy).await > before);
+}
+
+/// Starts a proxy with a `max_ttl` of one second that reaches the first node through a gate. Then
+/// promotes a replica of that node.
+async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, FaultGate, Redis) {
+    let (replica, gate) = (Redis::start(&[]), FaultGate::in_front_of(cluster.nodes[0].port).await);
+    replicate(&replica, &cluster.nodes[0]).await;
+    cluster.nodes.iter().for_each(|node| node.seed_membership_with_max_ttl(cluster.nodes.len(), 1_000));
+    let urls = [&[gate.url()], &cluster.urls()[1..]].concat();
+    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[&max_ttl_flags("1s"), flags].concat()).await;
+    wait_for_voting(&proxy, u32::try_from(urls.len()).unwrap()).await;
+    until("the record to be replicated", || async { (record(&replica) == record(&cluster.nodes[0])).then_some(()) }).await;
+    promote(&replica);
+    (proxy, gate, replica)
+}
+
+#[tokio::test]
+async fn the_quarantine_of_the_only_node_includes_the_failover_margin() {
+    let cluster = Cluster::start(1);
+    let (proxy, gate, replica) = promote_behind_gate(&cluster, &["--nodes-failover-margin", "10m"]).await;
+    gate.redirect_to(replica.port);
+    let left = std_duration(wait_for_quarantine(&proxy, 0).await.quarantine_left);
+    assert!((500..=601).contains(&left.as_secs()), "{left:?}");
+}
+
+// The gate must keep forwarding while a command blocks the test's thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_promoted_replica_without_the_other_nodes_waits_for_an_operator() {
+    let mut cluster = Cluster::start(3);
+    let (proxy, gate, replica) = promote_behind_gate(&cluster, &[]).await;
+    cluster.nodes[1].kill();
+    gate.redirect_to(replica.port);
+    let names_command = || run(&proxy, &["nodes"]).stdout.contains("confirm-stopped");
+    until("the status to name the command", || async { names_command().then_some(()) }).await;
+
+    assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n3"]).stdout, &["nothing to confirm"]);
+    assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n2"]).stderr, &["unreachable"]);
+    assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n9"]).stderr, &["n9", "n1, n2, n3"]);
+    assert!(names_command());
+    let confirmed = run(&proxy, &["nodes", "confirm-stopped", "n1", "-o", "json"]);
+    assert_contains(&confirmed.stdout, &[r#""was_waiting":true"#]);
+    wait_for_voting(&proxy, 2).await;
+}
+
+#[tokio::test]
+async fn a_failback_whose_traces_redis_has_cleared_counts_as_data_loss() {
+    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
+    let node = &cluster.nodes[0];
+    replicate(&replica, node).await;
+    node.cli(&["CONFIG", "SET", "repl-backlog-ttl", "1"]);
+    node.seed_membership(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    assert_contains(&proxy.log(), &["backlog-ttl", "repl-backlog-ttl is 1"]);
+    until("the record to be replicated", || async { (record(&replica) == record(node)).then_some(()) }).await;
+    promote(&replica);
+    granted(&mut proxy.client().await, long_lease("job")).await;
+    proxy.process.signal(Signal::SIGSTOP);
+    replicate(node, &replica).await;
+    promote(node);
+    until("Redis to clear the old ID", || async {
+        node.info("master_replid2").bytes().all(|digit| digit == b'0').then_some(())
+    })
+    .await;
+    proxy.process.signal(Signal::SIGCONT);
+    wait_for_quarantine(&proxy, 0).await;
+    assert_not_granted(&proxy, "job").await;
+}
+
+#[tokio::test]
+async fn a_failover_to_a_first_replica_is_detected_without_a_probe() {
+    let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
+    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
+    proxy.idle().await;
+    replicate(&replica, &cluster.nodes[0]).await;
+    promote(&replica);
+    cluster.nodes[0].cli(&["SET", "lock:job", "a lock that the replica lacks", "EX", "300"]);
+    fail_back(&proxy, &cluster.nodes[0], &replica).await;
+    assert_not_granted(&proxy, "job").await;
 }

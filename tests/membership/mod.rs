@@ -4,6 +4,7 @@ mod clock;
 mod counter;
 mod eviction;
 mod failover;
+mod key_prefixes;
 mod quarantine;
 mod quorum_counter;
 mod reconfiguration;

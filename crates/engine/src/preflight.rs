@@ -137,6 +137,9 @@ const MIN_REDIS_VERSION: [u64; 2] = [6, 2];
 /// microseconds.
 const MAX_CLOCK_OFFSET_US: i64 = 1_000_000;
 
+/// The shortest `repl-backlog-ttl` that causes no warning.
+const MIN_BACKLOG_TTL: Duration = Duration::from_secs(600);
+
 const GRANT_PERMISSION: &str =
     "Grant the missing permission to the Redis ACL user; docs/operations.md lists the required rules";
 
@@ -216,7 +219,9 @@ pub fn tolerate_managed_eviction(servers: &[ServerProbe], findings: &mut [Prefli
         if servers.iter().any(|facts| facts.address == finding.node && refuses_config(facts)) {
             finding.severity = FindingSeverity::Warning;
             finding.advice =
-                "Set maxmemory-policy to noeviction: the node loses its vote whenever the server evicts a key".to_owned();
+                "Set maxmemory-policy to noeviction: the node loses its vote whenever the server evicts a key, and CONFIG \
+                 RESETSTAT can hide an eviction"
+                    .to_owned();
         }
     }
 }
@@ -241,6 +246,22 @@ pub fn hidden_failover(node: &Arc<str>, server: &ServerProperties, replication: 
         node: node.clone(),
         value: "the server refuses CONFIG and reports no master_replid, so a failover may go undetected".to_owned(),
         advice: "If this is a managed service, turn off its replication (high availability)".to_owned(),
+    })
+}
+
+/// Reports a `repl-backlog-ttl` after which Redis soon erases the evidence of a promotion.
+#[doc(hidden)]
+pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<PreflightFinding> {
+    (!backlog_ttl.is_zero() && backlog_ttl < MIN_BACKLOG_TTL).then(|| PreflightFinding {
+        name: "backlog-ttl",
+        severity: FindingSeverity::Warning,
+        node: node.clone(),
+        value: format!(
+            "repl-backlog-ttl is {}, so a failover that no proxy observes within that many seconds looks like a restart",
+            backlog_ttl.as_secs()
+        ),
+        advice: "Set repl-backlog-ttl to 3600 (the default): the proxy must wait for the old primary after a failover"
+            .to_owned(),
     })
 }
 
