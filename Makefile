@@ -405,7 +405,7 @@ prove-sim:
 	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO) test --locked --workspace --test sim -- --nocapture
 
 prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(CARGO) test --locked --workspace --test sim sweep::guarantees -- --nocapture
+	SWEEP="$(or $(SWEEP),all)" $(CARGO) test --locked --workspace --test sim -- sweep::guarantees sweep::interrupted_changes --nocapture
 
 # Prints only the results. --workspace selects the same dependency features as the other targets, so
 # cargo reuses their builds.

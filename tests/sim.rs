@@ -16,6 +16,8 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 mod client_responses;
 #[path = "sim/counters.rs"]
 mod counters;
+#[path = "sim/deployments.rs"]
+mod deployments;
 #[path = "sim/distant.rs"]
 mod distant;
 #[path = "sim/faults.rs"]

@@ -17,7 +17,7 @@ const DEFAULT_SEEDS: u64 = 100;
 /// The number of baseline runs for each run with a given severe fault.
 const SEVERE_FAULT_DIVISOR: u64 = 10;
 
-/// The number of baseline runs for each run with prefix migrations.
+/// The number of baseline runs for each run with prefix migrations, and with a changing deployment.
 const MIGRATION_DIVISOR: u64 = 4;
 
 /// The number of runs from which every kind of outcome is expected to occur.
@@ -128,6 +128,8 @@ enum RunVariant {
     Faults(Option<SevereFault>),
     /// A run with prefix migrations between two node groups.
     Migrations,
+    /// A run with failovers, several key prefixes and changes of the stored settings.
+    Deployments,
 }
 
 /// The run variant with only baseline faults.
@@ -138,6 +140,7 @@ impl RunVariant {
         match self {
             Self::Faults(breakage) => run::random(seed, counter, breakage, verbose),
             Self::Migrations => run::random_with_migrations(seed, counter, verbose),
+            Self::Deployments => crate::deployments::random(seed, counter, verbose),
         }
     }
 }
@@ -270,6 +273,24 @@ fn every_guarantee_holds_during_prefix_migrations() {
     );
 }
 
+/// Exclusion, token order and finality survive failovers, restarts and interrupted changes.
+#[test]
+fn every_guarantee_holds_while_the_deployment_changes() {
+    if let Some(seed) = env_number("SIM_SEED") {
+        if std::env::var("SIM_BREAKS").is_ok_and(|breaks| breaks == "deployment") {
+            replay(seed, RunVariant::Deployments);
+        }
+        return;
+    }
+    let sum = run_some(wanted_seeds().div_ceil(MIGRATION_DIVISOR), RunVariant::Deployments);
+    println!("{}", sum.summary());
+    for (seed, kind, violation) in &sum.failed {
+        println!("FAILED SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS=deployment: {violation}");
+    }
+    assert!(sum.failed.is_empty(), "{} of {} runs failed", sum.failed.len(), sum.runs);
+    assert!(sum.runs < 20 || sum.busy * 2 > sum.runs, "only {} of {} runs granted ten leases", sum.busy, sum.runs);
+}
+
 /// Mutual exclusion survives data loss and clock steps. Deleting lock keys breaks it, but fencing
 /// tokens still protect the register.
 ///
@@ -279,7 +300,7 @@ fn every_guarantee_holds_during_prefix_migrations() {
 fn quarantine_and_tokens_protect_against_severe_faults() {
     if let Some(seed) = env_number("SIM_SEED") {
         let breaks = std::env::var("SIM_BREAKS").unwrap_or_default();
-        if breaks == "moves" {
+        if ["moves", "deployment"].contains(&breaks.as_str()) {
             return;
         }
         let wanted = SevereFault::ALL.into_iter().find(|(breakage, _)| format!("{breakage:?}") == breaks);
@@ -379,6 +400,18 @@ mod mutants {
     const MIGRATION_MUTANTS: [&str; 4] =
         ["any-table-is-accepted", "moved-counter-is-not-raised", "move-ends-early", "moving-lease-stays-behind"];
 
+    /// The mutants that random runs with a changing deployment must detect as two holders, each with a
+    /// seed that once did. The search continues with the following seeds.
+    const DEPLOYMENT_MUTANTS: [(&str, u64); 4] = [
+        ("old-primary-is-not-excluded", 1),
+        ("no-failover-margin", 1),
+        ("record-is-read-only-afterwards", 1),
+        ("recovery-covers-one-prefix", 1),
+    ];
+
+    /// The number of seeds after which one of those mutants counts as having survived.
+    const MAX_DEPLOYMENT_SEEDS: u64 = 2_000;
+
     /// Searches on a new thread, because a thread compiles the Lua scripts only once and would keep
     /// those of an earlier mutant.
     fn first_failure(mutant: &str, most: u64) -> Option<(u64, &'static str, String)> {
@@ -391,6 +424,11 @@ mod mutants {
     fn search(mutant: &str, most: u64) -> Option<(u64, &'static str, String)> {
         if crate::sweep::mutants::covers(mutant) {
             return crate::sweep::mutants::first_failure(mutant);
+        }
+        if let Some((_, first)) = DEPLOYMENT_MUTANTS.iter().find(|(name, _)| *name == mutant) {
+            let starts = (*first..first + MAX_DEPLOYMENT_SEEDS).step_by(SEEDS_PER_BATCH as usize);
+            let failed = starts.flat_map(|start| run_all(start, start + SEEDS_PER_BATCH - 1, RunVariant::Deployments).failed);
+            return failed.into_iter().find(|(.., violation)| violation.starts_with("exclusion"));
         }
         if let Some((_, scenario)) = SEED_DEPENDENT.iter().find(|(name, _)| *name == mutant) {
             return crate::scripted::first_failure_of(scenario, most);

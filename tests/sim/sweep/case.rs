@@ -104,6 +104,19 @@ pub enum Fault {
     HiddenFailover,
     /// The same process returns as primary, with its replica's data from before the grant.
     Failback,
+    /// An empty restart, after which a rival's pipeline is interrupted until the node has rejoined.
+    RestartDuringPipeline,
+    /// An empty restart, which a proxy with another key prefix recovers.
+    RestartWithOtherPrefix,
+    /// A failover during a partition. The old primary keeps serving the holder's side.
+    PartitionedFailover,
+}
+
+impl Fault {
+    /// Returns whether the fault needs a third proxy. Such faults concern only lock nodes.
+    pub fn needs_third_proxy(self) -> bool {
+        matches!(self, Self::RestartDuringPipeline | Self::RestartWithOtherPrefix | Self::PartitionedFailover)
+    }
 }
 
 /// The point at which a snapshot is taken, or a list change or migration starts.
@@ -186,14 +199,8 @@ impl fmt::Display for Case {
 }
 
 impl Case {
-    /// Returns a seed that depends only on the name, so that adding cases changes no existing one.
-    pub fn seed(&self) -> u64 {
-        crc32fast::hash(self.to_string().as_bytes()).into()
-    }
-
     /// Returns whether the name contains every `key=value` word of `filter`.
     pub fn matches(&self, filter: &str) -> bool {
-        let name = self.to_string();
-        filter.split_whitespace().all(|wanted| name.split(' ').any(|word| word == wanted))
+        super::has_words(&self.to_string(), filter)
     }
 }

@@ -115,6 +115,17 @@ impl Cluster {
         Endpoint { proxy: self.world.add_proxy(&Vec::from_iter(nodes.iter()), NetworkRoute::fixed(LATENCY)), nodes }
     }
 
+    /// Starts a proxy with all initial nodes and a key prefix of its own.
+    pub fn start_proxy_with_other_prefix(&self) -> Endpoint {
+        let (size, sites) = (self.world.size, Vec::from_iter(0..self.world.size.nodes));
+        let mut config = size.cluster(0, false);
+        config.group.key_prefix = "other:".into();
+        Endpoint {
+            proxy: self.world.add_configured_proxy(&sites, NetworkRoute::fixed(LATENCY), config),
+            nodes: (0..size.nodes).collect(),
+        }
+    }
+
     /// Returns the server index of the designated counter.
     pub fn counter_site(&self) -> usize {
         self.world.size.nodes
@@ -137,24 +148,20 @@ impl Cluster {
         {
             let site = &mut shared.state().sites[site];
             match fault {
-                Fault::RestartEmpty | Fault::Restore(_) => {
+                Fault::RestartEmpty | Fault::RestartDuringPipeline | Fault::RestartWithOtherPrefix | Fault::Restore(_) => {
                     wires = site.crash();
                     site.server.restore(stale);
-                    site.restart(|_| fault != Fault::RestartEmpty);
+                    site.restart(|_| matches!(fault, Fault::Restore(_)));
                 }
-                Fault::Failover(_) | Fault::HiddenFailover => site.server.fail_over(stale, "promoted"),
+                Fault::Failover(_) | Fault::HiddenFailover | Fault::PartitionedFailover => {
+                    site.server.fail_over(stale, "promoted")
+                }
                 Fault::Failback => site.server.fail_back(stale, "promoted"),
             }
         }
         for wire in wires {
             wire.cut(shared, &self.world.proxy(wire.proxy).gate, "the server restarted");
         }
-    }
-
-    /// Stops a server for good.
-    pub fn stop(&self, site: usize) {
-        let wires = self.world.shared.state().sites[site].crash();
-        wires.iter().for_each(|wire| wire.cut(&self.world.shared, &self.world.proxy(wire.proxy).gate, "the server stopped"));
     }
 
     /// Runs a command directly on a server. Returns its string reply, or an empty string.

@@ -30,7 +30,7 @@ const OPERATIONS: [Operation; 11] = [
     Operation::PausedRaise,
 ];
 
-const FAULTS: [Fault; 7] = [
+const FAULTS: [Fault; 10] = [
     Fault::RestartEmpty,
     Fault::Restore(Start::BeforeGrant),
     Fault::Restore(Start::BeforeOperation),
@@ -38,6 +38,9 @@ const FAULTS: [Fault; 7] = [
     Fault::Failover(Start::BeforeOperation),
     Fault::HiddenFailover,
     Fault::Failback,
+    Fault::RestartDuringPipeline,
+    Fault::RestartWithOtherPrefix,
+    Fault::PartitionedFailover,
 ];
 
 /// Returns every case, smaller clusters first.
@@ -135,6 +138,10 @@ fn is_possible(case: &Case) -> bool {
             if kind.is_hold() && holders == NodeSet::from_iter([removed, emptied]) =>
         {
             false
+        }
+        Event::Counter(fault) if fault.needs_third_proxy() => false,
+        Event::Node(_, fault) if fault.needs_third_proxy() => {
+            operation == Operation::None || (fault == Fault::RestartWithOtherPrefix && operation == Operation::Release)
         }
         Event::Counter(_) => counter == FencingCounterKind::Designated && (!has_write || operation == Operation::Release),
         Event::Node(node, Fault::Restore(Start::BeforeOperation) | Fault::Failover(Start::BeforeOperation)) => {

@@ -8,12 +8,15 @@ mod cluster;
 mod enumerate;
 mod execute;
 mod holder;
+mod interrupted_changes;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 mod probes;
 mod requests;
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::panic::RefUnwindSafe;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -39,12 +42,26 @@ const REQUIRED_RESPONSES: [((&str, &str), usize); 8] = [
     (("Paused acquire", "failed"), 1),
 ];
 
+/// Returns whether the name of a case contains every `key=value` word of `filter`.
+fn has_words(name: &str, filter: &str) -> bool {
+    filter.split_whitespace().all(|wanted| name.split(' ').any(|word| word == wanted))
+}
+
+/// Returns a seed that depends only on the name, so that adding cases changes no existing one.
+fn seed_of(case: &impl Display) -> u64 {
+    crc32fast::hash(case.to_string().as_bytes()).into()
+}
+
 fn is_in_slice(case: &Case) -> bool {
-    (case.kind == Kind::Exclusive && case.operation == Operation::None) || case.seed().is_multiple_of(SLICE_DIVISOR)
+    (case.kind == Kind::Exclusive && case.operation == Operation::None) || seed_of(case).is_multiple_of(SLICE_DIVISOR)
 }
 
 /// Runs cases on all cores until `should_stop` accepts a report. Returns the reports in order.
-fn run_cases(cases: &[Case], should_stop: impl Fn(&Report) -> bool + Sync) -> Vec<(Case, Report)> {
+fn run_cases<C: Copy + Send + Sync + RefUnwindSafe>(
+    cases: &[C],
+    execute: fn(C, bool) -> Report,
+    should_stop: impl Fn(&Report) -> bool + Sync,
+) -> Vec<(C, Report)> {
     let (next, reports) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
     let work = || loop {
         let index = next.fetch_add(1, Ordering::Relaxed);
@@ -75,10 +92,11 @@ fn guarantees_hold_in_every_case() {
         "all" => {}
         filter => cases.retain(|case| case.matches(filter)),
     }
-    assert!(!cases.is_empty(), "SWEEP={filter} matches no case; use `all` or words such as `nodes=3 operation=Adopt`");
+    let has_cases = !cases.is_empty() || !interrupted_changes::matching_cases(&filter).is_empty();
+    assert!(has_cases, "SWEEP={filter} matches no case; use `all` or words such as `nodes=3 operation=Adopt`");
     println!("sweep: running {} of {total} cases", cases.len());
     let (mut responses, mut failed) = (BTreeMap::<_, usize>::new(), 0);
-    for (case, report) in run_cases(&cases, |_| false) {
+    for (case, report) in run_cases(&cases, execute, |_| false) {
         report.responses.iter().for_each(|response| *responses.entry(*response).or_default() += 1);
         if let Some(violation) = report.violations.first() {
             failed += 1;

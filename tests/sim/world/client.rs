@@ -484,7 +484,7 @@ impl Client {
     }
 
     /// Renews or releases an already released lease, and records whether that succeeded.
-    async fn use_stale_lock_id(&self, held: HeldLease, keep_for: Duration) {
+    pub async fn use_stale_lock_id(&self, held: HeldLease, keep_for: Duration) {
         let shared = &self.world.shared;
         // Some delays are long enough for a resync.
         shared.sleep(shared.span(0, if shared.one_in(3) { 3_000 } else { 500 })).await;

@@ -28,7 +28,9 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupConfig};
 use redlockd_engine::validity::DriftFactor;
+use tokio::sync::mpsc;
 
+use crate::memory::Snapshot;
 use crate::oracle::history::{Fault, History, LeaseId, RunTime};
 use crate::oracle::resource::FencedRegisters;
 
@@ -64,9 +66,16 @@ pub enum SecondProxyConfig {
     OwnMaxTtl(Ttl),
     /// The proxy's node list shares only its first node with the other proxies' list.
     OtherNodes,
+    /// The proxy, and every second one after it, has another key prefix than the others.
+    OwnKeyPrefix,
 }
 
 impl WorldConfig {
+    /// Returns the given proxy's key prefix. Every prefix starts with `lock:`.
+    pub fn key_prefix(&self, proxy: usize) -> &'static str {
+        if self.second == SecondProxyConfig::OwnKeyPrefix { ["lock:a:", "lock:b:"][proxy % 2] } else { "lock:" }
+    }
+
     /// Returns the given proxy's configuration of the default node group.
     pub fn cluster(&self, proxy: usize, bootstrap: bool) -> ClusterConfig {
         let second = if proxy == 1 { self.second } else { SecondProxyConfig::Same };
@@ -79,7 +88,7 @@ impl WorldConfig {
             drift: DriftFactor::DEFAULT,
             bootstrap,
             teaches: true,
-            group: NodeGroupConfig { key_prefix: "lock:".into(), ..NodeGroupConfig::default() },
+            group: NodeGroupConfig { key_prefix: self.key_prefix(proxy).into(), ..NodeGroupConfig::default() },
         }
     }
 
@@ -129,6 +138,10 @@ pub struct WorldState {
     pub excused: BTreeMap<(usize, String), &'static str>,
     /// The shared leases whose release has failed in a call of its own, by server.
     pub failed_releases: BTreeSet<(usize, String)>,
+    /// Whether an operator has requested another node list.
+    pub has_changed_list: bool,
+    /// The receiver of the proxy's number for each write of a membership record.
+    pub record_writers: Option<mpsc::UnboundedSender<usize>>,
 }
 
 impl WorldState {
@@ -222,6 +235,8 @@ impl World {
             set_back: Duration::ZERO,
             excused: BTreeMap::new(),
             failed_releases: BTreeSet::new(),
+            has_changed_list: false,
+            record_writers: None,
         };
         let shared = Arc::new(SharedWorld { time: ReferenceTime::begin(), state: Mutex::new(state) });
         let world = Arc::new(Self { shared, size, proxies: Mutex::default() });
@@ -238,15 +253,24 @@ impl World {
 
     /// Starts one more proxy, with the servers at `sites` as its node list.
     pub fn add_proxy(self: &Arc<Self>, sites: &[usize], line: NetworkRoute) -> Arc<Proxy> {
-        self.add_configured_proxy(sites, line, self.size.max_ttl)
+        self.add_configured_proxy(sites, line, self.next_config())
     }
 
     /// Starts one more proxy, with the initial nodes and its own `max_ttl`.
     pub fn add_proxy_with_max_ttl(self: &Arc<Self>, max_ttl: Ttl) -> Arc<Proxy> {
-        self.add_configured_proxy(&Vec::from_iter(0..self.size.nodes), NetworkRoute::usual(self.size.latency), max_ttl)
+        self.add_configured_proxy(
+            &Vec::from_iter(0..self.size.nodes),
+            NetworkRoute::usual(self.size.latency),
+            ClusterConfig { max_ttl, ..self.next_config() },
+        )
     }
 
-    fn add_configured_proxy(self: &Arc<Self>, sites: &[usize], line: NetworkRoute, max_ttl: Ttl) -> Arc<Proxy> {
+    fn next_config(&self) -> ClusterConfig {
+        ClusterConfig { max_ttl: self.size.max_ttl, ..self.size.cluster(self.shared.state().routes.len(), false) }
+    }
+
+    /// Starts one more proxy, with `config` and the servers at `sites` as its node list.
+    pub fn add_configured_proxy(self: &Arc<Self>, sites: &[usize], line: NetworkRoute, config: ClusterConfig) -> Arc<Proxy> {
         let number = {
             let state = &mut *self.shared.state();
             state.dns.push((0..state.sites.len()).collect());
@@ -254,8 +278,7 @@ impl World {
             state.routes.len() - 1
         };
         let nodes = sites.iter().map(|site| format!("n{site}").into()).collect();
-        let proxy =
-            Proxy::start_with(self, number, ClusterConfig { nodes, max_ttl, ..self.size.cluster(number, false) }, sites);
+        let proxy = Proxy::start_with(self, number, ClusterConfig { nodes, ..config }, sites);
         self.proxies.lock().expect("the mutex is not poisoned").push(proxy.clone());
         proxy
     }
@@ -291,6 +314,33 @@ impl World {
         for wire in wires.iter().filter(|wire| wire.proxy == proxy) {
             wire.cut(&self.shared, &self.proxy(proxy).gate, "its name leads elsewhere");
         }
+    }
+
+    /// Promotes the spare server of `node`, as a replica with `data`. The old primary keeps running,
+    /// and no hostname changes.
+    pub fn promote_replica(&self, node: usize, data: Snapshot) {
+        let replica = node + self.size.nodes + 1;
+        self.shared.fault(format!("node {node}"), "its replica is promoted", Duration::ZERO);
+        let sites = &mut self.shared.state().sites;
+        // After a total loss, tokens restart from the clock, so the replica's must not be behind.
+        sites[replica].clock = sites[node].clock;
+        sites[replica].server.fail_over(data, &format!("promoted-{node}"));
+    }
+
+    /// Stops a server for good.
+    pub fn stop_server(&self, site: usize) {
+        let wires = self.shared.state().sites[site].crash();
+        wires.iter().for_each(|wire| wire.cut(&self.shared, &self.proxy(wire.proxy).gate, "the server stopped"));
+    }
+
+    /// Waits for `count` writes of membership records, and returns the proxy that made the last one.
+    pub async fn next_record_writer(&self, count: usize) -> usize {
+        let (sender, mut writers) = mpsc::unbounded_channel();
+        self.shared.state().record_writers = Some(sender);
+        for _ in 1..count {
+            writers.recv().await;
+        }
+        writers.recv().await.expect("the sender stays in the world's state")
     }
 
     /// Restarts all servers without data, and restarts all proxies in bootstrap mode.

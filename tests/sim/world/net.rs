@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
 use redlockd_cluster::node::pipeline::{self, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
@@ -39,6 +39,11 @@ pub struct NetworkRoute {
     /// The inverse of the rate at which scripts fail partway through and keep their writes. 0
     /// disables the fault.
     pub fails_one_in: u32,
+    /// The longest time for which a lost TCP segment delays the rest of a pipeline. Zero means that
+    /// no segment is lost.
+    pub retransmission_delay: Duration,
+    /// Whether the commands after the first `SET` of a pipeline wait until this flag is cleared.
+    pub interrupts_pipelines: bool,
     /// Whether every message takes exactly the usual time and arrives in one piece.
     pub is_fixed: bool,
     /// Calls with a matching operation fail without reaching the server.
@@ -347,14 +352,25 @@ async fn serve(
                 // Model a script that is killed, or that hits an error that `pcall` cannot catch.
                 let breaks = fails > 0 && shared.one_in(fails);
                 // A server may serve other connections between two pipelined commands.
-                let (first, rest) = if !node.line().is_fixed && shared.one_in(4) {
-                    split_request(shared, &request)
+                let line = node.line();
+                let is_lossy = !line.retransmission_delay.is_zero();
+                let split_at = if line.interrupts_pipelines {
+                    command_ends(&request)
+                        .into_iter()
+                        .find(|end| memory::commands(&request[..*end]).iter().any(|words| words[0] == b"SET"))
+                } else if !line.is_fixed && shared.one_in(if is_lossy { 2 } else { 4 }) {
+                    shared.with_rng(|rng| command_ends(&request).choose(rng).copied())
                 } else {
-                    (&request[..], &[][..])
+                    None
                 };
+                let (first, rest) = request.split_at(split_at.unwrap_or(request.len()));
                 let mut answers = redis_host::execute(shared, &wire, &batch, first, breaks);
                 if !rest.is_empty() {
-                    shared.sleep(shared.up_to(node.line().usual)).await;
+                    let is_lost = is_lossy && shared.one_in(2);
+                    shared.sleep(shared.up_to(if is_lost { line.retransmission_delay } else { line.usual })).await;
+                    while node.line().interrupts_pipelines {
+                        shared.sleep(STALL_POLL_INTERVAL).await;
+                    }
                     sleep_past(shared, || shared.state().sites[wire.site].paused_until).await;
                     if !is_alive(shared, &wire) {
                         wire.cut(shared, &node.gate, "connection reset by the server");
@@ -378,8 +394,8 @@ fn is_alive(shared: &SharedWorld, wire: &ConnectionState) -> bool {
     site.up && site.starts == wire.starts
 }
 
-/// Splits a pipelined request in two at a random command boundary outside a transaction.
-fn split_request<'a>(shared: &SharedWorld, request: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+/// Returns the offsets at which the commands of a pipelined request end, outside transactions.
+fn command_ends(request: &[u8]) -> Vec<usize> {
     let mut ends = Vec::new();
     let (mut end, mut in_transaction) = (0, false);
     while let Some((_, length)) = resp::read(&request[end..]).expect("commands are sent whole") {
@@ -391,7 +407,7 @@ fn split_request<'a>(shared: &SharedWorld, request: &'a [u8]) -> (&'a [u8], &'a 
         end += length;
         ends.extend((!in_transaction).then_some(end));
     }
-    request.split_at(ends[shared.state().with_rng(|rng| rng.random_range(0..ends.len()))])
+    ends
 }
 
 /// Delivers the replies of one connection to its proxy, in order.
@@ -465,6 +481,14 @@ impl Connection for SimConnection {
             let owned = batch.iter().map(|op| (*op).clone()).collect();
             self.planner.call(&CallTransport { end: self, batch: Arc::new(owned) }, batch, course).await
         })
+    }
+
+    fn backlog_ttl(&self) -> Option<Duration> {
+        Some(Duration::from_secs(3_600))
+    }
+
+    fn request_data_loss_check(&self) {
+        self.planner.request_data_loss_check();
     }
 
     fn allows_overlap(&self) -> bool {

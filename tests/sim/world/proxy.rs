@@ -48,6 +48,9 @@ const FENCE_TIMEOUT: Duration = Duration::from_millis(100);
 /// for a new block, and a release that waits for timeouts.
 pub const RESPONSE_ALLOWANCE: Duration = Duration::from_secs(2);
 
+/// The `nodes.failover_margin` of every proxy.
+pub const FAILOVER_MARGIN: Duration = Duration::from_secs(3);
+
 struct NoopObserver;
 impl LinkObserver for NoopObserver {}
 
@@ -195,11 +198,12 @@ impl GroupBuilder<'_> {
         let Self { world, env, metrics, .. } = self;
         let (nodes, counter) = (self.nodes.len(), world.size.counter);
         let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
+        let (key_prefix, drift) = (config.group.key_prefix.to_string(), DriftFactor::DEFAULT);
         let membership = SharedMembershipState::new(config, quorum, env.now(), env.random());
+        membership.set_failover_margin(FAILOVER_MARGIN);
         let links: Vec<Arc<NodeLink>> = (0..nodes)
             .map(|node| self.link(node, world.size.node_timeout, Some(MembershipHandle::new(&membership, node))))
             .collect();
-        let (key_prefix, drift) = ("lock:".to_owned(), DriftFactor::DEFAULT);
         let seating = NodeRecovery::new(links.clone(), quorum, membership.clone(), (*env).clone(), counter, &key_prefix);
         tokio::spawn(seating.run());
         let settings = CoordinatorSettings { quorum, key_prefix, drift, longest_line: 100, handover_limit: 4 };

@@ -200,6 +200,11 @@ pub fn execute(shared: &SharedWorld, wire: &ConnectionState, batch: &[Op], reque
                 let by = deleting_value(batch, &key, &value);
                 Some(KeyRemoval { by, ..removal(wire, now, key, value) })
             }
+            KeyChange::Set { key, .. } if key == RECORD_KEY => {
+                // The receiver is gone once it has seen enough writes.
+                state.record_writers.iter().for_each(|writers| _ = writers.send(wire.proxy));
+                None
+            }
             _ => None,
         };
         state.history.removals.extend(removed);

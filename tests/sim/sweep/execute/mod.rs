@@ -22,6 +22,8 @@ use crate::run::simulate;
 use crate::scripted::SIZE;
 use crate::world::{EU, WorldConfig};
 
+mod third_proxy;
+
 /// The lease TTL and `max_ttl`: long enough to outlast a list change and a resync.
 const TTL_MS: u64 = 8_000;
 
@@ -41,11 +43,12 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(20);
 
 /// Runs a case. With `verbose`, prints every command that the servers receive.
 pub fn execute(case: Case, verbose: bool) -> Report {
-    let max_ttl = ttl(if case.operation.is_paused_acquire() { PAUSED_TTL_MS } else { TTL_MS });
+    let pauses = case.operation.is_paused_acquire() || matches!(case.event, Event::Node(_, Fault::RestartDuringPipeline));
+    let max_ttl = ttl(if pauses { PAUSED_TTL_MS } else { TTL_MS });
     let moves = matches!(case.event, Event::Migration { .. });
     let size = WorldConfig { nodes: case.nodes, counter: case.counter, proxies: 0, latency: LATENCY, max_ttl, moves, ..SIZE };
     let (mut report, mut outcome) = (Report::default(), Ok(()));
-    let judged = simulate(case.seed(), size, Assumptions::Guarded, verbose, async |world| {
+    let judged = simulate(super::seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
         outcome = Run::new(case, &Cluster { world }, &mut report).run().await;
     });
     judged.history.lines().iter().for_each(|line| println!("{line}"));
@@ -278,8 +281,12 @@ impl<'a> Run<'a> {
                 Holder::acquire(proxy.clone(), self.case.rival_request(self.ttl)).await;
             }
         }
-        self.cluster.settle().await;
+        // A confirmed end of the lease must be final even if the proxy dies with the response.
+        if !holder.has_ended {
+            self.cluster.settle().await;
+        }
         proxy.kill();
+        self.cluster.settle().await;
         let changed: NodeSet = (0..nodes).filter(|site| self.cluster.locks(*site) != before[*site]).collect();
         require(changed.is_subset(reached), "the operation changes a node that it must not reach")?;
         require(operation == Operation::None || changed != NodeSet::EMPTY, "the operation changes nothing")
@@ -287,7 +294,12 @@ impl<'a> Run<'a> {
 
     async fn complete_event(&mut self) -> Result<(), Vacuous> {
         if let Some((site, fault)) = self.fault() {
-            return self.lose_data(site, fault).await;
+            return match fault {
+                Fault::RestartDuringPipeline => self.restart_during_pipeline(site).await,
+                Fault::RestartWithOtherPrefix => self.restart_with_other_prefix(site).await,
+                Fault::PartitionedFailover => self.fail_over_during_partition(site).await,
+                _ => self.lose_data(site, fault).await,
+            };
         }
         match self.case.event {
             Event::ListTwice(first, second) => {
@@ -326,7 +338,7 @@ impl<'a> Run<'a> {
     async fn finish_migration(&mut self) -> Result<(), Vacuous> {
         let name = self.case.kind.holder_request(self.ttl).name;
         let group = if matches!(self.case.event, Event::Migration { end: MigrationEnd::Abort, .. }) {
-            self.cluster.spare_sites().for_each(|site| self.cluster.stop(site));
+            self.cluster.spare_sites().for_each(|site| self.cluster.world.stop_server(site));
             DEFAULT_GROUP
         } else {
             self.current.nodes = self.cluster.spare_sites().collect();

@@ -1,0 +1,216 @@
+//! Random runs in which the deployment changes under the clients.
+//!
+//! A seed selects the cluster and a sequence of incidents: restarts, failovers after which the old
+//! primary keeps running, and changes of the node list or `max_ttl` during which a proxy crashes.
+//! Network faults overlap all of them. Some clusters serve two applications with different key
+//! prefixes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{Rng, SeedableRng};
+use redlockd_cluster::coordinator::lease::ReleaseOutcome;
+use redlockd_engine::lease::{HoldMode, Ttl};
+use redlockd_engine::membership::FencingCounterKind;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::faults::{Fault, FaultPlan, SurvivingData};
+use crate::oracle::Assumptions;
+use crate::oracle::history::{RecoveryCheck, RunTime};
+use crate::run::{RunResult, simulate};
+use crate::scripted::SIZE;
+use crate::world::client::{Client, Outcome};
+use crate::world::proxy::FAILOVER_MARGIN;
+use crate::world::{SecondProxyConfig, World, WorldConfig};
+
+/// The invariants that these runs check. The others assume short timeouts and one queue per name.
+const INVARIANTS: [&str; 5] = ["exclusion", "tokens", "register", "finality", "recovery"];
+
+/// The number of lock names of each application.
+const NAMES: usize = 3;
+
+const CLIENTS: usize = 6;
+
+/// The longest time for which a lost TCP segment delays the rest of a pipeline.
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(1_800);
+
+/// Executes the run for `seed`.
+pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResult {
+    let rng = &mut StdRng::seed_from_u64(!seed);
+    let (nodes, proxies) = (*[1, 2, 3, 3, 3, 3, 5].choose(rng).unwrap(), rng.random_range(2..=4));
+    // With long leases, an attempt waits for votes for longer than a resync takes.
+    let (ttl_ms, timeout_ms) = *[(1_000, 50), (3_000, 50), (20_000, 2_000)].choose(rng).unwrap();
+    let size = WorldConfig {
+        nodes,
+        proxies,
+        counter,
+        node_timeout: Duration::from_millis(timeout_ms),
+        max_ttl: Ttl::from_millis(ttl_ms, Ttl::LONGEST).unwrap(),
+        second: if rng.random_ratio(1, 3) { SecondProxyConfig::OwnKeyPrefix } else { SecondProxyConfig::Same },
+        ..SIZE
+    };
+    let mut plan = FaultPlan::generate(rng, nodes, proxies, Duration::from_secs(20), None);
+    // The protocol assumes that no node restarts while an old primary runs.
+    plan.0.retain(|(_, fault)| !matches!(fault, Fault::Crash { .. }));
+    let mut judged = simulate(seed, size, Assumptions::Guarded, verbose, async move |world| {
+        let mut clients = JoinSet::new();
+        (0..CLIENTS).for_each(|number| _ = clients.spawn(run_client(world.clone(), number)));
+        tokio::join!(plan.inject(world.clone()), run_incidents(&world));
+        clients.shutdown().await;
+        require_grants(&world).await;
+    });
+    judged.violations.retain(|violation| INVARIANTS.contains(&violation.invariant));
+    judged
+}
+
+fn pick(world: &World, count: usize) -> usize {
+    world.shared.with_rng(|rng| rng.random_range(0..count))
+}
+
+/// Returns a random proxy with the same key prefix as the proxy `like`.
+fn proxy_like(world: &World, like: usize) -> usize {
+    let same =
+        Vec::from_iter((0..world.size.proxies).filter(|proxy| world.size.key_prefix(*proxy) == world.size.key_prefix(like)));
+    same[pick(world, same.len())]
+}
+
+/// Returns a lock name that only the application of `proxy` uses.
+fn lock_name(world: &World, proxy: usize, number: usize) -> String {
+    format!("{}{number}", world.size.key_prefix(proxy).replace(':', "-"))
+}
+
+/// Acquires, renews and releases locks, mostly through one proxy. Never returns.
+async fn run_client(world: Arc<World>, number: usize) {
+    let (shared, home) = (&world.shared, number % world.size.proxies);
+    let client = Arc::new(Client::new(&world, format!("client {number}"), 0));
+    loop {
+        shared.sleep(shared.span(0, 300)).await;
+        let proxy = if shared.one_in(5) { proxy_like(&world, home) } else { home };
+        let ttl = world.proxy(proxy).coordinator.clamp_ttl(world.size.max_ttl);
+        let mut want = client.request(&lock_name(&world, home, pick(&world, NAMES)), ttl.as_millis(), Duration::ZERO);
+        want.mode = if shared.one_in(6) { HoldMode::Shared } else { HoldMode::Alone };
+        let Outcome::Held(mut held) = client.acquire(proxy, &want, Duration::from_secs(3), None).await else { continue };
+        client.write(&held).await;
+        for _ in 0..pick(&world, 4) {
+            shared.sleep(shared.up_to(ttl.as_duration() / 2)).await;
+            if !client.may_use(&held) {
+                break;
+            }
+            let ttl = world.proxy(proxy).coordinator.clamp_ttl(ttl);
+            client.renew(&mut held, ttl).await;
+        }
+        if client.release(&held).await == Some(ReleaseOutcome::Released) && shared.one_in(4) {
+            held.proxy = proxy_like(&world, home);
+            client.use_stale_lock_id(held, Duration::ZERO).await;
+        }
+    }
+}
+
+async fn run_incidents(world: &Arc<World>) {
+    let (shared, mut has_failed_over) = (&world.shared, false);
+    for _ in 0..2 + pick(world, 3) {
+        // Leases that are granted while one route is down are stored on only some nodes.
+        let (proxy, site, span) = (pick(world, world.size.proxies), pick(world, world.size.nodes), shared.span(500, 4_000));
+        Fault::Blackhole { proxy, site, requests: true, replies: true, span }.inject(world).await;
+        shared.sleep(span + shared.span(0, 500)).await;
+        match pick(world, 8) {
+            0 | 1 if !has_failed_over => {
+                has_failed_over = true;
+                fail_over(world).await;
+            }
+            2 => change_node_list(world).await,
+            3 => change_max_ttl(world).await,
+            _ => restart(world).await,
+        }
+    }
+}
+
+/// Restarts a node without its data, while some routes lose TCP segments.
+async fn restart(world: &Arc<World>) {
+    let (shared, node) = (&world.shared, pick(world, world.size.nodes));
+    let site = shared.state().dns[0][node];
+    Fault::Crash { site, down: shared.span(1, 50), keeps: SurvivingData::Nothing }.inject(world).await;
+    shared.sleep(shared.span(0, 800)).await;
+    for proxy in (0..world.size.proxies).filter(|_| shared.one_in(2)) {
+        shared.state().routes[proxy][site].retransmission_delay = RETRANSMISSION_DELAY;
+    }
+    shared.sleep(shared.span(1_000, 3_000)).await;
+    shared.state().routes.iter_mut().for_each(|routes| routes[site].retransmission_delay = Duration::ZERO);
+}
+
+/// Promotes stale replicas of some nodes. The old primaries keep serving some proxies, which a
+/// partition may separate from the others.
+async fn fail_over(world: &Arc<World>) {
+    let (shared, WorldConfig { nodes, proxies, max_ttl, .. }) = (&world.shared, world.size);
+    let mut order = Vec::from_iter(0..nodes);
+    shared.with_rng(|rng| order.shuffle(rng));
+    let (replaced, others) = order.split_at(1 + pick(world, nodes / 2 + 1));
+    let (old_side, new_side) = others.split_at(nodes / 2 + 1 - replaced.len());
+    let data = Vec::from_iter(replaced.iter().map(|node| shared.state().sites[*node].server.snapshot()));
+    shared.sleep(shared.span(0, 300)).await;
+    // Only the margin protects against a quorum of old primaries, and a list can shrink to those.
+    let is_quorum = old_side.is_empty() || shared.state().has_changed_list;
+    let span = shared.up_to(if is_quorum { FAILOVER_MARGIN } else { 2 * (FAILOVER_MARGIN + max_ttl.as_duration()) });
+    replaced.iter().zip(data).for_each(|(node, data)| world.promote_replica(*node, data));
+    let is_partitioned = shared.one_in(2);
+    for proxy in 0..proxies {
+        let stays = shared.one_in(2);
+        replaced.iter().filter(|_| !stays).for_each(|node| world.repoint_hostname(proxy, *node));
+        for site in if stays { new_side } else { old_side }.iter().filter(|_| is_partitioned) {
+            Fault::Blackhole { proxy, site: *site, requests: true, replies: true, span }.inject(world).await;
+        }
+    }
+    shared.sleep(span).await;
+    for node in replaced {
+        (0..proxies).for_each(|proxy| world.repoint_hostname(proxy, *node));
+        world.stop_server(*node);
+    }
+}
+
+/// Sets a list that lacks at most one of the configured nodes.
+async fn change_node_list(world: &Arc<World>) {
+    let (nodes, omitted) = (world.size.nodes, pick(world, 2 * world.size.nodes));
+    let names = Vec::from_iter((0..nodes).filter(|node| *node != omitted).map(|node| Arc::from(format!("n{node}"))));
+    world.shared.state().has_changed_list = true;
+    let groups = world.proxy(pick(world, world.size.proxies)).coordinator.clone();
+    crash_during(world, groups.weakest().set_nodes(&names)).await;
+}
+
+async fn change_max_ttl(world: &Arc<World>) {
+    let max_ttl = Ttl::from_millis(world.size.max_ttl.as_millis() >> pick(world, 3), Ttl::LONGEST).unwrap();
+    let groups = world.proxy(pick(world, world.size.proxies)).coordinator.clone();
+    crash_during(world, groups.set_max_ttl(max_ttl)).await;
+}
+
+/// Runs an operator's command, and kills the proxy that makes a random one of the resulting writes.
+async fn crash_during(world: &Arc<World>, command: impl Future) {
+    let limit = Duration::from_secs(2);
+    let crash = world.next_record_writer(1 + pick(world, 3 * world.size.nodes));
+    let crash = async {
+        if let Ok(proxy) = timeout(limit, crash).await {
+            world.replace_proxy(proxy, world.shared.span(0, 1_000)).await;
+        }
+    };
+    _ = tokio::join!(biased; crash, timeout(limit, command));
+}
+
+/// Requires that every application is granted a lock after the last incident.
+async fn require_grants(world: &Arc<World>) {
+    let shared = &world.shared;
+    // A list change can wait for a quarantine and for two lease times, and the reverse.
+    let limit: RunTime = 6 * world.size.max_ttl.as_duration() + FAILOVER_MARGIN + Duration::from_secs(15);
+    for proxy in 0..2 {
+        let (client, name, asked) = (Arc::new(Client::new(world, "the last", 0)), lock_name(world, proxy, 0), shared.now());
+        let mut granted = None;
+        while granted.is_none() && shared.now() < asked + limit {
+            match client.acquire(proxy, &client.request(&name, 200, Duration::ZERO), Duration::from_secs(3), None).await {
+                Outcome::Held(_) => granted = Some(shared.now()),
+                _ => shared.sleep(Duration::from_millis(500)).await,
+            }
+        }
+        shared.state().history.recoveries.push(RecoveryCheck { name, asked, granted, due: asked + limit });
+    }
+}
