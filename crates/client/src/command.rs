@@ -69,7 +69,7 @@ pub(super) struct LockOptions {
     /// Minimum time for which other callers are kept out of the lock, even if it is released
     /// sooner.
     ///
-    /// Counted from the moment the acquire request is sent.
+    /// Counted from the arrival of the grant.
     pub(super) min_hold: Option<Duration>,
     /// Number of semaphore slots, or 1 for a plain lock.
     pub(super) slots: u32,

@@ -172,8 +172,9 @@ impl LockRequest {
 
     /// Keeps other callers out of the lock for `period`, even if it is released earlier.
     ///
-    /// The period starts when the request is sent. Use it to run a job at most once per period on
-    /// machines whose clocks differ. By default, a released lock is free immediately.
+    /// The period starts when the lock is granted, so callers that [`wait`](Self::wait) start one
+    /// period apart. Use it to run a job at most once per period on machines whose clocks differ.
+    /// By default, a released lock is free immediately.
     ///
     /// [`Lease::release_at_once`] skips the rest of the period, so that others can retry failed
     /// work. The period can be up to the proxy's `limits.max_hold` (35 days by default). Requires an

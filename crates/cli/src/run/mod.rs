@@ -154,7 +154,7 @@ pub struct RunArgs {
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     grace: Option<Duration>,
     /// Run the command at most once in this period across all machines. The lock stays held for the
-    /// whole period, counted from the lock request, even if the command finishes sooner. Implies
+    /// whole period, counted from the grant, even if the command finishes sooner. Implies
     /// --try unless --wait is given
     #[arg(long, value_parser = humantime::parse_duration, conflicts_with_all = ["subtree", "shared"], value_name = "DURATION")]
     at_most_every: Option<Duration>,

@@ -110,9 +110,8 @@ impl LockStateMachine {
             Some(Fencing::FencingToken(number)) => Token::new(number),
             Some(Fencing::NoToken(_)) | None => None,
         };
-        if let (LockPhase::Acquiring { sent, .. }, Some(keep)) = (entry.phase, entry.options.lock.min_hold) {
-            entry.min_hold_until = sent.checked_add(keep);
-        }
+        // The period counts from the grant. Time spent waiting for the lock is no part of it.
+        entry.min_hold_until = entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
         let hold_ends = entry.options.lock.max_hold.and_then(|max_hold| now.checked_add(max_hold));
         let lock_id = LockId::new(&granted.lock_id);
         let state = LeaseState::new(

@@ -191,7 +191,7 @@ fn only_first_ttl_covers_minimum_hold() {
 }
 
 #[test]
-fn release_sends_remaining_minimum_hold_unless_cleared() {
+fn release_sends_the_minimum_hold_left_since_the_grant_unless_cleared() {
     for has_failed in [false, true] {
         let mut harness = Harness::connected(false);
         let (id, _answered) = harness.acquire(AcquireOptions {
@@ -207,7 +207,7 @@ fn release_sends_remaining_minimum_hold_unless_cleared() {
             harness.machine.clear_min_hold(id);
         }
         harness.machine.release(harness.now, id, None);
-        let keep_for = if has_failed { None } else { proto_duration(ms(5_000)) };
+        let keep_for = if has_failed { None } else { proto_duration(ms(6_000)) };
         assert_eq!(harness.expect_one_message().1, ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for }));
     }
 }
