@@ -273,6 +273,9 @@ fn ttl(value: &Value) -> Result<Ttl, String> {
 fn max_hold(value: &Value) -> Result<Duration, String> {
     let duration = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
     let duration = duration.filter(|duration| *duration <= MAX_HOLD_LIMIT);
+    if let Some(warning) = duration.and(value.as_str()).and_then(redlock_types::text::month_unit_warning) {
+        tracing::warn!("max_hold in the access file: {warning}");
+    }
     duration.ok_or_else(|| "the maximum hold must be a duration of at most 400d, such as \"25h\"".to_owned())
 }
 

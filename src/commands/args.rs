@@ -167,7 +167,7 @@ pub struct BootstrapArgs {
     #[arg(long, env = "REDLOCKD_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     /// Wait up to this long for all nodes to be able to vote
-    #[arg(long, value_parser = humantime::parse_duration, default_value = "30s", value_name = "DURATION")]
+    #[arg(long, value_parser = redlockd_cli::duration_flag::parse, default_value = "30s", value_name = "DURATION")]
     pub wait: std::time::Duration,
     #[command(flatten)]
     keys: ConfigKeyFlags<true>,

@@ -80,6 +80,9 @@ impl ProxyProcess {
         // Install the handlers first, so that a signal during startup is not missed.
         let signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
         let (config, extra) = (self.config.clone(), self.layers.extra());
+        if let Some(warning) = self.layers.max_hold_warning() {
+            warn!("{warning}");
+        }
         let grpc = bind(config.listen, "listen").await?;
         let http = bind(config.metrics_listen, "metrics_listen").await?;
         let addresses = (grpc.local_addr()?, http.local_addr()?);

@@ -22,7 +22,7 @@ pub fn run(args: ServeArgs) -> ExitCode {
     match check_files(&config) {
         Err(exit_code) => exit_code,
         Ok(expiry_warning) if args.check_config => {
-            expiry_warning.iter().for_each(output::note);
+            expiry_warning.into_iter().chain(layers.max_hold_warning()).for_each(output::note);
             output_exit_code(output::lines("the configuration is valid"))
         }
         // The running proxy logs the certificate expiry warning itself.

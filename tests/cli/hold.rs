@@ -83,3 +83,17 @@ async fn the_ttl_limit_of_an_identity_bounds_its_holds_unless_it_has_max_hold() 
     assert_failed(&hold("worker", "25h"), USAGE, &["to 1d", "`max_hold` of this identity"]);
     assert_eq!(hold("worker", "23h").code, DONE);
 }
+
+#[tokio::test]
+async fn an_upper_case_m_is_rejected_for_a_hold_and_causes_a_warning_elsewhere() {
+    let (cluster, access) = (Cluster::start(1), AccessFixture::new());
+    access.write(&[("worker", "lock = [\"*\"]\nmax_hold = \"2M\"")]);
+    let proxy = access.proxy(&cluster, &["--limits-max-hold", "3M"]).await;
+    assert_contains(&proxy.log(), &["max_hold in the access file: the unit M", "limits.max_hold: the unit M"]);
+    let command = |args: &[&str]| access.run_as(&proxy, "worker", args);
+    assert_failed(&command(&["hold", "a", "--for", "1M"]), USAGE, &["--for", "means months", "m for minutes"]);
+    assert_failed(&command(&["run", "a", "--at-most-every", "1M", "--", "true"]), USAGE, &["--at-most-every", "means months"]);
+    let waited = command(&["run", "a", "--wait", "1M", "--", "true"]);
+    assert_eq!((waited.code, waited.stderr.matches("means months").count()), (DONE, 1), "{}", waited.stderr);
+    assert_eq!(command(&["hold", "a", "-w", "1m", "--for", "1month"]).code, DONE);
+}

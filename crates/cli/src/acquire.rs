@@ -32,10 +32,10 @@ pub struct AcquireArgs {
     names: Vec<String>,
     /// Time until the lock expires unless it is renewed, such as 10s [default: the proxy's
     /// limits.default_ttl]
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     ttl: Option<Duration>,
     /// Wait up to this long if the lock is held
-    #[arg(short, long, value_parser = humantime::parse_duration, default_value = "0s", value_name = "DURATION")]
+    #[arg(short, long, value_parser = crate::duration_flag::parse, default_value = "0s", value_name = "DURATION")]
     wait: Duration,
     #[command(flatten)]
     lock: LockArgs,

@@ -42,7 +42,7 @@ pub struct HistoryArgs {
 
 /// Parses the value of `--since`: a duration before `now`, or a past time in UTC.
 fn parse_since(text: &str, now: SystemTime) -> Result<SystemTime, String> {
-    if let Ok(ago) = humantime::parse_duration(text) {
+    if let Ok(ago) = crate::duration_flag::parse(text) {
         return Ok(now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
     }
     match humantime::parse_rfc3339_weak(text) {

@@ -33,13 +33,13 @@ pub struct HoldArgs {
     /// Lock name, 1 to 512 bytes
     name: String,
     /// Time for which the lock stays unavailable, such as 4h or 7d
-    #[arg(long = "for", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long = "for", value_parser = crate::duration_flag::parse_hold, value_name = "DURATION")]
     duration: Duration,
     /// Reason for the hold, shown to callers that are refused (at most 256 bytes)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     reason: String,
     /// Wait up to this long if the lock is held
-    #[arg(short, long, value_parser = humantime::parse_duration, default_value = "0s", value_name = "DURATION")]
+    #[arg(short, long, value_parser = crate::duration_flag::parse, default_value = "0s", value_name = "DURATION")]
     wait: Duration,
     /// Label that identifies the holder to other clients [default: user@host:pid]
     #[arg(long)]

@@ -27,6 +27,7 @@ use crate::output::WriteOutcome;
 
 pub mod acquire;
 mod confirm_stopped;
+pub mod duration_flag;
 pub mod format;
 pub mod get;
 pub mod groups;

@@ -16,7 +16,7 @@ pub struct ReleaseArgs {
     lock_id: LockIdArg,
     /// Prevent other clients from acquiring the lock for this long after the release, but not
     /// beyond the lease's expiry time
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     keep_for: Option<Duration>,
     #[command(flatten)]
     client: ClientArgs,

@@ -17,7 +17,7 @@ pub struct RenewArgs {
     #[command(flatten)]
     lock_id: LockIdArg,
     /// New lease duration, counted from now, such as 10s [default: the proxy's limits.default_ttl]
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     ttl: Option<Duration>,
     /// Downgrade an exclusive lock to a shared (read) lock. Finish writing to the protected
     /// resource first

@@ -20,6 +20,12 @@ pub fn without_line_end(text: &str) -> &str {
     text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).trim_end_matches(['\r', '\n'])
 }
 
+/// Returns a warning if a duration uses the unit `M`, which means months but looks like minutes.
+pub fn month_unit_warning(duration: &str) -> Option<String> {
+    let has_unit = duration.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M");
+    has_unit.then(|| format!("the unit M in {duration:?} means months of 30.44 days; write m for minutes or d for days"))
+}
+
 /// Splits a comma-separated list into trimmed, non-empty entries. A comma inside the credentials of
 /// a URL, or inside the path of a `redis+unix://` URL, is not a separator.
 pub fn entries(list: &str) -> Vec<&str> {

@@ -36,6 +36,12 @@ impl Layers {
     pub(crate) fn extra(&self) -> ExtraConfig {
         ConfigValidator { layers: self, errors: Vec::new() }.extra().unwrap_or_default()
     }
+
+    /// Returns a warning if `limits.max_hold` uses the unit `M`. No other key allows a month.
+    pub(crate) fn max_hold_warning(&self) -> Option<String> {
+        let value = ConfigValidator { layers: self, errors: Vec::new() }.text("limits.max_hold");
+        redlock_types::text::month_unit_warning(&value).map(|warning| format!("limits.max_hold: {warning}"))
+    }
 }
 
 /// Validates the raw values in `layers` and builds a `Config`.

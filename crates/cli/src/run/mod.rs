@@ -132,10 +132,10 @@ pub struct RunArgs {
     command: Vec<OsString>,
     /// Lease duration, which is renewed while the command runs. If this machine dies, the lock is
     /// freed within this time
-    #[arg(long, value_parser = humantime::parse_duration, default_value = "10s", value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse, default_value = "10s", value_name = "DURATION")]
     ttl: Duration,
     /// Wait up to this long if the lock is held [default: no limit]
-    #[arg(short, long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(short, long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     wait: Option<Duration>,
     /// Exit immediately if the lock is held
     #[arg(short = 'n', long = "try", conflicts_with = "wait")]
@@ -151,12 +151,12 @@ pub struct RunArgs {
     on_lost: Signal,
     /// Time between the --on-lost signal and SIGKILL, in which the command can exit cleanly. At
     /// most about half the TTL [default: a quarter of the TTL, at most 5s]
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     grace: Option<Duration>,
     /// Run the command at most once in this period across all machines. The lock stays held for the
     /// whole period, counted from the grant, even if the command finishes sooner. Implies
     /// --try unless --wait is given
-    #[arg(long, value_parser = humantime::parse_duration, conflicts_with_all = ["subtree", "shared"], value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse_hold, conflicts_with_all = ["subtree", "shared"], value_name = "DURATION")]
     at_most_every: Option<Duration>,
     /// Keep the lock for the whole --at-most-every period even if the command fails
     #[arg(long, requires = "at_most_every")]
@@ -166,7 +166,7 @@ pub struct RunArgs {
     no_renew: bool,
     /// Hold the lock for at most this long. A command that is still running is terminated within
     /// this time, including its --grace period
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     max_hold: Option<Duration>,
     #[command(flatten)]
     lock: LockArgs,

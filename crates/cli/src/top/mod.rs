@@ -26,7 +26,7 @@ pub struct TopArgs {
     #[arg(short = 'n', long, value_name = "TIMES")]
     times: Option<u32>,
     /// Time between refreshes
-    #[arg(short = 'd', long, default_value = "2s", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(short = 'd', long, default_value = "2s", value_parser = crate::duration_flag::parse, value_name = "DURATION")]
     delay: Duration,
     /// Show only locks whose names have this prefix
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PREFIX")]
