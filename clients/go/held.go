@@ -65,7 +65,7 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 	at := now()
 	h.calls, h.cancelCalls = context.WithCancel(c.calls)
 	if options.AtMostEvery > 0 {
-		h.minHoldUntil = saturatingAdd(grant.sent, options.AtMostEvery)
+		h.minHoldUntil = saturatingAdd(at, options.AtMostEvery)
 	}
 	if options.AtMostFor > 0 {
 		h.maxHoldEnd = saturatingAdd(grant.start(grant.sent, at), options.AtMostFor)

@@ -28,7 +28,7 @@ type Options struct {
 	// Slots is the number of clients that may hold the name at once. [Lease.Slot] returns the slot
 	// of a lease. Default: 1, an exclusive lock.
 	Slots int
-	// AtMostEvery keeps the lock unavailable for this long after the request, even if it is
+	// AtMostEvery keeps the lock unavailable for this long after the grant, even if it is
 	// released earlier, unless the work failed ([Lease.ReleaseAtOnce]). Use it to run a periodic
 	// job once across hosts whose clocks differ. The maximum is the proxy's limits.max_hold, 35
 	// days by default. Default: 0, which frees the lock on release.

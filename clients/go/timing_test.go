@@ -146,6 +146,15 @@ func TestTimingReleaseRequestsTheRemainderOfAtMostEvery(t *testing.T) {
 	})
 }
 
+func TestTimingAtMostEveryCountsFromTheArrivalOfTheGrant(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		proxy.on("Acquire", delayed(5*time.Second, grants("60s", "4s")))
+		_, lease := mustLock(t, client, Options{AtMostEvery: time.Minute, Wait: 10 * time.Second})
+		expectEqual(t, "release error", lease.Release(), nil)
+		expectEqual(t, "keepFor", proxy.requests("Release")[0].duration("keepFor"), time.Minute)
+	})
+}
+
 func TestTimingExpiryDuringTheReleaseIsNotALoss(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 		proxy.on("Release", delayed(time.Second, respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`)))

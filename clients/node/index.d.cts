@@ -32,7 +32,7 @@ export interface LockOptions {
   /** The number of clients that may hold the name at once, each in its own `slot`. Default: 1. */
   slots?: number;
   /**
-   * The time for which the lock stays unavailable after the request, even if it is released
+   * The time for which the lock stays unavailable after the grant, even if it is released
    * earlier, unless the work failed. Use this to run a periodic job once across hosts whose clocks
    * differ. The maximum is the proxy's `limits.max_hold`, which is 35 days by default.
    */

@@ -32,6 +32,8 @@ export class LeaseRenewer {
   #expiry;
   /** The time at which the lease reaches `atMostFor`, or `Infinity`. */
   #maxHoldEnd;
+  /** The end of the `atMostEvery` period. */
+  #minHoldEnd;
   /** The send time of the last successful renewal, or of the acquire request. */
   #renewedAt;
   /** The value of `#renewedAt` when the current attempt started. */
@@ -56,7 +58,9 @@ export class LeaseRenewer {
     this.#observer = observer;
     this.#proxy = grant.proxy;
     this.#expiry = grant.expiry;
-    this.#maxHoldEnd = context.clock.now() + spec.atMostFor;
+    const now = context.clock.now();
+    this.#maxHoldEnd = now + spec.atMostFor;
+    this.#minHoldEnd = now + spec.atMostEvery;
     this.#renewedAt = this.#renewedAtBefore = grant.sent;
     this.deadline = Deadline.from(context.clock, spec.notice, Math.min(this.#expiry, this.#maxHoldEnd), cell);
     this.#cancelTimer.renewal = context.scheduler.schedule(this, grant.sent + spec.ttl / 3);
@@ -87,7 +91,7 @@ export class LeaseRenewer {
    * @param {boolean} failed whether to skip the minimum hold
    */
   release(failed) {
-    const minHoldUntil = failed ? 0 : this.#grant.sent + this.#spec.atMostEvery;
+    const minHoldUntil = failed ? 0 : this.#minHoldEnd;
     return release(this.#context, { lockId: this.detach(), first: this.#proxy, until: this.#expiry, minHoldUntil });
   }
 

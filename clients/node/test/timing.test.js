@@ -139,6 +139,13 @@ test("a release requests the remainder of `atMostEvery`", async () => {
   assert.equal(sim.calls("Release")[0].message.keepFor, "49.700s");
 });
 
+test("`atMostEvery` counts from the arrival of the grant", async () => {
+  const Acquire = delayed(5_000, granted({ validity: "50s", servedFor: "4s" }));
+  const lock = await acquire({ atMostEvery: 50_000, wait: 10_000 }, { Acquire });
+  await sim.run(lock.release());
+  assert.equal(sim.calls("Release")[0].message.keepFor, "50.000s");
+});
+
 test("`atMostFor` signals the loss `notice` early and releases on time, with the minimum hold", async () => {
   const lock = await acquire({ ttl: 1_500, notice: 400, atMostFor: 5_000, atMostEvery: 8_000 }, {});
   await sim.run(once(lock.signal, "abort"));

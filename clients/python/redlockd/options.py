@@ -31,7 +31,7 @@ class Options(TypedDict, total=False):
     - `and_`: Additional names to lock atomically, as one lease with one fencing token.
     - `subtree`: Also lock every name below this one. The name must start with `//`.
     - `slots`: The number of clients that may hold the name at once. Default: 1.
-    - `at_most_every`: Keep the lock unavailable for this long after the request, even if it is
+    - `at_most_every`: Keep the lock unavailable for this long after the grant, even if it is
       released earlier, unless the work fails.
     - `at_most_for`: The maximum hold. The lease is reported as lost `notice` before this time has
       passed since the grant, and is released when it has passed.

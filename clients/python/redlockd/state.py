@@ -42,7 +42,7 @@ class LeaseState:
         self.lock_id = ""
         self.has_min_hold = bool(request.at_most_every)
         #: The end of the `at_most_every` period, which applies if the work succeeds.
-        self.min_hold_until = row[_RENEWED] + (request.at_most_every or 0.0)
+        self.min_hold_until = granted + (request.at_most_every or 0.0)
         #: The time at which `at_most_for` ends the lease.
         self.max_hold_until = granted + (request.at_most_for or math.inf)
         self.is_downgraded = False

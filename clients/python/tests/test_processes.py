@@ -80,7 +80,7 @@ class Fork(ProcessTest):
                 signal.alarm(40)
                 print(lease.is_valid, flush=True)
                 with client.lock("b", ttl=3) as other:
-                    while other._state.renewed == other._state.min_hold_until:
+                    while other._state.renewed <= other._state.min_hold_until:
                         time.sleep(0.05)
                 os._exit(0)
             print(os.waitpid(child, 0)[1], lease.is_valid)
@@ -174,7 +174,7 @@ class Gevent(ProcessTest):
             import asyncio
             def work():
                 with client.lock("a", ttl=3) as lease:
-                    while lease._state.renewed == lease._state.min_hold_until:
+                    while lease._state.renewed <= lease._state.min_hold_until:
                         time.sleep(0.05)
                     print(asyncio._get_running_loop())
             gevent.joinall([gevent.spawn(work) for _ in range(3)], raise_error=True)

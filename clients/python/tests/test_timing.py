@@ -170,6 +170,12 @@ class Timing(TimingTestCase):
         self.advance(0.1)
         self.assertEqual(self.messages("Release")[0]["keepFor"], "19.500000s")
 
+    def test_at_most_every_counts_from_the_arrival_of_the_grant(self) -> None:
+        self.first["Acquire"] = 1.5, {"granted": {**GRANTED["granted"], "servedFor": "1s"}}
+        self.engine.release_in_background(self.acquire(at_most_every=20, wait=10), failed=False)
+        self.advance(0.1)
+        self.assertEqual(self.messages("Release")[0]["keepFor"], "20.000000s")
+
     def test_at_most_for_signals_and_then_releases(self) -> None:
         state = self.acquire(at_most_for=5, notice=0.5)
         self.advance(10)

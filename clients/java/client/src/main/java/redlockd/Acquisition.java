@@ -133,7 +133,7 @@ final class Acquisition {
       onUnavailable(proxy.unavailable("the lease had almost expired when the grant arrived"));
       return;
     }
-    long holdEnd = options.atMostEvery == 0 ? 0 : reply.sentAt() + options.atMostEvery;
+    long holdEnd = options.atMostEvery == 0 ? 0 : LeaseClock.now() + options.atMostEvery;
     result.complete(
         new Grant(
             request.getName(),

@@ -55,7 +55,7 @@ public final class LockOptions implements Cloneable {
   }
 
   /**
-   * Keeps the lock unavailable for this long after the request, even if it is released earlier,
+   * Keeps the lock unavailable for this long after the grant, even if it is released earlier,
    * unless the work failed ({@link Lease#releaseAtOnce}). The default is zero.
    */
   public LockOptions atMostEvery(Duration value) {

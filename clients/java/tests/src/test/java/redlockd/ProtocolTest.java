@@ -118,6 +118,20 @@ class ProtocolTest {
   }
 
   @Test
+  void atMostEveryCountsFromTheArrivalOfTheGrant() throws Exception {
+    CompletableFuture<Void> gate = new CompletableFuture<>();
+    first.rewrite = (request, response) -> gate.thenApply(ignored -> response);
+    CompletableFuture<Lease> waiter = client.lockAsync("a", LONG.atMostEvery(Await.TIMEOUT));
+    Await.until("the request", () -> !first.requests(AcquireRequest.class).isEmpty());
+    long beforeGrant = LeaseClock.now();
+    gate.complete(null);
+    try (Lease lease = Await.result(waiter)) {
+      assertThat(lease.held.grant.holdEnd() - beforeGrant)
+          .isGreaterThanOrEqualTo(Await.TIMEOUT.toNanos());
+    }
+  }
+
+  @Test
   void longHoldAtOlderProxyAdvisesAnUpgrade() {
     first.reject =
         request -> ScriptedProxy.invalid(((AcquireRequest) request).hasHoldFor() ? "mode" : "ttl");
