@@ -34,6 +34,7 @@ final class Acquisition {
   /** The proxies that may have queued or granted an attempt without sending a response. */
   private final Set<Proxy> unanswered = new LinkedHashSet<>();
 
+  private boolean isReplacing;
   private long startedAt;
   private Proxy proxy;
   private CompletableFuture<Reply<AcquireResponse>> call;
@@ -45,15 +46,17 @@ final class Acquisition {
   Acquisition(ProxyRing ring, AcquireRequest previous, LockOptions options) {
     this.ring = ring;
     this.options = options;
-    // The first TTL covers the period plus clock drift, so the period holds even after a crash.
-    long period = options.atMostEvery;
-    long firstTtl =
-        Math.max(options.ttl, period == 0 ? 0 : period + period / 100 + CLOCK_STEP_MARGIN);
     request =
         previous.toBuilder()
             .setMode(mode(options))
-            .setTtl(Durations.proto(firstTtl))
+            .setTtl(Durations.proto(firstTtl(options)))
             .clearHoldFor();
+  }
+
+  /** Returns a TTL that covers {@link LockOptions#storedFor} plus clock drift. */
+  static long firstTtl(LockOptions options) {
+    long period = options.storedFor();
+    return Math.max(options.ttl, period == 0 ? 0 : period + period / 100 + CLOCK_STEP_MARGIN);
   }
 
   /** Returns the fields that all attempts of a new acquisition share. */
@@ -76,7 +79,7 @@ final class Acquisition {
       return LockMode.LOCK_MODE_SHARED;
     }
     // Old proxies would silently ignore these options, but they reject this mode.
-    boolean needsNewProxy = !options.and.isEmpty() || options.subtree || options.atMostEvery > 0;
+    boolean needsNewProxy = !options.and.isEmpty() || options.subtree || options.storedFor() > 0;
     return needsNewProxy ? LockMode.LOCK_MODE_ALL : LockMode.LOCK_MODE_UNSPECIFIED;
   }
 
@@ -85,6 +88,20 @@ final class Acquisition {
     proxy = ring.preferred();
     attempt();
     return result;
+  }
+
+  /**
+   * Starts like {@link #start}, to replace a lease whose work is still running. A failure sends no
+   * abandon request, because that would free the lock.
+   */
+  CompletableFuture<Grant> startReplacing() {
+    isReplacing = true;
+    return start();
+  }
+
+  /** Returns the latest attempt, from which a later acquisition must continue. */
+  AcquireRequest lastRequest() {
+    return request.build();
   }
 
   private long waitLeft() {
@@ -128,7 +145,10 @@ final class Acquisition {
       return;
     }
     long expiry = reply.expiry(granted.getServedFor(), granted.getValidity());
-    if (LeaseClock.now() >= expiry - options.effectiveNotice()) {
+    if (options.holdUntilReleased && granted.hasHoldFor()) {
+      expiry = Math.max(expiry, reply.sentAt() + Durations.nanos(granted.getHoldFor()));
+    }
+    if (!isReplacing && LeaseClock.now() >= expiry - options.effectiveNotice()) {
       ring.loop.addCleanup(ring.release(proxy, granted.getLockId(), expiry, 0));
       onUnavailable(proxy.unavailable("the lease had almost expired when the grant arrived"));
       return;
@@ -161,18 +181,20 @@ final class Acquisition {
   }
 
   private void onInvalid(InvalidException error) {
-    if (ttlError == null && options.atMostEvery > 0 && error.field.equals("ttl")) {
+    if (ttlError == null && options.storedFor() > 0 && error.field.equals("ttl")) {
       ttlError = error;
       request
           .setMode(LockMode.LOCK_MODE_HOLD)
-          .setHoldFor(Durations.proto(options.atMostEvery))
+          .setHoldFor(Durations.proto(options.storedFor()))
           .setTtl(Durations.proto(options.ttl));
       attempt();
     } else if (ttlError != null && error.field.equals("mode")) {
       fail(
           new InvalidException(
               ttlError.getMessage()
-                  + "; upgrade the proxies to use an atMostEvery above their maximum TTL"));
+                  + "; upgrade the proxies to use "
+                  + (options.holdUntilReleased ? "holdUntilReleased" : "an atMostEvery")
+                  + " above their maximum TTL"));
     } else {
       fail(error);
     }
@@ -191,9 +213,13 @@ final class Acquisition {
     }
   }
 
-  /** Ends the acquisition, unless it has already ended, and leaves no lock behind. */
+  /** Ends the acquisition, unless it has already ended, and leaves no new lock behind. */
   void fail(Throwable error) {
     if (result.isDone()) {
+      return;
+    }
+    if (isReplacing) {
+      result.completeExceptionally(error);
       return;
     }
     if (call != null && !call.isDone()) {

@@ -10,6 +10,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionStage;
 import java.util.function.BiConsumer;
+import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.Lost;
 import redlock.v1.Lock.RenewRequest;
 import redlock.v1.Lock.RenewResponse;
@@ -25,7 +26,8 @@ final class HeldLock {
   /** The growth of the minimum hold below which {@link #extend} does not store a new one. */
   private static final long HOLD_TOLERANCE = 100 * MILLISECOND;
 
-  final Grant grant;
+  /** The latest grant. Only {@link #replaceWithHold} changes it. */
+  volatile Grant grant;
 
   /** Completes when nothing is left to renew or release automatically. */
   final CompletableFuture<Void> ended = new CompletableFuture<>();
@@ -62,6 +64,15 @@ final class HeldLock {
   /** The request that every renewal sends, or null until the first one. */
   private RenewRequest renewRequest;
 
+  /** The latest Acquire attempt, granted or not, or null for an attached lease. */
+  private AcquireRequest lastAcquire;
+
+  /** Completes normally when the nodes' responses to every {@link #extend} have been applied. */
+  private CompletableFuture<Void> extension = CompletableFuture.completedFuture(null);
+
+  /** The time before which a renewal may have used the lock ID of a replaced grant. */
+  private long replacedAt;
+
   private int handles = 1;
   private Thread worker;
   private LostException loss;
@@ -82,6 +93,7 @@ final class HeldLock {
     this.options = options;
     this.onRenewalFailure = onRenewalFailure;
     notice = options.effectiveNotice();
+    lastAcquire = grant.request();
     expiry = grant.expiry();
     holdEnd = grant.holdEnd();
     limitHold(options.atMostFor);
@@ -195,6 +207,9 @@ final class HeldLock {
       planRenewal(reply.proxy(), now);
       tick(now);
     } else if (reply.response().hasLost()) {
+      if (reply.sentAt() < replacedAt) {
+        return;
+      }
       Lost lost = reply.response().getLost();
       expiry = Math.min(expiry, reply.expiry(lost.getServedFor(), lost.getValidity()));
       signalLoss(
@@ -257,11 +272,23 @@ final class HeldLock {
     }
   }
 
-  /** Fires the loss signal, and releases the lock after the notice unless its holder does so. */
+  /**
+   * Fires the loss signal, and releases the lock after the notice unless its holder does so. A
+   * lease with {@code holdUntilReleased} keeps its lock, and is signaled only to interrupt work.
+   */
   synchronized void onClientClosed() {
-    if (isHeld()) {
-      signalLoss("the client was closed", Math.min(releaseAt, LeaseClock.now() + notice));
+    if (!isHeld()) {
+      return;
     }
+    if (!options.holdUntilReleased) {
+      signalLoss("the client was closed", Math.min(releaseAt, LeaseClock.now() + notice));
+    } else if (worker != null) {
+      signalLoss("the client was closed", releaseAt);
+    }
+  }
+
+  synchronized boolean outlastsClient() {
+    return options.holdUntilReleased;
   }
 
   long notice() {
@@ -344,26 +371,31 @@ final class HeldLock {
   }
 
   private CompletableFuture<Boolean> startRelease(long until) {
+    // An extension that is in flight may change the lock ID.
+    release = extension.thenCompose(ignored -> sendRelease(until));
+    release.whenComplete((wasHeld, error) -> ended.complete(null));
+    ring.loop.addCleanup(release);
+    return release;
+  }
+
+  private synchronized CompletableFuture<Boolean> sendRelease(long until) {
+    long storedUntil = Math.max(grant.holdEnd(), options.holdUntilReleased ? expiry : 0);
     // After any other loss, a new request could acquire a lock that is no longer this holder's.
     boolean isStillStored = loss == null || releaseAt < FOREVER;
     boolean needsLongerHold =
-        isStillStored && until > Math.max(grant.holdEnd(), LeaseClock.now()) + HOLD_TOLERANCE;
+        isStillStored && until > Math.max(storedUntil, LeaseClock.now()) + HOLD_TOLERANCE;
     Proxy proxy = lastProxy;
     long end = expiry;
     // The lease can expire before the event loop sends the release, but after the work has ended.
     boolean wasValid = loss == null;
-    release =
-        ring.loop.submit(
-            () -> {
-              schedule.cancel();
-              return needsLongerHold
-                  ? releaseWithLongerHold(proxy, end, until)
-                  : ring.release(proxy, grant.lockId(), end, Math.min(until, grant.holdEnd()))
-                      .thenApply(wasHeld -> wasHeld || (wasValid && LeaseClock.now() >= end));
-            });
-    release.whenComplete((wasHeld, error) -> ended.complete(null));
-    ring.loop.addCleanup(release);
-    return release;
+    return ring.loop.submit(
+        () -> {
+          schedule.cancel();
+          return needsLongerHold
+              ? releaseWithLongerHold(proxy, end, until)
+              : ring.release(proxy, grant.lockId(), end, Math.min(until, storedUntil))
+                  .thenApply(wasHeld -> wasHeld || (wasValid && LeaseClock.now() >= end));
+        });
   }
 
   /**
@@ -375,7 +407,7 @@ final class HeldLock {
     Duration rest = Duration.ofNanos(Math.max(1, until - LeaseClock.now()));
     LockOptions longer =
         LockOptions.defaults().ttl(Duration.ofNanos(options.ttl)).atMostEvery(rest);
-    return new Acquisition(ring, grant.request(), longer)
+    return new Acquisition(ring, lastAcquire, longer)
         .start()
         .thenCompose(next -> ring.release(next.proxy(), next.lockId(), next.expiry(), until))
         .exceptionallyCompose(
@@ -388,7 +420,8 @@ final class HeldLock {
                                 : CompletableFuture.completedFuture(false)));
   }
 
-  synchronized void extend(long atMostFor, long atMostEvery) {
+  /** Replaces both limits. The result completes when the nodes store what they must of them. */
+  synchronized CompletableFuture<Void> extend(long atMostFor, long atMostEvery) {
     require(
         atMostEvery == 0
             || (options.isSingleExclusive() && options.slots == 1 && grant.request() != null),
@@ -397,9 +430,76 @@ final class HeldLock {
     limitHold(atMostFor);
     holdEnd = atMostEvery == 0 ? 0 : LeaseClock.now() + atMostEvery;
     ring.loop.execute(this::tick);
+    if (!options.holdUntilReleased) {
+      return CompletableFuture.completedFuture(null);
+    }
+    long until = Math.max(releaseAt, holdEnd);
+    CompletableFuture<Void> stored =
+        extension.thenComposeAsync(ignored -> storeUntil(until), ring.loop);
+    extension = stored.exceptionally(error -> null);
+    return stored;
+  }
+
+  /** Makes the nodes store the lock until the given time, with a renewal if that is enough. */
+  private synchronized CompletableFuture<Void> storeUntil(long until) {
+    requireHeld();
+    if (expiry >= until) {
+      return CompletableFuture.completedFuture(null);
+    }
+    RenewRequest plain = renewRequest();
+    long ttl = Acquisition.firstTtl(optionsUntil(until));
+    return ring.renew(plain.toBuilder().setTtl(Durations.proto(ttl)).build())
+        // A plain renewal proves that the lease is neither lost nor revoked before it is replaced.
+        .exceptionallyCompose(
+            error ->
+                error instanceof InvalidException
+                    ? ring.renew(plain)
+                    : CompletableFuture.failedFuture(error))
+        .thenCompose(reply -> onExtensionReply(reply, until));
+  }
+
+  private LockOptions optionsUntil(long until) {
+    Duration rest = Duration.ofNanos(Math.max(MILLISECOND, until - LeaseClock.now()));
+    return options.waitFor(Duration.ZERO).atMostEvery(Duration.ZERO).atMostFor(rest);
+  }
+
+  private synchronized CompletableFuture<Void> onExtensionReply(
+      Reply<RenewResponse> reply, long until) {
+    onRenewalReply(reply, LeaseClock.now());
+    requireHeld();
+    return expiry >= until ? CompletableFuture.completedFuture(null) : replaceWithHold(until);
+  }
+
+  /**
+   * Stores the lock beyond the proxy's maximum TTL. Only an Acquire call can do that: a higher
+   * attempt replaces the lease, with its lock ID and fencing token, without freeing the lock.
+   */
+  private CompletableFuture<Void> replaceWithHold(long until) {
+    Acquisition acquisition = new Acquisition(ring, lastAcquire, optionsUntil(until));
+    replacedAt = FOREVER;
+    return acquisition
+        .startReplacing()
+        .whenComplete((next, error) -> onReplacementEnded(acquisition, next))
+        .thenAccept(next -> {});
+  }
+
+  /** Continues with the new grant, or with the old one if {@code next} is null. */
+  private synchronized void onReplacementEnded(Acquisition acquisition, Grant next) {
+    lastAcquire = acquisition.lastRequest();
+    replacedAt = LeaseClock.now();
+    if (next != null) {
+      grant = next;
+      renewRequest = null;
+      expiry = Math.max(expiry, next.expiry());
+      planRenewal(next.proxy(), replacedAt);
+      tick(replacedAt);
+    }
   }
 
   synchronized CompletableFuture<Void> downgrade() {
+    require(
+        !options.holdUntilReleased,
+        "downgrade cannot be combined with holdUntilReleased; omit one");
     require(holdEnd == 0, "downgrade cannot be combined with atMostEvery; omit one");
     require(handles == 1, "downgrade requires the only open lease; close the nested leases first");
     requireHeld();
@@ -415,6 +515,8 @@ final class HeldLock {
   }
 
   synchronized String detach() {
+    require(
+        !options.holdUntilReleased, "detach cannot be combined with holdUntilReleased; omit one");
     require(holdEnd == 0, "detach cannot be combined with atMostEvery; omit one");
     require(handles <= 1, "detach requires the only open lease; close the nested leases first");
     requireHeld();

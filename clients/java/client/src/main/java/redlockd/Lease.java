@@ -126,13 +126,18 @@ public final class Lease implements AutoCloseable {
    * Replaces the options {@code atMostFor} and {@code atMostEvery}, both counted from now. A longer
    * {@code atMostEvery} is stored by the release, so it does not survive a crash before then.
    *
+   * <p>With {@link LockOptions#holdUntilReleased}, the call waits until the nodes store both
+   * limits, and fails if they cannot. Beyond the proxy's maximum TTL, it replaces the lease and its
+   * fencing token, and a failure of the proxy or the nodes during the call can end the lease.
+   *
    * @throws LostException if the lease is lost
    */
   public void extend(Duration atMostFor, Duration atMostEvery) {
     requireOpen();
-    held.extend(
-        LockOptions.checkDuration("atMostFor", atMostFor, 1),
-        LockOptions.checkDuration("atMostEvery", atMostEvery, 0));
+    EventLoop.join(
+        held.extend(
+            LockOptions.checkDuration("atMostFor", atMostFor, 1),
+            LockOptions.checkDuration("atMostEvery", atMostEvery, 0)));
   }
 
   /**

@@ -179,6 +179,8 @@ public final class LockClient implements AutoCloseable {
     require(
         options.atMostEvery == 0 && !options.reentrant,
         "attach cannot be combined with atMostEvery or reentrant; omit them");
+    require(
+        !options.holdUntilReleased, "attach cannot be combined with holdUntilReleased; omit it");
     throwIfInterrupted();
     CompletableFuture<Lease> result = new CompletableFuture<>();
     loop.submit(
@@ -331,16 +333,27 @@ public final class LockClient implements AutoCloseable {
   /**
    * Closes the client. Pending and later calls fail. Each lease that is still held gets its loss
    * signal, and is released when its holder closes it or when its notice has passed.
+   *
+   * <p>A lease with {@link LockOptions#holdUntilReleased} stays held, and the connections stay open
+   * until it ends. It gets the loss signal only with {@link LockOptions#interruptOnLoss}.
    */
   @Override
   public void close() {
     List<HeldLock> remaining =
         EventLoop.join(CompletableFuture.supplyAsync(this::signalClose, loop));
     long notice = remaining.stream().mapToLong(HeldLock::notice).max().orElse(0);
-    long deadline = LeaseClock.now() + notice + ProxyRing.RETRY_TIMEOUT;
-    remaining.forEach(held -> EventLoop.await(held.ended, deadline - LeaseClock.now()));
+    long noticeEnd = LeaseClock.now() + notice;
+    List<CompletableFuture<Void>> outlasting = new ArrayList<>();
+    for (HeldLock held : remaining) {
+      if (held.outlastsClient()) {
+        outlasting.add(held.ended);
+        EventLoop.await(held.ended, noticeEnd - LeaseClock.now());
+      } else {
+        EventLoop.await(held.ended, noticeEnd + ProxyRing.RETRY_TIMEOUT - LeaseClock.now());
+      }
+    }
     loop.awaitCleanups(Proxy.CALL_TIMEOUT);
-    ring.close();
+    CompletableFuture.allOf(outlasting.toArray(CompletableFuture<?>[]::new)).thenRun(ring::close);
     updateExitHook(() -> Runtime.getRuntime().removeShutdownHook(exitHook));
   }
 

@@ -34,6 +34,7 @@ public final class LockOptions implements Cloneable {
   boolean subtree;
   boolean reentrant;
   boolean interruptOnLoss;
+  boolean holdUntilReleased;
   boolean repeat;
   private long notice = -1;
 
@@ -68,6 +69,18 @@ public final class LockOptions implements Cloneable {
    */
   public LockOptions atMostFor(Duration value) {
     return with(copy -> copy.atMostFor = checkDuration("atMostFor", value, 1));
+  }
+
+  /**
+   * Keeps the lock until it is released or reaches {@link #atMostFor}, which must be set. Use it
+   * for work that cannot be stopped. The default is false.
+   *
+   * <p>The nodes store the lock for all of that time, so it outlasts a pause, an outage and {@link
+   * LockClient#close}. It also outlasts a crash. The maximum is the proxy's {@code
+   * limits.max_hold}.
+   */
+  public LockOptions holdUntilReleased(boolean value) {
+    return with(copy -> copy.holdUntilReleased = value);
   }
 
   /**
@@ -128,6 +141,11 @@ public final class LockOptions implements Cloneable {
     return with(copy -> copy.repeat = value);
   }
 
+  /** Returns the duration that {@link #waitFor} has set. */
+  public Duration waitTimeout() {
+    return Duration.ofNanos(waitFor);
+  }
+
   private LockOptions with(Consumer<LockOptions> change) {
     try {
       LockOptions copy = (LockOptions) clone();
@@ -142,6 +160,11 @@ public final class LockOptions implements Cloneable {
     return Math.min(ttl / 2, notice < 0 ? Math.min(MAX_DEFAULT_NOTICE, ttl / 20) : notice);
   }
 
+  /** Returns how long the nodes must store the lock without a renewal, or 0 for just the TTL. */
+  long storedFor() {
+    return holdUntilReleased ? Math.max(atMostEvery, atMostFor) : atMostEvery;
+  }
+
   boolean isSingleExclusive() {
     return !shared && !subtree && and.isEmpty();
   }
@@ -153,6 +176,11 @@ public final class LockOptions implements Cloneable {
     require(slots == 1 || isSingleExclusive(), "slots" + remedy);
     require(atMostEvery == 0 || isSingleExclusive(), "atMostEvery" + remedy);
     require(atMostEvery == 0 || slots == 1, "atMostEvery cannot be combined with slots; omit one");
+    if (holdUntilReleased) {
+      require(isSingleExclusive(), "holdUntilReleased" + remedy);
+      require(slots == 1, "holdUntilReleased cannot be combined with slots; omit one");
+      require(atMostFor < Durations.FOREVER, "holdUntilReleased needs a limit; set atMostFor");
+    }
     require(!shared || !subtree, "subtree cannot be combined with shared; omit one");
     List<String> names = Stream.concat(Stream.of(checkName("name", name)), and.stream()).toList();
     require(

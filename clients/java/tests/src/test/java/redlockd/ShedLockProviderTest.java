@@ -19,8 +19,10 @@ class ShedLockProviderTest extends AbstractExtensibleLockProviderIntegrationTest
   private final String prefix = TestCluster.uniqueName() + "/";
 
   @BeforeAll
-  static void connect() {
+  static void connect() throws InterruptedException {
     client = TestCluster.client();
+    // A slow first call would count as a late grant.
+    client.leader("a");
   }
 
   @AfterAll
