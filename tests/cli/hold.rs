@@ -1,5 +1,7 @@
 //! Tests `redlockd hold`, and the limits of long holds.
 
+use std::time::SystemTime;
+
 use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest};
 use tonic::Code;
 
@@ -17,7 +19,7 @@ async fn refused_callers_see_the_reason_and_the_end_until_the_hold_is_revoked() 
 
     let refused = run(&other, &["acquire", "deploy"]);
     assert_eq!(refused.code, CONFLICT);
-    assert_contains(&refused.stdout, &[" until 20", "(3h5", "release freeze"]);
+    assert_contains(&refused.stdout, &[" until 20", "release freeze"]);
     let job = redlockd().args(["run", "deploy", "-n", "--server", &other.url(), "--", "true"]).output().unwrap().into();
     assert_failed(&job, CONFLICT, &[" until 20", "release freeze"]);
     assert_contains(&run(&other, &["get", "deploy"]).stdout, &["hold: unavailable until 20", "reason: release freeze"]);
@@ -25,6 +27,21 @@ async fn refused_callers_see_the_reason_and_the_end_until_the_hold_is_revoked() 
 
     assert_contains(&run(&other, &["revoke", "deploy", "--now", "--reason", "freeze lifted"]).stdout, &["free", "another 5m"]);
     assert_eq!(run(&other, &["acquire", "deploy", "-w", "1m"]).code, DONE);
+}
+
+#[tokio::test]
+async fn the_printed_end_of_a_hold_includes_the_drift_margin() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    // The nodes add 0.2 % to 30 days, which is 86 minutes.
+    let held = run(&proxy, &["hold", "a", "--for", "30d", "-w", "1m"]).stdout;
+    let job = redlockd().args(["run", "a", "-n", "--server", &proxy.url(), "--", "true"]).output().unwrap();
+    let [refused, shown] = ["acquire", "get"].map(|command| run(&proxy, &[command, "a"]).stdout);
+    for text in [held, CommandOutput::from(job).stderr, refused, shown] {
+        let end = text.split_once("until ").and_then(|(_, rest)| humantime::parse_rfc3339(&rest[..20]).ok()).expect(&text);
+        let minutes = end.duration_since(SystemTime::now()).unwrap().as_secs() / 60;
+        assert!((80..=86).contains(&minutes.saturating_sub(30 * 24 * 60)), "{text}");
+    }
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ use crate::format::holder::{hold_terms, other_holders, owner_label};
 use crate::json::{JsonObject, millis};
 use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
+use crate::{OutputFormat, hold_lookup};
 
 /// Longest wait of one request. A load balancer closes a request that is silent for about a minute.
 const WAIT_SLICE: Duration = Duration::from_secs(20);
@@ -94,7 +95,7 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
             }))
         }
         Outcome::Contended(_) if args.quiet => Ok(ExitCode::CONFLICT),
-        Outcome::Contended(contended) => Ok(print_contended(&args.client, &args.names, &contended)),
+        Outcome::Contended(contended) => Ok(print_contended(&args.client, &args.names, &contended).await),
     }
 }
 
@@ -140,11 +141,17 @@ fn request_id() -> [u8; 16] {
 }
 
 /// Prints who holds the lock that was requested under `names`, and returns the exit code.
-pub(crate) fn print_contended(client: &ClientArgs, names: &[String], contended: &proto::Contended) -> ExitCode {
+pub(crate) async fn print_contended(client: &ClientArgs, names: &[String], contended: &proto::Contended) -> ExitCode {
+    let mut hold_left = from_proto(contended.hold_left);
+    if hold_left.is_some() && client.output == OutputFormat::Text {
+        let hold =
+            hold_lookup::find(&client.servers, if contended.name.is_empty() { &names[0] } else { &contended.name }).await;
+        hold_left = hold.filter(|hold| hold.owner == contended.owner).map(|hold| hold.left).or(hold_left);
+    }
     client.print(contended_json(&names[0], contended), || {
         let (name, owner) = (names.join(", "), owner_label(&contended.owner));
         let name = text::name(if contended.name.is_empty() { &name } else { &contended.name });
-        let terms = match from_proto(contended.hold_left) {
+        let terms = match hold_left {
             Some(left) => format!(" {}", hold_terms(left, &contended.reason)),
             None => format!("; expires in {} unless renewed", format_proto_duration(contended.retry_after)),
         };

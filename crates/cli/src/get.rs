@@ -9,8 +9,9 @@ use redlock_types::text;
 use super::table::{Alignment, Table, wrapped};
 use super::waits::{waiter_json, waiter_text};
 use super::{CliError, ClientArgs, ExitCode, unexpected_response};
-use crate::format::duration::{format_proto_duration, from_proto};
+use crate::format::duration::{format_duration, format_proto_duration};
 use crate::format::holder::{REVOKED_NOTICE, end_time, owner_label};
+use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
 
 /// Maximum number of waiters listed in text output.
@@ -48,7 +49,7 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
                     .chain(holders.iter().flat_map(|holder| holder_rows(SHARED_HOLDERS, &[""], holder)))
                     .collect()
             }
-            State::Held(holder) => exclusive_holder_lines(&name, holder),
+            State::Held(holder) => exclusive_holder_lines(&name, holder, &votes),
         };
         lines.extend(subtree_lines(leases_below, tree.as_ref()));
         lines.extend(wait_queue_lines(waiters, &line));
@@ -86,9 +87,11 @@ fn indented(by: usize, text: &str) -> String {
 }
 
 /// Formats an exclusive holder: owner, remaining time, fencing token and lease metadata.
-fn exclusive_holder_lines(name: &str, holder: &Holder) -> Vec<String> {
+fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Vec<String> {
     let owner = owner_label(&holder.owner);
-    let head = format!("held: {name} by {owner} for another {}", format_proto_duration(holder.time_left));
+    let hold_left = hold_lookup::time_left(holder, votes);
+    let left = hold_left.map_or_else(|| format_proto_duration(holder.time_left), format_duration);
+    let head = format!("held: {name} by {owner} for another {left}");
     let token = holder.fencing_token.map(|token| format!("token {token}"));
     // Older proxies do not return a lease ID.
     let lease = (!holder.lease.is_empty()).then(|| format!("lease {}", holder.lease));
@@ -100,7 +103,7 @@ fn exclusive_holder_lines(name: &str, holder: &Holder) -> Vec<String> {
     if holder.revoked {
         lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
     }
-    lines.extend(from_proto(holder.hold_left).map(|left| below(&format!("hold: unavailable until {}", end_time(left)))));
+    lines.extend(hold_left.map(|left| below(&format!("hold: unavailable until {}", end_time(left)))));
     lines.extend(lease_metadata_lines(2, holder));
     lines
 }
@@ -147,8 +150,9 @@ fn subtree_lines(leases_below: u32, tree: Option<&TreeHolder>) -> Vec<String> {
         more => Some(format!("{more} locks are held on names nested under this lock's name")),
     };
     let above = tree.into_iter().flat_map(|TreeHolder { name, holder }| {
-        let lines =
-            holder.iter().flat_map(|holder| exclusive_holder_lines(&format!("{} and its subtree", text::name(name)), holder));
+        let lines = holder
+            .iter()
+            .flat_map(|holder| exclusive_holder_lines(&format!("{} and its subtree", text::name(name)), holder, &[]));
         lines.collect::<Vec<_>>()
     });
     below.into_iter().chain(above).map(|line| self::below(&line)).collect()

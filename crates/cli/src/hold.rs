@@ -11,6 +11,7 @@ use redlock_types::text;
 use super::acquire::{print_contended, send_acquire};
 use super::{CliError, ClientArgs, ExitCode};
 use crate::format::holder::{end_time, hold_period};
+use crate::hold_lookup;
 use crate::json::JsonObject;
 use crate::lock_args::default_owner;
 
@@ -63,16 +64,16 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     let granted = match send_acquire(&args.client, request, args.wait).await.map_err(with_upgrade_advice)? {
         Outcome::Granted(granted) => granted,
         Outcome::Contended(contended) => {
-            return Ok(print_contended(&args.client, std::slice::from_ref(&args.name), &contended));
+            return Ok(print_contended(&args.client, std::slice::from_ref(&args.name), &contended).await);
         }
     };
     // The hold is in force already. The release only shows others that no process holds the lease.
     let release = proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: granted.hold_for };
     let _ = args.client.call(async |calls| LockServiceClient::new(calls).release(release.clone()).await).await;
+    let left = hold_lookup::find(&args.client.servers, &args.name).await.map_or(args.duration, |hold| hold.left);
     let fields = JsonObject::new().text("outcome", "held").text("name", &args.name).millis("hold_for_ms", granted.hold_for);
-    args.client.print(fields.text("until", &end_time(args.duration)), || {
-        format!("held: {} {}", text::name(&args.name), hold_period(args.duration))
-    });
+    args.client
+        .print(fields.text("until", &end_time(left)), || format!("held: {} {}", text::name(&args.name), hold_period(left)));
     Ok(ExitCode::DONE)
 }
 

@@ -33,6 +33,7 @@ pub mod get;
 pub mod groups;
 pub mod history;
 pub mod hold;
+mod hold_lookup;
 mod json;
 pub mod list;
 mod lock_args;

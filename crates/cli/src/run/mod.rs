@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 use super::{CliError, ExitCode, ServerOptions, connect_error, with_flag_names};
 use crate::format::holder::{hold_terms, owner_label};
 use crate::lock_args::LockArgs;
-use crate::output;
+use crate::{hold_lookup, output};
 
 mod exec_wrapper;
 mod nested_invocation;
@@ -56,9 +56,6 @@ const MAX_DEFAULT_GRACE: Duration = Duration::from_secs(5);
 /// The value matches the client library's timeout for an unresponsive proxy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The time for which a refused `run` waits for the reason and the end time of a hold.
-const HOLD_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Arguments of `redlockd run`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -70,7 +67,7 @@ Examples:
   redlockd run -nq -E 0 cleanup -- ./cleanup
 
   # Start daily from cron on many machines, but run on only one of them
-  redlockd run -q -E 0 --at-most-every 23h report -- ./report
+  redlockd run -q -E 0 --at-most-every 22h report -- ./report
 
   # Run at most four at a time across all machines
   redlockd run --slots 4 transcode -- ./transcode.sh
@@ -259,7 +256,7 @@ async fn run_with(
     let lease = match unless_signalled(request(client, args, ending).acquire(), signals).await {
         Ok(Ok(lease)) => lease,
         Err(signal) => return Ok(killed_by(signal)),
-        Ok(Err(AcquireError::Contended(by))) => return Ok(contended(client, args, &by).await),
+        Ok(Err(AcquireError::Contended(by))) => return Ok(contended(args, &by).await),
         Ok(Err(error)) => return Err(failure(&error)),
     };
     // The process may have been suspended since the grant.
@@ -324,10 +321,10 @@ async fn unless_signalled<T>(waiting: impl Future<Output = T>, signals: &mut Sig
     }
 }
 
-async fn contended(client: &Client, args: &RunArgs, by: &Contended) -> ExitCode {
+async fn contended(args: &RunArgs, by: &Contended) -> ExitCode {
     if !args.quiet {
         let (name, owner) = (text::name(&args.name), owner_label(by.owner.as_deref().unwrap_or_default()));
-        let hold = tokio::time::timeout(HOLD_LOOKUP_TIMEOUT, client.hold(&args.name)).await.ok().and_then(Result::ok).flatten();
+        let hold = hold_lookup::find(&args.server, &args.name).await;
         let terms = hold.map(|hold| format!(" {}", hold_terms(hold.left, &hold.reason))).unwrap_or_default();
         output::note(format_args!("{name} is held by {owner}{terms}"));
     }
