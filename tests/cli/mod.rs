@@ -9,6 +9,7 @@ mod environment;
 mod failures;
 mod hold;
 mod list;
+mod once_per;
 mod run;
 mod terminal;
 mod top;

@@ -26,13 +26,16 @@ use crate::format::holder::{hold_terms, owner_label};
 use crate::lock_args::LockArgs;
 use crate::{hold_lookup, output};
 
+mod calendar;
 mod exec_wrapper;
 mod nested_invocation;
+mod once_per;
 mod processes;
 mod supervisor;
 mod terminal;
 
 pub use exec_wrapper::{RunChildArgs, run_child};
+use once_per::{OncePerArgs, PeriodicJob};
 use supervisor::SupervisedCommand;
 
 /// Signals that `run` forwards to the command.
@@ -66,8 +69,11 @@ Examples:
   # Exit silently and successfully if another machine holds the lock
   redlockd run -nq -E 0 cleanup -- ./cleanup
 
-  # Start daily from cron on many machines, but run on only one of them
-  redlockd run -q -E 0 --at-most-every 22h report -- ./report
+  # Start from cron on many machines, and run until one succeeds each day
+  redlockd run -q -E 0 --once-per day report -- ./report
+
+  # Start every five minutes on many machines, but run on only one of them
+  redlockd run -q -E 0 --at-most-every 4m sync -- ./sync
 
   # Run at most four at a time across all machines
   redlockd run --slots 4 transcode -- ./transcode.sh
@@ -107,9 +113,10 @@ Environment of the command:
   REDLOCK_LOCK_ID        Secret lock ID. It becomes invalid if the lease moves
                          to another proxy
   REDLOCK_LOCK_IDS       Lock IDs of this and all outer runs, one per line
+  REDLOCK_PERIOD         The --once-per period, such as 2026-12-27
 
 Exit codes (in all other cases, the command's own exit code is returned):
-  1      Another client holds the lock (change with -E)
+  1      The lock is held, or the --once-per period is done (change with -E)
   64     Invalid arguments
   69     No proxy is reachable, or the proxy cannot grant locks
   75     The lease was lost while the command ran, or a deadlock was detected
@@ -137,10 +144,10 @@ pub struct RunArgs {
     /// Exit immediately if the lock is held
     #[arg(short = 'n', long = "try", conflicts_with = "wait")]
     is_try: bool,
-    /// Exit code to use if another client holds the lock
+    /// Exit code to use if another client holds the lock, or the --once-per period is done
     #[arg(short = 'E', long, default_value_t = ExitCode::CONFLICT.0, value_name = "N")]
     conflict_exit_code: u8,
-    /// Do not print a message if another client holds the lock
+    /// Do not print a message if another client holds the lock, or the --once-per period is done
     #[arg(short, long)]
     quiet: bool,
     /// Signal to send to the command when the lease is lost, by name or number
@@ -153,10 +160,12 @@ pub struct RunArgs {
     /// Run the command at most once in this period across all machines. The lock stays held for the
     /// whole period, counted from the grant, even if the command finishes sooner. Implies
     /// --try unless --wait is given
-    #[arg(long, value_parser = crate::duration_flag::parse_hold, conflicts_with_all = ["subtree", "shared"], value_name = "DURATION")]
+    #[arg(long, value_parser = crate::duration_flag::parse_hold, group = "period", conflicts_with_all = ["subtree", "shared"], value_name = "DURATION")]
     at_most_every: Option<Duration>,
-    /// Keep the lock for the whole --at-most-every period even if the command fails
-    #[arg(long, requires = "at_most_every")]
+    #[command(flatten)]
+    calendar: OncePerArgs,
+    /// Do not run the command again in its --at-most-every or --once-per period even if it fails
+    #[arg(long, requires = "period")]
     also_after_failure: bool,
     /// Never renew the lease, so that the lock is held for at most one TTL
     #[arg(long)]
@@ -183,9 +192,15 @@ impl RunArgs {
         self.lock.slots.unwrap_or(1)
     }
 
+    /// Returns whether `--at-most-every` or `--once-per` limits how often the command runs.
+    fn has_period(&self) -> bool {
+        self.at_most_every.is_some() || self.calendar.once_per.is_some()
+    }
+
     fn lock_wait(&self) -> Duration {
-        // Waiting for an `--at-most-every` period to end would just run the command again.
-        let is_try = self.is_try || self.at_most_every.is_some();
+        // Waiting for an `--at-most-every` period to end would just run the command again. With
+        // `--once-per`, each attempt from cron would add another waiter behind a long run.
+        let is_try = self.is_try || self.has_period();
         self.wait.unwrap_or(if is_try { Duration::ZERO } else { Duration::MAX })
     }
 }
@@ -230,6 +245,7 @@ impl TerminationPolicy {
 /// Acquires the lock, runs the command under it, and returns the exit code for `redlockd`.
 pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
     let ending = TerminationPolicy::from_args(&args)?;
+    let periodic = PeriodicJob::from_args(&args)?;
     if nested_invocation::is_held(&args) {
         return Ok(exec_wrapper::exec_command(&args.command));
     }
@@ -242,7 +258,7 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
         Ok(client) => client.map_err(connect_error)?,
         Err(signal) => return Ok(killed_by(signal)),
     };
-    let code = run_with(&client, &args, ending, &mut signals).await;
+    let code = run_with(&client, &args, periodic.as_ref(), ending, &mut signals).await;
     client.shutdown().await;
     code
 }
@@ -250,24 +266,45 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
 async fn run_with(
     client: &Client,
     args: &RunArgs,
+    periodic: Option<&PeriodicJob<'_>>,
     ending: TerminationPolicy,
     signals: &mut SignalReceiver,
 ) -> Result<ExitCode, CliError> {
+    if let Some(job) = periodic {
+        match unless_signalled(job.is_done(), signals).await {
+            Ok(false) => {}
+            Ok(true) => return Ok(ExitCode(args.conflict_exit_code)),
+            Err(signal) => return Ok(killed_by(signal)),
+        }
+    }
     let lease = match unless_signalled(request(client, args, ending).acquire(), signals).await {
         Ok(Ok(lease)) => lease,
         Err(signal) => return Ok(killed_by(signal)),
         Ok(Err(AcquireError::Contended(by))) => return Ok(contended(args, &by).await),
         Ok(Err(error)) => return Err(failure(&error)),
     };
+    let period = match periodic {
+        None => None,
+        Some(job) => match unless_signalled(job.due_period(client, &lease), signals).await {
+            Ok(Ok(Some(period))) => Some(period),
+            Ok(Ok(None)) => return Ok(ExitCode(args.conflict_exit_code)),
+            Ok(Err(error)) => return Err(error),
+            Err(signal) => return Ok(killed_by(signal)),
+        },
+    };
     // The process may have been suspended since the grant.
     if !lease.is_valid() {
         let lost = lease.lost().await;
         return Err(CliError { text: format!("{}: {lost}", text::name(&args.name)), code: ExitCode::TEMPORARY });
     }
-    let mut job = SupervisedCommand::start(args, &lease)?;
+    let mut job = SupervisedCommand::start(args, &lease, period.as_ref().map(|period| &*period.label))?;
     let code = job.supervise(&lease, ending, signals).await?;
-    // Release only now, when no process of the command can still rely on the lock.
     let has_failed = code != ExitCode::DONE && !args.also_after_failure;
+    // The next holder of the lock must find the marker, so store it before the release.
+    if let Some((periodic, period)) = periodic.zip(period).filter(|_| !has_failed) {
+        periodic.mark_done(client, &lease, &period, code).await;
+    }
+    // Release only now, when no process of the command can still rely on the lock.
     let released = if has_failed { lease.release_at_once().await } else { lease.release().await };
     if let Err(error) = released {
         output::note(format_args!("{}: {error}", text::name(&args.name)));

@@ -13,7 +13,7 @@ use super::processes::descendants;
 /// detection.
 ///
 /// These are the IDs of the locks that the outer `redlockd run` processes hold.
-const MAX_ENCLOSING_LOCKS: usize = 64;
+pub(super) const MAX_ENCLOSING_LOCKS: usize = 64;
 
 /// Returns the lock mode to export to the command as `REDLOCK_MODE`.
 pub(super) fn mode(args: &RunArgs) -> &'static str {
@@ -53,7 +53,7 @@ fn is_ancestor(run: Pid) -> bool {
 fn is_covered_by(args: &RunArgs, names: &str, mode: &str) -> bool {
     // Holding the outer lock does not satisfy a request for a period, a hold limit, a slot or a
     // subtree.
-    let wants_more = args.at_most_every.is_some() || args.max_hold.is_some() || args.slots() > 1 || args.lock.subtree;
+    let wants_more = args.has_period() || args.max_hold.is_some() || args.slots() > 1 || args.lock.subtree;
     // An exclusive lock also covers a shared request.
     let is_enough = mode == "exclusive" || (mode == "shared" && args.lock.shared);
     is_enough && !wants_more && args.names().all(|name| names.lines().any(|held| held == name))
@@ -82,5 +82,6 @@ mod tests {
         assert!(!of(&["b"], "exclusive") && !of(&["--and", "b", "a"], "exclusive") && of(&["--and", "c", "a"], "exclusive"));
         assert!(!of(&["a"], "") && !of(&["a"], "slot"));
         assert!(!of(&["--slots", "2", "a"], "exclusive") && !of(&["--at-most-every", "1s", "a"], "exclusive"));
+        assert!(!of(&["--once-per", "day", "a"], "exclusive"));
     }
 }

@@ -51,7 +51,8 @@ pub(super) struct SupervisedCommand {
 }
 
 impl SupervisedCommand {
-    pub(super) fn start(args: &RunArgs, lease: &Lease) -> Result<Self, CliError> {
+    /// Starts the command. `period` is the label of its `--once-per` period.
+    pub(super) fn start(args: &RunArgs, lease: &Lease, period: Option<&str>) -> Result<Self, CliError> {
         // If this fails, only processes that leave the process group can escape.
         let _ = prctl::set_child_subreaper(true);
         let others = descendants(getpid(), &[]).into_iter().map(|process| process.pid).collect();
@@ -69,6 +70,7 @@ impl SupervisedCommand {
         command.env("REDLOCK_NAME", names.join("\n")).env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
         command.env("REDLOCK_SLOT", lease.slot().to_string()).env("REDLOCK_MODE", mode(args));
         command.env("REDLOCK_RUN", getpid().to_string());
+        command.envs(period.map(|period| ("REDLOCK_PERIOD", period)));
         let ids = enclosing_lock_ids().into_iter().chain([lease.lock_id().as_str().to_owned()]);
         command.env("REDLOCK_LOCK_IDS", ids.collect::<Vec<_>>().join("\n"));
         match lease.token() {
