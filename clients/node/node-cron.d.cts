@@ -16,10 +16,13 @@ export interface CoordinatorOptions {
  *     setRunCoordinator(new RedlockdCoordinator(new Client()));
  *
  * The task's `distributedLease` must be longer than the clock skew between hosts. A task that runs
- * for longer keeps its lock until it finishes.
+ * for longer keeps its lock until it finishes. Each firing has its own lock, so a long run can
+ * overlap the next firing on another host.
  *
  * If no proxy responds or the configuration is invalid, the coordinator calls `onError`, and
- * node-cron skips the run and emits `execution:skipped` with the reason `coordinator-error`.
+ * node-cron skips the run and emits `execution:skipped` with the reason `coordinator-error`. The
+ * same happens if the lock takes longer than both `distributedLease` and 1 s to arrive, because
+ * another host may have run the firing.
  */
 export class RedlockdCoordinator {
   constructor(client: Client, options?: CoordinatorOptions);

@@ -1,4 +1,4 @@
-import { Invalid, sanitize } from "./lib/errors.js";
+import { Invalid, Unavailable, sanitize } from "./lib/errors.js";
 import { checkKeys } from "./lib/options.js";
 
 /** @import { Client, Lease } from "./index.cjs" */
@@ -6,6 +6,8 @@ import { checkKeys } from "./lib/options.js";
 
 /** How long the key of a firing is remembered to detect duplicate task names, in milliseconds. */
 const MAX_KEY_AGE = 60_000;
+/** The delay of a grant that is accepted even if `distributedLease` is shorter, in milliseconds. */
+const MIN_DELAY_LIMIT = 1_000;
 
 /** @type {NonNullable<CoordinatorOptions["onError"]>} */
 const printError = (error, key) => console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);
@@ -40,10 +42,18 @@ export class RedlockdCoordinator {
     return this.#reportingErrors(key, async () => {
       if (!(Number.isFinite(ttlMs) && ttlMs > 0)) throw new Invalid("distributedLease must be a positive number of milliseconds");
       this.#checkUnique(key, ttlMs);
+      const firedAt = performance.now();
       // Keep the lock for `ttlMs`, so that a host with a late clock cannot repeat a short task.
       const lock = await this.#client.tryLock(key, { atMostEvery: ttlMs });
-      if (lock) this.#running.set(key, lock);
-      return lock !== null;
+      if (!lock) return false;
+      const delay = Math.round(performance.now() - firedAt);
+      if (delay >= Math.max(ttlMs, MIN_DELAY_LIMIT)) {
+        // If the release fails, the lock expires.
+        await lock.release({ failed: true }).catch(() => {});
+        throw new Unavailable(`the lock arrived after ${delay} ms, so another host may have run this firing; raise \`distributedLease\` to allow a longer delay`);
+      }
+      this.#running.set(key, lock);
+      return true;
     });
   }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"log"
 	"sync"
+	"time"
 
 	redlockd "redlockd/clients/go"
 )
@@ -12,6 +13,7 @@ import (
 var (
 	errNotLeader = errors.New("gocronlock: this scheduler is not the leader")
 	errNoLeader  = errors.New("gocronlock: no scheduler is the leader yet")
+	errLate      = errors.New("gocronlock: the job fired before this scheduler became the leader")
 )
 
 // Elector implements gocron.Elector. Of all schedulers that use the same lock name, only the leader
@@ -57,10 +59,14 @@ func (e *Elector) set(lease *redlockd.Lease, err error) {
 func (e *Elector) IsLeader(ctx context.Context) error {
 	err := e.state()
 	if err == errNotLeader {
+		firedAt := time.Now()
 		// The election retries forever, so only this lookup reveals a wrong address or an outage.
 		switch _, isLed, lookupErr := e.client.Leader(ctx, e.name); {
 		case e.state() != errNotLeader:
-			err = e.state()
+			// After a slow lookup, the previous leader may have run this firing.
+			if err = e.state(); err == nil && time.Since(firedAt) >= minDelayLimit {
+				err = errLate
+			}
 		case errors.As(lookupErr, new(*redlockd.Unavailable)):
 			err = lookupErr
 		case lookupErr == nil && !isLed:

@@ -11,8 +11,17 @@ import (
 	"fmt"
 	"log"
 	"sync"
+	"time"
 
 	redlockd "redlockd/clients/go"
+)
+
+const (
+	// minDelayLimit is the delay of a grant that is accepted even if AtMostEvery is shorter.
+	minDelayLimit = time.Second
+	// defaultDelayLimit is the longest delay of a grant without AtMostEvery, which allows for a
+	// failover.
+	defaultDelayLimit = 5 * time.Second
 )
 
 // Lock has the same methods as gocron.Lock.
@@ -39,6 +48,13 @@ type Locker[L Lock] struct {
 // Set AtMostEvery to slightly less than the interval between runs. Without it, a host whose clock
 // is behind can run a short job a second time. The period also applies after a job has failed,
 // because gocron does not pass the job's result to the locker.
+//
+// A job is skipped if its lock arrives later than AtMostEvery, because another host may have run
+// the same firing. This limit is at least 1 s, is 5 s without AtMostEvery, and excludes Wait.
+//
+// gocron cannot stop a job that loses its lease to a pause or an outage longer than the TTL. A job
+// that can run for longer than AtMostEvery must therefore stop when the context from [Locker.Lease]
+// is canceled. Shut the scheduler down before you close the client, which also ends the leases.
 func NewLocker[L Lock](client *redlockd.Client, options redlockd.Options) *Locker[L] {
 	if _, ok := Lock(&jobLock{}).(L); !ok {
 		panic(fmt.Sprintf("gocronlock: the type argument of NewLocker must be gocron.Lock, not %T", *new(L)))
@@ -48,7 +64,15 @@ func NewLocker[L Lock](client *redlockd.Client, options redlockd.Options) *Locke
 
 // Lock acquires the lock for a job. gocron calls it before each run.
 func (l *Locker[L]) Lock(ctx context.Context, key string) (L, error) {
+	firedAt := time.Now()
 	held, lease, err := l.client.Lock(ctx, key, l.options)
+	if delay := time.Since(firedAt); err == nil && l.isLate(delay) {
+		// If the release fails, the lock expires.
+		_ = lease.ReleaseAtOnce()
+		err = &redlockd.Unavailable{Detail: fmt.Sprintf(
+			"the lock arrived after %v, so another host may have run this firing; raise AtMostEvery to allow a longer delay",
+			delay.Round(time.Millisecond))}
+	}
 	if err != nil {
 		if !errors.As(err, new(*redlockd.Contended)) && ctx.Err() == nil {
 			log.Printf("gocronlock: skipping job %q: %v", key, err)
@@ -67,6 +91,15 @@ func (l *Locker[L]) Lock(ctx context.Context, key string) (L, error) {
 	defer l.mu.Unlock()
 	l.running[key] = lock
 	return Lock(lock).(L), nil
+}
+
+// isLate reports whether another host's AtMostEvery period may have ended during a grant's delay.
+func (l *Locker[L]) isLate(delay time.Duration) bool {
+	delay -= l.options.Wait
+	if l.options.AtMostEvery == 0 {
+		return delay >= defaultDelayLimit
+	}
+	return delay >= l.options.AtMostEvery && delay >= minDelayLimit
 }
 
 // Lease returns the lease of a running job, and a context that is canceled if the lease is lost.

@@ -134,17 +134,19 @@ leader(name)}async close(){if(!this.#isClosed){this.#isClosed=true;this.#closed=
 close()}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
 tryLock(name,options);var attach=async(lockId,options)=>defaultClient().attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,
 work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var wrap=(name,options,work)=>wrapWork(
-using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){
+using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){
 if(typeof client2?.tryLock!=="function")throw new import_error_classes.Invalid("the first argument must be a redlockd client, such as `new Client()`");checkKeys(
 options,["onError"],"{ onError: console.error }");const{onError=printError}=options;if(typeof onError!=="function")throw new import_error_classes.Invalid("onErr\
 or must be a function");this.#client=client2;this.#onError=onError}shouldRun(key,ttlMs){return this.#reportingErrors(key,async()=>{if(!(Number.isFinite(ttlMs)&&
-ttlMs>0))throw new import_error_classes.Invalid("distributedLease must be a positive number of milliseconds");this.#checkUnique(key,ttlMs);const lock2=await this.#client.
-tryLock(key,{atMostEvery:ttlMs});if(lock2)this.#running.set(key,lock2);return lock2!==null})}onComplete(key){return this.#reportingErrors(key,async()=>{const lock2=this.#running.
-get(key);if(!lock2)return;this.#running.delete(key);const isLost=!lock2.isValid;await lock2.release();if(isLost)lock2.signal.throwIfAborted()})}lease({date,task}){
-return this.#running.get(`${task?.name}:${date.toISOString()}`)}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)
-this.#recent.delete(oldKey);if(this.#recent.has(key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each\
- task its own `name`");this.#recent.set(key,now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(
-error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;function after(delay,callback,keepsAlive=false){let timer;const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):
+ttlMs>0))throw new import_error_classes.Invalid("distributedLease must be a positive number of milliseconds");this.#checkUnique(key,ttlMs);const firedAt=performance.
+now();const lock2=await this.#client.tryLock(key,{atMostEvery:ttlMs});if(!lock2)return false;const delay=Math.round(performance.now()-firedAt);if(delay>=Math.max(
+ttlMs,MIN_DELAY_LIMIT)){await lock2.release({failed:true}).catch(()=>{});throw new import_error_classes.Unavailable(`the lock arrived after ${delay} ms, so anot\
+her host may have run this firing; raise \`distributedLease\` to allow a longer delay`)}this.#running.set(key,lock2);return true})}onComplete(key){return this.#reportingErrors(
+key,async()=>{const lock2=this.#running.get(key);if(!lock2)return;this.#running.delete(key);const isLost=!lock2.isValid;await lock2.release();if(isLost)lock2.signal.
+throwIfAborted()})}lease({date,task}){return this.#running.get(`${task?.name}:${date.toISOString()}`)}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,
+until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.has(key))throw new import_error_classes.Invalid("two distributed tasks in this p\
+rocess have the same name; give each task its own `name`");this.#recent.set(key,now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){
+this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;function after(delay,callback,keepsAlive=false){let timer;const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):
 callback,Math.min(left,MAX_TIMER_DELAY));if(!keepsAlive)timer.unref?.()};if(delay<Infinity||keepsAlive)arm(delay);return()=>clearTimeout(timer)}var FakeBackend=class{#locks;#leases=new Set;#waits=new Set;constructor(locks){
 this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waits.delete(fail);
 this.#locks.waiters.delete(attempt);signal?.removeEventListener("abort",cancel)};const fail=error=>{stop();reject(error)};const cancel=()=>fail(signal?.reason);

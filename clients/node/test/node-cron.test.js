@@ -5,7 +5,7 @@ import fs from "node:fs";
 import { createRequire } from "node:module";
 import { test } from "node:test";
 
-import { Invalid, Lost } from "../index.js";
+import { Invalid, Lost, Unavailable } from "../index.js";
 import { RedlockdCoordinator } from "../node-cron.js";
 import { FakeService } from "../testing.js";
 import { refused } from "./mock.js";
@@ -59,6 +59,23 @@ test("duplicate names and an invalid `distributedLease` are reported", async (t)
   await until("both errors", () => [/same name/, /distributedLease/].every((text) => errors.some((error) => text.test(error.message))));
   assert(skips.flat().every((reason) => reason === "coordinator-error"));
   assert.throws(() => new RedlockdCoordinator("http://locks.test"), Invalid);
+});
+
+test("a lock that arrives after `distributedLease` skips the run, and is freed", async (t) => {
+  const service = new FakeService();
+  const slow = service.client();
+  let [now, delay] = [0, 0];
+  t.mock.method(performance, "now", () => now);
+  const { host, errors } = coordinator({ tryLock: (...args) => slow.tryLock(...args).finally(() => { now += delay; }) });
+  for (const [key, ttlMs, acceptedDelay] of [["long", 30_000, 29_999], ["short", 10, 999]]) {
+    delay = acceptedDelay;
+    assert(await host.shouldRun(key, ttlMs));
+    await host.onComplete(key);
+  }
+  delay = 30_000;
+  await assert.rejects(host.shouldRun("late", 30_000), Unavailable);
+  assert.match(errors[0].message, /another host may have run/);
+  assert.equal(await slow.leader("late"), null);
 });
 
 test("a lease that is lost during a run is reported", async (t) => {

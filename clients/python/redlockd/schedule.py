@@ -7,14 +7,20 @@ import logging
 from datetime import timedelta
 from typing import Any, Callable, TypeVar, cast
 
-from . import _client
+from . import _client, clock
 from .client import Client
 from .decorators import Name, checked_result, reject_async_function, reject_generator_function, resolve_name
-from .errors import Contended
+from .errors import Contended, Unavailable
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 _log = logging.getLogger("redlockd")
+
+# Seconds of delay with which a grant is accepted even if `at_most_every` is shorter.
+_MIN_DELAY_LIMIT = 1.0
+
+# The longest delay of a grant in seconds if `at_most_every` is 0, which allows for a failover.
+_DEFAULT_DELAY_LIMIT = 5.0
 
 
 def scheduled_once(
@@ -32,6 +38,14 @@ def scheduled_once(
 
     If the job raises an exception, the lock is released immediately so that another host can run
     it. `sys.exit(0)` counts as success.
+
+    The call raises `Unavailable` without running the job if the lock takes longer than both
+    `at_most_every` and 1 s to arrive, because another host may have run the same firing. If
+    `at_most_every` is 0, the limit is 5 s.
+
+    The lock outlasts any pause or outage during `at_most_every`. After that, it outlasts only those
+    that are shorter than `ttl`, so raise `ttl` for a job that runs for longer. A job that loses its
+    lock is not stopped, and raises `Lost` when it ends. Closing the client also ends the lease.
     """
 
     def decorate(job: F) -> F:
@@ -41,14 +55,27 @@ def scheduled_once(
         @functools.wraps(job)
         def run(*args: Any, **kwargs: Any) -> Any:
             lock = (client or _client).lock(resolve_name(name, args, kwargs), at_most_every=at_most_every, ttl=ttl)
+            fired_at = clock.now()
             try:
                 lease = lock.acquire()
             except Contended as contended:
                 _log.info("skipping the scheduled job: %s", contended)
                 return None
             with lease:
+                # An exception in this block frees the lock at once.
+                _reject_late_grant(lease.name, clock.now() - fired_at, at_most_every)
                 return checked_result(job, job(*args, **kwargs))
 
         return cast(F, run)
 
     return decorate
+
+
+def _reject_late_grant(name: str, delay: float, period: float | timedelta) -> None:
+    """Raises `Unavailable` if another host's period may have ended during `delay` seconds."""
+    seconds = period.total_seconds() if isinstance(period, timedelta) else period
+    if delay >= (max(seconds, _MIN_DELAY_LIMIT) if seconds else _DEFAULT_DELAY_LIMIT):
+        raise Unavailable(
+            f"the lock {name!r} arrived after {delay:.1f} s, so another host may have run this firing; "
+            "raise at_most_every to allow a longer delay"
+        )

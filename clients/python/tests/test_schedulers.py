@@ -2,6 +2,8 @@
 
 import importlib.util
 import unittest
+from datetime import timedelta
+from unittest.mock import patch
 
 from cluster import Cluster
 from mock_proxy import until
@@ -54,6 +56,20 @@ class ScheduledOnce(unittest.TestCase):
 
             @scheduled_once("c", at_most_every=60)
             async def job(): ...
+
+    def test_lock_that_arrives_after_the_period_does_not_start_the_job(self):
+        def fire(name, period, delay):
+            job = scheduled_once(name, at_most_every=period, client=self.machines[0])(self.runs.append)
+            with patch("redlockd.schedule.clock") as clock:
+                clock.now.side_effect = [100, 100 + delay]
+                job(name)
+
+        for period, limit in (timedelta(minutes=1), 60), (0.1, 1), (0, 5):
+            with self.assertRaisesRegex(redlockd.Unavailable, "another host may have run"):
+                fire(f"late/{limit}", period, limit)
+            # The rejected grant has left no hold.
+            fire(f"late/{limit}", period, limit - 0.1)
+        self.assertEqual(self.runs, ["late/60", "late/1", "late/5"])
 
     @requires("apscheduler")
     def test_with_apscheduler(self):
