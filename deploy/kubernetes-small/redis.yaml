@@ -8,9 +8,14 @@ metadata:
 spec:
   replicas: 3
   serviceName: redis
+  # A pod becomes ready only with a quorum, so the pods must not wait for each other to start.
   podManagementPolicy: Parallel
-  # Gives every proxy time to resolve a restarted pod's new address before a rollout continues.
-  minReadySeconds: 30
+  # A rolling update would ignore the disruption budget, and replace a pod while another one is down.
+  # Evict the pods to apply a change (see docs/deployment.md).
+  updateStrategy:
+    type: OnDelete
+    # Removes the default of an existing StatefulSet, which is invalid with OnDelete.
+    rollingUpdate: null
   selector:
     matchLabels: {app.kubernetes.io/name: redis}
   template:
