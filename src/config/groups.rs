@@ -114,8 +114,9 @@ impl Layers {
     pub(super) fn print_groups(&self) -> String {
         let mut out = String::new();
         for (name, group) in &self.groups {
-            let prefixes = RawConfigValue::List(group.prefixes.clone());
-            out.push_str(&format!("\n[groups.{name}]\nprefixes = {}\n", super::layers::format_list(&prefixes, false)));
+            // Commas and whitespace in a prefix are significant.
+            let prefixes = super::layers::format_list(group.prefixes.iter().map(String::as_str), false);
+            out.push_str(&format!("\n[groups.{name}]\nprefixes = {prefixes}\n"));
             for key in KEYS.iter().filter(|key| group.layers.values.contains_key(key.path)) {
                 out.push_str(&format!("{} = {}\n", key.path, super::layers::shown(key, &group.layers)));
             }

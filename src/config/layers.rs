@@ -256,11 +256,23 @@ impl Layers {
                 }
                 None => key.path,
             };
-            let (written, origin) = self.raw_value(key);
-            let unset = if written.text().is_empty() { "# " } else { "" };
+            let (mut written, origin) = self.raw_value(key);
+            if let Some(max_ttl) = self.default_ttl_cap().filter(|_| key.path == "limits.default_ttl") {
+                written = max_ttl.clone();
+            }
+            // An explicit empty value overrides a default or an `OTEL_` variable.
+            let unset = if written.text().is_empty() && origin == Origin::Default { "# " } else { "" };
             out.push_str(&format!("# {}\n{unset}{name} = {}  # {origin}\n", key.help, as_toml(key.shape, &written)));
         }
         out + &self.print_groups()
+    }
+
+    /// Returns `limits.max_ttl` if it replaces the longer built-in value of `limits.default_ttl`.
+    fn default_ttl_cap(&self) -> Option<&RawConfigValue> {
+        let key = KEYS.iter().find(|key| key.path == "limits.default_ttl" && !self.values.contains_key(key.path))?;
+        let (max_ttl, _) = self.values.get("limits.max_ttl")?;
+        let parse = |text: &str| humantime::parse_duration(text).ok();
+        (parse(&max_ttl.text())? < parse(key.default())?).then_some(max_ttl)
     }
 }
 
@@ -325,8 +337,7 @@ pub(super) fn shown(key: &Key, layers: &Layers) -> String {
 
 /// Formats a list as a TOML array and masks credentials in every entry. `are_urls` means that the
 /// entries are Redis URLs.
-pub(super) fn format_list(written: &RawConfigValue, are_urls: bool) -> String {
-    let entries = written.entries().into_iter();
+pub(super) fn format_list<'a>(entries: impl Iterator<Item = &'a str>, are_urls: bool) -> String {
     let shown =
         entries.map(|entry| if are_urls { without_password(entry) } else { text::without_credentials(entry).into_owned() });
     format!("[{}]", shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", "))
@@ -335,8 +346,11 @@ pub(super) fn format_list(written: &RawConfigValue, are_urls: bool) -> String {
 fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
     let text = written.text();
     match shape {
-        ConfigValueKind::Number if !text.is_empty() => text.into_owned(),
-        ConfigValueKind::List | ConfigValueKind::Urls => format_list(written, shape == ConfigValueKind::Urls),
+        // Forms such as `TRUE` and `.5` are valid here, but TOML accepts them only as strings.
+        ConfigValueKind::Number if text.parse::<toml::Value>().is_ok() => text.into_owned(),
+        ConfigValueKind::List | ConfigValueKind::Urls => {
+            format_list(written.entries().into_iter(), shape == ConfigValueKind::Urls)
+        }
         ConfigValueKind::Url if !text.is_empty() => toml::Value::from(without_password(&text)).to_string(),
         ConfigValueKind::Secret if !text.is_empty() => "\"***\"".to_owned(),
         ConfigValueKind::Collector if !text.is_empty() && check_endpoint(&text).is_err() => "\"***\"".to_owned(),
@@ -347,5 +361,9 @@ fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
 /// Masks the password in a URL. An unparsable URL is masked entirely, because any part of it may be
 /// a password.
 fn without_password(url: &str) -> String {
-    RedisAddress::parse(url).map_or_else(|_| "***".to_owned(), |address| address.to_string())
+    let Ok(address) = RedisAddress::parse(url) else { return "***".to_owned() };
+    let formatted = address.to_string();
+    // The formatted URL has no percent-encoding, which a user name or a socket path can need.
+    let needs_encoding = address.password.is_none() && RedisAddress::parse(&formatted) != Ok(address);
+    if needs_encoding { url.to_owned() } else { formatted }
 }

@@ -314,6 +314,52 @@ fn the_printed_configuration_can_be_loaded() {
     assert_eq!(config.nodes.addresses.len(), 3);
 }
 
+/// Asserts that the printed form of `original` resolves to the same configuration. Returns `false`
+/// if `original` is invalid.
+fn survives_printing(mut original: Layers) -> bool {
+    let platform = |name: &str| (name == "OTEL_EXPORTER_OTLP_ENDPOINT").then(|| "http://collector:4317".to_owned());
+    original.add_opentelemetry(platform);
+    let Ok(config) = original.resolve() else { return false };
+    let (printed, mut reloaded) = (original.print(), Layers::default());
+    reloaded.add_file(file(&printed).path());
+    reloaded.add_opentelemetry(platform);
+    let copy = reloaded.resolve().unwrap_or_else(|errors| panic!("{errors:?} in:\n{printed}"));
+    assert_eq!(format!("{copy:?} {:?}", reloaded.max_hold()), format!("{config:?} {:?}", original.max_hold()));
+    true
+}
+
+/// Values that are valid for some keys, in forms that TOML or a default could change.
+const AWKWARD_VALUES: [&str; 11] =
+    ["", " a ", "a,b,c", "#\"\\", "TRUE", "False", "007", ".05", "2s", "redis://a%3Ab@r9/3", "redis+unix:///run/a%23b%2541"];
+
+#[test]
+fn every_key_survives_printing() {
+    for key in keys::KEYS.iter().filter(|key| key.shape != keys::ConfigValueKind::Secret) {
+        let values = AWKWARD_VALUES.into_iter().chain([key.default()]);
+        let valid = values.filter(|value| survives_printing(layers(&[&MINIMAL[..], &[(key.path, *value)]].concat())));
+        assert!(valid.count() > 0, "no value is valid for {}", key.path);
+    }
+}
+
+#[test]
+fn every_key_of_a_group_survives_printing() {
+    let is_per_group = |key: &&keys::Key| key.path.starts_with("nodes.") || key.path.starts_with("fencing.");
+    let mut valid = 0;
+    for key in keys::KEYS.iter().filter(is_per_group).filter(|key| key.shape != keys::ConfigValueKind::Secret) {
+        for value in AWKWARD_VALUES.into_iter().chain([key.default()]) {
+            let mut group = std::collections::BTreeMap::from([("nodes.urls", "redis://e1"), ("fencing.url", "redis://ef")]);
+            group.insert(key.path, value);
+            let lines: Vec<String> = group.iter().map(|(path, value)| format!("{path} = {value:?}")).collect();
+            let text = format!("[groups.eu]\nprefixes = [\"eu/\", \"a,b\", \"c \"]\n{}", lines.join("\n"));
+            let inherited = [("nodes.username", "proxy"), ("nodes.timeout", "70ms")];
+            let mut original = layers(&[&MINIMAL[..], &inherited].concat());
+            original.add_file(file(&text).path());
+            valid += usize::from(survives_printing(original));
+        }
+    }
+    assert!(valid > 20, "the test checked only {valid} configurations");
+}
+
 #[test]
 fn bounds_are_checked() {
     assert_eq!(errors(&[("limits.max_ttl", "5s"), ("limits.default_ttl", "6s")]).len(), 1);
