@@ -297,7 +297,8 @@ impl Api {
     pub async fn renew(&self, message: proto::RenewRequest, context: RequestContext) -> Result<proto::RenewResponse, ApiError> {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
-            let ttl = self.coordinator.clamp_ttl(convert::ttl(message.ttl, &context.claim.ttls(&self.ttls))?);
+            let bounds = self.coordinator.clamp_ttls(context.claim.ttls(&self.ttls));
+            let ttl = convert::renewal_ttl(message.ttl, &bounds)?.min(bounds.longest);
             context.claim.may_all(Permission::Lock, id.names())?;
             if message.downgrade && !id.can_downgrade() {
                 return Err(ApiError::shared_already());

@@ -74,7 +74,7 @@ impl Api {
                     }
                     _ => Ok(AcquireOptions::default()),
                 };
-                // The session shortens renewals and adoptions instead of rejecting them.
+                // Only an acquire is rejected for exceeding a limit. The session shortens the rest.
                 let is_acquire = matches!(message.message, Some(ClientMessage::Acquire(_)));
                 let ttls = if is_acquire { coordinator.clamp_ttls(by.ttls(&ttls)) } else { by.ttls(&ttls) };
                 let mut message = decode_message(message, (&by, &about), &ttls, coordinator.now());
@@ -96,8 +96,9 @@ impl Api {
         };
         let mut guard = self.admission.begin_request(Rpc::Session, received);
         let rate_check = guard.check_rate_limit(&claim.caller(&self.caller));
-        match rate_check.and_then(|()| self.sessions.open_with_options(input.map(inbound).boxed(), self.caller.clone(), claim))
-        {
+        let open =
+            |()| self.sessions.open_with_options(input.map(inbound).boxed(), self.caller.clone(), claim, self.ttls.longest);
+        match rate_check.and_then(open) {
             Ok(outbox) => {
                 let coordinator = self.coordinator.clone();
                 let deadline = Box::pin(async move { coordinator.deadline(deadline).await });
@@ -154,7 +155,7 @@ fn request(
         }
         Some(ClientMessage::Adopt(adopt)) => ClientRequest::Adopt {
             id: convert::lock_id(&adopt.lock_id)?,
-            ttl: convert::ttl(adopt.ttl, ttls)?,
+            ttl: convert::renewal_ttl(adopt.ttl, ttls)?,
             attempt: convert::attempt(adopt.attempt)?,
             max_hold: max_hold(adopt.max_hold)?,
         },
@@ -162,7 +163,7 @@ fn request(
             ClientRequest::Release(release.lease, convert::keep_for_any_hold(release.keep_for)?)
         }
         Some(ClientMessage::Renew(renew)) => {
-            let ttl = renew.ttl.map(|ttl| convert::ttl(Some(ttl), ttls)).transpose()?;
+            let ttl = renew.ttl.map(|ttl| convert::renewal_ttl(Some(ttl), ttls)).transpose()?;
             ClientRequest::Renew(renew.lease, ttl, renew.downgrade)
         }
         Some(ClientMessage::Cancel(cancel)) => ClientRequest::Cancel(cancel.acquire),

@@ -242,15 +242,17 @@ impl SessionManager {
         caller: CallerResourceUsage,
         claim: CallerAuthorizer,
     ) -> Result<SessionOutbox, LimitExceeded> {
-        self.open_with_options(inbox.map(|input| (input, AcquireOptions::default())).boxed(), caller, claim)
+        self.open_with_options(inbox.map(|input| (input, AcquireOptions::default())).boxed(), caller, claim, Ttl::LONGEST)
     }
 
-    /// Spawns a session like [`Self::open`], whose acquires have options.
+    /// Spawns a session like [`Self::open`], whose acquires have options. Its renewals and
+    /// adoptions are shortened to `max_ttl`.
     pub(crate) fn open_with_options(
         self: &Arc<Self>,
         inbox: Inbox,
         caller: CallerResourceUsage,
         claim: CallerAuthorizer,
+        max_ttl: Ttl,
     ) -> Result<SessionOutbox, LimitExceeded> {
         let permit = self.admission.acquire_permit(LimitedResource::Sessions, &claim.caller(&caller))?;
         let shared = SharedSessionState::new(self);
@@ -259,7 +261,7 @@ impl SessionManager {
             registry.states.insert(Arc::as_ptr(&shared).addr(), shared.clone());
             self.coordinator.metrics().sessions(registry.states.len());
         }
-        self.tasks.spawn(Session::new(self, shared.clone(), inbox, caller, claim, permit).run());
+        self.tasks.spawn(Session::new(self, shared.clone(), inbox, caller, claim, permit, max_ttl).run());
         Ok(SessionOutbox(shared))
     }
 
@@ -311,6 +313,9 @@ struct PendingLeaseMove {
     /// The lock ID that the lease had before it moved into this session. `id` is the new lock ID.
     before: LockId,
     id: LockId,
+    /// The TTL that the client requested, from which it derives its keep-alive interval.
+    requested_ttl: Ttl,
+    /// The TTL that was sent to the nodes.
     ttl: Ttl,
     max_hold: Option<Duration>,
     suspend_count: u32,
@@ -386,6 +391,8 @@ struct Session {
     coordinator: Arc<NodeGroupRouter>,
     caller: CallerResourceUsage,
     claim: CallerAuthorizer,
+    /// The proxy's configured `limits.max_ttl`.
+    max_ttl: Ttl,
     _permit: Permit,
     shared: Arc<SharedSessionState>,
     inbox: Inbox,

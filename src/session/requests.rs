@@ -9,7 +9,7 @@ use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
-use redlockd_engine::lease::{LockName, Ttl};
+use redlockd_engine::lease::{LockName, Ttl, TtlBounds};
 use redlockd_engine::mutant;
 use redlockd_engine::permissions::Permission;
 use redlockd_engine::renewal_schedule::RenewalBlocker;
@@ -116,8 +116,14 @@ impl Session {
         }));
     }
 
+    /// Returns the longest TTL that the configuration and the access file allow this client now.
+    fn allowed_ttl(&self) -> Ttl {
+        self.claim.ttls(&TtlBounds { default: self.max_ttl, longest: self.max_ttl }).longest
+    }
+
     pub(super) fn adopt(&mut self, asked: PendingRequest, id: LockId, ttl: Ttl, attempt: u32, max_hold: Option<Duration>) {
-        let ttl = self.coordinator.clamp_ttl(cap_ttl(ttl, max_hold));
+        let requested_ttl = cap_ttl(ttl, max_hold);
+        let ttl = self.coordinator.clamp_ttl(requested_ttl.min(self.allowed_ttl()));
         if self.reject_if_unavailable(asked.seq) || !self.authorize_lock(asked.seq, id.names()) {
             return;
         }
@@ -130,7 +136,7 @@ impl Session {
             let answer = coordinator.adopt(&mut adoption, asked.received).await;
             let (before, id) = (adoption.old, adoption.new);
             CompletedOperation::PendingLeaseMove(
-                PendingLeaseMove { asked, guard, started, before, id, ttl, max_hold, suspend_count },
+                PendingLeaseMove { asked, guard, started, before, id, requested_ttl, ttl, max_hold, suspend_count },
                 answer,
             )
         }));
@@ -233,6 +239,7 @@ impl Session {
             return;
         };
         let (coordinator, sessions, ack_basis) = (self.coordinator.clone(), self.sessions.clone(), self.shared.state().acked);
+        let ttl = ttl.min(self.allowed_ttl());
         self.work.push(Box::pin(async move {
             let (_permit, ttl) = match &asked {
                 Some(_) => (None, ttl),
@@ -295,6 +302,7 @@ impl Session {
             started,
             before,
             id,
+            requested_ttl,
             ttl,
             max_hold,
             suspend_count,
@@ -302,7 +310,10 @@ impl Session {
         self.pending_requests -= 1;
         let outcome = match answer {
             Ok(lease) if lease.held => {
-                let (schedule, ack_basis) = (self.schedule(ttl, received, started, max_hold), (seq, received));
+                let (mut schedule, ack_basis) = (self.schedule(requested_ttl, received, started, max_hold), (seq, received));
+                if ttl < requested_ttl {
+                    schedule.renewed(self.sessions.since_epoch(started), ttl, self.coordinator.drift());
+                }
                 self.coordinator.record_event(&id, LeaseEvent::Adopted(&before), self.coordinator.now(), &self.claim);
                 let kept = SessionLease {
                     id,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
+use redlockd_engine::lease::Ttl;
 use redlockd_engine::mutant;
 use tokio::sync::{mpsc, oneshot};
 
@@ -32,6 +33,7 @@ impl Session {
         caller: CallerResourceUsage,
         claim: CallerAuthorizer,
         permit: Permit,
+        max_ttl: Ttl,
     ) -> Self {
         let (resume_tx, resume_rx) = mpsc::unbounded_channel();
         Self {
@@ -39,6 +41,7 @@ impl Session {
             coordinator: sessions.coordinator.clone(),
             caller,
             claim,
+            max_ttl,
             _permit: permit,
             shared,
             inbox,

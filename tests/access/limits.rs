@@ -21,6 +21,11 @@ async fn limits_apply_per_identity() {
     let answer = client("worker").acquire(request("a", None, None)).await.unwrap().into_inner();
     let Some(proto::acquire_response::Outcome::Granted(granted)) = answer.outcome else { panic!("{answer:?}") };
     assert!(granted.validity.unwrap().seconds < 5, "the default is 10 s");
+    let long = client("oncall").acquire(request("c", seconds(280), None)).await.unwrap().into_inner();
+    let Some(proto::acquire_response::Outcome::Granted(long)) = long.outcome else { panic!("{long:?}") };
+    let renewal = proto::RenewRequest { lock_id: long.lock_id, ttl: seconds(280), downgrade: false };
+    let renewed = client("worker").renew(renewal).await.unwrap().into_inner().outcome.unwrap();
+    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(lease) if lease.validity.unwrap().seconds < 5));
 
     // Hold the lock for longer than any wait in this test.
     assert_eq!(access.run_as(&proxy, "oncall", &["acquire", "b", "--ttl", "5m"]).code, 0);

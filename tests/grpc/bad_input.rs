@@ -149,7 +149,6 @@ async fn renew_and_get_errors_name_the_field_value_and_limit() {
     for (ttl, fragments) in [
         (millis(0), ["0", "10 ms"]),
         (millis(9), ["9ms", "10 ms"]),
-        (seconds(301), ["301s", "5m"]),
         (Some(prost_types::Duration { seconds: 0, nanos: -5 }), ["-5", "must not be negative"]),
     ] {
         let request = proto::RenewRequest { lock_id: held.lock_id.clone(), ttl, ..Default::default() };

@@ -1,7 +1,15 @@
 //! Tests adoption, which moves a lease to a session at another proxy.
 
+use std::time::Duration;
+
 use redlockd::proto::session_granted::Fencing;
-use redlockd::proto::{AcquireRequest, ReleaseOutcome, SessionLossReason};
+use redlockd::proto::session_request::Message as ClientMessage;
+use redlockd::proto::session_response::Message as ProxyMessage;
+use redlockd::proto::{
+    AcquireRequest, ReleaseOutcome, RenewBatchRequest, RenewRequest, SessionAdopt, SessionLossReason, SessionRenew,
+    renew_response, renew_result,
+};
+use tokio::time::Instant;
 use tonic::Code;
 
 use super::client::RawSession;
@@ -13,6 +21,52 @@ async fn start_two_sessions() -> (Cluster, [Proxy; 2], [RawSession; 2]) {
     let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
     let sessions = [RawSession::open(&proxies[0]).await, RawSession::open(&proxies[1]).await];
     (cluster, proxies, sessions)
+}
+
+/// The second proxy has the lower limit, as during a rollout that lowers it.
+#[tokio::test]
+async fn a_lease_that_is_older_than_the_limit_is_shortened_by_every_renewal() {
+    let (cluster, limit, long) = (Cluster::start(1), Duration::from_secs(20), seconds(280));
+    let old = Proxy::start_all_voting(&cluster, &[]).await;
+    let new = Proxy::start_all_voting(&cluster, &["--limits-max-ttl", "20s"]).await;
+    let lock_id = granted(&mut old.client().await, AcquireRequest { ttl: long, ..request_for("a") }).await.lock_id;
+    let mut client = new.client().await;
+    for (ttl, downgrade) in [(long, false), (seconds(7_200), false), (long, true)] {
+        let response = client.renew(RenewRequest { lock_id: lock_id.clone(), ttl, downgrade }).await.unwrap().into_inner();
+        let Some(renew_response::Outcome::Renewed(renewed)) = response.outcome else { panic!("{response:?}") };
+        assert!(std_duration(renewed.validity) < limit, "{renewed:?}");
+    }
+    let renewals = vec![RenewRequest { lock_id: lock_id.clone(), ttl: long, downgrade: false }];
+    let result = client.renew_batch(RenewBatchRequest { renewals }).await.unwrap().into_inner().results.remove(0);
+    assert!(matches!(result.outcome, Some(renew_result::Outcome::Renewed(renewed)) if std_duration(renewed.validity) < limit));
+
+    let mut session = RawSession::open(&new).await;
+    let lease = session.send(ClientMessage::Adopt(SessionAdopt { lock_id, ttl: long, attempt: 1, max_hold: None }));
+    assert!(session.granted(lease).await.1.0 < Instant::now() + limit);
+    session.send(ClientMessage::Renew(SessionRenew { lease, ttl: long, downgrade: false }));
+    assert!(session.renewed(lease).await.0 < Instant::now() + limit);
+    assert_eq!(
+        acquire_error(&mut client, AcquireRequest { ttl: long, ..request_for("b") }).await.code(),
+        Code::InvalidArgument
+    );
+}
+
+/// A client sends keep-alives at the pace of the TTL that it requested.
+#[tokio::test]
+async fn a_shortened_adoption_needs_no_additional_keep_alives() {
+    let cluster = Cluster::start(1);
+    let old = Proxy::start_all_voting(&cluster, &[]).await;
+    let new = Proxy::start_all_voting(&cluster, &["--limits-max-ttl", "4s"]).await;
+    let lock_id = granted(&mut old.client().await, AcquireRequest { ttl: seconds(280), ..request_for("a") }).await.lock_id;
+    let mut session = RawSession::open(&new).await;
+    session.send(ClientMessage::Adopt(SessionAdopt { lock_id, ttl: seconds(280), attempt: 1, max_hold: None }));
+    loop {
+        match session.next().await.unwrap().unwrap().message.unwrap() {
+            ProxyMessage::Renewed(_) => break,
+            ProxyMessage::Granted(_) | ProxyMessage::AtRisk(_) => {}
+            other => panic!("{other:?}"),
+        }
+    }
 }
 
 #[tokio::test]

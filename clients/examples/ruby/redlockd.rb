@@ -128,9 +128,11 @@ module Redlockd
 
     def renew(renewed)
       while valid?
-        sleep [renewed + (@ttl / 3.0) - Redlockd.now, 0].max
+        # The proxy shortens renewals after an operator has lowered the maximum TTL.
+        period = [@ttl, @deadline - renewed].min
+        sleep [renewed + (period / 3.0) - Redlockd.now, 0].max
         # Limit the timeout so that a hung proxy leaves time to try the next one.
-        timeout = [CALL_TIMEOUT, @ttl / 6.0].min
+        timeout = [CALL_TIMEOUT, period / 6.0].min
         response, renewed = @proxies.call("Renew", @deadline, timeout:) { { lockId: @lock_id, ttl: "#{@ttl}s" } }
         return @lost = true unless response["renewed"]
 

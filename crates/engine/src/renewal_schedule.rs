@@ -206,7 +206,13 @@ impl RenewalSchedule {
 
     /// Returns the time of the first renewal attempt after the last successful grant or renewal.
     fn regular_renewal(&self) -> CompactInstant {
-        CompactInstant::at(self.started() + self.ttl.min(self.current_ttl).as_duration() / RENEWAL_DIVISOR)
+        CompactInstant::at(self.started() + self.period() / RENEWAL_DIVISOR)
+    }
+
+    /// Returns the TTL that sets the pace of renewals. The last renewal may have been shortened, or
+    /// the client may have requested a shorter TTL since.
+    fn period(&self) -> Duration {
+        self.ttl.min(self.current_ttl).as_duration()
     }
 
     /// Returns how much earlier than planned a lease with this TTL may be renewed.
@@ -231,7 +237,7 @@ impl RenewalSchedule {
     pub fn not_renewed(&mut self, now: Duration, blocker: RenewalBlocker) {
         (self.is_being_renewed, self.blocker) = (false, blocker);
         let part = if self.is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RETRY_DIVISOR };
-        self.next_try = CompactInstant::at(now + (self.ttl.as_duration() / part).max(Duration::from_millis(1)));
+        self.next_try = CompactInstant::at(now + (self.period() / part).max(Duration::from_millis(1)));
     }
 
     /// Returns whether the lease has been reported as at risk since its last renewal.

@@ -200,6 +200,17 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
     })
 }
 
+/// Validates the TTL of a renewal or an adoption. Returns the default TTL if the field is unset.
+///
+/// The result may exceed `bounds`, because the lease may be older than the limit. The caller must
+/// shorten it.
+pub(crate) fn renewal_ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, InvalidField> {
+    let requested = field.map(|field| duration("ttl", field)).transpose()?;
+    let ms = requested.map(|requested| requested.min(Ttl::LONGEST.as_duration()).as_millis());
+    // The cast is lossless: the value is at most an hour.
+    ms.and_then(|ms| Ttl::from_millis(ms as u64, Ttl::LONGEST)).map_or_else(|| ttl(field, bounds), Ok)
+}
+
 /// Validates `keep_for`, the duration for which a released lock stays unavailable to other callers.
 ///
 /// Returns zero if the field is unset.
