@@ -219,8 +219,7 @@ impl Client {
             self.record.count(if downgrade { "downgrades without an answer" } else { "renewals without an answer" });
             return false;
         };
-        let operation = Operation::Renew(Duration::from_millis(ttl));
-        self.record.observe(lease.first_id, operation, exchange, matches!(outcome, Renewed::Renewed(_)), lease.claim());
+        self.record.observe(lease.first_id, Operation::Renew, exchange, matches!(outcome, Renewed::Renewed(_)), lease.claim());
         if let Renewed::Renewed(renewed) = outcome {
             let expiry = sent + std_duration(renewed.served_for) + std_duration(renewed.validity);
             // A renewal never shortens the validity.

@@ -160,8 +160,7 @@ impl Client {
             match probe {
                 Probe::Renew if may_write => {
                     if let Ok((outcome, exchange)) = self.try_renew(id, lock_id, LONGEST_TTL_MS, false).await {
-                        let operation = Operation::Renew(Duration::from_millis(LONGEST_TTL_MS));
-                        self.record.observe(id, operation, exchange, matches!(outcome, Renewed::Renewed(_)), None);
+                        self.record.observe(id, Operation::Renew, exchange, matches!(outcome, Renewed::Renewed(_)), None);
                     }
                 }
                 Probe::Adopt if may_write => {

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
-use std::time::Duration;
 
 use super::plan::{FaultAction, Target};
 use crate::oracle::history::{LeaseId, RunTime};
@@ -37,8 +36,8 @@ pub struct LeaseInfo {
 /// An operation whose response states whether a lease, or its lock, is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// A unary renewal or downgrade with this TTL.
-    Renew(Duration),
+    /// A unary renewal or downgrade.
+    Renew,
     /// A renewal or downgrade in a session.
     SessionRenew,
     Adopt,
@@ -50,7 +49,7 @@ pub enum Operation {
 impl Operation {
     pub fn label(self) -> &'static str {
         match self {
-            Self::Renew(_) => "Renew",
+            Self::Renew => "Renew",
             Self::SessionRenew => "session renewal",
             Self::Adopt => "adoption",
             Self::Check => "Check",

@@ -272,6 +272,8 @@ impl RenewalSchedule {
             return Err(RenewalBlocker::MaxHold);
         }
         let ttl = self.max_renewal_ttl(now, last_message)?;
+        // After a failed change to a shorter TTL, the loss would be due before any renewal gains time.
+        let end = end.min(self.started() + self.period());
         if now + ttl.as_duration() >= end + MIN_RENEWAL_GAIN { Ok(ttl) } else { Err(self.limit(last_message).1) }
     }
 
@@ -494,6 +496,23 @@ mod tests {
         assert_eq!(lease.request_renewal(Some(ttl(20_000)), ms(1_500), ms(1_400)), Ok(ttl(19_900)));
         assert_eq!(lease.ttl(), ttl(20_000));
         assert_eq!(schedule(Some(ms(9_000))).request_renewal(None, ms(9_995), ms(9_995)), Err(RenewalBlocker::MaxHold));
+    }
+
+    #[test]
+    fn a_shortened_lease_is_retried_before_it_ends() {
+        let mut lease = schedule(None);
+        lease.renewed(ms(4_000), ttl(600), DriftFactor::DEFAULT);
+        assert_eq!(lease.due(ms(4_200), ms(4_200)), Some(RenewalAction::Renew(ttl(9_000))));
+        lease.not_renewed(ms(4_210), RenewalBlocker::NoQuorum);
+        assert_eq!(lease.due(ms(4_260), ms(4_260)), Some(RenewalAction::Renew(ttl(9_000))));
+    }
+
+    #[test]
+    fn a_failed_change_to_a_shorter_ttl_is_retried() {
+        let mut lease = schedule(None);
+        assert_eq!(lease.request_renewal(Some(ttl(600)), ms(1_500), ms(1_500)), Ok(ttl(600)));
+        lease.not_renewed(ms(2_200), RenewalBlocker::NoQuorum);
+        assert_eq!(lease.due(ms(2_250), ms(2_250)), Some(RenewalAction::Renew(ttl(600))));
     }
 
     proptest! {

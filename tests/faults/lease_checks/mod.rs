@@ -169,10 +169,8 @@ impl<'a> Checker<'a> {
 fn contradictable_claim(observation: &Observation) -> Option<Claim> {
     let Exchange { sent, answered, .. } = observation.exchange;
     let margin = match observation.operation {
-        // A renewal that took as long as its TTL is reported as lost for that reason alone.
-        Operation::Renew(ttl) if answered - sent + DRIFT >= ttl => return None,
-        // These subtract their own duration from the remaining time.
-        Operation::Check | Operation::Get => answered - sent + DRIFT,
+        // `Get` subtracts its own duration from the remaining time.
+        Operation::Get => answered - sent + DRIFT,
         _ => DRIFT,
     };
     observation.claim.filter(|claim| answered + margin < claim.valid_until)

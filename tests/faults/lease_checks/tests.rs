@@ -4,8 +4,7 @@ use super::*;
 use crate::faults::lease_history::{EndKind, MigrationWait};
 use FaultAction::{ClockForward, Emptied, Killed, Paused, Refused};
 
-const RENEW: Operation = Operation::Renew(Duration::from_secs(1));
-const NAMING_THE_LEASE: [Operation; 4] = [RENEW, Operation::SessionRenew, Operation::Adopt, Operation::Check];
+const NAMING_THE_LEASE: [Operation; 4] = [Operation::Renew, Operation::SessionRenew, Operation::Adopt, Operation::Check];
 
 fn ms(ms: u64) -> RunTime {
     Duration::from_millis(ms)
@@ -64,19 +63,19 @@ fn finality_rejects_only_a_success_that_was_requested_after_the_end() {
 
 #[test]
 fn finality_is_excused_only_if_the_ending_proxy_stops_right_after_its_response() {
-    let excuses = |fault| is_excused(revived(RENEW, 6_000..6_010), &[fault]);
+    let excuses = |fault| is_excused(revived(Operation::Renew, 6_000..6_010), &[fault]);
     assert!(excuses(fault(Killed, &[Target::Proxy(0)], 3_100..4_000)));
     assert!(excuses(fault(Paused, &[Target::Proxy(0)], 2_995..4_000)));
     assert!(!excuses(fault(Killed, &[Target::Proxy(0)], 3_500..4_000)));
     assert!(!excuses(fault(Killed, &[Target::Proxy(0)], 2_000..2_900)));
     assert!(!excuses(fault(Killed, &[Target::Proxy(1)], 3_100..4_000)));
     // A fault cannot cause a response that preceded it.
-    assert!(!is_excused(revived(RENEW, 3_010..3_020), &[fault(Killed, &[Target::Proxy(0)], 3_100..4_000)]));
+    assert!(!is_excused(revived(Operation::Renew, 3_010..3_020), &[fault(Killed, &[Target::Proxy(0)], 3_100..4_000)]));
 }
 
 #[test]
 fn finality_is_excused_only_if_the_ending_proxy_loses_its_quorum() {
-    let excuses = |faults: &[InjectedFault]| is_excused(revived(RENEW, 6_000..6_010), faults);
+    let excuses = |faults: &[InjectedFault]| is_excused(revived(Operation::Renew, 6_000..6_010), faults);
     let cut = |nodes, during, proxy| InjectedFault { only_proxy: Some(proxy), ..on_nodes(Refused, nodes, during) };
     assert!(excuses(&[cut(0..3, 3_100..3_200, 0)]));
     assert!(excuses(&[cut(0..2, 2_500..3_050, 0), on_nodes(Killed, 2..3, 3_100..4_000)]));
@@ -89,7 +88,7 @@ fn finality_is_excused_only_if_the_ending_proxy_loses_its_quorum() {
 
 #[test]
 fn finality_is_excused_if_a_majority_loses_its_tombstones() {
-    let excuses = |fault| is_excused(revived(RENEW, 6_000..6_010), &[fault]);
+    let excuses = |fault| is_excused(revived(Operation::Renew, 6_000..6_010), &[fault]);
     assert!(excuses(on_nodes(Emptied, 0..3, 4_000..4_100)));
     assert!(!excuses(on_nodes(Emptied, 0..2, 4_000..4_100)));
     assert!(!excuses(on_nodes(Killed, 0..3, 4_000..4_100)));
@@ -107,10 +106,11 @@ fn denial_rejects_only_a_negative_response_to_an_undisturbed_valid_lease() {
 }
 
 #[test]
-fn denial_allows_for_the_duration_of_the_request() {
-    assert!(check(&denied(Operation::Check, 4_000..4_600)).is_empty());
-    assert_eq!(violated(&denied(RENEW, 4_000..4_600)), ["denial"]);
-    assert!(check(&denied(RENEW, 3_000..4_000)).is_empty());
+fn denial_allows_only_for_the_duration_of_a_get() {
+    assert!(check(&denied(Operation::Get, 4_000..4_600)).is_empty());
+    for operation in NAMING_THE_LEASE {
+        assert_eq!(violated(&denied(operation, 3_000..4_600)), ["denial"], "{operation:?}");
+    }
 }
 
 #[test]
@@ -140,9 +140,9 @@ fn a_migration_that_ends_late_or_never_is_rejected() {
 #[test]
 fn coverage_omits_responses_that_could_not_have_been_violations() {
     let with = |history, fault| coverage(&LeaseHistory { faults: vec![fault], ..history });
-    let probed = with(revived(RENEW, 6_000..6_010), on_nodes(Emptied, 0..1, 4_000..4_100));
+    let probed = with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..1, 4_000..4_100));
     assert_eq!((probed["ended: Renew"], probed["ended: before a node restart"]), (1, 1));
-    let excused = with(revived(RENEW, 6_000..6_010), fault(Killed, &[Target::Proxy(0)], 3_100..4_000));
+    let excused = with(revived(Operation::Renew, 6_000..6_010), fault(Killed, &[Target::Proxy(0)], 3_100..4_000));
     assert_eq!(excused, [("excused: revivals".to_owned(), 1)].into());
 
     assert_eq!(coverage(&denied(Operation::Get, 4_000..4_010))["valid: Get"], 1);

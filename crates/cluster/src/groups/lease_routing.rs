@@ -32,9 +32,11 @@ impl NodeGroupRouter {
         loop {
             let (run, verdict) = self.run_in_either_list(id, LeaseRequest::Check).await?;
             let status = run.status(verdict, received)?;
-            if status.held || verdict.outcome != Outcome::Held || repeats == MAX_CHECK_REPEATS || mutant!("first-quorum-denies")
-            {
+            if status.held || verdict.outcome != Outcome::Held || mutant!("first-quorum-denies") {
                 return Ok(status);
+            }
+            if repeats == MAX_CHECK_REPEATS {
+                return Err(run.no_time_confirmed());
             }
             // A copy in the first quorum is about to expire, but other nodes may store the lease for
             // longer. Once that copy is gone, they decide.

@@ -67,7 +67,8 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "redlock_leases_lost_total",
         MetricKind::Counter,
         "Leases that a session lost or that a renewal found to be lost, by reason. The reason `adopted` means that \
-         the lease moved to another session and is still held.",
+         the lease moved to another session and is still held. `too_late` means that a renewal took longer than \
+         its TTL and than the lease's remaining time.",
     ),
     (
         "redlock_tls_handshakes_total",

@@ -175,15 +175,23 @@ impl LeaseRun {
             }
             return is_held.map(|_| status(remaining.is_some(), remaining));
         };
-        let is_held = is_held.inspect_err(|_| coordinator.metrics.renewal(RenewalOutcome::NoQuorum))?;
-        let validity = validity::validity(ttl, spent, drift).filter(|_| is_held);
-        if validity.is_none() {
-            self.on_lost(verdict);
+        is_held.inspect_err(|_| coordinator.metrics.renewal(RenewalOutcome::NoQuorum))?;
+        if let Outcome::NotHeld(loss) = verdict.outcome {
+            self.on_lost(loss);
             return Ok(status(false, remaining()));
+        }
+        let validity = validity::validity(ttl, spent, drift);
+        if validity.is_none() {
+            return Err(self.on_too_late(ttl, spent, remaining().is_some()));
         }
         self.keys().for_each(|key| self.on_extended(key, ttl));
         coordinator.metrics.renewal(RenewalOutcome::Renewed);
         Ok(status(true, validity))
+    }
+
+    /// Returns the error for a check that found the lease, but could confirm no remaining time.
+    pub(crate) fn no_time_confirmed(&self) -> NoQuorum {
+        self.first.serving.no_quorum_for("a quorum stores the lease, but for less time than the check took; retry")
     }
 
     /// Returns whether any key that the lock ID has as exclusive turned out to be downgraded.
@@ -206,18 +214,37 @@ impl LeaseRun {
         coordinator.refresh_metadata(&id, ttl, Some(&key.id.value).filter(|before| **before != id.value));
     }
 
-    fn on_lost(&self, verdict: Verdict) {
+    fn uncache(&self) {
         for key in self.keys() {
             key.serving.lease_cache.remove(&key.id);
         }
+    }
+
+    /// Returns the error for a renewal that a quorum applied too slowly to leave any validity.
+    ///
+    /// The nodes have not denied the lease, so the holder keeps its earlier validity and may retry.
+    fn on_too_late(&self, ttl: Ttl, spent: RequestTimeSpent, has_time_left: bool) -> NoQuorum {
+        self.uncache();
+        let coordinator = &self.first.serving;
+        coordinator.metrics.renewal(RenewalOutcome::NoQuorum);
+        if !has_time_left {
+            coordinator.metrics.lease_lost(LossReason::TooLate);
+        }
+        let (took_ms, ttl_ms) = (ceil_millis(spent.elapsed), ttl.as_millis());
+        coordinator.no_quorum_for(&format!(
+            "the renewal took {took_ms} ms, which leaves no validity of its {ttl_ms} ms TTL; retry, or use a longer TTL"
+        ))
+    }
+
+    fn on_lost(&self, loss: Loss) {
+        self.uncache();
         let metrics = &self.first.serving.metrics;
         metrics.renewal(RenewalOutcome::Lost);
-        metrics.lease_lost(match verdict.outcome {
-            Outcome::NotHeld(Loss::Revoked) => LossReason::Revoked,
-            Outcome::NotHeld(Loss::Adopted) => LossReason::Adopted,
-            Outcome::NotHeld(Loss::Missing) if self.keys().any(|key| is_adopted_by_older_proxy(key)) => LossReason::Adopted,
-            Outcome::NotHeld(Loss::Missing) => LossReason::NotHeldByQuorum,
-            Outcome::Held | Outcome::Undecided(_) => LossReason::TooLate,
+        metrics.lease_lost(match loss {
+            Loss::Revoked => LossReason::Revoked,
+            Loss::Adopted => LossReason::Adopted,
+            Loss::Missing if self.keys().any(|key| is_adopted_by_older_proxy(key)) => LossReason::Adopted,
+            Loss::Missing => LossReason::NotHeldByQuorum,
         });
     }
 }
