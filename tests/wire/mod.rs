@@ -116,6 +116,56 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
     cluster.wait_for_no_keys().await;
 }
 
+/// Removes each permission from `server` in turn, and waits for the readiness to fail and return.
+async fn readiness_follows_permissions(proxy: &Proxy, server: &Redis, rules: &[&str], removals: &[&[&str]]) {
+    let mut client = proxy.client().await;
+    for (index, removal) in removals.iter().enumerate() {
+        proxy.ready().await;
+        server.cli(&[&["ACL", "SETUSER", "proxy"], *removal].concat());
+        // A new name makes the quorum counter initialize a bucket.
+        acquire_error(&mut client, request_for(&format!("refused/{index}"))).await;
+        until(&format!("{removal:?} to fail the readiness"), || async {
+            (proxy.http_get("/readyz").await.0 == 503).then_some(())
+        })
+        .await;
+        server.cli(&[&["ACL", "SETUSER", "proxy"], rules].concat());
+    }
+    proxy.ready().await;
+    granted(&mut client, request_for("granted")).await;
+}
+
+const FREQUENT_PROBES: [&str; 2] = ["--nodes-probe-interval", "50ms"];
+
+#[tokio::test]
+async fn readiness_needs_the_lock_prefix_and_the_commands_of_the_quorum_counter() {
+    let node = Redis::start(&[]);
+    let rules = [LOCK_ACL.as_slice(), &["+time", "+hget", "+hset", "+hincrby", "+hscan"]].concat();
+    node.cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
+    let flags = [["--fencing-counter", "quorum"], FREQUENT_PROBES].concat();
+    let proxy = Proxy::start_without_counter_server(&[format!("redis://proxy:hush@{}", node.address())], &flags).await;
+    proxy.ready().await;
+    let base = || node.cli(&["HGET", "redlockd:fence:buckets", "base"]);
+    let before = base();
+    readiness_follows_permissions(
+        &proxy,
+        &node,
+        &rules,
+        &[&["-hget"], &["-hincrby"], &["-hset"], &["resetkeys", "~redlockd:*"]],
+    )
+    .await;
+    assert_eq!(base(), before);
+    assert_eq!(node.cli(&["KEYS", "*trial"]).trim(), "");
+}
+
+#[tokio::test]
+async fn readiness_needs_the_commands_of_the_designated_counter() {
+    let (cluster, rules) = (Cluster::start(1), [FENCE_ACL.as_slice(), &["+time"]].concat());
+    cluster.fence.cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
+    let fence = format!("redis://proxy:hush@{}", cluster.fence.address());
+    let proxy = Proxy::start_unready(&cluster.urls(), &fence, &FREQUENT_PROBES).await;
+    readiness_follows_permissions(&proxy, &cluster.fence, &rules, &[&["-set"], &["-get"]]).await;
+}
+
 #[tokio::test]
 async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
     let options = ["--requirepass", "hush"];

@@ -155,6 +155,7 @@ impl Coordinator {
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
         assert_eq!(links.len(), settings.quorum.nodes(), "a link for each configured node");
+        readiness::configure_write_probes(&links, &counter, &settings.key_prefix);
         // Seed the try counter from the wall clock so that it also increases across proxy restarts.
         // A stored value then shows which attempt was the latest.
         let first_try = env.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();

@@ -10,6 +10,7 @@ use super::fanout::ask;
 use super::token::designated_counter::{IssuedToken, TokenReceiver};
 use super::{Coordinator, FencingCounter, NoQuorum, NodeDiagnostic};
 use crate::node::Op;
+use crate::node::link::NodeLink;
 
 /// The key that [`Coordinator::probe_writes`] sets. Nothing reads it.
 const WRITE_PROBE_KEY: &str = "redlockd:about:probe";
@@ -20,6 +21,17 @@ impl TokenReceiver for TestFencingTokenReceiver {
     fn on_token(&self, token: Result<IssuedToken, NodeErrorKind>) {
         // The receiver is gone if the request was cancelled.
         let _ = self.0.send(token);
+    }
+}
+
+/// Makes each server's periodic test write cover what an acquire needs there.
+pub(super) fn configure_write_probes(links: &[Arc<NodeLink>], counter: &FencingCounter, key_prefix: &str) {
+    for link in links {
+        link.probe_acquires(key_prefix, matches!(counter, FencingCounter::Quorum));
+    }
+    if let FencingCounter::Designated(counter) = counter {
+        // The counter's server stores no locks, and its ACL allows only the reserved prefix.
+        counter.link().probe_acquires("", false);
     }
 }
 

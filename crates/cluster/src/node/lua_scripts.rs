@@ -78,6 +78,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/holds.lua"),
     include_str!("../../../../lua/migration_ballot.lua"),
     include_str!("../../../../lua/permissions.lua"),
+    include_str!("../../../../lua/write_probe.lua"),
     include_str!("../../../../lua/batch_end.lua"),
 );
 
@@ -107,6 +108,9 @@ const HOLD_ACTION: &str = "hold:";
 
 /// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
 const PERMISSION_TEST: &str = "redlockd:check";
+
+/// The value of the `list` field that makes an [`Op::Note`] run `write_probe.lua`.
+const WRITE_PROBE: &str = "redlockd:probe";
 
 /// A write to the key of a long hold. `holds.lua` describes each.
 #[derive(Clone)]
@@ -139,6 +143,12 @@ impl Op {
     pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
         let text = if has_quorum_counter { "1" } else { "0" };
         Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
+    }
+
+    /// Runs the commands of `write_probe.lua` on the unused key `key_prefix` + `key`.
+    pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
+        let text = [key_prefix, key].concat().into();
+        Self::Note { key: key.into(), text, ms: has_quorum_counter.into(), list: WRITE_PROBE.into() }
     }
 
     /// Applies `action` to the long hold with this lease value.
@@ -293,6 +303,7 @@ fn opcode(op: &Op) -> &'static str {
         Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => "m",
         Op::Note { key, .. } if **key == *TOMBSTONE_KEY => "e",
         Op::Note { list, .. } if **list == *PERMISSION_TEST => "p",
+        Op::Note { list, .. } if **list == *WRITE_PROBE => "y",
         Op::ReadNotes { key, .. } if **key == *TOMBSTONE_KEY => "f",
         Op::ReadNotes { key, .. } if **key == *BALLOT_KEY => "b",
         Op::ReadNotes { key, .. } if **key == *HOLD_INDEX_KEY => "i",

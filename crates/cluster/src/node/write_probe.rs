@@ -1,5 +1,5 @@
-//! Probes whether a server accepts writes. A server that is out of memory, read-only or unable to
-//! persist still responds, but rejects every lock.
+//! Probes whether a server accepts writes. A server that is out of memory, read-only, unable to
+//! persist or missing a permission still responds, but rejects every lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,8 @@ pub struct WriteProbe(Mutex<WriteProbeState>);
 
 #[derive(Debug, Default)]
 struct WriteProbeState {
+    /// The test of everything that an acquire needs. Without it, only `SET` is tested.
+    acquire_test: Option<Op>,
     refused: Option<Arc<str>>,
     suspected: bool,
     last_probe: Option<Instant>,
@@ -40,6 +42,16 @@ struct WriteProbeState {
 impl WriteProbe {
     fn state(&self) -> MutexGuard<'_, WriteProbeState> {
         self.0.lock()
+    }
+
+    /// Makes the test writes use the commands and the key prefix of an acquire.
+    pub(super) fn test_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
+        self.state().acquire_test = Some(Op::probe_writes(key_prefix, PROBE_KEY, has_quorum_counter));
+    }
+
+    /// Returns whether [`Self::test_acquires`] has been called.
+    pub(super) fn tests_acquires(&self) -> bool {
+        self.state().acquire_test.is_some()
     }
 
     /// Returns the server's error if it rejected the last test write.
@@ -67,6 +79,9 @@ impl WriteProbe {
             return None;
         }
         (state.last_probe, state.suspected) = (Some(now), false);
+        if let Some(test) = &state.acquire_test {
+            return Some(test.clone());
+        }
         // The expiry is in the past, so the key is deleted immediately.
         Some(Op::Repair {
             key: PROBE_KEY.into(),

@@ -325,6 +325,11 @@ impl NodeLink {
         self.reconnect_request.notify_one();
     }
 
+    /// Makes the periodic test writes cover what an acquire needs on this server.
+    pub(crate) fn probe_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
+        self.writes.test_acquires(key_prefix, has_quorum_counter);
+    }
+
     /// Returns whether the server responds, accepts writes and, if it is a lock node, may vote.
     pub fn can_serve(&self) -> bool {
         self.is_up() && self.writes.refused().is_none() && self.membership.as_ref().is_none_or(MembershipHandle::may_vote)
@@ -465,7 +470,8 @@ impl NodeLink {
     /// ones are due.
     fn queue_probe(&self) -> BoxFuture<'static, ()> {
         let now = self.env.now();
-        if let Some(op) = self.writes.due(now, self.membership.is_some(), || self.env.secret()) {
+        if let Some(op) = self.writes.due(now, self.membership.is_some() || self.writes.tests_acquires(), || self.env.secret())
+        {
             self.mailbox.post(op, self.writes.clone(), now);
         }
         let Some(membership) = &self.membership else { return self.env.sleep_until(now + self.timing.look) };
