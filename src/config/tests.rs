@@ -346,7 +346,9 @@ fn every_key_of_a_group_survives_printing() {
     let is_per_group = |key: &&keys::Key| key.path.starts_with("nodes.") || key.path.starts_with("fencing.");
     let mut valid = 0;
     for key in keys::KEYS.iter().filter(is_per_group).filter(|key| key.shape != keys::ConfigValueKind::Secret) {
-        for value in AWKWARD_VALUES.into_iter().chain([key.default()]) {
+        // A node name that looks like a URL with credentials is masked.
+        let is_masked = |value: &&str| key.path == "nodes.names" && value.contains('@');
+        for value in AWKWARD_VALUES.into_iter().chain([key.default()]).filter(|value| !is_masked(value)) {
             let mut group = std::collections::BTreeMap::from([("nodes.urls", "redis://e1"), ("fencing.url", "redis://ef")]);
             group.insert(key.path, value);
             let lines: Vec<String> = group.iter().map(|(path, value)| format!("{path} = {value:?}")).collect();
