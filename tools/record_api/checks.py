@@ -84,9 +84,10 @@ def _pattern(printer: Printer, item: Item, path: str, exceptions: Exceptions) ->
     bindings = [f"{name[1:]}: {name}" if kind == "tuple" else name for name in names]
     bindings += [".."] if has_private or not item.is_exhaustive() or exceptions.lists(owner, "extended") else []
     types = [
-        f"{name}: {_type_or_wildcard(printer, field.inner)}"
+        f"{name}: {type_}"
         for name, field in zip(names, fields, strict=True)
         if not exceptions.lists(f"{owner}::{field.name}", "changed")
+        and (type_ := _type_or_wildcard(printer, field.inner)) != "_"
     ]
     return f"{path} {{ {', '.join(bindings)} }} => " + (f"typed!({', '.join(types)})," if types else "{}")
 
@@ -97,7 +98,9 @@ def _value(printer: Printer, item: Item, path: str, *scopes: Json) -> str:
         # The length of a constant table, such as the list of metrics, is part of its value.
         if array := item.inner["type"].get("array"):
             return f"let _: &[{_type_or_wildcard(printer, array['type'])}] = &{path};"
-        return f"let _: &{_type_or_wildcard(printer, item.inner['type'])} = &{path};"
+        check = f"let _: &{_type_or_wildcard(printer, item.inner['type'])} = &{path};"
+        params, predicates = printer.generics(*scopes)
+        return f"{{ fn f{angled(params)}(){_where(predicates)} {{ {check} }} }}" if params else check
     try:
         return _function(printer, item, path, *scopes)
     except UnnameableError as error:

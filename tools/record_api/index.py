@@ -54,6 +54,7 @@ class Index:
 
     def __init__(self, crates: list[Json]) -> None:
         self.items: dict[Definition, Item] = {}
+        self.crate_names: set[str] = {crate["index"][str(crate["root"])]["name"] for crate in crates}
         for crate in crates:
             items = (Item(crate, json) for id_, json in crate["index"].items() if id_ in crate["paths"])
             self.items.update((item.definition(), item) for item in items)
@@ -86,6 +87,10 @@ class Index:
             if item.kind != "use":
                 yield item.name, item.definition()
             elif item.inner["is_glob"]:
-                yield from self._members(self.items[item.definition(item.inner["id"])])
+                # A private module has no path, so its own crate is searched first.
+                id_ = item.inner["id"]
+                is_local = str(id_) in item.crate["index"]
+                source = item.children([id_])[0] if is_local else self.items[item.definition(id_)]
+                yield from self._members(source)
             else:
                 yield item.inner["name"], item.definition(item.inner["id"])

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from .index import PUBLIC_CRATES, Index, Item, Json, untag
+from .index import Index, Item, Json, untag
 
 # Rustdoc reports where a foreign item is defined, which is often a private module. Most items are
 # public at `crate::Name`, or at `crate::module::Name` in these crates.
@@ -57,10 +57,12 @@ class Printer:
         if key in self.index.aliases:
             return self.index.aliases[key]
         _, crate, *modules, name = key
-        if crate in PUBLIC_CRATES:
+        if crate in self.index.crate_names:
             raise UnnameableError("::".join(key[1:]))
         crate = FACADES.get(crate, crate)
         defined = "::".join([crate, *modules, name])
+        if defined.startswith("tokio::runtime::task::"):
+            return f"tokio::task::{name}"
         usual = "::".join([crate, *modules[:1]]) if crate in NESTED_CRATES else crate
         module = next((module for module in PUBLIC_MODULES if defined.startswith(f"{module}::")), usual)
         return name if f"{module}::{name}" in IN_SCOPE else f"{module}::{name}"

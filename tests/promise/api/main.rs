@@ -54,3 +54,5 @@ macro_rules! implements {
 mod commit_04e3ea4;
 #[rustfmt::skip]
 mod commit_362faa5;
+#[rustfmt::skip]
+mod commit_ad4384d;
