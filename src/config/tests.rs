@@ -324,7 +324,7 @@ fn survives_printing(mut original: Layers) -> bool {
     reloaded.add_file(file(&printed).path());
     reloaded.add_opentelemetry(platform);
     let copy = reloaded.resolve().unwrap_or_else(|errors| panic!("{errors:?} in:\n{printed}"));
-    assert_eq!(format!("{copy:?} {:?}", reloaded.max_hold()), format!("{config:?} {:?}", original.max_hold()));
+    assert_eq!(format!("{copy:?} {:?}", reloaded.extra()), format!("{config:?} {:?}", original.extra()));
     true
 }
 

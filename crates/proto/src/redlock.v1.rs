@@ -230,7 +230,8 @@ pub struct RenewRequest {
     /// Lock ID from `Granted.lock_id`.
     #[prost(string, tag = "1")]
     pub lock_id: ::prost::alloc::string::String,
-    /// New TTL, counted from now, with the limits and default of `AcquireRequest.ttl`. A TTL shorter
+    /// New TTL, counted from now, with the minimum and default of `AcquireRequest.ttl`. A TTL above the
+    /// maximum is shortened to it, so schedule the next renewal from `Renewed.validity`. A TTL shorter
     /// than the remaining time returns a shorter validity, but does not make the keys expire earlier.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
@@ -243,8 +244,8 @@ pub struct RenewRequest {
     #[prost(bool, tag = "3")]
     pub downgrade: bool,
 }
-/// Result of a Renew call. If a quorum does not respond, the call fails with UNAVAILABLE and the
-/// lease keeps its previous validity.
+/// Result of a Renew call. If a quorum does not respond within the new TTL, the call fails with
+/// UNAVAILABLE and the lease keeps its previous validity.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewResponse {
     /// Exactly one field is set.
@@ -805,7 +806,7 @@ pub struct SessionAdopt {
     /// Lock ID from `Granted.lock_id` or `SessionGranted.lock_id`.
     #[prost(string, tag = "1")]
     pub lock_id: ::prost::alloc::string::String,
-    /// TTL of the adopted lease, with the limits and default of `AcquireRequest.ttl`.
+    /// TTL of the adopted lease, with the limits and default of `RenewRequest.ttl`.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
     /// Attempt number for adopting this lock ID: 1 to 2147483647, where 0 (the default) means 1.
@@ -832,7 +833,7 @@ pub struct SessionRenew {
     /// Lease number: the `seq` of the message that acquired or adopted the lease.
     #[prost(uint64, tag = "1")]
     pub lease: u64,
-    /// TTL for this and all later renewals, with the limits of `AcquireRequest.ttl`. Default:
+    /// TTL for this and all later renewals, with the limits of `RenewRequest.ttl`. Default:
     /// unchanged.
     #[prost(message, optional, tag = "2")]
     pub ttl: ::core::option::Option<::prost_types::Duration>,
