@@ -20,14 +20,6 @@ mod tests;
 /// The drift that proxies subtract from the longest TTL, plus a margin.
 const DRIFT: Duration = Duration::from_millis(10);
 
-/// The time after its response in which a proxy stores a tombstone. It covers one node timeout to
-/// detect a missing reply, one for the write, and scheduling delays.
-const TOMBSTONE_WINDOW: Duration = Duration::from_millis(400);
-
-/// The time that a proxy can need to use a node again after a fault: the longest reconnect backoff,
-/// plus a margin.
-const RECONNECT_TIME: Duration = Duration::from_secs(1);
-
 /// Returns all violations that no injected fault excuses.
 pub fn check(history: &LeaseHistory) -> Vec<Violation> {
     let checker = Checker::new(history);
@@ -101,8 +93,7 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
 /// A history with the indexes that the checks need.
 struct Checker<'a> {
     history: &'a LeaseHistory,
-    /// The ends of each lease, each with its [`tombstone_interruption`].
-    ends: BTreeMap<LeaseId, Vec<(&'a LeaseEnd, Option<RunTime>)>>,
+    ends: BTreeMap<LeaseId, Vec<&'a LeaseEnd>>,
     /// The faults that delete keys or make them expire early.
     data_losses: Vec<&'a InjectedFault>,
 }
@@ -111,7 +102,7 @@ impl<'a> Checker<'a> {
     fn new(history: &'a LeaseHistory) -> Self {
         let mut ends: BTreeMap<LeaseId, Vec<_>> = BTreeMap::new();
         for end in &history.ends {
-            ends.entry(end.lease).or_default().push((end, tombstone_interruption(history, end)));
+            ends.entry(end.lease).or_default().push(end);
         }
         let data_losses = history.faults.iter().filter(|fault| fault.action.loses_data()).collect();
         Self { history, ends, data_losses }
@@ -133,23 +124,18 @@ impl<'a> Checker<'a> {
         format!("{name}: lease {lease} ({kind}): {} {exchange:?}", operation.label())
     }
 
-    /// Returns the lease's ends that were confirmed before the request was sent, each with its
-    /// [`tombstone_interruption`]. Returns none for `Get` and `List`, which may show another
-    /// holder.
-    fn earlier_ends(&self, observation: &Observation) -> impl Iterator<Item = &(&'a LeaseEnd, Option<RunTime>)> {
+    /// Returns the lease's ends that were confirmed before the request was sent. Returns none for
+    /// `Get` and `List`, which may show another holder.
+    fn earlier_ends(&self, observation: &Observation) -> impl Iterator<Item = &'a LeaseEnd> {
         let names_the_lease = !matches!(observation.operation, Operation::Get | Operation::List);
-        let ends = self.ends.get(&observation.lease).into_iter().flatten();
-        ends.filter(move |(end, _)| names_the_lease && end.exchange.answered < observation.exchange.sent)
+        let ends = self.ends.get(&observation.lease).into_iter().flatten().copied();
+        ends.filter(move |end| names_the_lease && end.exchange.answered < observation.exchange.sent)
     }
 
     /// Returns an end of the lease that forbids a successful response.
     fn binding_end(&self, observation: &Observation) -> Option<&'a LeaseEnd> {
         let answered = observation.exchange.answered;
-        let mut ends = self.earlier_ends(observation);
-        let binding = ends.find(|(end, interrupted)| {
-            interrupted.is_none_or(|at| at > answered) && !self.majority_lost_data(end.lease, end.exchange.sent..answered)
-        });
-        binding.map(|(end, _)| *end)
+        self.earlier_ends(observation).find(|end| !self.majority_lost_data(end.lease, end.exchange.sent..answered))
     }
 
     /// Returns the holder's claim if it forbids a negative response.
@@ -174,26 +160,6 @@ fn contradictable_claim(observation: &Observation) -> Option<Claim> {
         _ => DRIFT,
     };
     observation.claim.filter(|claim| answered + margin < claim.valid_until)
-}
-
-/// Returns the start of the first fault that may have kept the proxy from storing a tombstone.
-///
-/// Such a fault kills or pauses the proxy, or leaves it without a quorum. The fault must begin
-/// after the request was sent, because the response proves that the earlier faults left a quorum.
-fn tombstone_interruption(history: &LeaseHistory, end: &LeaseEnd) -> Option<RunTime> {
-    let Exchange { proxy, sent, answered } = end.exchange;
-    let window = sent..answered + TOMBSTONE_WINDOW;
-    // Faults are recorded in the order in which they began.
-    let begun_before = |time: RunTime| history.faults.partition_point(|fault| fault.during.start < time);
-    let interrupts = |index: &usize| {
-        let fault = &history.faults[*index];
-        let recent = sent.saturating_sub(RECONNECT_TIME)..window.end;
-        let cuts = history.faults[..=*index].iter().filter(|cut| overlaps(&cut.during, &recent) && disconnects(cut, proxy));
-        let lease = &history.leases[&end.lease];
-        let cuts_a_node = disconnects(fault, proxy) && fault.targets.iter().any(|target| is_node_of(lease, *target));
-        fault.targets.contains(&Target::Proxy(proxy)) || (cuts_a_node && covers_majority(lease, cuts))
-    };
-    (begun_before(window.start)..begun_before(window.end)).find(interrupts).map(|index| history.faults[index].during.start)
 }
 
 /// Returns whether `faults` together affect a majority of a group that may store the lease.

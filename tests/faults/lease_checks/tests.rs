@@ -62,28 +62,11 @@ fn finality_rejects_only_a_success_that_was_requested_after_the_end() {
 }
 
 #[test]
-fn finality_is_excused_only_if_the_ending_proxy_stops_right_after_its_response() {
+fn finality_holds_when_the_ending_proxy_stops_or_loses_its_quorum() {
     let excuses = |fault| is_excused(revived(Operation::Renew, 6_000..6_010), &[fault]);
-    assert!(excuses(fault(Killed, &[Target::Proxy(0)], 3_100..4_000)));
-    assert!(excuses(fault(Paused, &[Target::Proxy(0)], 2_995..4_000)));
-    assert!(!excuses(fault(Killed, &[Target::Proxy(0)], 3_500..4_000)));
-    assert!(!excuses(fault(Killed, &[Target::Proxy(0)], 2_000..2_900)));
-    assert!(!excuses(fault(Killed, &[Target::Proxy(1)], 3_100..4_000)));
-    // A fault cannot cause a response that preceded it.
-    assert!(!is_excused(revived(Operation::Renew, 3_010..3_020), &[fault(Killed, &[Target::Proxy(0)], 3_100..4_000)]));
-}
-
-#[test]
-fn finality_is_excused_only_if_the_ending_proxy_loses_its_quorum() {
-    let excuses = |faults: &[InjectedFault]| is_excused(revived(Operation::Renew, 6_000..6_010), faults);
-    let cut = |nodes, during, proxy| InjectedFault { only_proxy: Some(proxy), ..on_nodes(Refused, nodes, during) };
-    assert!(excuses(&[cut(0..3, 3_100..3_200, 0)]));
-    assert!(excuses(&[cut(0..2, 2_500..3_050, 0), on_nodes(Killed, 2..3, 3_100..4_000)]));
-    assert!(!excuses(&[cut(0..2, 2_500..3_500, 0), on_nodes(Emptied, 2..3, 4_000..4_100)]));
-    assert!(!excuses(&[cut(0..2, 3_100..3_200, 0)]));
-    assert!(!excuses(&[cut(0..3, 3_100..3_200, 1)]));
-    assert!(!excuses(&[cut(0..3, 2_500..2_900, 0)]));
-    assert!(!excuses(&[cut(5..8, 3_100..3_200, 0)]));
+    assert!(!excuses(fault(Killed, &[Target::Proxy(0)], 3_100..4_000)));
+    assert!(!excuses(fault(Paused, &[Target::Proxy(0)], 2_995..4_000)));
+    assert!(!excuses(InjectedFault { only_proxy: Some(0), ..on_nodes(Refused, 0..3, 3_100..3_200) }));
 }
 
 #[test]
