@@ -74,8 +74,7 @@ impl WriteProbe {
             return None;
         }
         let pause = if is_failing { RETRY_INTERVAL } else { HEALTHY_INTERVAL };
-        // The first call only starts the timer, because a new connection has just been probed.
-        if now < *state.last_probe.get_or_insert(now) + pause {
+        if state.last_probe.is_some_and(|last| now < last + pause) {
             return None;
         }
         (state.last_probe, state.suspected) = (Some(now), false);
@@ -110,7 +109,7 @@ mod tests {
     fn failing_server_is_probed_often_until_a_write_succeeds() {
         let (writes, begin) = (WriteProbe::default(), Instant::now());
         let due = |ms| writes.due(begin + Duration::from_millis(ms), true, || 7).is_some();
-        assert!(!due(0) && !due(9_999) && due(10_000), "a healthy server is probed every 10 s");
+        assert!(due(0) && !due(9_999) && due(10_000), "a healthy server is probed at once and every 10 s");
         writes.suspect();
         assert!(due(10_300) && !due(10_400) && writes.refused().is_none(), "one error may be specific to its key");
         let full = NodeError { kind: NodeErrorKind::ServerError("OOM".into()), may_have_landed: true };
