@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use redlockd::proto::batch_service_client::BatchServiceClient;
 use redlockd::proto::session_granted::Fencing;
 use redlockd::proto::session_request::Message as ClientMessage;
 use redlockd::proto::session_response::Message as ProxyMessage;
@@ -37,7 +38,8 @@ async fn a_lease_that_is_older_than_the_limit_is_shortened_by_every_renewal() {
         assert!(std_duration(renewed.validity) < limit, "{renewed:?}");
     }
     let renewals = vec![RenewRequest { lock_id: lock_id.clone(), ttl: long, downgrade: false }];
-    let result = client.renew_batch(RenewBatchRequest { renewals }).await.unwrap().into_inner().results.remove(0);
+    let mut batches = BatchServiceClient::new(new.channel().await);
+    let result = batches.renew_batch(RenewBatchRequest { renewals }).await.unwrap().into_inner().results.remove(0);
     assert!(matches!(result.outcome, Some(renew_result::Outcome::Renewed(renewed)) if std_duration(renewed.validity) < limit));
 
     let mut session = RawSession::open(&new).await;
