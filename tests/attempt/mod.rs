@@ -196,12 +196,7 @@ async fn world(count: usize) -> TestCluster {
     };
     let links: Vec<Arc<NodeLink>> = nodes.iter().enumerate().map(|(i, node)| link(i, node, 1)).collect();
     let fence_link = link(0, &fence, 10);
-    for link in links.iter().chain([&fence_link]).map(Arc::clone) {
-        tokio::spawn(async move { link.run().await });
-    }
-    while !links.iter().chain([&fence_link]).all(|link| link.is_up()) {
-        sleep(Duration::from_millis(1)).await;
-    }
+    let all_links = Vec::from_iter(links.iter().chain([&fence_link]).map(Arc::clone));
     let labels: Vec<Arc<str>> = (0..count).map(|i| format!("n{i}").into()).collect();
     let metrics = Arc::new(Registry::new().unwrap().metrics(&labels, Some(&"f".into())));
     let settings = CoordinatorSettings {
@@ -227,6 +222,13 @@ async fn world(count: usize) -> TestCluster {
         FencingCounter::Designated(DesignatedCounter::new(fence_link, blocks(), membership, env.clone(), metrics.clone()));
     let blocks = blocks();
     let coordinator = Coordinator::new(settings, links, counter, env.clone(), metrics.clone());
+    // The coordinator enables the write probes. They run now, before a test delays the nodes.
+    for link in all_links.iter().map(Arc::clone) {
+        tokio::spawn(async move { link.run().await });
+    }
+    while !all_links.iter().all(|link| link.is_up()) {
+        sleep(Duration::from_millis(1)).await;
+    }
     let sessions =
         SessionManager::new(NodeGroupRouter::one(coordinator.clone()), AdmissionControl::new(100, 1_000, env, metrics));
     TestCluster { nodes, fence, blocks, coordinator, sessions }

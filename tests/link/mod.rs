@@ -51,6 +51,11 @@ impl PendingCall {
         self.answer(replies);
     }
 
+    fn all_absent(self, record: &str) {
+        let replies = vec![Reply::Absent; self.ops.len()];
+        self.answer_with_record(record, replies);
+    }
+
     /// Completes the call with `replies` and the given membership record.
     fn answer_with_record(self, record: &str, replies: Vec<Reply>) {
         assert_eq!(replies.len(), self.ops.len());
@@ -720,7 +725,7 @@ async fn renewals_count_only_on_voting_nodes() {
         fixture.run();
         settle().await;
         let look = fixture.call().await;
-        look.answer_with_record(&record, vec![Reply::Absent]);
+        look.all_absent(&record);
         settle().await;
         let ttl = Ttl::from_millis(300_000, Ttl::LONGEST).unwrap();
         let renewal = fixture.post(Op::Renew { key: "lock:1".into(), value: value(1), ttl });
@@ -927,7 +932,7 @@ async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;
-        fixture.call().await.answer_with_record(record, vec![Reply::Absent]);
+        fixture.call().await.all_absent(record);
         settle().await;
         let announcement = fixture.call().await;
         assert!(announcement.ops.iter().any(|op| &**op.key() == "redlockd:in-use:nodes"));
@@ -956,7 +961,7 @@ async fn a_handover_on_a_recovering_node_is_not_a_vote() {
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;
-        fixture.call().await.answer_with_record(&record, vec![Reply::Absent]);
+        fixture.call().await.all_absent(&record);
         settle().await;
         let handover: Arc<HandoverRecorder> = Arc::default();
         fixture.link.post_acquire(hand_over(1, 2), handover.clone(), Instant::now());
@@ -965,10 +970,7 @@ async fn a_handover_on_a_recovering_node_is_not_a_vote() {
             let call = fixture.call().await;
             match call.ops.iter().position(|op| *op == hand_over(1, 2)) {
                 Some(at) => break (call, at),
-                None => {
-                    let replies = vec![Reply::Absent; call.ops.len()];
-                    call.answer_with_record(&record, replies);
-                }
+                None => call.all_absent(&record),
             }
         };
         let handed = Reply::HandedOver { released: true, number: None, no_vote: None };
