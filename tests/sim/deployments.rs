@@ -113,9 +113,12 @@ async fn run_incidents(world: &Arc<World>) {
     let (shared, mut has_failed_over) = (&world.shared, false);
     for _ in 0..2 + pick(world, 3) {
         // Leases that are granted while one route is down are stored on only some nodes.
-        let (proxy, site, span) = (pick(world, world.size.proxies), pick(world, world.size.nodes), shared.span(500, 4_000));
-        Fault::Blackhole { proxy, site, requests: true, replies: true, span }.inject(world).await;
-        shared.sleep(span + shared.span(0, 500)).await;
+        let (proxy, site) = (pick(world, world.size.proxies), pick(world, world.size.nodes));
+        shared.state().routes[proxy][site].drops = Some(|_| true);
+        shared.sleep(shared.span(500, 2_000) + shared.up_to(world.size.max_ttl.as_duration() / 2)).await;
+        if shared.one_in(3) {
+            shared.state().routes[proxy][site].drops = None;
+        }
         match pick(world, 8) {
             0 | 1 if !has_failed_over => {
                 has_failed_over = true;
@@ -125,6 +128,7 @@ async fn run_incidents(world: &Arc<World>) {
             3 => change_max_ttl(world).await,
             _ => restart(world).await,
         }
+        shared.state().routes[proxy][site].drops = None;
     }
 }
 
