@@ -201,7 +201,7 @@ async fn release_on_a_cut_connection(stage: ScenarioDriver) {
     stage.wait(1_400).await;
     stage.world.shared.state().routes[0][2].cuts_one_in = 1;
     stage.release(0, &id).await;
-    stage.wait(25).await;
+    stage.wait(5).await;
     stage.world.shared.state().routes[0][2].cuts_one_in = 0;
     stage.wait(2_000).await;
     let keys = {

@@ -106,8 +106,12 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
     for node in &cluster.nodes[..2] {
         node.cli(&["ACL", "SETUSER", "default", "-set"]);
     }
-    let proxy = Proxy::start(&cluster, &[]).await;
-    let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
+    let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &[]).await;
+    let status = until("both nodes to refuse the command", || async {
+        let status = proxy.client().await.acquire(request_for("a")).await.unwrap_err();
+        (status.message().matches("'set' command").count() == 2).then_some(status)
+    })
+    .await;
     assert_eq!(status.code(), tonic::Code::Unavailable);
     for node in &cluster.nodes[..2] {
         let line = status.message().lines().find(|line| line.contains(&node.address())).unwrap();
@@ -131,7 +135,8 @@ async fn readiness_follows_permissions(proxy: &Proxy, server: &Redis, rules: &[&
         server.cli(&[&["ACL", "SETUSER", "proxy"], rules].concat());
     }
     proxy.ready().await;
-    granted(&mut client, request_for("granted")).await;
+    // A counter that could not store its token blocks may have to wait for the next one.
+    granted(&mut client, redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("granted") }).await;
 }
 
 const FREQUENT_PROBES: [&str; 2] = ["--nodes-probe-interval", "50ms"];

@@ -25,12 +25,16 @@ pub fn batch(ops_per_kind: usize) -> Vec<Op> {
     releases.chain(sets).collect()
 }
 
+const RECORD: &str = "redlockd/1 run_id=0123456789abcdef0123456789abcdef01234567 max_ttl_ms=300000 counter=designated \
+                      listed_ms=0 nodes=10.0.0.1:6379,10.0.0.2:6379,10.0.0.3:6379,10.0.0.4:6379,10.0.0.5:6379";
+
+/// The two elements of the reply to `TIME`.
+const TIME: &str = "$10\r\n1700000000\r\n$6\r\n123456\r\n";
+
 /// Builds the RESP reply to [`batch`] in which every operation succeeds.
 fn reply(ops_per_kind: usize) -> Vec<u8> {
-    let marker = "redlockd/1 run_id=0123456789abcdef0123456789abcdef01234567 max_ttl_ms=300000 counter=designated listed_ms=0 \
-                  nodes=10.0.0.1:6379,10.0.0.2:6379,10.0.0.3:6379,10.0.0.4:6379,10.0.0.5:6379";
     let released = ":1\r\n".to_owned();
-    let record_and_time = format!("${}\r\n{marker}\r\n*2\r\n$10\r\n1700000000\r\n$6\r\n123456\r\n", marker.len());
+    let record_and_time = format!("${}\r\n{RECORD}\r\n*2\r\n{TIME}", RECORD.len());
     let listeners = "*4\r\n$17\r\nredlockd:watchers\r\n:0\r\n$16\r\nredlockd:waiters\r\n:0\r\n";
     [&released, &*"+OK\r\n".repeat(ops_per_kind), &record_and_time, listeners].concat().into_bytes()
 }
@@ -49,7 +53,11 @@ impl CannedConnection {
             Arc::new(Scripts::with_hasher(|_| "0123456789abcdef0123456789abcdef01234567".to_owned())),
             true,
         );
-        Self { planner, reply: reply(ops_per_kind), outgoing: Mutex::default() }
+        // A connection sends native commands only after the batch script has returned the record.
+        let script_reply = format!("*4\r\n{TIME}${}\r\n{RECORD}\r\n$0\r\n\r\n", RECORD.len());
+        let connection = Self { planner, reply: script_reply.into_bytes(), outgoing: Mutex::default() };
+        connection.call(&[]).expect("the prepared reply should decode");
+        Self { reply: reply(ops_per_kind), ..connection }
     }
 
     /// Encodes `batch` as Redis commands and decodes the prepared reply.

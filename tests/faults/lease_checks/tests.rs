@@ -125,7 +125,7 @@ fn coverage_omits_responses_that_could_not_have_been_violations() {
     let with = |history, fault| coverage(&LeaseHistory { faults: vec![fault], ..history });
     let probed = with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..1, 4_000..4_100));
     assert_eq!((probed["ended: Renew"], probed["ended: before a node restart"]), (1, 1));
-    let excused = with(revived(Operation::Renew, 6_000..6_010), fault(Killed, &[Target::Proxy(0)], 3_100..4_000));
+    let excused = with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..3, 4_000..4_100));
     assert_eq!(excused, [("excused: revivals".to_owned(), 1)].into());
 
     assert_eq!(coverage(&denied(Operation::Get, 4_000..4_010))["valid: Get"], 1);

@@ -236,7 +236,7 @@ fn a_corrupt_recovery_start_does_not_overflow_the_quarantine_end() {
     let joining = format!("{RUN} joining=m because=missing since_ms={}", u64::MAX);
     let mut world = TestCluster::new(&format_1_record(&joining));
     assert_eq!(world.all(), [false; 5]);
-    assert!(world.members.vote_status(0, world.now).left() > Some(quarantine()));
+    assert!(world.members.vote_status(0, world.now).awaits_old_server());
 }
 
 #[test]

@@ -248,7 +248,8 @@ fn evalsha_falls_back_to_eval_on_noscript() {
     let (replies, sent) = call(&planner(), &all, &round_trips);
     assert_eq!(sent, ["free: SET batch:I MGET TIME PUBSUB", "text: text:AI"]);
     assert_eq!(replies.unwrap().replies, [Reply::Yes, Reply::Yes, Reply::Absent]);
-    let planner = PipelinePlanner::new(planner().scripts, true);
+    let planner = planner();
+    planner.release_script_cached.store(false, Ordering::Relaxed);
     let sent = |reply: &str| call(&planner, &[release("a")], &[round_trip(&[reply, LOOK])]).1;
     assert_eq!(sent("-ERR killed\r\n"), ["text: MGET TIME PUBSUB"], "the script is not known to be cached yet");
     assert_eq!(sent(":1\r\n"), ["text: MGET TIME PUBSUB"]);
@@ -348,12 +349,12 @@ fn an_overtaken_call_fails_if_the_record_has_changed_since_it_was_read() {
 /// Both calls read the record before it is invalidated, but only the first one's check invalidates it.
 #[test]
 fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
-    let (mut planner, server) = (planner(), ManualServer(Mutex::default()));
+    let record = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
+    let (mut planner, server) = (planner_after(Some(record)), ManualServer(Mutex::default()));
     planner.monitor = DataLossDetector::new(crate::node::data_loss_detection::SharedDetectionState::new("node".into(), true));
     planner.monitor.on_info("evicted_keys:0\r\nmaxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n").unwrap();
     planner.monitor.on_eviction_check(Ok(RespValue::List(vec![RespValue::Integer(0), RespValue::Integer(0)]))).unwrap();
-    let record = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
-    let state = LOOK.replacen("$1\r\nm", &format!("${}\r\n{record}", record.len()), 1);
+    let state = look_at(record);
     let ops = [acquire("a"), acquire("b")];
     let batches = ops.each_ref().map(|op| [op]);
     let mut calls =

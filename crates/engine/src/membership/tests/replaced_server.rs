@@ -97,7 +97,7 @@ fn a_confirmation_does_not_apply_to_the_next_failover() {
     failover.wait(Duration::ZERO);
     failover.world.members.on_connected(0, "second replica".into(), replication("t", true), failover.world.now);
     failover.wait(Duration::ZERO);
-    assert!(failover.awaits_old_server());
+    assert!(failover.awaits_old_server(), "{:?}", failover.world.texts);
 }
 
 /// The new process reports no promotion, so only the record shows that the old primary may run.
