@@ -13,6 +13,7 @@ mod holder_query;
 pub(crate) mod lease_round;
 mod metadata_keys;
 mod shared_holders;
+pub mod split_vote;
 
 pub use holder_query::{LockHolderQuery, LockOccupancy};
 pub use lease_round::{LeaseRound, LeaseVerdict};
@@ -400,8 +401,12 @@ impl AcquireRound {
 
     /// Returns the existing locks that caused voting nodes to refuse this attempt.
     fn refusals(&self) -> impl Iterator<Item = &StoredLock> {
+        self.refusals_by_node().map(|(_, stored)| stored)
+    }
+
+    fn refusals_by_node(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock)> {
         self.votes.voters(|vote| matches!(vote, VoteState::No(_))).iter().filter_map(|node| match &self.votes[node] {
-            VoteState::No(stored) => Some(stored),
+            VoteState::No(stored) => Some((node, stored)),
             _ => None,
         })
     }
