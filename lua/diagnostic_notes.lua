@@ -4,7 +4,8 @@
 -- KEYS   n, d: the note's key
 --        a: unused
 -- ARGV   n: the text, the TTL in ms, the key of the index that lists such notes
---        d: the text, the TTL in ms, and for a renewal the lease's metadata key before it (else empty)
+--        d: the text, the TTL in ms (0: delete it), and for a renewal the lease's metadata key before
+--        it (else empty)
 --        a: the keys to read, each preceded by its length and a colon
 -- Reply  n, d: 1
 --        a: {text, ms, text, ms, ..} with an empty text for a missing note
@@ -32,6 +33,7 @@ end
 
 arity.d = 3
 operations.d = function(key, line, ms, before)
+  if ms == '0' then return call('DEL', key) and 1 end
   if not string.find(line, '\n', 1, true) then
     local known = read(key) or before ~= '' and read(before) or ''
     line = line .. (string.match(known, '\n.*') or '')

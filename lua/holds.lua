@@ -4,11 +4,17 @@
 -- KEYS   o: the lock key
 --        i, g: the key of the hold index
 -- ARGV   o: the action, the lease value, the time in ms. The actions are:
---          extend    make the key last for this time, if it holds exactly this value
---          copy      the same for any value of the lease, and also create a missing key
---          migrate   the same as copy, but only while this node's routing table has a migration
---          a guard   the same as copy, and also replace this guard
---          drop      delete this value, or with an empty value any guard that outlasts the time
+--          extend         make the key last for this time, if it holds exactly this value
+--          drop           delete this value, or with an empty value any guard that outlasts the time
+--          moved VERSION  delete the hold whose entry is given as the value, and that entry, if this
+--                         node stores that version of the routing table
+--          CONDITION MAX OLD
+--                         replace the value OLD (empty: a missing key). The key then lasts at least
+--                         for the time, and at most MAX ms (0: no limit). CONDITION is one of:
+--            copy         this node has not released the lease
+--            restore      none
+--            migrate      this node's routing table has a migration
+--            joining=ID   this node is recovering under this ID
 --        i: the expiry of the last member on the previous page (0 to start)
 --        g: each member and its TTL in ms (0: remove it), packed as for k in scan.lua
 -- Reply  o: 1 if applied, {value, ms} if the key holds something else, or 0 if the lease has ended
@@ -16,53 +22,71 @@
 --        g: 1
 --
 -- A key and its index entry are written together. A node that has the entry but not the key has
--- therefore released the lease, and refuses a copy. A Redis user without sorted set commands stores
--- and reads no holds.
+-- therefore released the lease. A tombstone refuses every copy. A Redis user without sorted set
+-- commands stores and reads no holds.
 --
 -- This is a script because another holder could take the key between a read and a write. Safe to
 -- repeat.
 
 local max_holds, hold_page_size = 100000, 500
 
--- Returns the reply that refuses a copy of `value`, or nothing if the copy may be written.
-local function refuse_hold_copy(key, action, value, stored, is_indexed)
-  if action == 'migrate' and not is_migrating() then return {'', 0} end
-  if has_ended(key, value) or (stored == nil and is_indexed) then return 0 end
-  if stored == nil or stored == action then return end
-  if not stored or not is_same_lease(value, stored) then return describe_key(key, stored) end
-  -- A release may have shortened the hold since the caller read it.
-  if is_active(value) and not is_active(stored) then return 0 end
+local function hold_entry(key, value)
+  return 'h' .. lease_hash(key, value) .. key
 end
 
-local function drop_hold(key, value, stored, ms)
+local function extend_hold(key, stored, value, ms)
+  local entry = hold_entry(key, value)
+  local indexed_ms = member_ttl(hold_index_key, entry)
+  if stored ~= value then return describe_copy(key, stored) end
+  if expire_with_last_member(hold_index_key) and call('ZCARD', hold_index_key) >= max_holds then
+    error('the node stores the maximum of ' .. max_holds .. ' long holds; retry when some have ended', 0)
+  end
+  if call('PTTL', key) < ms then call('PEXPIRE', key, ms) end
+  put_member(hold_index_key, entry, ms, indexed_ms)
+  return 1
+end
+
+local function copy_hold(key, stored, value, ms, condition, max_ms, old)
+  local entry, recovery_id = hold_entry(key, value), string.match(condition, '^joining=(.*)')
+  local indexed_ms = member_ttl(hold_index_key, entry)
+  if condition == 'migrate' and not is_migrating() then return {'', 0} end
+  if recovery_id and not is_joining(recovery_id) then return 0 end
+  if has_ended(key, value) or (condition == 'copy' and stored == nil and indexed_ms) then return 0 end
+  if stored == nil and old ~= '' then return {'', 0} end
+  if stored ~= nil and stored ~= value and (stored ~= old or old == '') then return describe_key(key, stored) end
+  local is_copy = stored and is_same_lease(value, stored)
+  if is_copy then ms = math.max(ms, call('PTTL', key)) end
+  if max_ms ~= '0' then ms = math.min(ms, tonumber(max_ms)) end
+  ms = string.format('%.0f', ms)
+  call('SET', key, value, 'PX', ms)
+  put_member(hold_index_key, entry, ms, indexed_ms)
+  if is_copy and stored ~= value then publish_event('handed_over', key, value, ms) end
+  return 1
+end
+
+local function drop_hold(key, stored, value, ms)
   if value == '' and is_guard(stored) and call('PTTL', key) > ms then value = stored end
   if stored ~= value then return 0 end
   remove_copy(key, stored, stored, '')
   return 1
 end
 
+-- The version keeps a delayed call from deleting a hold that has moved back.
+local function drop_moved_hold(key, stored, entry, version)
+  if is_migrating() or not string.find(record, ' routes=' .. version .. ';', 1, true) then return 0 end
+  if stored and nonce_of(stored) and hold_entry(key, stored) == entry then call('DEL', key) end
+  call('ZREM', hold_index_key, entry)
+  return 1
+end
+
 arity.o = 3
 operations.o = function(key, action, value, ms)
-  local stored = read(key)
+  local stored, version = read(key), string.match(action, '^moved (%d+)$')
   ms = tonumber(ms)
-  if action == 'drop' then return drop_hold(key, value, stored, ms) end
-  local entry = 'h' .. lease_hash(key, value) .. key
-  local indexed_ms = member_ttl(hold_index_key, entry)
-  if action ~= 'extend' then
-    local refusal = refuse_hold_copy(key, action, value, stored, indexed_ms)
-    if refusal then return refusal end
-  elseif stored ~= value then
-    return describe_copy(key, stored)
-  elseif expire_with_last_member(hold_index_key) and call('ZCARD', hold_index_key) >= max_holds then
-    error('the node stores the maximum of ' .. max_holds .. ' long holds; retry when some have ended', 0)
-  end
-  if stored == nil or stored == action then
-    call('SET', key, value, 'PX', ms)
-  elseif call('PTTL', key) < ms then
-    call('PEXPIRE', key, ms)
-  end
-  put_member(hold_index_key, entry, ms, indexed_ms)
-  return 1
+  if action == 'extend' then return extend_hold(key, stored, value, ms) end
+  if action == 'drop' then return drop_hold(key, stored, value, ms) end
+  if version then return drop_moved_hold(key, stored, value, version) end
+  return copy_hold(key, stored, value, ms, string.match(action, '^(%S+) (%d+) (.*)$'))
 end
 
 local function read_hold_page(key, from)

@@ -11,8 +11,7 @@
 -- This is a script because another holder could take the key between a GET and a SET. Safe to
 -- repeat.
 
-arity.U = 2
-operations.U = function(key, value, old)
+local function revoke(key, value, old)
   local stored = read(key)
   local copy, left = find_copy(key, stored, old)
   if not copy then return describe_copy(key, stored) end
@@ -28,5 +27,10 @@ operations.U = function(key, value, old)
     publish_event('joined', key, value, left)
   end
   return {left}
+end
+
+arity.U = 2
+operations.U = function(key, value, old)
+  return even_if_full(revoke, key, value, old)
 end
 

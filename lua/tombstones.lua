@@ -83,12 +83,7 @@ end
 
 arity.e = 3
 operations.e = function(key, members, ms, lock_keys)
-  local ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
-  if not ok and string.find(error_text(problem), 'OOM ', 1, true) then
-    -- A full server accepts DEL, and then all further writes of the script. This key is always unused.
-    call('DEL', 'redlockd:trial')
-    ok, problem = pcall(add_tombstones, key, members, ms, lock_keys)
-  end
+  local ok, problem = pcall(even_if_full, add_tombstones, key, members, ms, lock_keys)
   if not ok and not is_denied(problem) then error(problem, 0) end
   return 1
 end

@@ -141,6 +141,14 @@ impl LockValue {
         }
     }
 
+    /// Returns this value with the next version, and otherwise unchanged.
+    pub(crate) fn next_version(&self) -> Self {
+        let LeaseIdentity { key, version, .. } = self.identity();
+        let nonce = format!("{:032x}", key.nonce(version.wrapping_add(1)));
+        let (secret, label) = self.as_str().split_at(self.as_str().find(';').unwrap_or(self.as_str().len()));
+        Self::parse(&format!("{}{nonce}{label}", &secret[..secret.len() - nonce.len()])).expect("only digits have changed")
+    }
+
     /// Returns the value that replaces this one when another proxy adopts the lease.
     ///
     /// `head.try_number` must be random. It is the only part that the previous proxy cannot derive.

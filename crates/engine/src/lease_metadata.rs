@@ -65,8 +65,15 @@ pub fn is_refresh_due(age: Duration, ttl: Duration) -> bool {
 pub fn time_since_renewal(record_ttl: Duration, record_left: Duration, left: Duration) -> Duration {
     let recorded = record_ttl.saturating_sub(record_left);
     let ttl = record_ttl.saturating_sub(LeaseMetadata::key_ttl(Duration::ZERO));
+    if hides_renewals(left, ttl) { recorded } else { recorded.min(ttl.saturating_sub(left)) }
+}
+
+/// Returns whether a key outlasts its lease's TTL, as that of a hold does. A renewal then does not
+/// change its remaining time `left`, so every renewal must be recorded.
+#[doc(hidden)]
+pub fn hides_renewals(left: Duration, ttl: Duration) -> bool {
     // The two times are read in different round trips, so `left` can slightly exceed the TTL.
-    if left > ttl + ttl / 10 { recorded } else { recorded.min(ttl.saturating_sub(left)) }
+    left > ttl + ttl / 10
 }
 
 #[cfg(test)]

@@ -111,6 +111,15 @@ impl RecentLockEvents {
         self.events.push_back(event);
     }
 
+    /// Sets the detail of the latest event about the lease with this value.
+    #[doc(hidden)]
+    pub fn describe_last(&mut self, lease: &LockValue, detail: Arc<str>) {
+        let who = LockEventSubject::Lease(lease.clone());
+        if let Some(event) = self.events.iter_mut().rev().find(|event| event.who == who) {
+            event.detail = Some(detail);
+        }
+    }
+
     /// Returns whether the history already contains the information in this event.
     ///
     /// That is the case for the adoption of a lease that is already known here, and for the loss of

@@ -40,9 +40,14 @@ impl TombstoneKind {
             }
             Self::Released | Self::ReleasedInSource => format!("r{hash:032x}{:08x}", identity.version),
             Self::Closed => format!("c{hash:032x}"),
-            Self::Deleted => format!("d{hash:032x}"),
+            Self::Deleted => deletion_member(hash),
         }
     }
+}
+
+/// Returns the [`TombstoneKind::Deleted`] member of the lease with this hash.
+pub(crate) fn deletion_member(hash: u128) -> String {
+    format!("d{hash:032x}")
 }
 
 /// Hashes the Redis key too, because the keys of a hierarchical lock share one lease key.

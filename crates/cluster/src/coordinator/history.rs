@@ -107,6 +107,15 @@ impl HistoryShard {
         }
     }
 
+    /// Sets the detail of the latest event of a lease, which makes the lock's history notable.
+    fn describe_last(&mut self, name: &LockName, lease: &LockValue, detail: Arc<str>) {
+        let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else { return };
+        past.describe_last(lease, detail);
+        if let Some((_, gone)) = self.notable.push(name.clone(), past) {
+            self.evicted_until = self.evicted_until.max(gone.newest());
+        }
+    }
+
     fn names(&self) -> impl Iterator<Item = (&LockName, &RecentLockEvents)> {
         self.notable.iter().chain(&self.routine)
     }
@@ -127,10 +136,13 @@ impl LockHistory {
         CompactInstant::at(at.saturating_duration_since(self.began))
     }
 
-    fn add(&self, name: &LockName, event: LockActivity) {
+    fn shard(&self, name: &LockName) -> MutexGuard<'_, HistoryShard> {
         // Use the middle bits: the shard's hash map uses the lowest and the highest ones.
-        let number = (FxBuildHasher.hash_one(name) >> 32) as usize % SHARD_COUNT;
-        lock(&self.shards[number]).add(name, event);
+        lock(&self.shards[(FxBuildHasher.hash_one(name) >> 32) as usize % SHARD_COUNT])
+    }
+
+    fn add(&self, name: &LockName, event: LockActivity) {
+        self.shard(name).add(name, event);
     }
 }
 
@@ -204,6 +216,19 @@ impl Coordinator {
             let who = LockEventSubject::Lease(value.clone());
             self.history.add(name, LockActivity { kind, at, who, token: id.token, lasted, detail, count: 1 });
         }
+    }
+
+    /// Adds `detail` to the event that was just recorded for the lease with this value.
+    pub(crate) fn describe_last_event(&self, name: &LockName, lease: &LockValue, detail: String) {
+        self.history.shard(name).describe_last(name, lease, detail.into());
+    }
+
+    /// Records the change of a hold as a new grant with the given detail.
+    pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
+        let (at, who) = (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
+        let (kind, lasted) = (LockActivityKind::Granted, Duration::ZERO);
+        self.history.add(name, LockActivity { kind, at, who, token: None, lasted, detail: None, count: 1 });
+        self.describe_last_event(name, lease, detail);
     }
 
     /// Records that a caller waited for a lock without getting it.

@@ -1,22 +1,24 @@
-//! Copies long holds to the nodes that lack them, and deletes copies of holds that have ended.
+//! Makes the copies of long holds on the nodes equal to the best one.
 //!
 //! `redlockd_engine::long_hold` makes every decision. This module reads the nodes and sends the
-//! writes, for a repair within one group, a migration to another group, or the end of a quarantine.
+//! writes, for a repair within one group, a migration to another group, or a quarantine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::future::join_all;
+use redlockd_engine::lease::Ttl;
 use redlockd_engine::lease_identity::lease_id;
-use redlockd_engine::long_hold::{Hold, HoldCopy, HoldIndex, KeyReading, is_copy_settled};
+use redlockd_engine::long_hold::{CopyGoal, CopyStep, Hold, HoldIndex, KeyReading};
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::reply::{NodeErrorKind, Reply, StoredLock};
+use redlockd_engine::validity::ceil_millis;
 
 use super::fanout::{ReplyWithMetadata, ask};
-use super::lease_metadata::metadata_key;
+use super::lease_metadata::{delete_metadata, metadata_key};
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::{HoldAction, pack};
+use crate::node::lua_scripts::{CopyCondition, pack};
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op};
 
@@ -34,6 +36,16 @@ pub(crate) fn index_page(reply: Reply) -> Result<(IndexPage, Option<Arc<str>>), 
     Ok((page, next))
 }
 
+async fn read_index(link: &NodeLink, env: &dyn Env) -> Result<IndexPage, NodeErrorKind> {
+    let (mut members, mut cursor) = (Vec::new(), Some(Arc::from("0")));
+    while let Some(from) = cursor {
+        let page;
+        (page, cursor) = index_page(ask(link, Op::read_hold_index(from), env).await.0)?;
+        members.extend(page);
+    }
+    Ok(members)
+}
+
 fn error_of(reply: Reply) -> NodeErrorKind {
     if let Reply::Unknown(error) = reply { error.kind } else { NodeErrorKind::NotAwaited }
 }
@@ -42,6 +54,37 @@ fn error_of(reply: Reply) -> NodeErrorKind {
 pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
     let is_acl_error = |text: &str| ["NOPERM", "ACL", "The user executing"].iter().any(|word| text.contains(word));
     matches!(error, NodeErrorKind::ServerError(text) if is_acl_error(text))
+}
+
+/// The part that a group has in storing one lock name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GroupPart {
+    /// The group alone serves the name, so it decides which holds have ended.
+    Serves,
+    /// The group's holds are in force, but another group may know better which of them have ended.
+    Undecided,
+    /// The name may be migrating to the group. Only the migration writes its copies, because a repair
+    /// could spread an ended hold that the migration has just deleted on a quorum.
+    Receives,
+    /// The name belongs to another group in this version of the routing table.
+    Left(u64),
+}
+
+/// The outcome of the writes for one key.
+#[derive(Default)]
+pub(crate) struct CopyOutcome {
+    pub(crate) writes: usize,
+    /// The number of nodes that differ from the goal afterwards.
+    pub(crate) failures: usize,
+    /// The error of a node that did not execute its write.
+    pub(crate) error: Option<NodeErrorKind>,
+}
+
+/// The numbers of writes that succeeded and failed for several keys.
+#[derive(Default, PartialEq, Eq)]
+pub(crate) struct CopyTotals {
+    pub(crate) writes: usize,
+    pub(crate) failures: usize,
 }
 
 /// Some nodes of one group, with the union of their hold indexes.
@@ -60,23 +103,40 @@ impl<'a> HoldStore<'a> {
         links: &'a [Arc<NodeLink>],
         env: &'a dyn Env,
         key_prefix: &'a str,
-        (quorum, nodes): (Quorum, NodeSet),
+        nodes: (Quorum, NodeSet),
     ) -> Result<Self, NodeErrorKind> {
-        let mut index = HoldIndex::default();
-        for node in nodes.iter() {
-            let mut cursor = Some(Arc::from("0"));
-            while let Some(from) = cursor {
-                let page;
-                (page, cursor) = index_page(ask(&links[node], Op::read_hold_index(from), env).await.0)?;
-                page.iter().for_each(|(member, _)| index.add(node, member));
+        let (store, error) = Self::open_available(links, env, key_prefix, nodes).await;
+        error.map_or(Ok(store), Err)
+    }
+
+    /// Reads the hold indexes of `nodes`, and leaves out those that fail. Also returns one such error.
+    pub(crate) async fn open_available(
+        links: &'a [Arc<NodeLink>],
+        env: &'a dyn Env,
+        key_prefix: &'a str,
+        (quorum, nodes): (Quorum, NodeSet),
+    ) -> (Self, Option<NodeErrorKind>) {
+        let mut store = Self { links, env, key_prefix, quorum, nodes: NodeSet::default(), index: HoldIndex::default() };
+        let mut error = None;
+        for (node, members) in nodes.iter().zip(join_all(nodes.iter().map(|node| read_index(&links[node], env))).await) {
+            match members {
+                Ok(members) => {
+                    members.iter().for_each(|(member, ms)| store.index.add(node, member, *ms));
+                    store.nodes = store.nodes.with(node);
+                }
+                Err(why) => error = Some(why),
             }
         }
-        Ok(Self { links, env, key_prefix, quorum, nodes, index })
+        (store, error)
     }
 
     /// Returns the lock names that have an index entry, in order.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.index.keys().filter_map(|key| key.strip_prefix(self.key_prefix))
+    }
+
+    pub(crate) fn nodes(&self) -> NodeSet {
+        self.nodes
     }
 
     /// Returns the Redis keys of lock names in this group.
@@ -105,87 +165,135 @@ impl<'a> HoldStore<'a> {
         Ok(readings)
     }
 
-    /// Repairs the holds of this group. Returns the number of writes.
+    /// Returns the goal of storing `hold` on these nodes. See [`CopyGoal`].
+    pub(crate) fn goal<'r>(&self, hold: Option<Hold>, witness: Option<&'r KeyReading<'r>>) -> CopyGoal<'r> {
+        let longest_lease = self.links.first().and_then(|link| link.longest_lease()).unwrap_or(Ttl::LONGEST.as_duration());
+        CopyGoal { hold, witness, longest_lease_ms: ceil_millis(longest_lease) }
+    }
+
+    /// Repairs the holds of this group.
     ///
-    /// `may_delete` is called after the nodes were read, and returns whether this group decides
-    /// about a lock name. Fails unless a quorum then stores every hold that may be in force.
-    pub(crate) async fn repair(&self, may_delete: impl Fn(&str) -> bool) -> Result<usize, NodeErrorKind> {
-        let (mut writes, mut outcome) = (0, Ok(()));
+    /// `part_of` is called with each lock name after the nodes were read. Fails unless a quorum then
+    /// stores every hold that may be in force.
+    pub(crate) async fn repair(&self, part_of: impl Fn(&str) -> GroupPart) -> Result<CopyTotals, NodeErrorKind> {
+        let (mut totals, mut outcome) = (CopyTotals::default(), Ok(()));
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
             let readings = self.read(&keys).await?;
-            let mut unused = Vec::new();
+            let (mut goals, mut index_updates, mut left) = (Vec::new(), Vec::new(), Vec::new());
             for ((name, key), reading) in names.iter().zip(&keys).zip(&readings) {
-                if may_delete(name) {
-                    writes += self.delete_stale(key, reading, reading).await;
-                    unused.extend(reading.unused_entries().into_iter().map(|entry| (entry, 0)));
+                goals.push(match part_of(name) {
+                    GroupPart::Serves => {
+                        index_updates.extend(reading.index_updates());
+                        self.goal(reading.best_copy(), Some(reading))
+                    }
+                    GroupPart::Undecided => self.goal(reading.best_copy(), None),
+                    GroupPart::Receives => self.goal(None, None),
+                    GroupPart::Left(table) => {
+                        left.push(self.drop_holds(key, reading.best_copy(), table));
+                        self.goal(None, None)
+                    }
+                });
+            }
+            if !index_updates.is_empty() {
+                self.ask_all(Op::update_hold_index(&index_updates)).await;
+            }
+            let copied = self.copy_to_quorum(self, &keys, &readings, &goals, &CopyCondition::Always).await;
+            // One blocked hold must not keep the later ones from being repaired.
+            for result in join_all(left).await.into_iter().chain([copied]) {
+                match result {
+                    Ok(more) => {
+                        (totals.writes, totals.failures) = (totals.writes + more.writes, totals.failures + more.failures)
+                    }
+                    Err(error) => outcome = Err(error),
                 }
             }
-            if !unused.is_empty() {
-                self.ask_all(Op::update_hold_index(&unused)).await;
-            }
-            // One blocked hold must not keep the later ones from being repaired.
-            match self.copy_from(self, &keys, &readings, &readings).await {
-                Ok(copies) => writes += copies,
-                Err(error) => outcome = Err(error),
-            }
         }
-        outcome.map(|()| writes)
+        outcome.map(|()| totals)
     }
 
-    /// Deletes the copies under `key` that `source` proves stale. Returns their number.
-    pub(crate) async fn delete_stale(&self, key: &Key, reading: &KeyReading<'_>, source: &KeyReading<'_>) -> usize {
-        let stale = reading.stale_values(source).into_iter();
-        join_all(stale.map(|(node, value)| self.ask(node, Op::hold(key.clone(), HoldAction::Drop, value, 0)))).await.len()
+    /// Deletes the holds under a key that has moved to another group.
+    async fn drop_holds(&self, key: &Key, hold: Option<Hold>, table: u64) -> Result<CopyTotals, NodeErrorKind> {
+        let entries =
+            self.index.entry_texts(key).flat_map(|(entry, nodes)| nodes.iter().map(move |node| (node, entry.clone())));
+        let replies =
+            join_all(entries.map(|(node, entry)| self.ask(node, Op::drop_moved_hold(key.clone(), entry, table)))).await;
+        if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
+            return Err(NodeErrorKind::ServerError("a node did not delete a long hold that has moved to another group".into()));
+        }
+        if let Some(hold) = hold {
+            self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
+        }
+        Ok(CopyTotals { writes: replies.len(), failures: 0 })
     }
 
-    /// Writes the holds in `sources` to the nodes of this store, which have `readings` under `keys`.
-    /// Returns the number of writes. Fails unless a quorum then stores each hold.
-    pub(crate) async fn copy_from(
+    /// Makes every node of this store equal to the goal of each key, and copies the holds' metadata
+    /// from `source`. Fails unless a quorum then meets each goal.
+    pub(crate) async fn copy_to_quorum(
         &self,
         source: &HoldStore<'_>,
         keys: &[Key],
         readings: &[KeyReading<'_>],
-        sources: &[KeyReading<'_>],
-    ) -> Result<usize, NodeErrorKind> {
-        let action = if std::ptr::eq(self.links, source.links) { HoldAction::Copy } else { HoldAction::Migrate };
-        let holds: Vec<(usize, Hold)> = sources
-            .iter()
-            .enumerate()
-            .flat_map(|(at, source)| source.holds().into_iter().map(move |hold| (at, hold)))
-            .collect();
-        let copies = holds.iter().map(|(at, hold)| self.copy_hold(&keys[*at], &readings[*at], hold, &action));
-        let writes = join_all(copies).await.into_iter().sum();
-        self.copy_metadata(source, self.nodes, holds.iter().map(|(_, hold)| hold).collect()).await;
-        writes
+        goals: &[CopyGoal<'_>],
+        condition: &CopyCondition,
+    ) -> Result<CopyTotals, NodeErrorKind> {
+        let outcomes = self.copy(source, self.nodes, keys, readings, goals, condition).await;
+        match outcomes.iter().find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures)) {
+            Some(CopyOutcome { error: Some(error), .. }) => Err(error.clone()),
+            Some(_) => Err(NodeErrorKind::ServerError("too few nodes accepted a copy of a long hold".into())),
+            None => Ok(CopyTotals {
+                writes: outcomes.iter().map(|outcome| outcome.writes).sum(),
+                failures: outcomes.iter().map(|outcome| outcome.failures).sum(),
+            }),
+        }
     }
 
-    async fn copy_hold(
+    /// Makes the `targets` equal to the goal of each key, and copies the holds' metadata from `source`.
+    pub(crate) async fn copy(
         &self,
+        source: &HoldStore<'_>,
+        targets: NodeSet,
+        keys: &[Key],
+        readings: &[KeyReading<'_>],
+        goals: &[CopyGoal<'_>],
+        condition: &CopyCondition,
+    ) -> Vec<CopyOutcome> {
+        let copies = keys.iter().zip(readings).zip(goals);
+        let outcomes =
+            join_all(copies.map(|((key, reading), goal)| self.copy_key(targets, key, reading, goal, condition))).await;
+        self.copy_metadata(source, targets, goals.iter().filter_map(|goal| goal.hold.as_ref()).collect()).await;
+        outcomes
+    }
+
+    async fn copy_key(
+        &self,
+        targets: NodeSet,
         key: &Key,
         reading: &KeyReading<'_>,
-        hold: &Hold,
-        action: &HoldAction,
-    ) -> Result<usize, NodeErrorKind> {
-        let write = |node| {
-            let action = match reading.copy_for(node, hold) {
-                HoldCopy::NotNeeded => return None,
-                HoldCopy::Write => action.clone(),
-                HoldCopy::ReplaceGuard(guard) => HoldAction::ReplaceGuard(guard),
-            };
-            Some(self.ask(node, Op::hold(key.clone(), action, hold.value.as_str().into(), hold.left_ms)))
+        goal: &CopyGoal<'_>,
+        condition: &CopyCondition,
+    ) -> CopyOutcome {
+        let write = |node| match reading.step(node, goal) {
+            CopyStep::Keep => None,
+            CopyStep::Store(write) => Some(self.ask(node, Op::copy_hold(key.clone(), &write, condition))),
+            CopyStep::Delete(value) => Some(self.ask(node, Op::drop_hold(key.clone(), value, 0))),
         };
-        let replies = join_all(self.nodes.iter().filter_map(write)).await;
-        let unsettled = replies.iter().filter(|(reply, _)| !is_copy_settled(reply)).count();
-        if !self.quorum.reached(self.nodes.count() - unsettled) {
-            return Err(NodeErrorKind::ServerError("too few nodes accepted a copy of a long hold".into()));
+        let mut outcome = CopyOutcome::default();
+        for (reply, _) in join_all(targets.iter().filter_map(write)).await {
+            match reply {
+                Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
+                // The node knows that the hold has ended, or no longer stores the value to delete.
+                Reply::Absent => {}
+                Reply::Unknown(error) => (outcome.failures, outcome.error) = (outcome.failures + 1, Some(error.kind)),
+                _ => outcome.failures += 1,
+            }
         }
-        Ok(replies.iter().filter(|(reply, _)| *reply == Reply::Yes).count())
+        outcome
     }
 
-    /// Copies the metadata of `holds` from `source` to those of `targets` that lack it. Metadata is
-    /// best effort, so failures are ignored.
-    pub(crate) async fn copy_metadata(&self, source: &HoldStore<'_>, targets: NodeSet, holds: Vec<&Hold>) {
+    /// Copies the metadata of `holds` from `source` to those of `targets` that lack it, and renews it.
+    /// Metadata is best effort, so failures are ignored.
+    async fn copy_metadata(&self, source: &HoldStore<'_>, targets: NodeSet, holds: Vec<&Hold>) {
         let keys: Vec<Key> = holds.iter().map(|hold| metadata_key(lease_id(hold.value.as_str().as_bytes()))).collect();
         let Some(first) = keys.first() else { return };
         let read = Op::ReadNotes { key: first.clone(), keys: pack(&keys) };
@@ -193,13 +301,13 @@ impl<'a> HoldStore<'a> {
         let known: BTreeMap<NodeIndex, IndexPage> = source.ask_all(read).await.into_iter().filter_map(notes).collect();
         let mut writes = Vec::new();
         for (at, (key, hold)) in keys.iter().zip(holds).enumerate() {
-            let Some((line, ms)) = known.values().filter_map(|notes| notes.get(at)).max_by_key(|(_, ms)| *ms) else { continue };
-            let has_it = |node: &NodeIndex| {
-                std::ptr::eq(self.links, source.links)
-                    && known.get(node).and_then(|notes| notes.get(at)).is_some_and(|(_, ms)| *ms >= hold.left_ms)
-            };
-            let write = Op::Describe { key: key.clone(), line: line.clone(), ms: hold.left_ms.max(*ms), before: None };
-            writes.extend(targets.iter().filter(|node| *ms > 0 && !has_it(node)).map(|node| self.ask(node, write.clone())));
+            let copies = known.values().filter_map(|notes| notes.get(at)).filter(|(_, ms)| *ms > 0);
+            let Some((line, _)) = copies.max_by_key(|(_, ms)| *ms) else { continue };
+            for node in targets.iter() {
+                let own = known.get(&node).filter(|_| std::ptr::eq(self.links, source.links)).and_then(|notes| notes.get(at));
+                let write = |ms| self.ask(node, Op::Describe { key: key.clone(), line: line.clone(), ms, before: None });
+                writes.extend(hold.metadata_renewal(own.map_or(0, |(_, ms)| *ms)).map(write));
+            }
         }
         join_all(writes).await;
     }

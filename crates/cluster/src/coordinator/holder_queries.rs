@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{HoldMode, LeaseId, LockName, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease_identity::{is_minimum_hold, lease_id};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::{Reply, StoredLock};
 use redlockd_engine::round::{LockHolderQuery, LockOccupancy, SharedHolderQuery};
@@ -63,6 +63,16 @@ pub enum NodeLockState {
     Free,
     /// The node gave no usable reply, for the given reason.
     Unknown(String),
+}
+
+impl LockStatus {
+    /// Returns whether the holder has released its lease, so that only a hold remains.
+    #[doc(hidden)]
+    pub fn is_released(&self) -> bool {
+        self.votes.iter().any(
+            |(_, vote)| matches!(vote, NodeLockState::Holder(stored) if stored.value.as_deref().is_some_and(is_minimum_hold)),
+        )
+    }
 }
 
 impl Coordinator {

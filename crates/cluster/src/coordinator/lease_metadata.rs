@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures::future::join_all;
 use redlockd_engine::lease::{HoldMode, LeaseId, LockValue, Ttl};
-use redlockd_engine::lease_metadata::{LeaseMetadata, is_refresh_due, time_since_renewal};
+use redlockd_engine::lease_metadata::{LeaseMetadata, hides_renewals, is_refresh_due, time_since_renewal};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::ceil_millis;
@@ -25,7 +26,25 @@ pub(super) fn metadata_key(lease: LeaseId) -> Key {
     format!("redlockd:about:{lease}").into()
 }
 
+/// Returns the operation that deletes a lease's metadata.
+pub(super) fn delete_metadata(lease: LeaseId) -> Op {
+    Op::Describe { key: metadata_key(lease), line: "".into(), ms: 0, before: None }
+}
+
 impl Coordinator {
+    /// Posts the deletion of a lease's metadata.
+    pub(crate) fn delete_metadata(&self, lease: LeaseId) {
+        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), delete_metadata(lease));
+    }
+
+    /// Replaces a lease's metadata and its TTL on every node that replies.
+    pub(crate) async fn replace_metadata(&self, lease: LeaseId, metadata: &LeaseMetadata, ttl: Duration) {
+        self.delete_metadata(lease);
+        let ms = ceil_millis(LeaseMetadata::key_ttl(ttl));
+        let op = Op::Describe { key: metadata_key(lease), line: metadata.write().into(), ms, before: None };
+        join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
+    }
+
     /// Writes the metadata of leases that have reached one second of age. Called periodically.
     pub(super) fn publish_pending_metadata(&self) {
         for (id, about, ttl) in self.lease_cache.take_unpublished(self.env.now()) {
@@ -50,10 +69,10 @@ impl Coordinator {
     /// Rewrites a renewed lease's metadata on the nodes if a refresh is due or the lease has moved
     /// to a new lock ID.
     ///
-    /// `before` is the previous lock value if the value changed.
-    pub(super) fn refresh_metadata(&self, id: &LockId, ttl: Ttl, before: Option<&LockValue>) {
+    /// `left` is the remaining time of the key. `before` is the previous lock value if the value changed.
+    pub(super) fn refresh_metadata(&self, id: &LockId, (ttl, left): (Ttl, Duration), before: Option<&LockValue>) {
         let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
-        if before.is_some() || is_refresh_due(age, ttl.as_duration()) {
+        if before.is_some() || is_refresh_due(age, ttl.as_duration()) || hides_renewals(left, ttl.as_duration()) {
             self.write_metadata(id, &CallerInfo::default(), ttl.as_duration(), before.or(Some(&id.value)));
         }
     }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use redlockd_engine::fencing::Token;
-use redlockd_engine::lease::LockName;
+use redlockd_engine::lease::{LeaseId, LockName};
+use redlockd_engine::long_hold::{ACTIVE_METADATA_TTL, HoldOrigin};
 use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
@@ -24,7 +25,6 @@ use super::hold_repair::HoldStore;
 use super::lock_id::LockId;
 use super::{Coordinator, NoQuorum};
 use crate::node::Op;
-use crate::node::lua_scripts::HoldAction;
 use crate::node::operation_queue::DiscardReplyHandler;
 
 /// A granted lease whose key has been extended, and which the client has not received yet.
@@ -69,10 +69,16 @@ impl GrantedLocks for HoldGrant {
     fn delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>) {
         self.is_delivered.store(true, Ordering::Relaxed);
         self.lease.mark_delivered(token, observer);
-        let id = self.lock_id(token);
+        let (id, serving) = (self.lock_id(token), &self.groups[0]);
+        serving.describe_last_event(
+            &id.name,
+            &id.value,
+            serving.hold_terms(self.hold_for, &self.about.peer, &self.about.reason),
+        );
         for group in &self.groups {
-            group.write_metadata(&id, &self.about, self.hold_for, None);
+            group.write_metadata(&id, &self.about, self.hold_for.min(ACTIVE_METADATA_TTL), None);
             group.hold_hints.insert(&id.name);
+            group.hold_changes.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -132,11 +138,24 @@ impl Coordinator {
     async fn extend_key(&self, id: &LockId, ms: u64) -> Result<(), NoQuorum> {
         let ms = ms + if mutant!("hold-without-drift") { 0 } else { self.drift().drift_ms(ms) };
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
-        self.broadcast(&fan_out, self.now(), Op::hold(self.key(&id.name), HoldAction::Extend, id.value.as_str().into(), ms));
+        self.broadcast(&fan_out, self.now(), Op::extend_hold(self.key(&id.name), &id.value, ms));
         match fan_out.answer().await {
             LeaseVerdict::Held => Ok(()),
             LeaseVerdict::NotHeld | LeaseVerdict::Unknown => Err(self.no_quorum(fan_out.with(|state| state.round.report()))),
         }
+    }
+
+    /// Formats the UTC time at which the nodes end a hold of `hold_for` that starts now.
+    pub(crate) fn hold_end(&self, hold_for: Duration) -> String {
+        let margin = Duration::from_millis(self.drift().drift_ms(ceil_millis(hold_for)));
+        humantime::format_rfc3339_seconds(self.env.wall_clock() + hold_for + margin).to_string()
+    }
+
+    /// Describes a hold for the history. `peer` is the stored client address with its [`HoldOrigin`].
+    pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
+        let identity = HoldOrigin::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
+        let (by, colon) = (if identity.is_empty() { "" } else { " by " }, if reason.is_empty() { "" } else { ": " });
+        format!("hold until {}{by}{identity}{colon}{reason}", self.hold_end(hold_for))
     }
 
     /// Returns whether this group can store long holds. Without a key prefix, a node that loses its
@@ -164,11 +183,23 @@ impl Coordinator {
 
     /// Deletes the guards under `name` that outlast every lease. Returns whether any node had one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
-        let op = Op::hold(self.key(name), HoldAction::Drop, "".into(), ceil_millis(self.longest_lease()));
+        let op = Op::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
         join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env)))
             .await
             .iter()
             .any(|(reply, _)| *reply == Reply::Yes)
+    }
+
+    /// Deletes the metadata of a hold that an operator has deleted, and requests a repair, which
+    /// deletes its index entry.
+    pub(crate) fn on_hold_deleted(&self, lease: LeaseId) {
+        self.delete_metadata(lease);
+        self.hold_changes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns a number that changes when a hold is granted or deleted, or when a node may have missed a write.
+    pub(crate) fn hold_activity(&self) -> u32 {
+        self.links.iter().map(|link| link.failed_calls()).fold(self.hold_changes.load(Ordering::Relaxed), u32::wrapping_add)
     }
 
     /// Returns the interval between probes of an idle node.
@@ -181,13 +212,14 @@ impl Coordinator {
         self.quorum().members().filter(|node| self.links[*node].can_serve()).fold(NodeSet::default(), NodeSet::with)
     }
 
-    /// Reads the hold indexes of the voting nodes. Fails unless they are a quorum.
+    /// Reads the hold indexes of the voting nodes. Fails unless a quorum replies.
     pub(crate) async fn hold_store<'a>(&'a self, key_prefix: &'a str) -> Result<HoldStore<'a>, NodeErrorKind> {
-        let (quorum, voters) = (self.quorum(), self.voters());
-        if !quorum.reached(voters.count()) {
-            return Err(NodeErrorKind::ServerError("too few nodes can vote".into()));
+        let quorum = self.quorum();
+        let (store, error) = HoldStore::open_available(&self.links, &*self.env, key_prefix, (quorum, self.voters())).await;
+        if !quorum.reached(store.nodes().count()) {
+            return Err(error.unwrap_or_else(|| NodeErrorKind::ServerError("too few nodes can vote".into())));
         }
-        HoldStore::open(&self.links, &*self.env, key_prefix, (quorum, voters)).await
+        Ok(store)
     }
 
     pub(crate) fn key_prefix(&self) -> &str {

@@ -4,7 +4,7 @@
 //! decision, fetches fencing tokens and cleans up after failed attempts. The engine never reads a
 //! clock; the coordinator supplies the time.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -106,6 +106,8 @@ pub struct Coordinator {
     draining: CancellationToken,
     lease_cache: LeaseCache,
     hold_hints: long_hold::HoldHints,
+    /// The number of long holds that this coordinator has granted or deleted.
+    hold_changes: AtomicU32,
     wait_queues: LocalWaitQueues,
     channels: PubSubSubscriptions,
     watches: WatchRegistry,
@@ -145,6 +147,22 @@ pub struct NoQuorum {
     pub nodes: Vec<NodeDiagnostic>,
 }
 
+impl NoQuorum {
+    /// The start of every diagnostic of a split vote. The released type cannot have a field for it.
+    const SPLIT_VOTE: &str = "split vote: ";
+
+    fn into_split_vote(mut self) -> Self {
+        self.nodes.iter_mut().for_each(|node| node.said.insert_str(0, Self::SPLIT_VOTE));
+        self
+    }
+
+    /// Returns whether enough nodes replied, but no caller had the votes of a quorum.
+    #[doc(hidden)]
+    pub fn is_split_vote(&self) -> bool {
+        self.nodes.first().is_some_and(|node| node.said.starts_with(Self::SPLIT_VOTE))
+    }
+}
+
 impl Coordinator {
     /// Creates a coordinator from running connections, one per configured node.
     pub fn new(
@@ -182,6 +200,7 @@ impl Coordinator {
             draining: CancellationToken::new(),
             lease_cache: LeaseCache::default(),
             hold_hints: long_hold::HoldHints::default(),
+            hold_changes: AtomicU32::new(0),
             next_try_number: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),
             group_routing: OnceLock::new(),
         })
@@ -451,7 +470,7 @@ impl Coordinator {
     }
 
     /// Returns the error for a cause that affects every node alike.
-    fn no_quorum_for(&self, cause: &str) -> NoQuorum {
+    pub(crate) fn no_quorum_for(&self, cause: &str) -> NoQuorum {
         self.no_quorum(vec![cause.to_owned(); self.links.len()])
     }
 }

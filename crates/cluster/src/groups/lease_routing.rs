@@ -91,7 +91,13 @@ impl NodeGroupRouter {
         only: Option<LeaseId>,
         revoke_mode: RevokeMode,
     ) -> Result<RevokeOutcome, NoQuorum> {
-        revoke::revoke(self, name, only, revoke_mode).await
+        let outcome = revoke::revoke(self, name, only, revoke_mode).await?;
+        if let (RevokeOutcome::Deleted(deleted), Ok(group)) = (&outcome, self.coordinator_for(name))
+            && deleted.left > group.longest_lease()
+        {
+            group.on_hold_deleted(deleted.lease);
+        }
+        Ok(outcome)
     }
 
     /// Runs a check or renewal, and repeats it over the previous node list if it is undecided.

@@ -4,16 +4,22 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
-use redlockd_engine::lease::{LeaseId, LockName};
-use redlockd_engine::lease_identity::is_minimum_hold;
+use redlockd_engine::lease::{LeaseId, LockName, LockValue};
+use redlockd_engine::lease_metadata::LeaseMetadata;
 use redlockd_engine::mutant;
 use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, MigrationPhase, RoutingTable};
+use redlockd_engine::routing_table::{DEFAULT_GROUP, MigrationPhase, PrefixPlacement, RoutingTable};
+use redlockd_engine::validity::ceil_millis;
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
-use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, is_denied};
-use crate::coordinator::holder_queries::{LockStatus, NodeLockState};
+use crate::coordinator::history::LeaseObserver;
+use crate::coordinator::hold_repair::{CopyTotals, GroupPart, HOLD_BATCH_SIZE, is_denied};
+use crate::coordinator::holder_queries::LockStatus;
+use crate::coordinator::lease::ReleaseOutcome;
+use crate::coordinator::lock_id::LockId;
+use crate::node::lua_scripts::CopyCondition;
 
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -25,11 +31,14 @@ const SETTLE_PROBES: u32 = 5;
 /// The delay before a repair is repeated because it failed or changed something.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The interval between repairs while the same nodes vote.
+/// The interval between repairs while every node votes and no call fails.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
+/// The shortest pause between repeated repairs, as a multiple of their duration.
+const PAUSE_FACTOR: u32 = 20;
+
 impl NodeGroupRouter {
-    /// Repairs the holds of each group whenever its voting nodes change. Never returns.
+    /// Repairs the holds of each group whenever a node may have missed a write. Never returns.
     pub(super) async fn run_hold_repairs(&self) {
         join_all(self.all.iter().map(|group| self.repair_holds_of(group))).await;
     }
@@ -37,31 +46,49 @@ impl NodeGroupRouter {
     async fn repair_holds_of(&self, group: &NodeGroup) {
         let coordinator = group.first();
         let settle_delay = (SETTLE_PROBES * coordinator.probe_interval()).min(REPAIR_INTERVAL);
-        let (mut seen, mut due, mut has_holds) = (None, self.now() + settle_delay, false);
+        let activity = || group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add);
+        let (mut seen, mut seen_activity, mut has_holds) = (None, activity(), false);
+        let (mut due, mut pause) = (self.now() + settle_delay, RETRY_DELAY);
         loop {
             let (quorum, voters) = (coordinator.quorum(), coordinator.voters());
-            if seen.replace((quorum, voters)) != Some((quorum, voters)) {
-                let is_urgent = has_holds || coordinator.has_seen_holds();
+            let is_urgent = has_holds || group.coordinators().any(|shard| shard.has_seen_holds());
+            if seen.replace((quorum, voters, self.routing.changes())) != seen {
                 due = due.min(self.now() + if is_urgent { Duration::ZERO } else { settle_delay });
             }
+            if std::mem::replace(&mut seen_activity, activity()) != seen_activity {
+                due = due.min(self.now() + if is_urgent { pause } else { settle_delay });
+            }
             if self.now() >= due && quorum.reached(voters.count()) && !mutant!("holds-are-not-repaired") {
-                // A destination group stores only some copies until the migration has written all.
-                let serves =
-                    |name: &str| *self.routes().place(name).map_or(DEFAULT_GROUP, |place| place.group()) == *group.name;
+                let (started, changes, mut nodes_read) = (self.now(), self.routing.changes(), 0);
                 let repair = async {
                     let store = coordinator.hold_store(coordinator.key_prefix()).await?;
-                    has_holds = store.names().next().is_some();
-                    store.repair(serves).await
+                    (has_holds, nodes_read) = (store.names().next().is_some(), store.nodes().count());
+                    let is_current = || self.routing.changes() == changes;
+                    store.repair(|name| if is_current() { self.part_of(group, name) } else { GroupPart::Receives }).await
                 };
                 let outcome = repair.await;
                 match &outcome {
-                    Ok(0) => {}
-                    Ok(writes) => info!(group = %group.name, writes, "repaired the copies of long holds"),
+                    Ok(CopyTotals { writes: 0, .. }) => {}
+                    Ok(CopyTotals { writes, .. }) => info!(group = %group.name, writes, "repaired the copies of long holds"),
                     Err(why) => debug!(group = %group.name, %why, "cannot repair the copies of long holds; retrying"),
                 }
-                due = self.now() + if outcome == Ok(0) { REPAIR_INTERVAL } else { RETRY_DELAY };
+                // A hold that ends while a node is missing needs its tombstone before that node returns.
+                let is_done = outcome == Ok(CopyTotals::default()) && (!has_holds || nodes_read == quorum.listed());
+                pause = RETRY_DELAY.max(if outcome.is_ok() { PAUSE_FACTOR * (self.now() - started) } else { Duration::ZERO });
+                due = self.now() + if is_done { REPAIR_INTERVAL } else { pause };
             }
             self.env().sleep_until(self.now() + POLL_INTERVAL).await;
+        }
+    }
+
+    fn part_of(&self, group: &NodeGroup, name: &str) -> GroupPart {
+        let routes = self.routes();
+        match routes.entry(name).map(|(_, place)| place) {
+            None if *group.name == *DEFAULT_GROUP => GroupPart::Serves,
+            Some(PrefixPlacement::In(owner)) if *owner == group.name => GroupPart::Serves,
+            Some(PrefixPlacement::In(_)) if !mutant!("old-group-keeps-its-holds") => GroupPart::Left(routes.version()),
+            Some(place) if *place.group() != group.name && *place.destination() == group.name => GroupPart::Receives,
+            _ => GroupPart::Undecided,
         }
     }
 
@@ -103,12 +130,11 @@ impl NodeGroupRouter {
             if *self.routes() != *routes || !sources.iter().all(|reading| reading.is_from_voters()) {
                 return Err(NodeErrorKind::NotAwaited);
             }
-            for ((key, reading), source) in keys.iter().zip(&readings).zip(&sources) {
-                if routes.phase(prefix) == Some(MigrationPhase::Copying) && !mutant!("stale-holds-move-back") {
-                    destination.delete_stale(key, reading, source).await;
-                }
-            }
-            destination.copy_from(&source, &keys, &readings, &sources).await?;
+            // In a later phase, the destination may have granted holds of its own.
+            let source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying) && !mutant!("stale-holds-move-back");
+            let goals =
+                Vec::from_iter(sources.iter().map(|best| destination.goal(best.best_copy(), source_decides.then_some(best))));
+            destination.copy_to_quorum(&source, &keys, &readings, &goals, &CopyCondition::Migrating).await?;
         }
         // A node that lost data meanwhile may have been resynced before the copies arrived.
         if to.first().voters() == voters { Ok(()) } else { Err(NodeErrorKind::NotAwaited) }
@@ -122,12 +148,53 @@ impl NodeGroupRouter {
     /// Returns the remaining time of a lock's long hold or minimum hold. Returns `None` if the lock
     /// is free or has a plain lease.
     pub fn hold_left(&self, name: &LockName, status: &LockStatus) -> Option<Duration> {
-        let is_released = |(_, vote): &(_, NodeLockState)| {
-            let NodeLockState::Holder(stored) = vote else { return false };
-            stored.value.as_deref().is_some_and(is_minimum_hold)
-        };
         let (left, longest_lease) = (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
-        (left > longest_lease || status.votes.iter().any(is_released)).then_some(left)
+        (left > longest_lease || status.is_released()).then_some(left)
+    }
+
+    /// Returns whether a lock with this remaining time outlasts every lease, and so has a long hold.
+    #[doc(hidden)]
+    pub fn outlasts_leases(&self, name: &LockName, left: Duration) -> bool {
+        self.lease_time_within(name, left) < left
+    }
+
+    /// Returns the time until the nodes free a lock that is guaranteed to stay held for `left`.
+    #[doc(hidden)]
+    pub fn expiry_of(&self, left: Duration) -> Duration {
+        let margin = |time| Duration::from_millis(self.drift().drift_ms(ceil_millis(time)));
+        left + margin(left + margin(left))
+    }
+
+    /// Records a release like [`Self::record_event`], with the end of the hold that it leaves.
+    #[doc(hidden)]
+    pub fn record_release(
+        &self,
+        id: &LockId,
+        outcome: ReleaseOutcome,
+        keep_for: Duration,
+        at: Instant,
+        observer: &dyn LeaseObserver,
+    ) {
+        self.record_event(id, outcome.to_event(), at, observer);
+        if outcome == ReleaseOutcome::Released
+            && !keep_for.is_zero()
+            && let Ok(group) = self.coordinator_for(&id.name)
+        {
+            group.describe_last_event(
+                &id.name,
+                &id.value,
+                format!("the lock stays unavailable until {}", group.hold_end(keep_for)),
+            );
+        }
+    }
+
+    /// Records in the history that the hold with the stored `value` now ends in `hold_for`.
+    #[doc(hidden)]
+    pub fn record_hold_change(&self, name: &LockName, value: &LockValue, hold_for: Duration, metadata: &LeaseMetadata) {
+        if let Ok(group) = self.coordinator_for(name) {
+            let terms = group.hold_terms(hold_for, &metadata.peer, &metadata.reason);
+            group.record_hold_change(name, value, format!("changed {terms}"));
+        }
     }
 
     /// Limits the remaining time of the key `name` to the time for which its lease can be valid.

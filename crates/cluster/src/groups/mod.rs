@@ -20,6 +20,8 @@ use crate::node::routing::SharedRoutingTable;
 use crate::node::time_and_random::Env;
 
 mod dual_write;
+#[doc(hidden)]
+pub mod hold_change;
 mod lease_routing;
 mod lock_routing;
 mod long_holds;

@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use redlockd_engine::lease::{HoldMode, Ttl};
+use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
+use redlockd_engine::long_hold::HoldWrite;
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::resync_writes::ResyncOp;
 
@@ -103,7 +104,7 @@ pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
 /// The key of the sorted set in which a node lists its long holds (see `redlockd_engine::long_hold`).
 const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
-/// The prefix that distinguishes a [`HoldAction`] from a recovery ID.
+/// The prefix that distinguishes an action of `holds.lua` from a recovery ID.
 const HOLD_ACTION: &str = "hold:";
 
 /// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
@@ -112,14 +113,13 @@ const PERMISSION_TEST: &str = "redlockd:check";
 /// The value of the `list` field that makes an [`Op::Note`] run `write_probe.lua`.
 const WRITE_PROBE: &str = "redlockd:probe";
 
-/// A write to the key of a long hold. `holds.lua` describes each.
-#[derive(Clone)]
-pub(crate) enum HoldAction {
-    Extend,
-    Copy,
-    Migrate,
-    ReplaceGuard(Arc<str>),
-    Drop,
+/// The state in which a node accepts a copy of a long hold.
+pub(crate) enum CopyCondition {
+    Always,
+    /// The node's routing table has a migration.
+    Migrating,
+    /// The node is recovering under this recovery ID.
+    Recovering(Arc<str>),
 }
 
 /// The first character of a cursor that pages through the holders of one shared lock.
@@ -151,16 +151,34 @@ impl Op {
         Self::Note { key: key.into(), text, ms: has_quorum_counter.into(), list: WRITE_PROBE.into() }
     }
 
-    /// Applies `action` to the long hold with this lease value.
-    pub(crate) fn hold(key: Arc<str>, action: HoldAction, value: Arc<str>, ms: u64) -> Self {
-        let action = match &action {
-            HoldAction::Extend => "extend",
-            HoldAction::Copy => "copy",
-            HoldAction::Migrate => "migrate",
-            HoldAction::ReplaceGuard(guard) => guard,
-            HoldAction::Drop => "drop",
-        };
+    fn hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
         Self::Teach { key, mark: format!("{HOLD_ACTION}{action}").into(), lesson: ResyncOp::Hold(value, ms) }
+    }
+
+    /// Makes the key of a granted lease last for `ms`, and lists it in the hold index.
+    pub(crate) fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
+        Self::hold(key, "extend", value.as_str().into(), ms)
+    }
+
+    /// Writes a copy of a long hold.
+    pub(crate) fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyCondition) -> Self {
+        let condition = match condition {
+            CopyCondition::Always => if write.may_be_released { "copy" } else { "restore" }.to_owned(),
+            CopyCondition::Migrating => "migrate".to_owned(),
+            CopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
+        };
+        let action = format!("{condition} {} {}", write.max_ms.unwrap_or(0), write.replaces.as_deref().unwrap_or_default());
+        Self::hold(key, &action, write.value.as_str().into(), write.min_ms)
+    }
+
+    /// Deletes the key if it holds `value`. An empty value stands for any guard that outlasts `ms`.
+    pub(crate) fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
+        Self::hold(key, "drop", value, ms)
+    }
+
+    /// Deletes a hold and its index `entry`, if the node stores this version of the routing table.
+    pub(crate) fn drop_moved_hold(key: Arc<str>, entry: Arc<str>, table: u64) -> Self {
+        Self::hold(key, &format!("moved {table}"), entry, 1)
     }
 
     /// Reads one page of the hold index. The first cursor is `0`.

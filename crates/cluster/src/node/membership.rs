@@ -181,6 +181,11 @@ impl SharedMembershipState {
         self.members().recovering_nodes(self.since_epoch(now))
     }
 
+    /// See [`MembershipView::quarantined_nodes`].
+    pub(crate) fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
+        self.members().quarantined_nodes()
+    }
+
     /// Returns whether a recovering node may be missing valid leases. See
     /// [`MembershipView::may_lack_leases`].
     pub(crate) fn may_lack_leases(&self, recovering: &RecoveringNode, now: Instant) -> bool {

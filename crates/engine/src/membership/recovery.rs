@@ -19,25 +19,37 @@ use crate::quorum::{NodeIndex, Quorum};
 pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 
 impl MembershipView {
+    /// Returns the recovery of `node` if this proxy runs it and can write to the node. The flag is set
+    /// if the node belongs to a new cluster.
+    fn owned_recovery(&self, node: NodeIndex) -> Option<(&RecordedRecovery, bool)> {
+        let known = &self.nodes[node];
+        let MembershipRecordState::Record(record) = &known.record_state else { return None };
+        let joining = record.joining.as_ref()?;
+        let is_new = matches!(&self.bootstrap, BootstrapState::Confirmed(recovery_ids) if recovery_ids[node] == joining.mark);
+        let is_owned = is_new || known.owned_recovery.as_ref() == Some(&joining.mark);
+        let is_ready = known.reachable && !self.clocks.is_untrusted(node) && !self.may_have_lost_data(node, record);
+        (is_owned && is_ready && record.id >= self.latest[node] && self.is_list_committed()).then_some((joining, is_new))
+    }
+
+    /// Returns whether the cause of a recovery allows a resync.
+    ///
+    /// Proxies of format 1 do not record the size of a clock step, so such a node must wait out the
+    /// quarantine.
+    fn allows_resync(&self, joining: &RecordedRecovery) -> bool {
+        self.can_scan_locks() && joining.because != RecoveryReason::Clock
+    }
+
+    fn recovering_node(&self, node: NodeIndex, joining: &RecordedRecovery, care: RecoveryAction) -> RecoveringNode {
+        RecoveringNode { node, mark: joining.mark.clone(), number: self.view_of(&self.latest).get(node), care }
+    }
+
     /// Returns the nodes whose recovery this proxy runs and can advance now, each with its next
     /// action.
     pub fn recovering_nodes(&self, now: Duration) -> Vec<RecoveringNode> {
         let recovering = |node: NodeIndex| {
-            let known = &self.nodes[node];
-            let MembershipRecordState::Record(record) = &known.record_state else { return None };
-            let joining = record.joining.as_ref()?;
-            let is_new =
-                matches!(&self.bootstrap, BootstrapState::Confirmed(recovery_ids) if recovery_ids[node] == joining.mark);
-            let is_owned = is_new || known.owned_recovery.as_ref() == Some(&joining.mark);
-            let is_ready = known.reachable && !self.clocks.is_untrusted(node) && !self.may_have_lost_data(node, record);
-            if !is_owned || !is_ready || record.id < self.latest[node] || !self.is_list_committed() {
-                return None;
-            }
+            let (joining, is_new) = self.owned_recovery(node)?;
             let passed_ms = self.now_ms(node, now).saturating_sub(joining.since_ms);
-            // Proxies of format 1 do not record the size of a clock step, so such a node must wait
-            // out the quarantine.
-            let can_resync = self.can_scan_locks() && joining.because != RecoveryReason::Clock;
-            let source_nodes = if can_resync { self.source_nodes(node, now) } else { None };
+            let source_nodes = if self.allows_resync(joining) { self.source_nodes(node, now) } else { None };
             let care = match (joining.ahead_ms, source_nodes) {
                 (Some(ms), _) => RecoveryAction::Lengthen { ms, over: passed_ms >= ms },
                 _ if is_new => RecoveryAction::Nothing,
@@ -46,9 +58,22 @@ impl MembershipView {
                 (None, None) if passed_ms >= self.longest_ms() && self.has_read_quorum() => RecoveryAction::Counters,
                 _ => return None,
             };
-            Some(RecoveringNode { node, mark: joining.mark.clone(), number: self.view_of(&self.latest).get(node), care })
+            Some(self.recovering_node(node, joining, care))
         };
         self.members().filter_map(recovering).collect()
+    }
+
+    /// Returns the nodes whose recovery this proxy runs, and which too few voters could resync.
+    #[doc(hidden)]
+    pub fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
+        let quarantined = |node: NodeIndex| {
+            let (joining, _) =
+                self.owned_recovery(node).filter(|(joining, _)| joining.ahead_ms.is_none() && !self.seems_new(node))?;
+            let voters = self.voters_in(self.list_quorum()).fold(NodeSet::default(), NodeSet::with);
+            let can_resync = self.allows_resync(joining) && self.are_enough_sources(voters);
+            (!can_resync).then(|| self.recovering_node(node, joining, RecoveryAction::Counters))
+        };
+        self.members().filter_map(quarantined).collect()
     }
 
     /// Returns a quorum of healthy nodes from which the locks can be copied to the recovering

@@ -221,6 +221,12 @@ impl RoutingTable {
         self.number == 0
     }
 
+    /// Returns the table's version.
+    #[doc(hidden)]
+    pub fn version(&self) -> u64 {
+        self.number
+    }
+
     /// Returns whether this table supersedes `other`. Equal versions are ordered by content, so all
     /// proxies choose the same table.
     pub fn is_later_than(&self, other: &Self) -> bool {

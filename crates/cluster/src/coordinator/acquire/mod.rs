@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use attempt::{FanOutOrder, start_attempt};
 use grant::Grant;
 use redlockd_engine::backoff::RETRY;
 use redlockd_engine::lease::LockValue;
@@ -23,6 +22,7 @@ mod group_migration;
 pub(crate) mod handover;
 pub mod multi_key;
 mod multi_key_token;
+mod no_wait;
 mod queue_report;
 pub mod request;
 mod retry_loop;
@@ -50,7 +50,7 @@ pub(crate) async fn run(
     } else if spec.wait.is_zero() {
         let mut outcome = match cached_refusal(&coordinator, &spec) {
             Some(held) => Some(Err(held)),
-            None => try_once(&coordinator, &spec, &mut answer).await,
+            None => no_wait::acquire(&coordinator, &spec, &mut answer).await,
         };
         if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
             *line = coordinator.wait_queues.view(&spec.name);
@@ -82,9 +82,9 @@ async fn skip_queue(
     }
     let wait_ends = spec.wait_ends(coordinator.drift());
     for failures in (1..).take_while(|_| spec.passes_writers() && would_queue() && coordinator.now() < wait_ends) {
-        match try_once(coordinator, spec, answer).await? {
+        match no_wait::acquire(coordinator, spec, answer).await? {
             Ok(grant) => return Some(grant),
-            Err(failure) if failure.is_final() || matches!(failure, AcquireFailure::Contended { settled: true, .. }) => break,
+            Err(failure) if failure.is_final() || failure.shows_holder() => break,
             Err(_) => {
                 coordinator
                     .env
@@ -94,21 +94,6 @@ async fn skip_queue(
         }
     }
     None
-}
-
-/// Makes one attempt without joining the wait queue. Returns `None` if the caller cancelled.
-async fn try_once(
-    coordinator: &Arc<Coordinator>,
-    spec: &KeyRequest,
-    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
-) -> Option<Result<Grant, AcquireFailure>> {
-    let _permit = match attempt_limiter::acquire_permit(coordinator, spec, answer).await? {
-        Ok(permit) => permit,
-        Err(failure) => return Some(Err(failure)),
-    };
-    let slot = semaphore::first_slot(coordinator, spec, None);
-    let ballot = start_attempt(coordinator, spec, slot, FanOutOrder::AllAtOnce);
-    semaphore::finish(coordinator, spec, ballot, answer).await.outcome()
 }
 
 /// Returns a cached "lock is held" failure, without contacting the nodes.

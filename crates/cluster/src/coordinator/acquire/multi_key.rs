@@ -13,9 +13,10 @@ use redlockd_engine::backoff::RETRY;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{HoldMode, LockName};
 use redlockd_engine::lease_identity::{LeaseKey, lease_id};
-use redlockd_engine::multi_key::{KeyToLock, sole_owner};
+use redlockd_engine::multi_key::{KeyToLock, is_requested, sole_owner};
 use redlockd_engine::mutant;
 use redlockd_engine::reply::NodeErrorKind;
+use redlockd_engine::round::split_vote::retry_delay;
 use redlockd_engine::semaphore::slot_of;
 use redlockd_engine::validity::{self, RequestTimeSpent, Validity};
 use redlockd_engine::wait_report::HeldLease;
@@ -30,6 +31,17 @@ use super::request::{
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
+
+/// The number of retries of a caller that does not wait, after it has acquired only some keys.
+const MAX_SPLIT_RETRIES: u32 = 2;
+
+/// The retries that a caller has left after split votes.
+struct SplitRetries {
+    /// The retries of the first missing key alone.
+    keys: usize,
+    /// The retries of all keys.
+    all: u32,
+}
 
 /// The keys of a granted multi-key lease. Dropping it before delivery releases all of them.
 struct MultiKeyGrant {
@@ -196,7 +208,8 @@ struct MultiKeyAcquisition<'a> {
 
 impl MultiKeyAcquisition<'_> {
     async fn acquire_all(&self) -> Result<Grant, AcquireFailure> {
-        let (mut kept, mut failures) = (Vec::new(), 0);
+        let (mut kept, mut failures, mut retries) =
+            (Vec::new(), 0, SplitRetries { keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(), all: MAX_SPLIT_RETRIES });
         loop {
             let (started, sleeps) = (self.coordinator.now(), self.coordinator.suspend_count());
             let failure = match self.try_all(&mut kept).await {
@@ -219,8 +232,11 @@ impl MultiKeyAcquisition<'_> {
             let has_migrated = || attempt::routing_failure(self.coordinator, self.spec, &self.spec.name).is_some();
             let is_over = || self.spec.wait.is_zero() || self.coordinator.now() >= self.wait_ends || has_migrated();
             if failure.is_final() || is_over() {
-                return Err(failure);
+                self.prepare_retry(failure, &mut kept, &mut retries, self.coordinator.now() - started).await?;
+                continue;
             }
+            // A caller that has waited in a queue does not compete with simultaneous ones.
+            retries.all = 0;
             if matches!(failure, AcquireFailure::Contended { .. }) {
                 self.wait_for_next_key(&mut kept).await?;
             } else {
@@ -229,6 +245,39 @@ impl MultiKeyAcquisition<'_> {
                 self.coordinator.env.sleep_until((self.coordinator.now() + pause).min(self.wait_ends)).await;
             }
         }
+    }
+
+    /// Prepares another attempt of a caller that may not wait, if `failure` may be due to a competitor
+    /// that has failed too (protocol section 3). Returns the request's failure otherwise.
+    async fn prepare_retry(
+        &self,
+        mut failure: AcquireFailure,
+        kept: &mut Vec<AcquiredKey>,
+        retries: &mut SplitRetries,
+        round_trip: Duration,
+    ) -> Result<(), AcquireFailure> {
+        if matches!(failure, AcquireFailure::Contended { settled: false, .. }) && retries.keys > 0 {
+            retries.keys -= 1;
+            match acquire(self.coordinator, self.key_request(kept.len(), Duration::ZERO)).await {
+                Ok(grant) => {
+                    kept.push(AcquiredKey::new(self.coordinator, grant));
+                    return Ok(());
+                }
+                Err(refusal) => failure = with_contended_name(refusal, &self.keys[kept.len()].name),
+            }
+        }
+        // The competitor may have been refused by a kept key. Only the one with the earlier key retries.
+        let is_contested =
+            |key: &AcquiredKey| key.id.mode == HoldMode::Alone || is_requested(&key.id.name, key.id.mode, self.spec.mode);
+        let may_be_split = matches!(failure, AcquireFailure::Contended { .. }) && kept.iter().any(is_contested);
+        if !may_be_split || retries.all == 0 || mutant!("split-keys-are-contended") {
+            return Err(failure);
+        }
+        kept.clear();
+        let delay = retry_delay(round_trip, MAX_SPLIT_RETRIES - retries.all, self.coordinator.env.random());
+        retries.all -= 1;
+        self.coordinator.env.sleep_until(self.coordinator.now() + delay).await;
+        Ok(())
     }
 
     /// Builds the request for the key at `index`. `wait` counts from the arrival of the whole request.
@@ -245,7 +294,13 @@ impl MultiKeyAcquisition<'_> {
             about: caller_info_for_key(self.spec, key.mode),
             ..self.spec.spec.clone()
         };
-        KeyRequest { spec, lease_key: self.lease_keys[index], waited: self.spec.waited, abandon: false }
+        KeyRequest {
+            spec,
+            lease_key: self.lease_keys[index],
+            waited: self.spec.waited,
+            abandon: false,
+            retries_split_vote: true,
+        }
     }
 
     /// Makes one attempt to hold all keys: renews the keys in `kept` and acquires the rest.
@@ -254,8 +309,9 @@ impl MultiKeyAcquisition<'_> {
     /// this one attempt, because a key from an earlier attempt may have expired.
     async fn try_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
         let missing = &self.keys[kept.len()..];
-        let takes =
-            (kept.len()..self.keys.len()).map(|index| acquire(self.coordinator, self.key_request(index, Duration::ZERO)));
+        // A retry of one key would keep the later ones from their competitors for too long.
+        let request = |index| KeyRequest { retries_split_vote: false, ..self.key_request(index, Duration::ZERO) };
+        let takes = (kept.len()..self.keys.len()).map(|index| acquire(self.coordinator, request(index)));
         let (renewed, taken) = join(self.renew(kept), join_all(takes)).await;
         renewed?;
         for (key, taken) in missing.iter().zip(taken) {

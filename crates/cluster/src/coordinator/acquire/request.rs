@@ -29,7 +29,7 @@ pub struct AcquireSpec {
     pub slots: u32,
     /// The requested lifetime of the lease.
     pub ttl: Ttl,
-    /// The maximum time to wait for the lock. Zero means a single attempt.
+    /// The maximum time to wait for the lock. Zero means that the caller does not queue.
     pub wait: Duration,
     /// The caller's self-chosen owner label, which other clients can see.
     pub owner: Option<OwnerLabel>,
@@ -106,11 +106,13 @@ pub(crate) struct KeyRequest {
     pub waited: Duration,
     /// See [`AcquireOptions::abandon`].
     pub abandon: bool,
+    /// Whether a split vote is retried. If not, it is a refusal that shows no holder.
+    pub retries_split_vote: bool,
 }
 
 impl KeyRequest {
     pub(crate) fn new(spec: AcquireSpec, options: AcquireOptions) -> Self {
-        Self { spec, lease_key: None, waited: options.waited, abandon: options.abandon }
+        Self { spec, lease_key: None, waited: options.waited, abandon: options.abandon, retries_split_vote: true }
     }
 
     /// Returns the time that the caller has waited at `now`, including its earlier attempts.
@@ -215,6 +217,11 @@ impl AcquireFailure {
     /// Returns whether the request must end even if its wait is not over.
     pub(crate) fn is_final(&self) -> bool {
         matches!(self, Self::Deadline | Self::Draining | Self::Circle(_) | Self::LineFull(_))
+    }
+
+    /// Returns whether a quorum has reported a holder of the lock.
+    pub(crate) fn shows_holder(&self) -> bool {
+        matches!(self, Self::Contended { settled: true, .. })
     }
 }
 

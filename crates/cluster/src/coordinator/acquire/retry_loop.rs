@@ -14,10 +14,10 @@ use super::attempt::{self, AttemptResult, FanOutOrder};
 use super::attempt_limiter;
 use super::grant::Grant;
 use super::request::{AcquireFailure, KeyRequest, QueuePosition};
-use super::semaphore;
 use super::vote_collector::VoteCollector;
 use super::wait_queue::{WaitQueueGuard, WakeReason};
 use super::writer_intent::WaitingWriterMarker;
+use super::{no_wait, semaphore};
 use crate::coordinator::Coordinator;
 use crate::metrics::WakeCause;
 use crate::trace::TraceSpan;
@@ -54,9 +54,18 @@ pub(crate) async fn wait(
         Err(full) => return Some(Err(AcquireFailure::LineFull(full))),
     };
     coordinator.metrics.wait_begins();
-    let mut outcome = admit_and_wait(coordinator, spec, &line, answer).await;
-    if let Some(Err(AcquireFailure::Contended { line: view, .. })) = &mut outcome {
-        *view = line.view();
+    let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
+    let mut outcome = admit_and_wait(coordinator, spec, &line, &mut schedule, answer).await;
+    if matches!(outcome, Some(Err(AcquireFailure::Contended { .. }))) {
+        let position = line.view();
+        if schedule.has_attempted && !schedule.has_seen_holder {
+            // The wait was too short to settle a split vote.
+            drop(line);
+            outcome = no_wait::acquire(coordinator, spec, answer).await;
+        }
+        if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
+            *line = position;
+        }
     }
     let now = coordinator.env.now();
     let waited = now - spec.received;
@@ -102,6 +111,7 @@ async fn admit_and_wait(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
     line: &WaitQueueGuard,
+    schedule: &mut RetrySchedule,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
     let permit = match line.has_turn() {
@@ -114,7 +124,7 @@ async fn admit_and_wait(
         false => Ok(None),
     };
     match permit {
-        Ok(permit) => wait_in_queue(coordinator, spec, line, permit, answer).await,
+        Ok(permit) => wait_in_queue(coordinator, spec, line, schedule, permit, answer).await,
         Err(failure) => Some(Err(failure)),
     }
 }
@@ -125,10 +135,10 @@ async fn wait_in_queue(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
     line: &WaitQueueGuard,
+    schedule: &mut RetrySchedule,
     mut permit: Option<SemaphorePermit<'_>>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
-    let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
     let mut writer_intent = WaitingWriterMarker::new(coordinator, spec);
     loop {
         // When thousands of waiters cancel at once, each briefly becomes the head. Skip their
@@ -142,14 +152,14 @@ async fn wait_in_queue(
         if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
             return Some(Err(failure));
         }
-        let until = match next(coordinator, spec, line, &mut schedule) {
+        let until = match next(coordinator, spec, line, schedule) {
             WaiterAction::Wait(until) => until,
             WaiterAction::Over(failure) => return Some(Err(failure)),
-            WaiterAction::Try(ballot) => {
+            WaiterAction::Try(mut ballot) => {
                 let is_handover = ballot.is_handover();
                 // Only the head may try other slots. Free slots belong to the waiters in front.
                 let tried = match line.has_turn() {
-                    true => semaphore::finish(coordinator, spec, ballot, answer).await,
+                    true => semaphore::finish(coordinator, spec, &mut ballot, answer).await,
                     false => attempt::finish(coordinator, spec, ballot, answer).await,
                 };
                 let failure = match tried {
@@ -161,6 +171,8 @@ async fn wait_in_queue(
                     AttemptResult::Failed(failure) => failure,
                 };
                 line.failed(&failure);
+                schedule.has_attempted = true;
+                schedule.has_seen_holder |= failure.shows_holder();
                 writer_intent.on_refusal(&failure);
                 // Failures before a handover are irrelevant to the next delay, so reset the
                 // backoff.
@@ -206,11 +218,23 @@ struct RetrySchedule {
     /// A release cannot fix such a failure. Without this limit, waiters that reach a quorum but get
     /// no token would wake each other forever.
     not_before: Option<Instant>,
+    has_attempted: bool,
+    /// Whether a quorum has reported a holder during this wait.
+    has_seen_holder: bool,
 }
 
 impl RetrySchedule {
     fn until(wait_ends: Instant) -> Self {
-        Self { wait_ends, failures: 0, one_first: 0, next_try: None, cause: None, not_before: None }
+        Self {
+            wait_ends,
+            failures: 0,
+            one_first: 0,
+            next_try: None,
+            cause: None,
+            not_before: None,
+            has_attempted: false,
+            has_seen_holder: false,
+        }
     }
 
     fn is_over(&self, coordinator: &Coordinator) -> bool {
@@ -365,7 +389,9 @@ fn reuse_last_refusal(coordinator: &Coordinator, spec: &KeyRequest, line: &WaitQ
         && !schedule.is_over(coordinator)
         && let Some(refusal) = line.last_refusal().filter(|refusal| refusal.applies_to(spec))
     {
-        schedule.on_failure(&refusal.aged(coordinator.env.now()), coordinator, spec);
+        let failure = refusal.aged(coordinator.env.now());
+        schedule.has_seen_holder |= failure.shows_holder();
+        schedule.on_failure(&failure, coordinator, spec);
     }
 }
 

@@ -54,19 +54,28 @@ pub(super) async fn reclaim_previous_slot(
 }
 
 /// Waits for the result of an acquire attempt. If the attempt found its semaphore slot taken, tries
-/// other free slots.
+/// other free slots, and replaces `ballot` with the last attempt.
 pub(super) async fn finish(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    ballot: Arc<VoteCollector>,
+    ballot: &mut Arc<VoteCollector>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    let result = attempt::finish(coordinator, spec, ballot, answer).await;
+    let result = attempt::finish(coordinator, spec, ballot.clone(), answer).await;
     if spec.slots == 1 {
         return result;
     }
     // Boxed so that plain locks do not pay for the size of this future.
-    Box::pin(try_other_slots(coordinator, spec, result, answer)).await
+    Box::pin(try_other_slots(coordinator, spec, ballot, result, answer)).await
+}
+
+/// Returns the result of an attempt on one slot as a result for the whole lock. A known holder of
+/// one slot does not mean that all slots are taken.
+pub(super) fn as_one_slot(spec: &KeyRequest, mut result: AttemptResult) -> AttemptResult {
+    if let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result {
+        *settled &= spec.slots == 1;
+    }
+    result
 }
 
 /// Tries other semaphore slots after an acquire attempt found its slot taken.
@@ -76,13 +85,13 @@ pub(super) async fn finish(
 async fn try_other_slots(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    mut result: AttemptResult,
+    ballot: &mut Arc<VoteCollector>,
+    result: AttemptResult,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
+    let mut result = as_one_slot(spec, result);
     for _ in 0..MAX_SLOT_ATTEMPTS {
         let AttemptResult::Failed(AcquireFailure::Contended { settled, retry_after, .. }) = &mut result else { return result };
-        // A known holder of one slot does not mean that all slots are taken.
-        *settled = false;
         let slot = match query_slots(coordinator, spec).await {
             SlotAvailability::Ours(slot) => slot,
             // Truncating the random number is harmless, because there are few slots.
@@ -94,8 +103,8 @@ async fn try_other_slots(
             }
             SlotAvailability::Unknown => return result,
         };
-        let ballot = start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-        result = attempt::finish(coordinator, spec, ballot, answer).await;
+        *ballot = start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
+        result = as_one_slot(spec, attempt::finish(coordinator, spec, ballot.clone(), answer).await);
     }
     result
 }

@@ -211,7 +211,9 @@ impl LeaseRun {
         } else if key.inspect(|machine| matches!(machine.operation(), LeaseOperation::Downgrade(_))) {
             coordinator.wait_queues.on_freed(&id.name);
         }
-        coordinator.refresh_metadata(&id, ttl, Some(&key.id.value).filter(|before| **before != id.value));
+        let left_ms = key.inspect(KeyMachine::verdict).and_then(|verdict| verdict.left_ms).unwrap_or_default();
+        let before = Some(&key.id.value).filter(|before| **before != id.value);
+        coordinator.refresh_metadata(&id, (ttl, Duration::from_millis(left_ms)), before);
     }
 
     fn uncache(&self) {

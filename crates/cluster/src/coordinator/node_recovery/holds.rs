@@ -1,44 +1,63 @@
-//! Restores long holds on a node whose quarantine has ended (protocol section 6).
+//! Restores long holds on a quarantined node (protocol section 6).
 
-use futures::future::join_all;
-use redlockd_engine::long_hold::Hold;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use redlockd_engine::long_hold::{Hold, KeyReading};
 use redlockd_engine::membership::RecoveringNode;
+use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
-use redlockd_engine::reply::Reply;
-use redlockd_engine::resync_writes::ResyncOp;
-use tracing::warn;
+use redlockd_engine::reply::NodeErrorKind;
+use tracing::{debug, warn};
 
-use super::{NodeRecovery, RecoveryError, check_recovery_reply};
+use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
-use crate::node::{Key, Op};
+use crate::node::lua_scripts::CopyCondition;
+
+/// The stage of a quarantine at which holds are copied.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QuarantineStage {
+    /// The leases may still be valid.
+    Running,
+    /// Every lease has expired.
+    Over,
+}
 
 impl NodeRecovery {
-    /// Copies every hold that a reachable node has to the recovering node, whether or not that node
-    /// can vote. Otherwise the nodes that lost their data would outvote the ones that kept it.
-    ///
-    /// This covers every key prefix, unless the Redis user may access only this proxy's own.
-    pub(super) async fn restore_holds(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
-        match self.restore_holds_under(recovering, "").await {
-            Err(RecoveryError::Node(why)) if is_denied(&why) => self.restore_holds_under(recovering, &self.key_prefix).await,
-            outcome => outcome,
+    fn reachable_nodes(&self) -> NodeSet {
+        self.membership.quorum().members().filter(|node| self.links[*node].is_up()).fold(NodeSet::default(), NodeSet::with)
+    }
+
+    /// Starts copying the holds to each node that has entered a quarantine, and repeats this when other
+    /// nodes become reachable. Those nodes may be the next to restart.
+    pub(super) fn save_holds(self: &Arc<Self>) {
+        if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")].contains(&true) {
+            return;
+        }
+        for recovering in self.membership.quarantined_nodes() {
+            let (progress, copy) = (&self.nodes[recovering.node], Some((recovering.mark.clone(), self.reachable_nodes())));
+            if *progress.saved_holds.lock() == copy || progress.busy.swap(true, Ordering::Relaxed) {
+                continue;
+            }
+            let this = self.clone();
+            tokio::spawn(async move {
+                let progress = &this.nodes[recovering.node];
+                match this.copy_holds(&recovering, QuarantineStage::Running).await {
+                    Ok(_) => *progress.saved_holds.lock() = copy,
+                    Err(why) => {
+                        debug!(node = %this.links[recovering.node].address(), %why, "cannot copy the long holds; retrying");
+                        this.env.sleep_until(this.env.now() + RETRY_DELAY).await;
+                    }
+                }
+                progress.busy.store(false, Ordering::Relaxed);
+            });
         }
     }
 
-    async fn restore_holds_under(&self, recovering: &RecoveringNode, prefix: &str) -> Result<(), RecoveryError> {
-        let (quorum, target) = (self.membership.quorum(), NodeSet::default().with(recovering.node));
-        let reachable = quorum.members().filter(|node| self.links[*node].is_up()).fold(target, NodeSet::with);
-        let store = HoldStore::open(&self.links, &*self.env, prefix, (quorum, reachable)).await?;
-        let mut restored = 0;
-        for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
-            let keys = store.keys(names);
-            let readings = store.read(&keys).await?;
-            let holds: Vec<(&Key, Hold)> =
-                keys.iter().zip(&readings).filter_map(|(key, reading)| Some((key, reading.surviving_hold()?))).collect();
-            for written in join_all(holds.iter().map(|(key, hold)| self.restore_hold(recovering, key, hold))).await {
-                restored += u64::from(written?);
-            }
-            store.copy_metadata(&store, target, holds.iter().map(|(_, hold)| hold).collect()).await;
-        }
+    /// Copies the holds to a node whose quarantine has ended. Otherwise the nodes that lost their data
+    /// would outvote the ones that kept it.
+    pub(super) async fn restore_holds(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
+        let restored = self.copy_holds(recovering, QuarantineStage::Over).await?;
         if restored > 0 {
             let link = &self.links[recovering.node];
             link.on_holds_restored(restored);
@@ -48,14 +67,43 @@ impl NodeRecovery {
         Ok(())
     }
 
-    /// Writes one hold and its index entry. Returns `false` if another program's key is in the way.
-    async fn restore_hold(&self, recovering: &RecoveringNode, key: &Key, hold: &Hold) -> Result<bool, RecoveryError> {
-        let lesson = ResyncOp::Hold(hold.value.as_str().into(), hold.left_ms);
-        match self.ask(recovering.node, Op::Teach { key: key.clone(), mark: recovering.mark.clone(), lesson }).await.0 {
-            Reply::Other(_) => return Ok(false),
-            reply => check_recovery_reply(reply)?,
+    /// Copies every hold that a reachable node has to the recovering node, whether or not that node
+    /// can vote. Returns the number of holds.
+    ///
+    /// This covers every key prefix, unless the Redis user may access only this proxy's own.
+    async fn copy_holds(&self, recovering: &RecoveringNode, stage: QuarantineStage) -> Result<u64, NodeErrorKind> {
+        match self.copy_holds_under(recovering, stage, "").await {
+            Err(why) if is_denied(&why) => self.copy_holds_under(recovering, stage, &self.key_prefix).await,
+            outcome => outcome,
         }
-        check_recovery_reply(self.ask(recovering.node, Op::update_hold_index(&[(hold.entry(key), hold.left_ms)])).await.0)?;
-        Ok(true)
+    }
+
+    async fn copy_holds_under(
+        &self,
+        recovering: &RecoveringNode,
+        stage: QuarantineStage,
+        prefix: &str,
+    ) -> Result<u64, NodeErrorKind> {
+        let (target, condition) =
+            (NodeSet::default().with(recovering.node), CopyCondition::Recovering(recovering.mark.clone()));
+        let nodes = (self.membership.quorum(), self.reachable_nodes().with(recovering.node));
+        let store = HoldStore::open(&self.links, &*self.env, prefix, nodes).await?;
+        let hold_of = |reading: &KeyReading<'_>| match stage {
+            QuarantineStage::Running => reading.surviving_copy(),
+            QuarantineStage::Over => reading.surviving_copy().map(Hold::without_lease),
+        };
+        let mut restored = 0;
+        for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
+            let keys = store.keys(names);
+            let readings = store.read(&keys).await?;
+            let goals = Vec::from_iter(readings.iter().map(|reading| store.goal(hold_of(reading), Some(reading))));
+            for (outcome, goal) in
+                store.copy(&store, target, &keys, &readings, &goals, &condition).await.into_iter().zip(&goals)
+            {
+                // Without an error, a failure means that another program's key is in the way.
+                restored += outcome.error.map_or(Ok(u64::from(goal.hold.is_some() && outcome.failures == 0)), Err)?;
+            }
+        }
+        Ok(restored)
     }
 }

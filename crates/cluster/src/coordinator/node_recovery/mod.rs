@@ -62,6 +62,8 @@ struct RecoveryProgress {
     /// The ID of the last recovery that extended the node's lock TTLs, and the time at which the
     /// extension finished.
     extension: Mutex<Option<(Arc<str>, Instant)>>,
+    /// The ID of the last quarantine in which the holds were copied, and the nodes that were read.
+    saved_holds: Mutex<Option<(Arc<str>, NodeSet)>>,
     /// The last error that was logged, used to suppress repeats.
     last_error: Mutex<Option<NodeErrorKind>>,
 }
@@ -129,6 +131,7 @@ impl NodeRecovery {
                     tokio::spawn(self.clone().recover_node(recovering));
                 }
             }
+            self.save_holds();
             let error =
                 counter_sync::run(&self.membership, &self.links, self.counter, &self.key_prefix, &*self.env).await.err();
             if let Some(why) = error.as_ref().filter(|_| error != last_error) {

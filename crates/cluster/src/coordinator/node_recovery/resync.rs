@@ -166,8 +166,8 @@ impl<'a> Resync<'a> {
         while let Some(from) = cursor {
             let page;
             (page, cursor) = index_page(self.request(source, Op::read_hold_index(from)).await?)?;
-            for (member, _) in &page {
-                if long_hold::is_tombstone(member) { tombstones.add(member) } else { holds.add(source, member) }
+            for (member, ms) in &page {
+                if long_hold::is_tombstone(member) { tombstones.add(member) } else { holds.add(source, member, *ms) }
             }
             if !page.is_empty() && !mutant!("hold-index-is-not-resynced") {
                 check_recovery_reply(self.request(self.recovering.node, Op::update_hold_index(&page)).await?)?;

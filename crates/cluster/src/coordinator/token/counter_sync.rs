@@ -12,7 +12,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
-use crate::coordinator::hold_repair::{HoldStore, is_denied};
+use crate::coordinator::hold_repair::{GroupPart, HoldStore, is_denied};
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
 use crate::node::Op;
 use crate::node::link::NodeLink;
@@ -34,7 +34,8 @@ pub(crate) async fn run(
     if !mutant!("list-change-drops-holds") {
         // Like a token, a hold from before the previous change may be on only half of the list.
         let nodes = (handoff.quorum(), handoff.nodes);
-        let repair = |prefix| async move { HoldStore::open(links, env, prefix, nodes).await?.repair(|_| false).await };
+        let repair =
+            |prefix| async move { HoldStore::open(links, env, prefix, nodes).await?.repair(|_| GroupPart::Undecided).await };
         match repair("").await {
             // The Redis user may not access the key prefixes of other proxies.
             Err(why) if is_denied(&why) => repair(key_prefix).await?,

@@ -159,6 +159,7 @@ pub struct NodeLink {
     subscription: Subscription,
     /// The number of consecutive calls that have timed out.
     consecutive_timeouts: AtomicU32,
+    failed_calls: AtomicU32,
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
     announcer: Announcer,
@@ -232,6 +233,7 @@ impl NodeLink {
             state,
             subscription,
             consecutive_timeouts,
+            failed_calls: AtomicU32::new(0),
             change,
             writes: Arc::default(),
             announcer: Announcer::default(),
@@ -257,6 +259,11 @@ impl NodeLink {
     /// Returns the position of this node in the configured list of nodes.
     pub(crate) fn index(&self) -> NodeIndex {
         self.index
+    }
+
+    /// Returns the number of calls that have failed or timed out. The number wraps around.
+    pub(crate) fn failed_calls(&self) -> u32 {
+        self.failed_calls.load(Ordering::Relaxed)
     }
 
     /// Returns `host:port` or the socket path, for display.

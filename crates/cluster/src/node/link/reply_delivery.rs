@@ -122,6 +122,7 @@ impl NodeLink {
     }
 
     pub(super) fn fail_batch(&self, batch: &[QueuedOp], kind: &NodeErrorKind, may_have_landed: bool) {
+        self.failed_calls.fetch_add(1, Ordering::Relaxed);
         for entry in batch {
             self.observer.on_error(kind.label());
             let why = NodeError { kind: kind.clone(), may_have_landed };

@@ -71,7 +71,7 @@ fn the_wait_starts_only_when_the_old_primary_cannot_be_in_a_quorum() {
 fn a_node_that_has_failed_over_too_does_not_exclude_the_old_primary() {
     for (nodes, reachable, waits) in [(5, 4, true), (5, 5, false), (3, 2, false), (2, 2, false)] {
         let mut failover = Failover::new(nodes, 1);
-        failover.world.members.on_connected(1, "another replica".into(), replication("t", true), failover.world.now);
+        failover.world.members.on_connected(1, "another".into(), replication("t", true), failover.world.now);
         failover.reachable = reachable;
         failover.wait(Duration::ZERO);
         assert_eq!(failover.awaits_old_server(), waits, "{reachable} of {nodes} nodes");
@@ -95,9 +95,9 @@ fn a_confirmation_does_not_apply_to_the_next_failover() {
     let mut failover = Failover::new(3, 2);
     failover.world.members.confirm_old_server_stopped(0);
     failover.wait(Duration::ZERO);
-    failover.world.members.on_connected(0, "second replica".into(), replication("t", true), failover.world.now);
+    failover.world.members.on_connected(0, "second".into(), replication("t", true), failover.world.now);
     failover.wait(Duration::ZERO);
-    assert!(failover.awaits_old_server(), "{:?}", failover.world.texts);
+    assert!(failover.awaits_old_server());
 }
 
 /// The new process reports no promotion, so only the record shows that the old primary may run.

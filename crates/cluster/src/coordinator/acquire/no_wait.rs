@@ -1,0 +1,88 @@
+//! Acquires one key for a caller that does not wait, and retries if the votes are split.
+
+use std::sync::Arc;
+
+use redlockd_engine::mutant;
+use redlockd_engine::round::split_vote::{SplitVoteRetries, SplitVoteStep, retry_delay};
+use tokio::sync::oneshot;
+
+use super::attempt::{self, AttemptResult, FanOutOrder, start_attempt};
+use super::grant::Grant;
+use super::request::{AcquireFailure, KeyRequest};
+use super::vote_collector::VoteCollector;
+use super::{attempt_limiter, semaphore};
+use crate::coordinator::Coordinator;
+
+/// Acquires the key without joining its wait queue. Returns `None` if the caller cancelled.
+pub(super) async fn acquire(
+    coordinator: &Arc<Coordinator>,
+    spec: &KeyRequest,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> Option<Result<Grant, AcquireFailure>> {
+    let permit = match attempt_limiter::acquire_permit(coordinator, spec, answer).await? {
+        Ok(permit) => permit,
+        Err(failure) => return Some(Err(failure)),
+    };
+    let mut votes = start_attempt(coordinator, spec, semaphore::first_slot(coordinator, spec, None), FanOutOrder::AllAtOnce);
+    let mut result = semaphore::finish(coordinator, spec, &mut votes, answer).await;
+    drop(permit);
+    if !is_unsettled(&result, &votes) || mutant!("split-vote-is-contended") {
+        return result.outcome();
+    }
+    if let (AttemptResult::Failed(AcquireFailure::Contended { settled, .. }), false) = (&mut result, spec.retries_split_vote) {
+        *settled = false;
+        return result.outcome();
+    }
+    // Boxed so that other requests do not pay for the size of this future.
+    Box::pin(retry(coordinator, spec, votes, result, answer)).await.outcome()
+}
+
+/// Returns whether `result` is a refusal that does not show a holder.
+///
+/// The slots of a semaphore can appear taken while their votes are split, so the attempt on one of
+/// them must agree.
+fn is_unsettled(result: &AttemptResult, votes: &VoteCollector) -> bool {
+    let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = result else { return false };
+    !settled || !votes.lock().round.is_settled()
+}
+
+/// Retries the attempt `votes` until the lock is granted or a holder is known.
+async fn retry(
+    coordinator: &Arc<Coordinator>,
+    spec: &KeyRequest,
+    mut votes: Arc<VoteCollector>,
+    mut result: AttemptResult,
+    answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
+) -> AttemptResult {
+    let (mut retries, refused_at) = (SplitVoteRetries::default(), coordinator.now());
+    let round_trip = refused_at - votes.started;
+    while is_unsettled(&result, &votes) {
+        let delay = retry_delay(round_trip, retries.count(), coordinator.env.random());
+        tokio::select! {
+            biased;
+            () = answer.closed() => return AttemptResult::Abandoned,
+            () = coordinator.draining.cancelled() => return AttemptResult::Failed(AcquireFailure::Draining),
+            () = coordinator.deadline(spec.deadline) => return AttemptResult::Failed(AcquireFailure::Deadline),
+            () = coordinator.env.sleep_until(coordinator.now() + delay) => {}
+        }
+        let is_full = matches!(&result, AttemptResult::Failed(failure) if failure.shows_holder());
+        let step = retries.next(&votes.lock().round, coordinator.now() - refused_at, spec.slots > 1 && !is_full);
+        result = match step {
+            SplitVoteStep::Contended => break,
+            SplitVoteStep::Unsettled => {
+                let error = coordinator.no_quorum(votes.lock().round.report()).into_split_vote();
+                return AttemptResult::Failed(AcquireFailure::NoQuorum(error));
+            }
+            // Trying other slots now could take the votes that the winner of the first node needs.
+            SplitVoteStep::RetryOneFirst => {
+                votes = start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::OneFirst);
+                semaphore::as_one_slot(spec, attempt::finish(coordinator, spec, votes.clone(), answer).await)
+            }
+            SplitVoteStep::RetryAll => {
+                votes = start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::AllAtOnce);
+                semaphore::finish(coordinator, spec, &mut votes, answer).await
+            }
+        };
+    }
+    result
+}

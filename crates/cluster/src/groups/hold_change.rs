@@ -1,0 +1,74 @@
+//! Changes the end of a long hold without freeing its lock.
+
+use std::time::Duration;
+
+use redlockd_engine::lease::{LockName, LockValue};
+use redlockd_engine::lease_identity::lease_id;
+use redlockd_engine::lease_metadata::LeaseMetadata;
+use redlockd_engine::long_hold::CopyGoal;
+use redlockd_engine::reply::NodeErrorKind;
+use redlockd_engine::validity::ceil_millis;
+
+use super::lock_routing::LockLocation;
+use super::{NodeGroupRouter, routing_error};
+use crate::coordinator::{Coordinator, NoQuorum};
+use crate::node::lua_scripts::CopyCondition;
+
+/// The result of [`NodeGroupRouter::change_hold`].
+#[doc(hidden)]
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum HoldChange {
+    /// A quorum stores the new end. The field is the hold's stored value.
+    Changed(LockValue),
+    /// The lock is free, or has a lease without a long hold.
+    NoHold,
+    /// The hold's lease has not been released, so a job may still rely on it.
+    NotReleased,
+}
+
+impl NodeGroupRouter {
+    /// Makes the long hold on `name` end in `hold_for`. After an error, it has either end.
+    #[doc(hidden)]
+    pub async fn change_hold(&self, name: &LockName, hold_for: Duration) -> Result<HoldChange, NoQuorum> {
+        let is_migrating =
+            || routing_error("a hold cannot be changed while its prefix is migrating; retry afterwards".to_owned());
+        let changes = self.routing.changes();
+        let LockLocation::In(group) = self.locate(name, name)? else { return Err(is_migrating()) };
+        // A failed read reports the state of each node.
+        group.get(name).await?;
+        let outcome = write_next_version(group, name, hold_for).await.map_err(|why| group.no_quorum_for(&why.to_string()))?;
+        if self.routing.changes() == changes { Ok(outcome) } else { Err(is_migrating()) }
+    }
+
+    /// Replaces the metadata of the hold on `name`, so that it lasts for `ttl`.
+    #[doc(hidden)]
+    pub async fn replace_hold_metadata(&self, name: &LockName, value: &LockValue, metadata: &LeaseMetadata, ttl: Duration) {
+        let lease = lease_id(value.as_str().as_bytes());
+        if let Ok(group) = self.coordinator_for(name) {
+            group.replace_metadata(lease, metadata, ttl).await;
+        }
+    }
+}
+
+async fn write_next_version(group: &Coordinator, name: &LockName, hold_for: Duration) -> Result<HoldChange, NodeErrorKind> {
+    let store = group.hold_store(group.key_prefix()).await?;
+    let keys = store.keys(&[name.as_str()]);
+    let readings = store.read(&keys).await?;
+    let too_few = || NodeErrorKind::ServerError("too few nodes confirm the hold".into());
+    let Some(hold) = readings[0].best_copy() else {
+        return if readings[0].is_from_voters() { Ok(HoldChange::NoHold) } else { Err(too_few()) };
+    };
+    if !hold.is_released() {
+        return Ok(HoldChange::NotReleased);
+    }
+    let ms = ceil_millis(hold_for);
+    let hold = hold.with_time(ms + group.drift().drift_ms(ms)).ok_or_else(too_few)?;
+    // No holder relies on a released lease, so the key may become shorter than any lease.
+    let (value, goals) = (hold.value.clone(), [CopyGoal { hold: Some(hold), witness: None, longest_lease_ms: 0 }]);
+    let outcomes = store.copy(&store, store.nodes(), &keys, &readings, &goals, &CopyCondition::Always).await;
+    match outcomes.into_iter().next() {
+        Some(outcome) if group.quorum().reached(outcome.writes) => Ok(HoldChange::Changed(value)),
+        outcome => Err(outcome.and_then(|outcome| outcome.error).unwrap_or_else(too_few)),
+    }
+}

@@ -1,0 +1,125 @@
+//! Makes one node equal to the best copy of a hold.
+
+use std::sync::Arc;
+
+use super::reading::{KeyReading, lease_of, text_of};
+use super::{Evidence, Hold, READ_SKEW_MS};
+use crate::lease::LockValue;
+use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
+use crate::quorum::NodeIndex;
+use crate::reply::StoredLock;
+
+/// What the nodes must store under one key.
+pub struct CopyGoal<'a> {
+    /// The best copy, which may come from another group. `None` if no hold is in force.
+    pub hold: Option<Hold>,
+    /// The reading that decides which holds have ended. `None` if no group can decide that now.
+    pub witness: Option<&'a KeyReading<'a>>,
+    /// The longest time for which a holder can rely on a lease. No key is shortened below it.
+    pub longest_lease_ms: u64,
+}
+
+/// A conditional write of a hold and its index entry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HoldWrite {
+    /// The value to store.
+    pub value: LockValue,
+    /// The value that the key must have, or `None` if the key must be missing.
+    pub replaces: Option<Arc<str>>,
+    /// The shortest TTL that the key may have afterwards.
+    pub min_ms: u64,
+    /// The longest TTL that the key may have afterwards. `None` never shortens the key.
+    pub max_ms: Option<u64>,
+    /// Whether a release may have deleted the key on this node. The node then refuses the write if it
+    /// lists the hold but lacks the key.
+    pub may_be_released: bool,
+}
+
+/// The write that makes one node equal to a [`CopyGoal`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CopyStep {
+    /// The node needs nothing.
+    Keep,
+    /// The node lacks the hold, or stores a stale copy.
+    Store(HoldWrite),
+    /// The node stores this value, which stands for a hold that has ended.
+    Delete(Arc<str>),
+}
+
+impl KeyReading<'_> {
+    /// Returns the write that makes `node` equal to `goal`.
+    pub fn step(&self, node: NodeIndex, goal: &CopyGoal<'_>) -> CopyStep {
+        let stored = self.nodes[node].as_ref().and_then(Option::as_ref).filter(|stored| stored.sharers == 0);
+        let Some((stored, text)) = stored.and_then(|stored| Some((stored, text_of(stored)?))) else {
+            return goal.hold.as_ref().map_or(CopyStep::Keep, |hold| goal.store(hold, None));
+        };
+        let lease = lease_of(stored).filter(|lease| self.is_indexed(lease));
+        let has_ended = goal.witness.is_some_and(|witness| match &lease {
+            Some(lease) => witness.has_ended(lease),
+            None => stored.is_guard() && self.is_guard_unused(node),
+        });
+        let Some(hold) = &goal.hold else { return if has_ended { CopyStep::Delete(text.into()) } else { CopyStep::Keep } };
+        if let Some(copy) = lease_of(stored).filter(|copy| copy.key == hold.value.identity().key) {
+            return self.correct_copy(node, (stored, text, copy), hold, goal);
+        }
+        let is_overruled = match hold.evidence {
+            Evidence::Possible => false,
+            Evidence::Confirmed => stored.is_guard(),
+            Evidence::Surviving => stored.is_guard() || LockValue::parse(text).is_some_and(|value| !value.is_bare()),
+        };
+        if has_ended || is_overruled || lease.is_some_and(|lease| self.has_ended(&lease)) {
+            return goal.store(hold, Some(text));
+        }
+        let blocks_instead = match lease {
+            Some(other) => self.is_confirmed(&other) || hold.evidence == Evidence::Possible,
+            None => stored.is_guard() && lasts(stored, hold),
+        };
+        // Any other value makes the write fail, unless it has gone by then.
+        if blocks_instead { CopyStep::Keep } else { goal.store(hold, None) }
+    }
+
+    /// Returns the write for a node that stores the lease of `hold`.
+    fn correct_copy(
+        &self,
+        node: NodeIndex,
+        (stored, text, copy): (&StoredLock, &str, LeaseIdentity),
+        hold: &Hold,
+        goal: &CopyGoal<'_>,
+    ) -> CopyStep {
+        // The best copy of a migration's source can be older than a copy in the destination.
+        let best = hold.value.identity();
+        let is_newer = copy.form > best.form || (copy.form == best.form && is_later_version(copy.version, best.version));
+        let value = LockValue::parse(text).filter(|_| is_newer || mutant!("stale-copies-stay"));
+        let hold = Hold { value: value.unwrap_or_else(|| hold.value.clone()), ..hold.clone() };
+        let is_too_long = goal.max_ms(&hold).is_some_and(|max_ms| stored.left_ms.is_none_or(|ms| ms > max_ms + READ_SKEW_MS));
+        let is_equal = hold.value.as_str() == text && lasts(stored, &hold) && !is_too_long;
+        if (is_equal || (is_newer && copy.form == LeaseForm::MinimumHold))
+            && self.index.nodes_listing(self.key, &copy).has(node)
+        {
+            return CopyStep::Keep;
+        }
+        goal.store(&hold, Some(text))
+    }
+}
+
+fn lasts(stored: &StoredLock, hold: &Hold) -> bool {
+    stored.left_ms.is_none_or(|ms| ms + READ_SKEW_MS >= hold.left_ms)
+}
+
+impl CopyGoal<'_> {
+    /// Returns the longest time that a copy may have left. Only a release or a change shortens a hold.
+    fn max_ms(&self, hold: &Hold) -> Option<u64> {
+        hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))
+    }
+
+    fn store(&self, hold: &Hold, replaces: Option<&str>) -> CopyStep {
+        CopyStep::Store(HoldWrite {
+            value: hold.value.clone(),
+            replaces: replaces.map(Arc::from),
+            min_ms: hold.left_ms,
+            max_ms: self.max_ms(hold),
+            // Only a revocation deletes a released lease, and it always leaves a tombstone.
+            may_be_released: !(hold.is_released() && hold.evidence == Evidence::Confirmed),
+        })
+    }
+}

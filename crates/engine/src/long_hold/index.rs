@@ -1,0 +1,84 @@
+//! The hold index, the sorted set in which a node lists its holds.
+//!
+//! A member is either an entry, which is `h`, the lease's hash and the Redis key, or a
+//! [tombstone](crate::tombstone) of such a lease.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::lease_identity::LeaseIdentity;
+use crate::node_incarnation::NodeSet;
+use crate::quorum::NodeIndex;
+use crate::tombstone::{Tombstones, lease_hash};
+
+/// One member of the index, on all nodes that have it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Member {
+    pub(super) nodes: NodeSet,
+    /// The longest remaining time on those nodes, in milliseconds.
+    pub(super) left_ms: u64,
+}
+
+/// The members of the hold indexes of one group's nodes.
+#[derive(Default)]
+pub struct HoldIndex {
+    /// The entries by Redis key and lease hash.
+    entries: BTreeMap<Arc<str>, BTreeMap<u128, Member>>,
+    /// The tombstones by lease hash and text.
+    endings: BTreeMap<u128, BTreeMap<Arc<str>, Member>>,
+    pub(super) tombstones: Tombstones,
+}
+
+impl HoldIndex {
+    /// Adds one member of a node's index, which expires in `left_ms`. Ignores members in an unknown
+    /// format.
+    pub fn add(&mut self, node: NodeIndex, text: &str, left_ms: u64) {
+        let Some((hash, rest)) = parse_member(text) else { return };
+        let member = if is_tombstone(text) {
+            self.tombstones.add(text);
+            self.endings.entry(hash).or_default().entry(text.into()).or_default()
+        } else {
+            self.entries.entry(rest.into()).or_default().entry(hash).or_default()
+        };
+        *member = Member { nodes: member.nodes.with(node), left_ms: member.left_ms.max(left_ms) };
+    }
+
+    /// Returns the Redis keys that have an entry, in order.
+    pub fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.entries.keys()
+    }
+
+    /// Returns the text of each entry under `key`, with the nodes that have it.
+    pub fn entry_texts<'a>(&'a self, key: &'a str) -> impl Iterator<Item = (Arc<str>, NodeSet)> {
+        self.entries(key).map(move |(hash, member)| (entry_text(key, hash), member.nodes))
+    }
+
+    pub(super) fn entries(&self, key: &str) -> impl Iterator<Item = (u128, Member)> {
+        self.entries.get(key).into_iter().flatten().map(|(hash, member)| (*hash, *member))
+    }
+
+    /// Returns the tombstones of the lease with this hash.
+    pub(super) fn endings(&self, hash: u128) -> impl Iterator<Item = (&Arc<str>, &Member)> {
+        self.endings.get(&hash).into_iter().flatten()
+    }
+
+    pub(super) fn nodes_listing(&self, key: &str, lease: &LeaseIdentity) -> NodeSet {
+        let member = self.entries.get(key).and_then(|leases| leases.get(&lease_hash(key, lease.key)));
+        member.map(|member| member.nodes).unwrap_or_default()
+    }
+}
+
+/// Returns whether a member of a hold index is a tombstone.
+pub fn is_tombstone(member: &str) -> bool {
+    !member.starts_with('h')
+}
+
+/// Splits a member into its lease hash and the text that follows.
+fn parse_member(member: &str) -> Option<(u128, &str)> {
+    let (hash, rest) = member.get(1..)?.split_at_checked(32)?;
+    Some((u128::from_str_radix(hash, 16).ok()?, rest))
+}
+
+pub(super) fn entry_text(key: &str, hash: u128) -> Arc<str> {
+    format!("h{hash:032x}{key}").into()
+}

@@ -1,0 +1,53 @@
+//! Records in a lease's metadata that the lease has a long hold, and who requested it.
+//!
+//! The record follows the client's address, because older proxies would show a new field as part of
+//! the reason.
+
+use std::time::Duration;
+
+const START: &str = " (hold of ";
+
+/// The request that created or last changed a long hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HoldOrigin {
+    /// The time from the grant to the end of the hold.
+    pub length: Duration,
+    /// The caller's authenticated identity. Empty without an access file.
+    pub identity: String,
+}
+
+impl HoldOrigin {
+    /// Returns the text to store in place of the client address `peer`.
+    pub fn append_to(&self, peer: &str) -> String {
+        let by = if self.identity.is_empty() { "" } else { " by " };
+        format!("{peer}{START}{} ms{by}{})", self.length.as_millis(), self.identity.replace(char::is_control, " "))
+    }
+
+    /// Splits stored text into the client address and the origin of its hold, if it has one.
+    pub fn split(text: &str) -> (&str, Option<Self>) {
+        let parse = || {
+            let (peer, rest) = text.strip_suffix(')')?.split_once(START)?;
+            let (ms, by) = rest.split_once(" ms")?;
+            let identity = by.strip_prefix(" by ").unwrap_or(by).to_owned();
+            Some((peer, Some(Self { length: Duration::from_millis(ms.parse().ok()?), identity })))
+        };
+        parse().unwrap_or((text, None))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn an_origin_is_read_back(peer in "[0-9a-f:.]{0,20}|uid [0-9]{1,5}", ms: u32, identity in "(\\PC| ms| by | \\(hold of |\\)){0,8}") {
+            let origin = HoldOrigin { length: Duration::from_millis(ms.into()), identity };
+            let text = origin.append_to(&peer);
+            prop_assert_eq!(HoldOrigin::split(&text), (&*peer, Some(origin)));
+            prop_assert_eq!(HoldOrigin::split(&peer), (&*peer, None));
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Finds the best copy of a hold among the nodes of one group, and the holds that have ended.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::index::{HoldIndex, entry_text};
+use super::{Evidence, Hold};
+use crate::key_recovery_plan::threshold;
+use crate::lease::LockValue;
+use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
+use crate::quorum::{NodeIndex, Quorum};
+use crate::reply::StoredLock;
+use crate::tombstone::{deletion_member, lease_hash};
+use crate::vote_tally::{MembershipProof, VoteTally};
+
+/// A reading of one lock key on the nodes of one group.
+pub struct KeyReading<'a> {
+    pub(super) key: &'a str,
+    /// The index, which must have been read before the key.
+    pub(super) index: &'a HoldIndex,
+    /// The content of each node: `None` if it was not read, and `Some(None)` if the key is missing.
+    pub(super) nodes: VoteTally<Option<Option<StoredLock>>>,
+}
+
+/// Returns the lease that a node stores, in any mode.
+pub(super) fn lease_of(stored: &StoredLock) -> Option<LeaseIdentity> {
+    LeaseIdentity::of(stored.value.as_deref()?)
+}
+
+pub(super) fn text_of(stored: &StoredLock) -> Option<&str> {
+    std::str::from_utf8(stored.value.as_deref()?).ok()
+}
+
+fn is_copy_of(stored: &StoredLock, lease: &LeaseIdentity) -> bool {
+    lease_of(stored).is_some_and(|copy| copy.key == lease.key)
+}
+
+impl<'a> KeyReading<'a> {
+    /// Starts a reading of the Redis key `key` in the group with this quorum and index.
+    pub fn new(key: &'a str, index: &'a HoldIndex, quorum: Quorum) -> Self {
+        Self { key, index, nodes: VoteTally::new(quorum, None) }
+    }
+
+    /// Records what a node stores. `vote` is the node's proof of membership, if it can vote.
+    pub fn record(&mut self, node: NodeIndex, stored: Option<StoredLock>, vote: Option<MembershipProof>) {
+        self.nodes.record(node, Some(stored), vote);
+    }
+
+    fn contents(&self) -> impl Iterator<Item = (NodeIndex, Option<&StoredLock>)> + Clone {
+        self.nodes.replies().enumerate().filter_map(|(node, read)| Some((node, read.as_ref()?.as_ref())))
+    }
+
+    fn stored(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock)> + Clone {
+        self.contents().filter_map(|(node, content)| Some((node, content?)))
+    }
+
+    fn has_voting_quorum(&self, matches: impl Fn(Option<&StoredLock>) -> bool) -> bool {
+        self.nodes.has_quorum(|read| read.as_ref().is_some_and(|content| matches(content.as_ref())))
+    }
+
+    /// Returns whether the nodes that were read are a quorum, and all have votes that count together.
+    pub fn is_from_voters(&self) -> bool {
+        self.has_voting_quorum(|_| true) && self.nodes.voters(Option::is_some).count() == self.contents().count()
+    }
+
+    /// Returns whether a node's content shows that the node lacks the lease with this hash. A guard
+    /// may stand for it, and a shared lock may have it as a holder that the reply does not name.
+    fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
+        let is_it = |lease: LeaseIdentity| lease_hash(self.key, lease.key) == hash;
+        content.is_none_or(|stored| !stored.is_guard() && stored.sharers == 0 && !lease_of(stored).is_some_and(is_it))
+    }
+
+    /// Returns whether any node lists `lease` as a hold.
+    pub(super) fn is_indexed(&self, lease: &LeaseIdentity) -> bool {
+        self.index.nodes_listing(self.key, lease).count() > 0
+    }
+
+    /// Returns whether a quorum stores `lease`.
+    pub(super) fn is_confirmed(&self, lease: &LeaseIdentity) -> bool {
+        self.has_voting_quorum(|content| content.is_some_and(|stored| is_copy_of(stored, lease)))
+    }
+
+    /// Returns whether this reading proves that a copy of an indexed lease has ended.
+    ///
+    /// An index entry is written only after a quorum has granted the lease. A later reading in which
+    /// a quorum lacks the lease therefore cannot be that of an acquire in progress.
+    pub(super) fn has_ended(&self, copy: &LeaseIdentity) -> bool {
+        let hash = lease_hash(self.key, copy.key);
+        self.index.tombstones.form_of(self.key, copy).is_none() || self.has_voting_quorum(|content| self.lacks(content, hash))
+    }
+
+    /// Returns whether the guard on `node` stands for no lease. It would be a lease from before that
+    /// node rejoined, which agreeing voters know of.
+    pub(super) fn is_guard_unused(&self, node: NodeIndex) -> bool {
+        let voters = self.nodes.voters(|_| true);
+        voters.has(node) && self.nodes.quorum().reached(voters.iter().filter(|node| self.nodes[*node] == Some(None)).count())
+    }
+
+    /// Returns the exclusive leases that have an index entry, each with the node that stores it.
+    fn indexed(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock, LeaseIdentity)> + Clone {
+        let leases = self.stored().filter_map(|(node, stored)| Some((node, stored, lease_of(stored)?)));
+        leases.filter(|(_, stored, lease)| stored.sharers == 0 && self.is_indexed(lease))
+    }
+
+    /// Merges the copies of `lease`. The time is the longest that `copies` nodes, or all that know
+    /// it, have left.
+    fn merge(&self, lease: &LeaseIdentity, copies: usize) -> Option<Hold> {
+        // A downgraded lease has no hold.
+        if self.stored().any(|(_, stored)| stored.sharers > 0 && is_copy_of(stored, lease)) {
+            return None;
+        }
+        let form_of = |copy: &LeaseIdentity| self.index.tombstones.form_of(self.key, copy);
+        let live = self.indexed().filter(|(.., copy)| copy.key == lease.key && form_of(copy).is_some());
+        let form = live.clone().filter_map(|(.., copy)| form_of(&copy)).max()?;
+        let (_, latest, identity) =
+            live.clone().reduce(|one, other| if other.2.is_later_than(&one.2) { other } else { one })?;
+        // A release or a change sets the time, but never lengthens a key that missed the extension.
+        let listing = self.index.nodes_listing(self.key, lease);
+        let released = live.clone().filter(|(node, _, copy)| copy.form == LeaseForm::MinimumHold && listing.has(*node));
+        let version = released
+            .clone()
+            .map(|(.., copy)| copy.version)
+            .reduce(|one, other| if is_later_version(other, one) { other } else { one });
+        let mut times = match version {
+            Some(version) => {
+                Vec::from_iter(released.filter(|(.., copy)| copy.version == version).map(|(_, stored, _)| stored.left_ms))
+            }
+            None => Vec::from_iter(live.map(|(_, stored, _)| stored.left_ms)),
+        };
+        times.retain(Option::is_some);
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        let value = LockValue::parse(text_of(latest)?)?;
+        Some(Hold {
+            value: if identity.form == form { value } else { value.in_form(form) },
+            left_ms: times.get(copies - 1).or(times.first())?.filter(|ms| *ms > 0)?,
+            evidence: if self.is_confirmed(lease) { Evidence::Confirmed } else { Evidence::Possible },
+        })
+    }
+
+    fn leases(&self) -> impl Iterator<Item = LeaseIdentity> {
+        self.indexed().map(|(.., lease)| (lease.key, lease)).collect::<BTreeMap<_, _>>().into_values()
+    }
+
+    /// Returns the hold that may be in force, or the longest if there are several. A quorum of nodes
+    /// must have been read.
+    ///
+    /// The time of a hold is the longest that enough nodes report. One node whose clock has stepped
+    /// back therefore does not lengthen it.
+    pub fn best_copy(&self) -> Option<Hold> {
+        let quorum = self.nodes.quorum();
+        let copies = threshold(self.contents().count(), quorum);
+        let copies = copies.saturating_sub(self.stored().filter(|(_, stored)| stored.is_guard()).count()).max(1);
+        let is_possible = |lease: &LeaseIdentity| {
+            let hash = lease_hash(self.key, lease.key);
+            !quorum.reached(self.contents().filter(|(_, content)| self.lacks(*content, hash)).count())
+        };
+        self.leases().filter(is_possible).filter_map(|lease| self.merge(&lease, copies)).max_by_key(|hold| hold.left_ms)
+    }
+
+    /// Returns the hold that a quarantined node must store: the longest one that any node has.
+    pub fn surviving_copy(&self) -> Option<Hold> {
+        let hold = self.leases().filter_map(|lease| self.merge(&lease, 1)).max_by_key(|hold| hold.left_ms)?;
+        Some(Hold { evidence: Evidence::Surviving, ..hold })
+    }
+
+    /// Returns the index members to write on every node for the holds that have ended, each with its
+    /// TTL in milliseconds. Zero removes a member.
+    ///
+    /// A hold leaves nothing once every listed node votes and lacks it. Until then it gets a tombstone,
+    /// because a later quorum may consist of nodes that still store it and nodes that lost their data.
+    pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {
+        let is_complete = self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();
+        let mut updates = Vec::new();
+        for (hash, entry) in self.index.entries(self.key) {
+            let tombstone = Arc::<str>::from(deletion_member(hash));
+            let nodes = self.index.endings(hash).find(|(text, _)| **text == tombstone).map(|(_, member)| member.nodes);
+            if is_complete && self.contents().all(|(_, content)| self.lacks(content, hash)) {
+                updates.extend(self.index.endings(hash).map(|(text, _)| (text.clone(), 0)));
+                updates.push((entry_text(self.key, hash), 0));
+            } else if self.has_voting_quorum(|content| self.lacks(content, hash))
+                && !self.contents().all(|(node, _)| nodes.is_some_and(|nodes| nodes.has(node)))
+                && !mutant!("ended-hold-gets-no-tombstone")
+            {
+                updates.push((tombstone, entry.left_ms.max(1)));
+            }
+        }
+        updates
+    }
+}
