@@ -7,7 +7,7 @@ use humantime::format_duration;
 use redlockd_cluster::coordinator::acquire::request::AcquireOptions;
 use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_engine::lease::{LockName, Ttl};
-use redlockd_engine::long_hold::MAX_HOLD_LIMIT;
+use redlockd_engine::long_hold::{HoldOrigin, MAX_HOLD_LIMIT};
 
 use super::convert::{duration, name};
 use super::field_error::invalid_field;
@@ -65,7 +65,22 @@ fn hold_for(
     if message.subtree || !message.more_names.is_empty() {
         return invalid("a long hold requires an exclusive lock on one name; omit `more_names` and `subtree`".to_owned());
     }
-    let hold_for = duration("hold_for", hold_for)?;
+    let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, claim)?;
+    if !groups.supports_holds(&name(&message.name)?) {
+        return invalid(
+            "long holds need a key prefix, because locks are not resynced without one; set nodes.key_prefix".to_owned(),
+        );
+    }
+    Ok(hold_for)
+}
+
+/// Returns `hold_for` if the proxy's `max_hold` and the caller's own limit allow it.
+pub(super) fn check_hold_length(
+    hold_for: Duration,
+    max_hold: Duration,
+    claim: &CallerAuthorizer,
+) -> Result<Duration, InvalidField> {
+    let invalid = |problem: String| Err(invalid_field("hold_for", problem));
     let (longest, setting) = match claim.max_hold().filter(|longest| *longest < max_hold) {
         Some(longest) => (longest, "`max_hold` of this identity in the access file, which defaults to its `max_ttl`"),
         None => (max_hold, "limits.max_hold"),
@@ -79,12 +94,12 @@ fn hold_for(
             "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} ({setting})"
         ));
     }
-    if !groups.supports_holds(&name(&message.name)?) {
-        return invalid(
-            "long holds need a key prefix, because locks are not resynced without one; set nodes.key_prefix".to_owned(),
-        );
-    }
     Ok(hold_for)
+}
+
+/// Returns the origin of a hold of this `length` that the caller requests.
+pub(super) fn hold_origin(length: Duration, claim: &CallerAuthorizer) -> HoldOrigin {
+    HoldOrigin { length, identity: claim.identity().ok().flatten().map(|identity| identity.name.clone()).unwrap_or_default() }
 }
 
 /// Formats whole days as such, because `humantime` would show 35 days as a month and some hours.

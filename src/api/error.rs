@@ -207,8 +207,10 @@ impl From<InvalidField> for ApiError {
 }
 
 impl From<NoQuorum> for ApiError {
-    fn from(NoQuorum { needed, nodes }: NoQuorum) -> Self {
+    fn from(error: NoQuorum) -> Self {
+        let (is_split_vote, NoQuorum { needed, nodes }) = (error.is_split_vote(), error);
         let message = match needed {
+            _ if is_split_vote => "no quorum: the nodes' votes stayed split, so no caller holds the lock; retry".to_owned(),
             0 => "no node group can serve this request right now; retry later".to_owned(),
             _ => format!("no quorum: at least {needed} of {} nodes must respond; retry later", nodes.len()),
         };

@@ -1,7 +1,10 @@
 //! Adds lease metadata (hold time, last renewal, proxy, peer address and reason) to `Get`, `List`
 //! and `Overview` responses.
 
+use std::time::Duration;
+
 use redlockd_engine::lease::{LeaseId, LockName};
+use redlockd_engine::long_hold::HoldOrigin;
 
 use super::Api;
 use crate::proto::{self, get_response, proto_duration};
@@ -19,9 +22,14 @@ impl Api {
             futures::join!(self.coordinator.lease_metadata(&leases), self.coordinator.times_since_renewal(name, &remaining));
         for ((holder, metadata), renewed_ago) in holders.iter_mut().zip(metadata).zip(renewals) {
             holder.renewed_ago = renewed_ago.map(proto_duration);
-            let Some((metadata, held_for)) = metadata else { continue };
-            holder.held_for = Some(proto_duration(held_for));
-            (holder.proxy, holder.peer, holder.reason) = (metadata.proxy, metadata.peer, metadata.reason);
+            if let Some((metadata, held_for)) = metadata {
+                let (peer, identity) = split_peer(&metadata.peer, held_for);
+                holder.held_for = Some(proto_duration(held_for));
+                holder.hold_left = holder.hold_left.or(holder.time_left.filter(|_| identity.is_some() && holder.holders == 0));
+                (holder.proxy, holder.peer, holder.reason) = (metadata.proxy, peer, metadata.reason);
+                holder.identity = identity.unwrap_or_default();
+            }
+            holder.hold_ends_in = self.hold_ends_in(holder.hold_left);
         }
         answer
     }
@@ -32,13 +40,33 @@ impl Api {
             .iter()
             .map(|lock| LockName::parse_stored(&lock.name).map(|name| (name, parse_lease_id(&lock.lease))))
             .collect();
-        let metadata = self.coordinator.lease_metadata(&leases.unwrap_or_default()).await;
-        for (lock, metadata) in locks.iter_mut().zip(metadata) {
-            let Some((metadata, held_for)) = metadata else { continue };
-            lock.held_for = Some(proto_duration(held_for));
-            (lock.proxy, lock.peer, lock.reason) = (metadata.proxy, metadata.peer, metadata.reason);
+        let leases = leases.unwrap_or_default();
+        let metadata = self.coordinator.lease_metadata(&leases).await;
+        for ((lock, (name, _)), metadata) in locks.iter_mut().zip(&leases).zip(metadata) {
+            let mut is_hold = false;
+            if let Some((metadata, held_for)) = metadata {
+                let (peer, identity) = split_peer(&metadata.peer, held_for);
+                (lock.held_for, is_hold) = (Some(proto_duration(held_for)), identity.is_some());
+                (lock.proxy, lock.peer, lock.reason) = (metadata.proxy, peer, metadata.reason);
+                lock.identity = identity.unwrap_or_default();
+            }
+            // Without metadata, a long key may be another program's.
+            is_hold |= lock.held_for.is_some() && self.coordinator.outlasts_leases(name, proto::duration(lock.time_left));
+            lock.hold_left = lock.time_left.filter(|_| is_hold && lock.holders == 0);
+            lock.hold_ends_in = self.hold_ends_in(lock.hold_left);
         }
     }
+
+    fn hold_ends_in(&self, hold_left: Option<prost_types::Duration>) -> Option<prost_types::Duration> {
+        hold_left.map(|left| proto_duration(self.coordinator.expiry_of(proto::duration(Some(left)))))
+    }
+}
+
+/// Returns the client address in stored metadata, and the identity behind the lease's long hold. The
+/// identity is `None` if the lease has no hold, or has outlasted it.
+fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
+    let (peer, origin) = HoldOrigin::split(stored);
+    (peer.to_owned(), origin.filter(|origin| held_for < origin.length).map(|origin| origin.identity))
 }
 
 fn parse_lease_id(text: &str) -> LeaseId {

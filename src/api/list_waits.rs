@@ -16,6 +16,7 @@ use redlockd_engine::lease_identity::lease_id;
 use redlockd_engine::permissions::{Permission, PermissionSet};
 use redlockd_engine::wait_report::{HeldLease, ReportedWaiter, WaitReport};
 
+use super::acquire_options::hold_origin;
 use super::convert::{lock_id, prefix, proto_mode};
 use super::error::ApiError;
 use super::field_error::invalid_field;
@@ -40,7 +41,8 @@ const MAX_QUEUES: usize = 1_000;
 /// Validates the fields of an acquire request that describe the caller: `reason`, `while_holding`,
 /// `deadlock` and `take_over`.
 ///
-/// Returns the connection's shared metadata if the request has no reason, held leases or takeover.
+/// Returns the connection's shared metadata if the request has no reason, held leases, takeover or
+/// long hold.
 pub(super) fn caller_info(
     message: &proto::AcquireRequest,
     default: &Arc<CallerInfo>,
@@ -57,7 +59,7 @@ pub(super) fn caller_info(
         }
     };
     let takes_over = takes_over(message)?;
-    if reason.is_empty() && while_holding.is_empty() && !takes_over {
+    if reason.is_empty() && while_holding.is_empty() && !takes_over && message.hold_for.is_none() {
         return Ok(default.clone());
     }
     if reason.len() > MAX_REASON || reason.contains(char::is_control) {
@@ -74,13 +76,14 @@ pub(super) fn caller_info(
     let ids = while_holding.iter().map(|id| lock_id(id)).collect::<Result<Vec<_>, _>>();
     let ids = ids.map_err(|error| InvalidField { field: "while_holding", ..error })?;
     let holds = ids.iter().flat_map(holds).collect();
+    let origin = message.hold_for.map(|length| hold_origin(proto::duration(Some(length)), claim));
     Ok(Arc::new(CallerInfo {
+        peer: origin.map_or_else(|| default.peer.clone(), |origin| origin.append_to(&default.peer)),
         reason: reason.clone(),
         holds,
         refuses,
         takes_over,
         sees_all: claim.visibility().is_none(),
-        ..CallerInfo::clone(default)
     }))
 }
 

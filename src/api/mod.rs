@@ -37,6 +37,7 @@ pub mod convert;
 pub mod error;
 pub mod field_error;
 mod history;
+mod hold_change;
 mod lease_metadata;
 mod list;
 mod list_waits;
@@ -286,7 +287,7 @@ impl Api {
             }
             context.claim.authenticate()?;
             let released = self.coordinator.release_and_keep(&id, keep_for).await?;
-            self.coordinator.record_event(&id, released.to_event(), context.received, &context.claim);
+            self.coordinator.record_release(&id, released, keep_for, context.received, &context.claim);
             let outcome = if released == ReleaseOutcome::Released { RequestOutcome::Released } else { RequestOutcome::NotHeld };
             Ok((proto::ReleaseResponse { outcome: convert::release_outcome(released).into() }, outcome))
         };
@@ -344,10 +345,10 @@ impl Api {
             let (holding, mut around) = (holding?, around?);
             around.above.take_if(|(above, _)| context.claim.may(Permission::See, above.as_str()).is_err());
             let outcome = if holding.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
-            let hold_left = self.coordinator.hold_left(&name, &holding);
+            let (hold_left, is_released) = (self.coordinator.hold_left(&name, &holding), holding.is_released());
             let mut answer = convert::holding(holding, &around, waiters, queue.first);
             if let Some(proto::get_response::State::Held(held)) = &mut answer.state {
-                held.hold_left = hold_left.map(proto::proto_duration);
+                (held.hold_left, held.released) = (hold_left.map(proto::proto_duration), is_released);
             }
             let answer = proto::GetResponse { total_waiters: queue.waiters.max(answer.waiters), ..answer };
             Ok((self.add_holder_metadata(&name, answer).await, outcome))

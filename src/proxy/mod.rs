@@ -35,6 +35,7 @@ use crate::admission::AdmissionControl;
 use crate::api::Api;
 use crate::config::{Config, ExtraConfig, OtelSampler, ServerTlsFiles, Tracing};
 use crate::proto::batch_service_server::BatchServiceServer;
+use crate::proto::hold_service_server::HoldServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
 use crate::proto::operator_service_server::OperatorServiceServer;
 use crate::proto::recovery_service_server::RecoveryServiceServer;
@@ -145,6 +146,7 @@ pub(crate) async fn serve_with(
     let others = Routes::new(OperatorServiceServer::new(service.clone()))
         .add_service(SettingsServiceServer::new(service.clone()))
         .add_service(RecoveryServiceServer::new(service.clone()))
+        .add_service(HoldServiceServer::new(service.clone()))
         .add_service(BatchServiceServer::new(service.clone()))
         .add_service(health_service)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)

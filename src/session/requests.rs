@@ -180,7 +180,7 @@ impl Session {
                 }
             };
             if let Ok(released) = &answer {
-                coordinator.record_event(&kept.id, released.to_event(), at, &claim);
+                coordinator.record_release(&kept.id, *released, keep_for.unwrap_or_default(), at, &claim);
             }
             CompletedOperation::Released { lease, asked, answer }
         }));

@@ -166,7 +166,7 @@ pub struct NoToken {
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
 }
-/// Details of an acquire that failed because another caller holds the lock.
+/// Details of an acquire that failed because another caller holds the lock, or may hold it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Contended {
     /// Owner label of the holder. Empty if the holder is unknown, set no label or does not use
@@ -174,7 +174,7 @@ pub struct Contended {
     #[prost(string, tag = "1")]
     pub owner: ::prost::alloc::string::String,
     /// Suggested delay before retrying: the remaining TTL of the holder's keys, or a few milliseconds
-    /// if concurrent attempts split the nodes' votes.
+    /// if the nodes do not report one.
     #[prost(message, optional, tag = "2")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
     /// Number of waiters ahead of this caller in this proxy's wait queue. A request without `wait` is
@@ -543,9 +543,19 @@ pub struct Holder {
     #[prost(message, optional, tag = "13")]
     pub renewed_ago: ::core::option::Option<::prost_types::Duration>,
     /// Remaining time of a long hold, or of the minimum hold of a released lease. Absent for a plain
-    /// lease, and in the last `limits.max_ttl` of a long hold whose lease was not released.
+    /// lease.
     #[prost(message, optional, tag = "14")]
     pub hold_left: ::core::option::Option<::prost_types::Duration>,
+    /// Time until the nodes end the hold, which is `hold_left` plus the clock drift allowance.
+    #[prost(message, optional, tag = "15")]
+    pub hold_ends_in: ::core::option::Option<::prost_types::Duration>,
+    /// Authenticated identity that requested or last changed the long hold. Empty for a plain lease,
+    /// and if the proxy has no access file.
+    #[prost(string, tag = "16")]
+    pub identity: ::prost::alloc::string::String,
+    /// Whether the holder has released the lease, so that only its hold keeps the lock unavailable.
+    #[prost(bool, tag = "17")]
+    pub released: bool,
 }
 /// Result for a lock that no lease holds.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -712,6 +722,16 @@ pub struct HeldLock {
     /// Whether an operator revoked the lease. A revoked lease cannot be renewed.
     #[prost(bool, tag = "15")]
     pub revoked: bool,
+    /// Remaining time of a long hold. Absent for a plain lease, and for a minimum hold that a plain
+    /// lease has left.
+    #[prost(message, optional, tag = "16")]
+    pub hold_left: ::core::option::Option<::prost_types::Duration>,
+    /// Time until the nodes end the hold. See `Holder.hold_ends_in`.
+    #[prost(message, optional, tag = "17")]
+    pub hold_ends_in: ::core::option::Option<::prost_types::Duration>,
+    /// Identity that requested or last changed the long hold. See `Holder.identity`.
+    #[prost(string, tag = "18")]
+    pub identity: ::prost::alloc::string::String,
 }
 /// A client-to-proxy message on a Session stream.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2714,6 +2734,8 @@ pub struct HistoryEvent {
     /// * LOST and REFUSED: the reason.
     /// * REVOKED: who revoked the lease, and why.
     /// * ADOPTED: the previous public lease ID, or empty if it is unchanged.
+    /// * GRANTED and HANDED_OVER: the end, identity and reason of a long hold, or empty.
+    /// * RELEASED: the end of the hold that keeps the lock unavailable, or empty if the lock is free.
     /// * Otherwise: empty.
     #[prost(string, tag = "8")]
     pub detail: ::prost::alloc::string::String,
@@ -3065,6 +3087,26 @@ pub struct OwnerShare {
     /// Number of locks held. A lower bound if there are more than 4,096 owners.
     #[prost(uint64, tag = "2")]
     pub locks: u64,
+}
+/// Request to give a long hold a new end.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeHoldRequest {
+    /// Name of the lock.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Time from now to the new end, within the limits of `AcquireRequest.hold_for`.
+    #[prost(message, optional, tag = "2")]
+    pub hold_for: ::core::option::Option<::prost_types::Duration>,
+    /// New reason of the hold, at most 256 bytes. Default (empty): keep the reason.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// Result of `ChangeHold`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeHoldResponse {
+    /// Whether the lock had a long hold. If not, nothing was changed.
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
 }
 /// Statement that a node's old server is stopped.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4876,6 +4918,326 @@ pub mod recovery_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "redlock.v1.RecoveryService";
     impl<T> tonic::server::NamedService for RecoveryServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Generated client implementations.
+pub mod hold_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Changes long holds. `OperatorService.Revoke` with `now` ends one.
+    #[derive(Debug, Clone)]
+    pub struct HoldServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl HoldServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> HoldServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> HoldServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            HoldServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Extends or shortens a long hold whose lease was released, without freeing the lock in between.
+        /// Requires the `force` permission. Safe to retry.
+        ///
+        /// Errors:
+        ///
+        /// * INVALID_ARGUMENT: `hold_for` is missing or out of range.
+        /// * FAILED_PRECONDITION: the lease was not released, so a job may still be running.
+        /// * UNAVAILABLE: too few nodes replied, or the lock's prefix is migrating. The hold then has
+        ///  either its old or its new end.
+        pub async fn change_hold(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ChangeHoldRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeHoldResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/redlock.v1.HoldService/ChangeHold",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("redlock.v1.HoldService", "ChangeHold"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "server")]
+pub mod hold_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with HoldServiceServer.
+    #[async_trait]
+    pub trait HoldService: std::marker::Send + std::marker::Sync + 'static {
+        /// Extends or shortens a long hold whose lease was released, without freeing the lock in between.
+        /// Requires the `force` permission. Safe to retry.
+        ///
+        /// Errors:
+        ///
+        /// * INVALID_ARGUMENT: `hold_for` is missing or out of range.
+        /// * FAILED_PRECONDITION: the lease was not released, so a job may still be running.
+        /// * UNAVAILABLE: too few nodes replied, or the lock's prefix is migrating. The hold then has
+        ///  either its old or its new end.
+        async fn change_hold(
+            &self,
+            request: tonic::Request<super::ChangeHoldRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeHoldResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Changes long holds. `OperatorService.Revoke` with `now` ends one.
+    #[derive(Debug)]
+    pub struct HoldServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> HoldServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for HoldServiceServer<T>
+    where
+        T: HoldService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/redlock.v1.HoldService/ChangeHold" => {
+                    #[allow(non_camel_case_types)]
+                    struct ChangeHoldSvc<T: HoldService>(pub Arc<T>);
+                    impl<
+                        T: HoldService,
+                    > tonic::server::UnaryService<super::ChangeHoldRequest>
+                    for ChangeHoldSvc<T> {
+                        type Response = super::ChangeHoldResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeHoldRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HoldService>::change_hold(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ChangeHoldSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for HoldServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "redlock.v1.HoldService";
+    impl<T> tonic::server::NamedService for HoldServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

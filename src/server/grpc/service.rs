@@ -10,6 +10,7 @@ use crate::api::session::{ResponseStream, SessionStreamInput};
 use crate::api::{Api, RequestContext};
 use crate::proto;
 use crate::proto::batch_service_server::BatchService;
+use crate::proto::hold_service_server::HoldService;
 use crate::proto::lock_service_server::LockService;
 use crate::proto::operator_service_server::OperatorService;
 use crate::proto::recovery_service_server::RecoveryService;
@@ -165,6 +166,17 @@ impl SettingsService for GrpcService {
     ) -> Result<Response<proto::SetLimitsResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.set_limits(message, context).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl HoldService for GrpcService {
+    async fn change_hold(
+        &self,
+        request: Request<proto::ChangeHoldRequest>,
+    ) -> Result<Response<proto::ChangeHoldResponse>, Status> {
+        let (message, context) = self.split_request(request);
+        Ok(Response::new(self.0.change_hold(message, context).await?))
     }
 }
 

@@ -6,7 +6,7 @@ use std::fmt::{Display, Write};
 use redlock_types::text;
 use redlockd_cli::format::counts::count;
 use redlockd_cli::format::duration::format_proto_duration;
-use redlockd_cli::format::holder::other_holders;
+use redlockd_cli::format::holder::{listed_hold, other_holders};
 use redlockd_engine::lock_summary::owner_without_pid;
 use url::form_urlencoded::Serializer;
 
@@ -77,6 +77,9 @@ fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
         cell.tag("small", &[], |small| {
             owner(small, &held.owner);
             small.text(other_holders(held.holders as usize));
+            if let Some(hold) = listed_hold(held) {
+                small.text(format!(", {hold}"));
+            }
             if held.revoked {
                 small.text(", revoked");
             }
@@ -91,7 +94,7 @@ fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
     });
     // This cell is empty for a very recent lease, whose age is not recorded yet.
     number_cell(row, format_proto_duration(held.held_for));
-    number_cell(row, format_proto_duration(held.time_left));
+    number_cell(row, format_proto_duration(held.hold_ends_in.or(held.time_left)));
 }
 
 /// Quotes a word for a shell command that the user can copy from the page.

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use redlock_types::text;
 use redlockd_cli::format::counts::lock_count_summary;
-use redlockd_cli::format::duration::{format_duration, format_proto_duration};
-use redlockd_cli::format::holder::{REVOKED_NOTICE, held_for, other_holders};
+use redlockd_cli::format::duration::{format_duration, format_proto_duration, from_proto};
+use redlockd_cli::format::holder::{REVOKED_NOTICE, end_time, held_for, lease_state, other_holders};
 
 use super::components::{address, heads, held, number_cell, owner, shell_quote, untrusted_text};
 use super::dashboard::text_with_code;
@@ -73,8 +73,10 @@ fn holder_summary(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
         line.text(other_holders(lock.holders.len()));
         line.text(held_for(holder));
         let unless = if holder.revoked { "" } else { " unless renewed" };
-        line.text(match holder.hold_left {
-            Some(_) => format!(". A hold keeps the lock unavailable for another {}.", format_proto_duration(holder.hold_left)),
+        line.text(match from_proto(holder.hold_ends_in.or(holder.hold_left)) {
+            Some(left) => {
+                format!(". A hold keeps the lock unavailable for another {}, until {}.", format_duration(left), end_time(left))
+            }
             None => format!(". The lease expires in {}{unless}.", format_proto_duration(holder.time_left)),
         });
     });
@@ -100,6 +102,8 @@ fn lease_details(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse, ty
             }
         };
         fact("Reason", holder.reason.clone());
+        fact("Identity", holder.identity.clone());
+        fact("Lease", holder.hold_left.map(|_| lease_state(holder).to_owned()).unwrap_or_default());
         fact("Last renewed", last_renewed(holder));
         fact(
             "Typical hold time",
@@ -128,8 +132,11 @@ fn lease_details(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse, ty
 
 /// Renders a paragraph that explains how a revocation affects the holder and the waiters.
 pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
+    if holder.released {
+        return page.leaf("p", &[], "Lifting the hold frees the lock at once.");
+    }
     if holder.hold_left.is_some() {
-        let text = "Only a revocation with --now ends a hold. It frees the lock at once, even if a job still runs under it.";
+        let text = "A revocation with --now ends this hold at once, even if its job still runs. Without --now, a running job stops first.";
         return page.leaf("p", &[], text);
     }
     page.tag("p", &[], |line| {
@@ -150,7 +157,8 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
 /// Renders the `redlockd revoke` command for this lease, quoted for a shell.
 pub(super) fn revoke_command(page: &mut HtmlBuilder, name: &str, holder: &Holder) {
     let now = if holder.hold_left.is_some() { " --now" } else { "" };
-    let text = format!("redlockd revoke{now} --lease {} --reason 'why' -- {}", holder.lease, shell_quote(name));
+    let command = if holder.released { "unhold".to_owned() } else { format!("revoke{now} --lease {}", holder.lease) };
+    let text = format!("redlockd {command} --reason 'why' -- {}", shell_quote(name));
     page.leaf("code", &[("class", &"copy")], text);
 }
 
@@ -278,6 +286,10 @@ mod tests {
         let page = page(&lock, RevokeMethod::Form);
         assert!(page.contains("unavailable for another 7s") && page.contains("redlockd revoke --now --lease"), "{page}");
         assert!(!page.contains("<form") && !page.contains("may keep working"), "{page}");
+        let Some(State::Held(holder)) = &mut lock.state else { unreachable!() };
+        (holder.released, holder.identity) = (true, "oncall".into());
+        let page = self::page(&lock, RevokeMethod::Form);
+        assert!(page.contains("redlockd unhold --reason") && page.contains("<dd>oncall</dd>"), "{page}");
     }
 
     #[test]
