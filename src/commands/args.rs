@@ -33,6 +33,8 @@ pub struct Cli {
 pub enum AddedCommand {
     /// Keep a lock unavailable for hours or days, without a running process
     Hold(redlockd_cli::hold::HoldArgs),
+    /// End a hold early
+    Unhold(redlockd_cli::unhold::UnholdArgs),
     /// Change the limits that the Redis nodes store
     Limits(redlockd_cli::settings::LimitsArgs),
 }
@@ -42,6 +44,7 @@ impl AddedCommand {
     pub async fn run(self) -> Result<redlockd_cli::ExitCode, redlockd_cli::CliError> {
         match self {
             Self::Hold(args) => redlockd_cli::hold::run(args).await,
+            Self::Unhold(args) => redlockd_cli::unhold::run(args).await,
             Self::Limits(args) => redlockd_cli::settings::limits(args).await,
         }
     }

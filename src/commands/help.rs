@@ -10,7 +10,7 @@ use clap::builder::StyledStr;
 /// The sections of the help page in display order, each with its heading and its commands.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Run a proxy", &["serve", "dev", "check", "bootstrap"]),
-    ("Use locks", &["run", "acquire", "renew", "release", "hold"]),
+    ("Use locks", &["run", "acquire", "renew", "release", "hold", "unhold"]),
     ("Inspect locks", &["get", "list", "waits", "watch", "history", "top"]),
     ("Operate a cluster", &["nodes", "limits", "groups", "revoke"]),
     ("Manage access", &["whoami", "can", "token"]),

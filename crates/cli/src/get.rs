@@ -9,8 +9,8 @@ use redlock_types::text;
 use super::table::{Alignment, Table, wrapped};
 use super::waits::{waiter_json, waiter_text};
 use super::{CliError, ClientArgs, ExitCode, unexpected_response};
-use crate::format::duration::{format_duration, format_proto_duration};
-use crate::format::holder::{REVOKED_NOTICE, end_time, owner_label};
+use crate::format::duration::{format_duration, format_proto_duration, from_proto};
+use crate::format::holder::{REVOKED_NOTICE, end_time, lease_state, owner_label};
 use crate::hold_lookup;
 use crate::json::{JsonObject, millis};
 
@@ -103,7 +103,13 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
     if holder.revoked {
         lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
     }
-    lines.extend(hold_left.map(|left| below(&format!("hold: unavailable until {}", end_time(left)))));
+    if let Some(left) = hold_left {
+        let by =
+            if holder.identity.is_empty() { String::new() } else { format!(", set by {}", text::visible(&holder.identity)) };
+        lines.push(below(&format!("hold: unavailable until {}{by}", end_time(left))));
+        // Older proxies do not report whether the lease was released.
+        lines.extend(holder.hold_ends_in.map(|_| below(lease_state(holder))));
+    }
     lines.extend(lease_metadata_lines(2, holder));
     lines
 }
@@ -202,6 +208,12 @@ fn wait_queue_lines(here: u32, line: &[Waiter]) -> Vec<String> {
 }
 
 fn holder_json(holder: &Holder) -> JsonObject {
+    let hold = from_proto(holder.hold_ends_in).map(|ends_in| {
+        JsonObject::new()
+            .text("until", &end_time(ends_in))
+            .field("released", holder.released)
+            .text("identity", &holder.identity)
+    });
     let metadata = holder.held_for.map(|held_for| {
         JsonObject::new()
             .field("held_for_ms", millis(held_for))
@@ -218,6 +230,7 @@ fn holder_json(holder: &Holder) -> JsonObject {
         .merge(metadata)
         .optional("renewed_ago_ms", holder.renewed_ago.map(millis))
         .optional("hold_left_ms", holder.hold_left.map(millis))
+        .merge(hold)
 }
 
 fn vote_state_name(vote: &NodeVote) -> &'static str {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use redlock_proto::acquire_response::Outcome;
+use redlock_proto::hold_service_client::HoldServiceClient;
 use redlock_proto::lock_service_client::LockServiceClient;
 use redlock_proto::{self as proto, proto_duration};
 use redlock_types::text;
@@ -22,8 +23,11 @@ Examples:
   # Stop deployments for four hours
   redlockd hold deploy --for 4h --reason \"release freeze\"
 
-  # End the hold early
-  redlockd revoke deploy --now --reason \"freeze lifted\"
+  # Let the hold end one hour from now instead
+  redlockd hold deploy --for 1h --replace
+
+  # End the hold now
+  redlockd unhold deploy
 
 The hold is stored on the Redis nodes and needs no running process. Callers that are refused see the reason and the end \
 time.
@@ -39,6 +43,10 @@ pub struct HoldArgs {
     /// Reason for the hold, shown to callers that are refused (at most 256 bytes)
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     reason: String,
+    /// If the lock already has a hold, extend or shorten it without a gap. Keeps its owner, and its
+    /// reason unless --reason is given
+    #[arg(long)]
+    replace: bool,
     /// Wait up to this long if the lock is held
     #[arg(short, long, value_parser = crate::duration_flag::parse, default_value = "0s", value_name = "DURATION")]
     wait: Duration,
@@ -51,12 +59,15 @@ pub struct HoldArgs {
 
 /// Stores the hold and prints when it ends. Returns exit code 1 if another client holds the lock.
 pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
+    if args.replace && change(&args).await.map_err(with_upgrade_advice)? {
+        return Ok(print_held(&args).await);
+    }
     let request = proto::AcquireRequest {
         name: args.name.clone(),
         mode: proto::LockMode::Hold.into(),
         hold_for: Some(proto_duration(args.duration)),
-        owner: args.owner.unwrap_or_else(default_owner),
-        reason: args.reason,
+        owner: args.owner.clone().unwrap_or_else(default_owner),
+        reason: args.reason.clone(),
         // Nothing is written under the hold, so it needs no fencing token.
         token: proto::TokenRequirement::BestEffort.into(),
         ..Default::default()
@@ -70,11 +81,22 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     // The hold is in force already. The release only shows others that no process holds the lease.
     let release = proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: granted.hold_for };
     let _ = args.client.call(async |calls| LockServiceClient::new(calls).release(release.clone()).await).await;
+    Ok(print_held(&args).await)
+}
+
+/// Gives an existing hold its new end. Returns `false` if the lock has no hold.
+async fn change(args: &HoldArgs) -> Result<bool, CliError> {
+    let (name, reason) = (args.name.clone(), args.reason.clone());
+    let request = proto::ChangeHoldRequest { name, hold_for: Some(proto_duration(args.duration)), reason };
+    Ok(args.client.call(async |calls| HoldServiceClient::new(calls).change_hold(request.clone()).await).await?.changed)
+}
+
+async fn print_held(args: &HoldArgs) -> ExitCode {
     let left = hold_lookup::find(&args.client.servers, &args.name).await.map_or(args.duration, |hold| hold.left);
-    let fields = JsonObject::new().text("outcome", "held").text("name", &args.name).millis("hold_for_ms", granted.hold_for);
-    args.client
-        .print(fields.text("until", &end_time(left)), || format!("held: {} {}", text::name(&args.name), hold_period(left)));
-    Ok(ExitCode::DONE)
+    let fields = JsonObject::new().text("outcome", "held").text("name", &args.name);
+    let fields = fields.millis("hold_for_ms", Some(proto_duration(args.duration))).text("until", &end_time(left));
+    args.client.print(fields, || format!("held: {} {}", text::name(&args.name), hold_period(left)));
+    ExitCode::DONE
 }
 
 fn with_upgrade_advice(mut error: CliError) -> CliError {

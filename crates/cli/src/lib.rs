@@ -48,6 +48,8 @@ mod table;
 #[cfg(test)]
 mod test_support;
 pub mod top;
+#[doc(hidden)]
+pub mod unhold;
 pub mod waits;
 pub mod watch;
 pub mod whoami;

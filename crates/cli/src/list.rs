@@ -11,10 +11,10 @@ use redlock_types::owner::is_on_host;
 use redlock_types::text;
 use tonic::{Code, Status};
 
-use super::table::{Alignment, Table};
+use super::table::{Alignment, Table, wrapped};
 use super::{CliError, ClientArgs, ExitCode, OutputFormat};
-use crate::format::duration::format_proto_duration;
-use crate::format::holder::holders_cell;
+use crate::format::duration::{format_proto_duration, from_proto};
+use crate::format::holder::{end_time, holders_cell, listed_hold_terms};
 use crate::json::JsonObject;
 use crate::output;
 
@@ -128,6 +128,10 @@ async fn fetch(client: &mut LockServiceClient<Calls>, mut request: ListRequest, 
 }
 
 fn lock_json(lock: &HeldLock) -> JsonObject {
+    let hold = from_proto(lock.hold_ends_in).map(|ends_in| {
+        let times = JsonObject::new().millis("hold_left_ms", lock.hold_left).text("until", &end_time(ends_in));
+        times.text("reason", &lock.reason).text("identity", &lock.identity)
+    });
     JsonObject::new()
         .text("name", &lock.name)
         .text("owner", &lock.owner)
@@ -138,6 +142,7 @@ fn lock_json(lock: &HeldLock) -> JsonObject {
         .text("lease", &lock.lease)
         .field("revoked", lock.revoked)
         .unless_default("holders", lock.holders)
+        .merge(hold)
 }
 
 const TABLE: Table = Table::wrapping(&[
@@ -153,8 +158,10 @@ fn header_row() -> String {
 }
 
 fn row(lock: &HeldLock) -> String {
-    let (left, nodes, waiters) = (format_proto_duration(lock.time_left), lock.nodes.to_string(), lock.waiters.to_string());
-    TABLE.row(&[&text::name(&lock.name), &holders_cell(lock), &left, &nodes, &waiters])
+    let (left, nodes, waiters) =
+        (format_proto_duration(lock.hold_ends_in.or(lock.time_left)), lock.nodes.to_string(), lock.waiters.to_string());
+    let row = TABLE.row(&[&text::name(&lock.name), &holders_cell(lock), &left, &nodes, &waiters]);
+    row + &listed_hold_terms(lock).map(|terms| format!("\n  {}", wrapped(&terms, 2))).unwrap_or_default()
 }
 
 #[cfg(test)]

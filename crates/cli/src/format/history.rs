@@ -60,7 +60,9 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
         Lost => event.detail.replace('_', " "),
         _ => event.detail.clone(),
     };
-    EventText { kind: kind_name(event).replace('_', " "), before_owner, after_owner, detail }
+    let is_kept = event.kind() == Released && !detail.is_empty();
+    let kind = if is_kept { "kept".to_owned() } else { kind_name(event).replace('_', " ") };
+    EventText { kind, before_owner, after_owner, detail }
 }
 
 #[cfg(test)]
@@ -77,6 +79,7 @@ mod tests {
             (HandedOver, 1_299, 1, "", "handed over to ann after 1.2s, token 7 []"),
             (Adopted, 5_000, 1, "0123", "adopted by proxy p for ann []"),
             (Released, 3, 1, "", "released by ann after 3ms []"),
+            (Released, 3, 1, "until noon", "kept by ann after 3ms [until noon]"),
             (Lost, 5_000, 1, "not_held", "lost by ann after 5s [not held]"),
             (Expired, 9_999, 1, "", "expired for ann after 9.9s []"),
             (Revoked, 5_000, 1, "by ops: job_1", "revoked from ann [by ops: job_1]"),

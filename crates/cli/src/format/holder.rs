@@ -22,6 +22,31 @@ pub(crate) fn holders_cell(lock: &HeldLock) -> String {
     if lock.holders > 1 { format!("{} +{}", lock.owner, lock.holders - 1) } else { lock.owner.clone() }
 }
 
+/// Describes the long hold of a listed lock, such as `hold until 2026-12-22T14:07:00Z by oncall`.
+/// Returns `None` for a plain lease.
+pub fn listed_hold(lock: &HeldLock) -> Option<String> {
+    let by = if lock.identity.is_empty() { String::new() } else { format!(" by {}", text::visible(&lock.identity)) };
+    Some(format!("hold until {}{by}", end_time(from_proto(lock.hold_ends_in)?)))
+}
+
+/// Describes the long hold of a listed lock, followed by its reason if it has one.
+pub(crate) fn listed_hold_terms(lock: &HeldLock) -> Option<String> {
+    listed_hold(lock).map(|hold| hold + &reason_suffix(&lock.reason))
+}
+
+/// Returns `: REASON`, or nothing for an empty reason.
+pub(crate) fn reason_suffix(reason: &str) -> String {
+    if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
+}
+
+/// States whether the job under a hold has finished.
+pub fn lease_state(holder: &Holder) -> &'static str {
+    match holder.released {
+        true => "released: no job is running under the hold",
+        false => "not released: the job is still running or has crashed",
+    }
+}
+
 /// Returns text such as ` and 2 more` to append to the name of a lock's first holder.
 ///
 /// `holders` is the total number of holders. The text is empty if there is at most one.
@@ -36,7 +61,7 @@ pub fn held_for(holder: &Holder) -> String {
 }
 
 /// Formats the UTC time at which `left` has passed, such as `2026-12-22T14:07:00Z`.
-pub(crate) fn end_time(left: Duration) -> String {
+pub fn end_time(left: Duration) -> String {
     humantime::format_rfc3339_seconds(crate::wall_clock() + left).to_string()
 }
 
@@ -47,8 +72,7 @@ pub(crate) fn hold_period(left: Duration) -> String {
 
 /// Formats the end of a hold, followed by its reason if it has one.
 pub(crate) fn hold_terms(left: Duration, reason: &str) -> String {
-    let reason = if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) };
-    hold_period(left) + &reason
+    hold_period(left) + &reason_suffix(reason)
 }
 
 /// Returns the path at which a member of a deadlock both holds and waits, if there is one.

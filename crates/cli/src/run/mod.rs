@@ -33,6 +33,7 @@ mod once_per;
 mod processes;
 mod supervisor;
 mod terminal;
+mod wait_notice;
 
 pub use exec_wrapper::{RunChildArgs, run_child};
 use once_per::{OncePerArgs, PeriodicJob};
@@ -277,7 +278,13 @@ async fn run_with(
             Err(signal) => return Ok(killed_by(signal)),
         }
     }
-    let lease = match unless_signalled(request(client, args, ending).acquire(), signals).await {
+    let acquire = async {
+        tokio::select! {
+            outcome = request(client, args, ending).acquire() => outcome,
+            never = wait_notice::print_holder(args) => match never {},
+        }
+    };
+    let lease = match unless_signalled(acquire, signals).await {
         Ok(Ok(lease)) => lease,
         Err(signal) => return Ok(killed_by(signal)),
         Ok(Err(AcquireError::Contended(by))) => return Ok(contended(args, &by).await),

@@ -1,6 +1,8 @@
 //! Renders the `redlockd top` dashboard for a given terminal width, with the most important
 //! information first.
 
+use std::collections::BTreeMap;
+
 use redlock_proto::{
     Deadlock, DeadlockMember, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState, NodeStatus,
     OverviewResponse, OwnerShare, WaitingLine,
@@ -10,7 +12,7 @@ use redlock_types::text;
 use crate::format::counts::lock_count_summary;
 use crate::format::duration::{format_proto_duration, from_proto};
 use crate::format::health::{HealthLevel, cluster_label, failing_nodes_first, summarize_health, word};
-use crate::format::holder::{contested_subtree, holders_cell};
+use crate::format::holder::{contested_subtree, holders_cell, reason_suffix};
 use crate::format::text_width::truncate;
 use crate::table::{Alignment, Table, wrapped_to};
 
@@ -86,10 +88,15 @@ impl Dashboard {
         board.gap();
         board.wrapped(LineStyle::Plain, &lock_count_summary(overview));
         // Very recent leases have no recorded age yet.
-        match overview.longest_held.is_empty() {
-            true => board.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], overview.first.iter().map(held)),
-            false => board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], overview.longest_held.iter().map(long_held)),
+        let is_lease = |lock: &&HeldLock| lock.hold_left.is_none();
+        let (first, longest) = (overview.first.iter().filter(is_lease), overview.longest_held.iter().filter(is_lease));
+        match longest.clone().next() {
+            None => board.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], first.map(held)),
+            Some(_) => board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest.map(long_held)),
         }
+        let holds = overview.longest_held.iter().chain(&overview.first).filter(|lock| !is_lease(lock));
+        let holds = BTreeMap::from_iter(holds.map(|lock| (&lock.name, lock))).into_values();
+        board.table(&[owner_width, rest - 1 - owner_width], ["HOLD", "SET BY", "ENDS IN"], holds.map(hold));
         board.table(&[rest], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
         let nodes = nodes.iter().flat_map(failing_nodes_first).map(node);
         board.table(&[rest - 1 - NARROW_COLUMN, NARROW_COLUMN], ["NODE", "STATE", "ROUND TRIP"], nodes);
@@ -149,6 +156,12 @@ fn held(lock: &HeldLock) -> [String; 3] {
 
 fn long_held(lock: &HeldLock) -> [String; 3] {
     [text::name(&lock.name).to_string(), holders_cell(lock), format_proto_duration(lock.held_for)]
+}
+
+/// Formats a hold with its identity, or else its owner, and its reason.
+fn hold(lock: &HeldLock) -> [String; 3] {
+    let by = if lock.identity.is_empty() { &lock.owner } else { &lock.identity };
+    [text::name(&lock.name).to_string(), by.clone() + &reason_suffix(&lock.reason), format_proto_duration(lock.hold_ends_in)]
 }
 
 fn line(line: &WaitingLine) -> [String; 3] {

@@ -1,0 +1,39 @@
+//! Prints what `redlockd run` is waiting for.
+
+use std::convert::Infallible;
+use std::io::{IsTerminal as _, stderr};
+use std::time::Duration;
+
+use redlock_types::text;
+
+use super::RunArgs;
+use crate::format::holder::{held_for, hold_terms, owner_label};
+use crate::{hold_lookup, output};
+
+/// The time after which a wait is reported. Most waits are shorter.
+const NOTICE_DELAY: Duration = Duration::from_secs(1);
+
+/// Prints the holder of the lock once, if the wait is long and a user is watching. Never returns.
+pub(super) async fn print_holder(args: &RunArgs) -> Infallible {
+    if !args.quiet && !args.lock_wait().is_zero() && stderr().is_terminal() {
+        tokio::time::sleep(NOTICE_DELAY).await;
+        output::note(describe_wait(args).await);
+    }
+    std::future::pending().await
+}
+
+async fn describe_wait(args: &RunArgs) -> String {
+    if args.slots() > 1 {
+        return format!("waiting for one of the {} slots of {}", args.slots(), text::name(&args.name));
+    }
+    for name in args.names() {
+        let Some((holder, votes)) = hold_lookup::find_holder(&args.server, name).await else { continue };
+        let terms = match hold_lookup::time_left(&holder, &votes) {
+            Some(left) => format!(" {}", hold_terms(left, &holder.reason)),
+            None if holder.reason.is_empty() => held_for(&holder),
+            None => format!("{}: {}", held_for(&holder), text::visible(&holder.reason)),
+        };
+        return format!("waiting for {}, which is held by {}{terms}", text::name(name), owner_label(&holder.owner));
+    }
+    format!("waiting for {}", text::name(&args.name))
+}
