@@ -20,9 +20,11 @@ use tokio::time::timeout;
 use crate::faults::{Fault, FaultPlan, SurvivingData};
 use crate::oracle::Assumptions;
 use crate::oracle::history::{RecoveryCheck, RunTime};
+use crate::partial::is_lease_traffic;
 use crate::run::{RunResult, simulate};
 use crate::scripted::SIZE;
 use crate::world::client::{Client, Outcome};
+use crate::world::net::OpFilter;
 use crate::world::proxy::FAILOVER_MARGIN;
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 
@@ -34,15 +36,12 @@ const NAMES: usize = 3;
 
 const CLIENTS: usize = 6;
 
-/// The longest time for which a lost TCP segment delays the rest of a pipeline.
-const RETRANSMISSION_DELAY: Duration = Duration::from_millis(1_800);
-
 /// Executes the run for `seed`.
 pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResult {
     let rng = &mut StdRng::seed_from_u64(!seed);
     let (nodes, proxies) = (*[1, 2, 3, 3, 3, 3, 5].choose(rng).unwrap(), rng.random_range(2..=4));
     // With long leases, an attempt waits for votes for longer than a resync takes.
-    let (ttl_ms, timeout_ms) = *[(1_000, 50), (3_000, 50), (20_000, 2_000)].choose(rng).unwrap();
+    let (ttl_ms, timeout_ms) = *[(1_000, 50), (3_000, 50), (30_000, 3_000)].choose(rng).unwrap();
     let size = WorldConfig {
         nodes,
         proxies,
@@ -92,7 +91,7 @@ async fn run_client(world: Arc<World>, number: usize) {
         let ttl = world.proxy(proxy).coordinator.clamp_ttl(world.size.max_ttl);
         let mut want = client.request(&lock_name(&world, home, pick(&world, NAMES)), ttl.as_millis(), Duration::ZERO);
         want.mode = if shared.one_in(6) { HoldMode::Shared } else { HoldMode::Alone };
-        let Outcome::Held(mut held) = client.acquire(proxy, &want, Duration::from_secs(3), None).await else { continue };
+        let Outcome::Held(mut held) = client.acquire(proxy, &want, Duration::from_secs(4), None).await else { continue };
         client.write(&held).await;
         for _ in 0..pick(&world, 4) {
             shared.sleep(shared.up_to(ttl.as_duration() / 2)).await;
@@ -112,13 +111,12 @@ async fn run_client(world: Arc<World>, number: usize) {
 async fn run_incidents(world: &Arc<World>) {
     let (shared, mut has_failed_over) = (&world.shared, false);
     for _ in 0..2 + pick(world, 3) {
-        // Leases that are granted while one route is down are stored on only some nodes.
-        let (proxy, site) = (pick(world, world.size.proxies), pick(world, world.size.nodes));
-        shared.state().routes[proxy][site].drops = Some(|_| true);
+        // Leases that are granted while the routes to one node drop them are stored on only some nodes.
+        let site = pick(world, world.size.nodes);
+        let set_filter = |proxy: usize, filter| shared.state().routes[proxy][site].drops = filter;
+        (0..world.size.proxies).for_each(|proxy| set_filter(proxy, Some(is_lease_traffic as OpFilter)));
         shared.sleep(shared.span(500, 2_000) + shared.up_to(world.size.max_ttl.as_duration() / 2)).await;
-        if shared.one_in(3) {
-            shared.state().routes[proxy][site].drops = None;
-        }
+        (0..world.size.proxies).filter(|_| !shared.one_in(4)).for_each(|proxy| set_filter(proxy, None));
         match pick(world, 8) {
             0 | 1 if !has_failed_over => {
                 has_failed_over = true;
@@ -126,22 +124,21 @@ async fn run_incidents(world: &Arc<World>) {
             }
             2 => change_node_list(world).await,
             3 => change_max_ttl(world).await,
-            _ => restart(world).await,
+            _ => restart(world, (site + 1) % world.size.nodes).await,
         }
-        shared.state().routes[proxy][site].drops = None;
+        (0..world.size.proxies).for_each(|proxy| set_filter(proxy, None));
     }
 }
 
-/// Restarts a node without its data, while some routes lose TCP segments.
-async fn restart(world: &Arc<World>) {
-    let (shared, node) = (&world.shared, pick(world, world.size.nodes));
+/// Restarts a node without its data, while one route to it loses TCP segments.
+async fn restart(world: &Arc<World>, node: usize) {
+    let shared = &world.shared;
     let site = shared.state().dns[0][node];
     Fault::Crash { site, down: shared.span(1, 50), keeps: SurvivingData::Nothing }.inject(world).await;
-    shared.sleep(shared.span(0, 800)).await;
-    for proxy in (0..world.size.proxies).filter(|_| shared.one_in(2)) {
-        shared.state().routes[proxy][site].retransmission_delay = RETRANSMISSION_DELAY;
-    }
-    shared.sleep(shared.span(1_000, 3_000)).await;
+    shared.sleep(shared.span(300, 1_500)).await;
+    let (proxy, delay) = (pick(world, world.size.proxies), shared.span(2_200, 2_950));
+    shared.state().routes[proxy][site].retransmission_delay = delay;
+    shared.sleep(shared.span(2_000, 3_000)).await;
     shared.state().routes.iter_mut().for_each(|routes| routes[site].retransmission_delay = Duration::ZERO);
 }
 

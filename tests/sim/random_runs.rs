@@ -403,10 +403,10 @@ mod mutants {
     /// The mutants that random runs with a changing deployment must detect as two holders, each with a
     /// seed that once did. The search continues with the following seeds.
     const DEPLOYMENT_MUTANTS: [(&str, u64); 4] = [
-        ("old-primary-is-not-excluded", 1),
-        ("no-failover-margin", 1),
-        ("record-is-read-only-afterwards", 1),
-        ("recovery-covers-one-prefix", 1),
+        ("old-primary-is-not-excluded", 41),
+        ("no-failover-margin", 7),
+        ("record-is-read-only-afterwards", 345),
+        ("recovery-covers-one-prefix", 4),
     ];
 
     /// The number of seeds after which one of those mutants counts as having survived.

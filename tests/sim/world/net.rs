@@ -39,7 +39,7 @@ pub struct NetworkRoute {
     /// The inverse of the rate at which scripts fail partway through and keep their writes. 0
     /// disables the fault.
     pub fails_one_in: u32,
-    /// The longest time for which a lost TCP segment delays the rest of a pipeline. Zero means that
+    /// The time for which a lost TCP segment delays the rest of a pipeline. Zero means that
     /// no segment is lost.
     pub retransmission_delay: Duration,
     /// Whether the commands after the first `SET` of a pipeline wait until this flag is cleared.
@@ -353,12 +353,13 @@ async fn serve(
                 let breaks = fails > 0 && shared.one_in(fails);
                 // A server may serve other connections between two pipelined commands.
                 let line = node.line();
-                let is_lossy = !line.retransmission_delay.is_zero();
-                let split_at = if line.interrupts_pipelines {
+                // Probes are small, so only a pipeline with an acquire spans several segments.
+                let is_lost = !line.retransmission_delay.is_zero() && batch.iter().any(|op| matches!(op, Op::Acquire { .. }));
+                let split_at = if line.interrupts_pipelines || is_lost {
                     command_ends(&request)
                         .into_iter()
                         .find(|end| memory::commands(&request[..*end]).iter().any(|words| words[0] == b"SET"))
-                } else if !line.is_fixed && shared.one_in(if is_lossy { 2 } else { 4 }) {
+                } else if !line.is_fixed && shared.one_in(4) {
                     shared.with_rng(|rng| command_ends(&request).choose(rng).copied())
                 } else {
                     None
@@ -366,8 +367,7 @@ async fn serve(
                 let (first, rest) = request.split_at(split_at.unwrap_or(request.len()));
                 let mut answers = redis_host::execute(shared, &wire, &batch, first, breaks);
                 if !rest.is_empty() {
-                    let is_lost = is_lossy && shared.one_in(2);
-                    shared.sleep(shared.up_to(if is_lost { line.retransmission_delay } else { line.usual })).await;
+                    shared.sleep(if is_lost { line.retransmission_delay } else { shared.up_to(line.usual) }).await;
                     while node.line().interrupts_pipelines {
                         shared.sleep(STALL_POLL_INTERVAL).await;
                     }
