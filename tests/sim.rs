@@ -24,6 +24,8 @@ mod distant;
 mod faults;
 #[path = "sim/holds.rs"]
 mod holds;
+#[path = "sim/jobs.rs"]
+mod jobs;
 #[path = "sim/leases.rs"]
 mod leases;
 #[path = "sim/membership.rs"]

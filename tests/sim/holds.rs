@@ -7,15 +7,17 @@ use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::node::Op;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-use crate::partial::ttl;
+use crate::faults::Fault;
+use crate::oracle::history::RunTime;
+use crate::partial::{is_lease_traffic, ttl};
 use crate::scripted::{SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::proxy::LockRequest;
 use crate::world::{EU, WorldConfig};
 
-const TTL_MS: u64 = 1_500;
-const HOLD: Duration = Duration::from_secs(23 * 3_600);
+pub const TTL_MS: u64 = 1_500;
+pub const HOLD: Duration = Duration::from_secs(23 * 3_600);
 const PREFIX: &str = "orders/";
-const LOCK: &str = "orders/42";
+pub const LOCK: &str = "orders/42";
 const BOTH_GROUPS: [usize; 6] = [0, 1, 2, 4, 5, 6];
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
@@ -30,6 +32,9 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("hold and restarts of five nodes", 5, false, |stage| boxed(hold_and_restarts(stage))),
         scenario("cancelled hold", 3, false, |stage| boxed(cancelled_hold(stage))),
         scenario("hold repair", 3, false, |stage| boxed(hold_repair(stage))),
+        scenario("hold and a quick rolling restart", 3, false, |stage| boxed(quick_rolling_restart(stage))),
+        scenario("shortened hold", 3, false, |stage| boxed(shortened_hold(stage))),
+        scenario("hold replaces a cancelled one", 3, true, |stage| boxed(hold_replaces_a_cancelled_one(stage))),
         scenario("hold on removed nodes", 5, false, |stage| boxed(hold_on_removed_nodes(stage))),
         scenario("hold moves and is cancelled", 3, true, |stage| boxed(hold_moves_and_is_cancelled(stage))),
         scenario("hold after the last copy", 3, true, |stage| boxed(hold_after_the_last_copy(stage))),
@@ -53,7 +58,7 @@ impl ScenarioDriver {
     }
 
     /// Starts the background repair, which simulated proxies with one group do not run by default.
-    fn start_repairs(&self, proxy: usize) {
+    pub fn start_repairs(&self, proxy: usize) {
         tokio::spawn(self.world.proxy(proxy).coordinator.clone().run_migrations());
     }
 
@@ -67,7 +72,30 @@ impl ScenarioDriver {
         self.wait_for_voters(1, nodes).await;
     }
 
-    async fn migrate(&self, to: &str) {
+    /// Returns the lock's value and expiry on each node of the group that starts at `first_site`.
+    pub fn copies(&self, first_site: usize) -> Vec<Option<(Vec<u8>, RunTime)>> {
+        let (now, state) = (self.world.shared.now(), self.world.shared.state());
+        state.sites[first_site..first_site + self.world.size.nodes].iter().map(|site| site.locks(now).pop()).collect()
+    }
+
+    /// Requires that every node of a group stores the same hold, or that none stores one.
+    pub fn require_equal_copies(&self, first_site: usize, is_held: bool) {
+        let copies = self.copies(first_site);
+        self.world
+            .shared
+            .note(format_args!("copies: {:?}", Vec::from_iter(copies.iter().map(|copy| copy.as_ref().map(|copy| copy.1)))));
+        let is_equal = |copy: &Option<(Vec<u8>, RunTime)>| match copy.as_ref().zip(copies[0].as_ref()) {
+            // The nodes' clocks run at different rates.
+            Some((copy, first)) => is_held && copy.0 == first.0 && copy.1.abs_diff(first.1) < HOLD / 100,
+            None => !is_held && copy.is_none(),
+        };
+        self.require(
+            if is_held { "equal copies of the hold" } else { "no copy of an ended hold" },
+            copies.iter().all(is_equal),
+        );
+    }
+
+    pub async fn migrate(&self, to: &str) {
         self.require("the migration", self.start_migration(0, PREFIX, to).await);
         self.require_group(0, to, 10 * TTL_MS).await;
         self.wait(3 * TTL_MS).await;
@@ -101,7 +129,7 @@ async fn hold_and_restarts(stage: ScenarioDriver) {
 /// Cancels a hold on all nodes but one. Long afterwards, that node is a source of a resync.
 async fn cancelled_hold(stage: ScenarioDriver) {
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
-    stage.drop_requests(0, &[2], Some(crate::partial::is_lease_traffic));
+    stage.drop_requests(0, &[2], Some(is_lease_traffic));
     stage.release(0, &id).await;
     stage.wait(10 * TTL_MS).await;
     stage.world.proxy(0).kill();
@@ -119,6 +147,60 @@ async fn hold_repair(stage: ScenarioDriver) {
     stage.require_hold(1).await;
 }
 
+/// Restarts every node before any quarantine ends.
+async fn quick_rolling_restart(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    for site in 0..3 {
+        stage.restart_empty(site).await;
+        stage.wait(700).await;
+    }
+    stage.wait_for_voters(1, 3).await;
+    stage.require_hold(1).await;
+    stage.require_ended(1, &id).await;
+}
+
+/// Lets a hold expire after a release that one node has missed. That node is then a source of a
+/// resync.
+async fn shortened_hold(stage: ScenarioDriver) {
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    stage.start_repairs(1);
+    stage.wait(6_000).await;
+    stage.drop_requests(0, &[2], Some(is_lease_traffic));
+    stage.stop_holding();
+    let span = Duration::from_secs(30);
+    Fault::Blackhole { proxy: 1, site: 2, requests: true, replies: true, span }.inject(&stage.world).await;
+    let heals = stage.world.shared.now() + span;
+    stage.require(
+        "the release",
+        stage.world.proxy(0).release(&id, Duration::from_secs(1)).await == Ok(ReleaseOutcome::Released),
+    );
+    stage.world.proxy(0).kill();
+    stage.world.shared.time.until(heals - Duration::from_millis(100)).await;
+    stage.restart_empty(0).await;
+    stage.wait_for_voters(1, 3).await;
+    stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Moves a new hold to a group that still stores a cancelled one under the same name.
+async fn hold_replaces_a_cancelled_one(stage: ScenarioDriver) {
+    move_and_cancel(&stage).await;
+    stage.long_hold(0, &[], HOLD).await;
+    stage.migrate(DEFAULT_GROUP).await;
+    stage.require_hold(1).await;
+    stage.require_equal_copies(0, true);
+}
+
+/// Moves a hold to the other group and cancels it there. The old group keeps its copies.
+async fn move_and_cancel(stage: &ScenarioDriver) {
+    stage.wait_for_voters(0, 3).await;
+    let drops_moved_hold = |op: &Op| matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:moved"));
+    (0..2).for_each(|proxy| stage.drop_requests(proxy, &[0, 1, 2], Some(drops_moved_hold)));
+    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
+    stage.migrate(EU).await;
+    stage.require_hold(1).await;
+    stage.release(1, &id).await;
+}
+
 /// Removes two of the three nodes that store a hold.
 async fn hold_on_removed_nodes(stage: ScenarioDriver) {
     stage.long_hold(0, &[1, 2], HOLD).await;
@@ -129,11 +211,7 @@ async fn hold_on_removed_nodes(stage: ScenarioDriver) {
 
 /// Moves a hold to the other group, cancels it there, and moves its prefix back.
 async fn hold_moves_and_is_cancelled(stage: ScenarioDriver) {
-    stage.wait_for_voters(0, 3).await;
-    let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
-    stage.migrate(EU).await;
-    stage.require_hold(1).await;
-    stage.release(1, &id).await;
+    move_and_cancel(&stage).await;
     stage.migrate(DEFAULT_GROUP).await;
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
 }

@@ -18,7 +18,9 @@ use crate::random_runs::env_number;
 use crate::run::simulate;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
-use crate::{client_responses, counters, distant, holds, leases, membership, migration, migration_faults, reconfiguration};
+use crate::{
+    client_responses, counters, distant, holds, jobs, leases, membership, migration, migration_faults, reconfiguration,
+};
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
 pub const LONG_TTL_MS: u64 = 60_000;
@@ -73,6 +75,7 @@ fn all() -> Vec<ScriptedScenario> {
         reconfiguration::scenarios(),
         holds::scenarios(),
         distant::scenarios(),
+        jobs::scenarios(),
     ]
     .concat()
 }

@@ -38,11 +38,13 @@ pub enum Kind {
     Hold,
     /// The same, while a proxy repairs holds in the background.
     RepairedHold,
+    /// The same, with a prefix that migrates and then returns.
+    ReturningHold,
 }
 
 impl Kind {
     pub fn is_hold(self) -> bool {
-        matches!(self, Self::Hold | Self::RepairedHold)
+        matches!(self, Self::Hold | Self::RepairedHold | Self::ReturningHold)
     }
 }
 

@@ -7,7 +7,7 @@ use redlockd_cluster::coordinator::token::quorum_counter::bucket;
 use redlockd_cluster::node::Op;
 use redlockd_cluster::node::lua_scripts::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY, RespValue};
 use redlockd_engine::membership::{FencingCounterKind, VoteStatus};
-use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
 
 use super::case::{Fault, NodeSet};
 use crate::memory::Snapshot;
@@ -178,6 +178,11 @@ impl Cluster {
         self.command(site, &["GET", key])
     }
 
+    /// Returns the incarnation ID in a server's membership record, or `None` if it has no record.
+    pub fn incarnation(&self, site: usize) -> Option<IncarnationId> {
+        MembershipRecord::parse(&self.get(site, RECORD_KEY)).map(|record| record.id)
+    }
+
     /// Returns a node's token bucket for `name`, or the end of its token block.
     pub fn counter(&self, site: usize, name: &str) -> u64 {
         let number = |text: String| text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0_u64);
@@ -196,9 +201,7 @@ impl Cluster {
 
     /// Returns each lock value on a server with its expiry time.
     pub fn locks(&self, site: usize) -> Vec<(Vec<u8>, RunTime)> {
-        let site = &self.world.shared.state().sites[site];
-        let locks = site.server.keys(site.wall_clock(self.now())).into_iter().filter(|(key, ..)| key.starts_with("lock:"));
-        locks.map(|(_, value, ends)| (value.unwrap_or_default(), ends.map_or(RunTime::MAX, |ms| site.when(ms)))).collect()
+        self.world.shared.state().sites[site].locks(self.now())
     }
 
     /// Returns all servers, but of `nodes` only the least favourable quorum: the nodes whose locks

@@ -4,7 +4,7 @@ use redlockd_engine::membership::FencingCounterKind;
 
 use super::case::{Case, Event, Fault, Kind, ListChange, MigrationEnd, NodeSet, Operation, Start};
 
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 10] = [
     Kind::Exclusive,
     Kind::Shared,
     Kind::TwoReaders,
@@ -14,6 +14,7 @@ const KINDS: [Kind; 9] = [
     Kind::Path,
     Kind::Hold,
     Kind::RepairedHold,
+    Kind::ReturningHold,
 ];
 
 const OPERATIONS: [Operation; 11] = [
@@ -114,6 +115,7 @@ fn is_possible(case: &Case) -> bool {
         Operation::Renew | Operation::Downgrade | Operation::PausedVote | Operation::PausedRaise if kind.is_hold() => false,
         // Proxies with two groups always repair holds.
         _ if kind == Kind::Hold && matches!(event, Event::Migration { .. }) => false,
+        _ if kind == Kind::ReturningHold && !matches!(event, Event::Migration { end: MigrationEnd::Commit, .. }) => false,
         Operation::Downgrade => matches!(kind, Kind::Exclusive | Kind::MultiName | Kind::Path),
         Operation::MinimumHold => matches!(kind, Kind::Exclusive | Kind::Semaphore | Kind::Path) || kind.is_hold(),
         // The two readers cover every node, so a rival cannot leave a key anywhere.

@@ -13,6 +13,7 @@ mod interrupted_changes;
 pub mod mutants;
 mod probes;
 mod requests;
+mod simultaneous_callers;
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -92,7 +93,8 @@ fn guarantees_hold_in_every_case() {
         "all" => {}
         filter => cases.retain(|case| case.matches(filter)),
     }
-    let has_cases = !cases.is_empty() || !interrupted_changes::matching_cases(&filter).is_empty();
+    let others = interrupted_changes::matching_cases(&filter).len() + simultaneous_callers::matching_cases(&filter).len();
+    let has_cases = cases.len() + others > 0;
     assert!(has_cases, "SWEEP={filter} matches no case; use `all` or words such as `nodes=3 operation=Adopt`");
     println!("sweep: running {} of {total} cases", cases.len());
     let (mut responses, mut failed) = (BTreeMap::<_, usize>::new(), 0);

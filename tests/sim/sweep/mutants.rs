@@ -8,7 +8,7 @@ use redlockd_engine::mutants::choose;
 use super::enumerate::all_cases;
 use super::execute::execute;
 use super::probes::Report;
-use super::{interrupted_changes, run_cases, seed_of};
+use super::{interrupted_changes, run_cases, seed_of, simultaneous_callers};
 
 /// Each mutant with the invariant that it must break, and a filter that shortens the search.
 const MUTANTS: &[(&str, &str, &str)] = &[
@@ -26,13 +26,23 @@ const MUTANTS: &[(&str, &str, &str)] = &[
     ("revocation-skips-the-destination", "finality", "operation=Revoke end=Commit"),
     ("response-precedes-tombstone", "finality", "nodes=3 operation=Release fault=RestartEmpty"),
     ("guards-deny", "denial", "operation=RivalLeftover event=Node"),
+    ("stale-copies-stay", "convergence", "nodes=3 kind=RepairedHold operation=Adopt event=Node"),
+    ("old-group-keeps-its-holds", "convergence", "nodes=3 kind=ReturningHold operation=None"),
+];
+
+/// The mutants that leave simultaneous callers without a winner, each with a filter for its cases.
+const WITHOUT_WINNER: [(&str, &str); 3] = [
+    ("split-vote-is-contended", "callers=Exclusive"),
+    ("rival-counts-as-holder", "callers=Exclusive down=1"),
+    ("split-keys-are-contended", "callers=Ring"),
 ];
 
 /// The mutant that an interrupted change must detect, and the filter for its cases.
 const INTERRUPTED: (&str, &str) = ("commit-awaits-recovery", "nodes=2 change=Add restart=0");
 
 pub fn covers(mutant: &str) -> bool {
-    mutant == INTERRUPTED.0 || MUTANTS.iter().any(|(name, ..)| *name == mutant)
+    let mut names = MUTANTS.iter().map(|(name, ..)| *name).chain(WITHOUT_WINNER.map(|(name, _)| name));
+    mutant == INTERRUPTED.0 || names.any(|name| name == mutant)
 }
 
 /// Returns the seed and violation of the first case that fails with the chosen mutant, provided
@@ -40,6 +50,9 @@ pub fn covers(mutant: &str) -> bool {
 pub fn first_failure(mutant: &str) -> Option<(u64, &'static str, String)> {
     if mutant == INTERRUPTED.0 {
         return search(&interrupted_changes::matching_cases(INTERRUPTED.1), interrupted_changes::execute, "recovery");
+    }
+    if let Some((_, filter)) = WITHOUT_WINNER.iter().find(|(name, _)| *name == mutant) {
+        return search(&simultaneous_callers::matching_cases(filter), simultaneous_callers::execute, "winner");
     }
     let (_, invariant, filter) = MUTANTS.iter().find(|(name, ..)| *name == mutant)?;
     search(&Vec::from_iter(all_cases().into_iter().filter(|case| case.matches(filter))), execute, invariant)

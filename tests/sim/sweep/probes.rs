@@ -10,7 +10,7 @@ use redlockd_cluster::node::Op;
 use redlockd_engine::lease::NamePrefix;
 use redlockd_engine::lock_listing::LockPageQuery;
 
-use super::case::{Case, Event, NodeSet, Operation};
+use super::case::{Case, Event, ListChange, NodeSet, Operation};
 use super::cluster::{Cluster, Endpoint, is_lock_traffic};
 use super::holder::Holder;
 use super::requests::ttl;
@@ -84,7 +84,11 @@ impl Probes<'_> {
         let renew = holder.rely_on(proxy.renew(id, ttl(PROBE_TTL_MS))).await;
         self.cluster.settle().await;
         let is_visible = holder.is_valid();
+        // Two nodes cannot resync each other. Only the hold outlasts their quarantine, not its lease.
+        let is_quarantined = self.case.nodes == 3
+            && matches!(self.case.event, Event::List { change: ListChange::Remove(_), restart: Some(_), .. });
         let is_renewable = is_visible
+            && !(is_quarantined && self.case.kind.is_hold())
             && !holder.sent_release
             && self.case.operation != Operation::Revoke
             && !self.is_adopted(holder, endpoint);

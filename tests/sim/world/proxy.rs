@@ -48,6 +48,9 @@ const FENCE_TIMEOUT: Duration = Duration::from_millis(100);
 /// for a new block, and a release that waits for timeouts.
 pub const RESPONSE_ALLOWANCE: Duration = Duration::from_secs(2);
 
+/// The further time that an acquire may spend on retries after a split vote.
+const SPLIT_VOTE_ALLOWANCE: Duration = Duration::from_secs(3);
+
 /// The `nodes.failover_margin` of every proxy.
 pub const FAILOVER_MARGIN: Duration = Duration::from_secs(3);
 
@@ -328,7 +331,8 @@ impl Proxy {
         valid_until: impl FnOnce(Duration, Validity) -> RunTime,
     ) -> Option<Result<Granted, &'static str>> {
         let received = self.coordinator.now();
-        let entered = self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), want.wait + RESPONSE_ALLOWANCE);
+        let allowance = want.wait + SPLIT_VOTE_ALLOWANCE + RESPONSE_ALLOWANCE;
+        let entered = self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), allowance);
         let spec = want.spec(received);
         // A multi-key request waits in several queues in turn, so its order is not checked.
         let waits_for_one = !want.wait.is_zero() && spec.bundle.is_none();

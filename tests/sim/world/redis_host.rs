@@ -40,6 +40,12 @@ pub struct RedisHost {
 }
 
 impl RedisHost {
+    /// Returns each lock value on the server with its expiry time.
+    pub fn locks(&self, now: RunTime) -> Vec<(Vec<u8>, RunTime)> {
+        let locks = self.server.keys(self.wall_clock(now)).into_iter().filter(|(key, ..)| key.starts_with("lock:"));
+        locks.map(|(_, value, ends)| (value.unwrap_or_default(), ends.map_or(RunTime::MAX, |ms| self.when(ms)))).collect()
+    }
+
     pub fn new(number: usize, size: &WorldConfig, rng: &mut StdRng) -> Self {
         // Wall clocks differ by seconds and run at different rates.
         let (offset_us, rate_ppm) = (rng.random_range(0..5_000_000), rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM));

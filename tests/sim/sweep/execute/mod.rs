@@ -22,6 +22,7 @@ use crate::run::simulate;
 use crate::scripted::SIZE;
 use crate::world::{EU, WorldConfig};
 
+mod holds;
 mod third_proxy;
 
 /// The lease TTL and `max_ttl`: long enough to outlast a list change and a resync.
@@ -107,11 +108,13 @@ impl<'a> Run<'a> {
         self.grant().await?;
         self.pass(Start::BeforeOperation).await?;
         self.operate().await?;
-        if self.case.kind == Kind::RepairedHold && !self.cluster.world.size.moves {
-            tokio::spawn(self.current.proxy.coordinator.clone().run_migrations());
-        }
+        let repairer = self.start_repairs(None);
         self.pass(Start::AfterOperation).await?;
         self.complete_event().await?;
+        self.start_repairs(repairer);
+        if self.case.kind == Kind::ReturningHold {
+            self.migrate_back().await?;
+        }
         self.resume_clients().await;
         self.probe_until_expiry().await;
         self.grant_successor().await
@@ -318,13 +321,15 @@ impl<'a> Run<'a> {
     async fn lose_data(&mut self, site: usize, fault: Fault) -> Result<(), Vacuous> {
         // The proxy that resyncs must have another node list than the one that granted the lease.
         self.previous.iter().for_each(|previous| previous.stall(NodeSet::EMPTY, |_| true));
+        let incarnation = self.cluster.incarnation(site);
         self.cluster.inject(site, fault, self.stale_data.take().unwrap());
         for delay_ms in [0, RECONNECT_MS] {
             self.cluster.sleep_ms(delay_ms).await;
             self.probes.run(&self.current).await;
         }
         if site != self.cluster.counter_site() {
-            let is_detected = || !self.current.all_nodes_vote();
+            // The resync may have ended during the probes.
+            let is_detected = || !self.current.all_nodes_vote() || self.cluster.incarnation(site) > incarnation;
             self.cluster.wait_for("the data loss is not detected", is_detected).await?;
         }
         self.cluster.wait_for_votes(&self.current).await?;
@@ -365,6 +370,9 @@ impl<'a> Run<'a> {
         for endpoint in [&self.current].into_iter().chain(&self.previous) {
             self.probes.run(endpoint).await;
         }
+        if matches!(self.case.kind, Kind::RepairedHold | Kind::ReturningHold) {
+            self.check_convergence().await;
+        }
         if self.approach_expiry().await {
             self.probes.run(&self.current).await;
         }
@@ -384,7 +392,7 @@ impl<'a> Run<'a> {
     /// Grants the lock through the nodes with the lowest counters, so that there is a token to
     /// compare.
     async fn grant_successor(&mut self) -> Result<(), Vacuous> {
-        if matches!(self.case.event, Event::Migration { .. }) {
+        if matches!(self.case.event, Event::Migration { .. }) && self.case.kind != Kind::ReturningHold {
             self.finish_migration().await?;
         }
         let is_free = || self.current.nodes.iter().all(|site| self.cluster.locks(site).is_empty());

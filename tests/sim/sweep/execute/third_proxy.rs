@@ -35,6 +35,8 @@ impl Run<'_> {
         self.cluster.wait_for_votes(&current).await?;
         third.edit_lines(|_, line| line.interrupts_pipelines = false);
         if let Some(mut rival) = rival.await.unwrap() {
+            // A lease that is released at the instant of its grant overlaps nothing.
+            self.cluster.settle().await;
             rival.release(&third.proxy, Duration::ZERO).await;
         }
         self.cluster.settle().await;
