@@ -13,7 +13,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
@@ -58,6 +58,7 @@ Long checks
   prove-upgrade    Upgrade three proxies under load (FROM='362faa5 04e3ea4 ad4384d')
   prove-failover   Check that 1,000 leases survive the failure of their proxy
   prove-run        Check that `redlockd run` stops its command before the lease expires
+  prove-jobs       Fire a job in three regions while nodes and proxies restart (PERIODS=1000)
   prove-groups     Migrate prefixes while nodes and proxies restart (DURATION=30m)
   prove-client     Build an external program against redlock-client and take a lock
   prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
@@ -334,6 +335,10 @@ prove-run:
 	@tools/need redis-server=redis-server
 	TRIALS=$(or $(TRIALS),100) $(CARGO) test --locked --workspace --test servers cli::run::a_proxy_that_stops -- --nocapture
 
+prove-jobs:
+	@tools/need redis-server=redis-server
+	PERIODS=$(or $(PERIODS),1000) $(CARGO) test --locked --workspace --test servers jobs::a_job_runs_once -- --nocapture
+
 prove-failover:
 	@tools/need redis-server=redis-server
 	LEASES=$(or $(LEASES),1000) $(CARGO) test --locked --workspace --test servers client::failover -- --nocapture --test-threads 1
@@ -405,7 +410,7 @@ prove-sim:
 	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO) test --locked --workspace --test sim -- --nocapture
 
 prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(CARGO) test --locked --workspace --test sim -- sweep::guarantees sweep::interrupted_changes --nocapture
+	SWEEP="$(or $(SWEEP),all)" $(CARGO) test --locked --workspace --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
 
 # Prints only the results. --workspace selects the same dependency features as the other targets, so
 # cargo reuses their builds.

@@ -21,6 +21,7 @@ mod fencing;
 mod groups;
 mod grpc;
 mod interop;
+mod jobs;
 mod json;
 mod membership;
 mod ops;

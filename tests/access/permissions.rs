@@ -34,7 +34,7 @@ enum RequiredAccess {
     Operate,
 }
 
-const RPC_REQUIREMENTS: [(&str, RequiredAccess); 19] = [
+const RPC_REQUIREMENTS: [(&str, RequiredAccess); 20] = [
     ("Acquire", RequiredAccess::Lock),
     ("Release", RequiredAccess::Identity),
     ("Renew", RequiredAccess::Lock),
@@ -55,6 +55,7 @@ const RPC_REQUIREMENTS: [(&str, RequiredAccess); 19] = [
     ("SetNodes", RequiredAccess::Operate),
     ("SetLimits", RequiredAccess::Operate),
     ("ConfirmStopped", RequiredAccess::Operate),
+    ("ChangeHold", RequiredAccess::Force),
 ];
 
 /// Access required by each session message. `renew` needs none because it can only refer to the
@@ -170,6 +171,10 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             }
             _ => Ok(()),
         };
+    }
+    if method == "ChangeHold" {
+        let request = proto::ChangeHoldRequest { name, hold_for: seconds(1), ..Default::default() };
+        return proto::hold_service_client::HoldServiceClient::new(calls).change_hold(request).await.map(drop);
     }
     if method == "ConfirmStopped" {
         let request = proto::ConfirmStoppedRequest { node: "n1".to_owned(), ..Default::default() };

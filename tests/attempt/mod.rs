@@ -8,6 +8,7 @@ mod multi_key;
 mod overload;
 mod recovery;
 mod sessions;
+mod split_votes;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

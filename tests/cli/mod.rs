@@ -7,6 +7,7 @@ mod config;
 mod dev;
 mod environment;
 mod failures;
+mod freezes;
 mod hold;
 mod list;
 mod once_per;

@@ -92,7 +92,7 @@ async fn the_cron_recipe_retries_a_job_until_it_succeeds_and_runs_it_again_the_n
 
     // The two ways to run it again by hand.
     assert_eq!(machine.run("report -n", "echo again").stdout, "again\n");
-    assert_eq!(run(&proxy, &["revoke", "report@2026-10-25", "--now", "--reason", "again"]).code, DONE);
+    assert_eq!(run(&proxy, &["unhold", "report@2026-10-25", "--reason", "again"]).code, DONE);
     assert_eq!(machine.attempt("report --once-per day"), "2026-10-25");
 
     assert_eq!(machine.run("mail --once-per week --also-after-failure", "exit 7").code, 7);

@@ -2,7 +2,7 @@
 //! hold its lock forever.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -113,4 +113,17 @@ async fn foreground_command_reads_the_terminal_with_redirected_output() {
     shell.keyboard.write_all(b"hello\n").unwrap();
     assert_eq!(wait_for_line(&shell.marker_path("read")).await, "hello");
     assert_eq!(shell.exit_code("end").await, DONE);
+}
+
+#[tokio::test]
+async fn a_long_wait_names_the_holder_on_a_terminal() {
+    let cluster = Cluster::start(1);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    assert_eq!(run(&proxy, &["hold", "deploy", "--for", "1h", "-w", "1m", "--owner", "ann", "--reason", "freeze"]).code, DONE);
+    let terminal = openpty(None, None).unwrap();
+    let _waiter =
+        Process::spawn(redlockd().args(["run", "deploy", "--server", &proxy.url(), "--", "true"]).stderr(terminal.slave));
+    let read_line = move || BufReader::new(File::from(terminal.master)).lines().next().unwrap().unwrap();
+    let line = tokio::time::timeout(TEST_TIMEOUT, tokio::task::spawn_blocking(read_line)).await.unwrap().unwrap();
+    assert_contains(&line, &["waiting for deploy, which is held by ann until 20", ": freeze"]);
 }

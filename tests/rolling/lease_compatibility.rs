@@ -251,6 +251,33 @@ async fn a_minimum_hold_applies_at_both_versions() {
     }
 }
 
+#[tokio::test]
+#[ignore = "make prove-upgrade builds the earlier version"]
+async fn a_long_hold_survives_the_upgrade() {
+    if !old_version::has_holds() {
+        return println!("skipped: the old version has no long holds");
+    }
+    let mut world = MixedVersions::start().await;
+    for (tag, from, to) in world.directions() {
+        assert_eq!(run(from, &["hold", tag, "--for", "4h", "-w", "1m", "--reason", "freeze"]).code, 0);
+        assert_eq!(run(&world.new, &["hold", tag, "--for", "9h", "--replace"]).code, 0);
+        assert_contains(&run(to, &["get", tag]).stdout, &["for another 9h", "reason: freeze"]);
+    }
+    assert_eq!(run(&world.old, &["hold", "untouched", "--for", "9h", "--reason", "freeze"]).code, 0);
+    world.old.process.kill();
+    for node in &mut world.cluster.nodes {
+        node.restart_empty();
+        until("the node to store the hold", || async { node.pttl("untouched").filter(|ms| *ms > 0) }).await;
+        until("the node to vote", || async { (world.new.nodes().await.voting == 3).then_some(()) }).await;
+        until("the reason", || async { (node.cli(&["KEYS", "redlockd:about:*"]).lines().count() == 3).then_some(()) }).await;
+    }
+    for name in ["old-to-new", "new-to-old", "untouched"] {
+        assert_contains(&run(&world.new, &["list", name]).stdout, &["hold until 20", ": freeze"]);
+        assert_eq!(run(&world.new, &["unhold", name]).code, 0);
+    }
+    world.cluster.wait_for_no_keys().await;
+}
+
 /// Returns how often a node has run each command, including calls from scripts.
 fn command_counts(node: &Redis) -> BTreeMap<String, u64> {
     let parse = |line: &str| {

@@ -12,6 +12,11 @@ pub fn is_first() -> bool {
     std::env::var("OLD_COMMIT").expect("OLD_COMMIT must be set; run make prove-upgrade").starts_with("362faa5")
 }
 
+/// Returns whether the old version has long holds.
+pub fn has_holds() -> bool {
+    !is_first() && !std::env::var("OLD_COMMIT").unwrap().starts_with("04e3ea4")
+}
+
 /// Returns the ACL rules of the user `proxy` that the old version documented: for a lock node, for
 /// the designated counter, and the additions for a lock node with the quorum counter.
 pub fn documented_acls() -> [String; 3] {
