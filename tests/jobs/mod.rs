@@ -90,22 +90,28 @@ struct Firing {
 /// Fires one job `periods` times. Each machine prefers the proxy in its own region.
 async fn fire(options: &str, periods: usize, servers: &[String]) -> Vec<Firing> {
     let (clock, log, mut firings) = (FakeWallClock::new(), tempfile::NamedTempFile::new().unwrap(), Vec::new());
+    let messages = tempfile::NamedTempFile::new().unwrap();
     let command = |region: usize, period: usize| -> Command {
         let servers = Vec::from_iter((0..REGIONS).map(|next| servers[(region + next) % REGIONS].as_str())).join(",");
         let mut command = redlockd();
-        command.envs(clock.environment()).args(["run", "-q", "-E", "0", "--server", &servers]);
+        command.envs(clock.environment()).args(["run", "-E", "0", "--server", &servers]);
         command.args(options.replace("PERIOD", &period.to_string()).split(' '));
         command.args(["--", "sh", "-c", "echo >> \"$0\""]).arg(log.path()).stdin(Stdio::null());
+        command.stderr(std::fs::File::options().append(true).open(messages.path()).unwrap());
         command
     };
     for period in 0..periods {
         // Each firing starts a new minute on the machines' clock.
         let now_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
         clock.set_offset((1_800_000_000 + 60 * period as i64) * 1_000_000 - i64::try_from(now_us).unwrap());
-        std::fs::write(log.path(), "").unwrap();
+        [&log, &messages].map(|file| std::fs::write(file, "")).into_iter().for_each(Result::unwrap);
         let mut machines = Vec::from_iter((0..REGIONS).map(|region| Process::spawn(&mut command(region, period))));
         let has_error = join_all(machines.iter_mut().map(Process::wait_for_exit)).await.iter().any(|status| !status.success());
-        firings.push(Firing { runs: std::fs::read(log.path()).unwrap().len(), has_error });
+        let runs = std::fs::read(log.path()).unwrap().len();
+        if runs != 1 {
+            println!("`{options}`, period {period}: {runs} runs\n{}", std::fs::read_to_string(messages.path()).unwrap());
+        }
+        firings.push(Firing { runs, has_error });
     }
     firings
 }
