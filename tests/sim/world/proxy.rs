@@ -501,7 +501,7 @@ impl Proxy {
             got: None,
             left: None,
         });
-        WaitRecordGuard { shared: &self.shared, number: waits.len() - 1 }
+        WaitRecordGuard { shared: &self.shared, number: waits.len() - 1, ends: self.shared.now() + want.wait }
     }
 
     fn enter(&self, what: String, bound: Duration) -> CallRecordGuard<'_> {
@@ -539,6 +539,8 @@ impl Proxy {
 struct WaitRecordGuard<'a> {
     shared: &'a SharedWorld,
     number: usize,
+    /// The end of the wait. A request may retry a split vote afterwards, but has left the queue.
+    ends: RunTime,
 }
 
 impl WaitRecordGuard<'_> {
@@ -554,7 +556,7 @@ impl Drop for WaitRecordGuard<'_> {
         let now = self.shared.now();
         // The history has already been taken when a finished run's tasks are dropped.
         if let Some(wait) = self.shared.state().history.waits.get_mut(self.number) {
-            wait.left = Some(now);
+            wait.left = Some(now.min(self.ends));
         }
     }
 }
