@@ -87,8 +87,21 @@ struct Firing {
     has_error: bool,
 }
 
+/// Waits until no running node stores a lock that `options` names.
+///
+/// A killed proxy can leave a key behind for one TTL. A real minute outlasts that key, but the
+/// minutes of this test pass in about a second.
+async fn wait_for_leftover_keys(options: &str, node_ports: &[u16]) {
+    let keys = Vec::from_iter(options.split(' ').map(|word| format!("lock:{word}")));
+    let has_key = |port: &u16| {
+        let reply = Command::new("redis-cli").args(["-p", &port.to_string(), "EXISTS"]).args(&keys).output().unwrap();
+        String::from_utf8_lossy(&reply.stdout).trim().parse().is_ok_and(|count: u32| count > 0)
+    };
+    until("the keys of the previous period to expire", || async { (!node_ports.iter().any(has_key)).then_some(()) }).await;
+}
+
 /// Fires one job `periods` times. Each machine prefers the proxy in its own region.
-async fn fire(options: &str, periods: usize, servers: &[String]) -> Vec<Firing> {
+async fn fire(options: &str, periods: usize, servers: &[String], node_ports: &[u16]) -> Vec<Firing> {
     let (clock, log, mut firings) = (FakeWallClock::new(), tempfile::NamedTempFile::new().unwrap(), Vec::new());
     let messages = tempfile::NamedTempFile::new().unwrap();
     let command = |region: usize, period: usize| -> Command {
@@ -101,6 +114,7 @@ async fn fire(options: &str, periods: usize, servers: &[String]) -> Vec<Firing> 
         command
     };
     for period in 0..periods {
+        wait_for_leftover_keys(options, node_ports).await;
         // Each firing starts a new minute on the machines' clock.
         let now_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
         clock.set_offset((1_800_000_000 + 60 * period as i64) * 1_000_000 - i64::try_from(now_us).unwrap());
@@ -121,8 +135,9 @@ async fn a_job_runs_once_in_every_period() {
     let periods: usize = std::env::var("PERIODS").map_or(40, |periods| periods.parse().unwrap());
     let (mut regions, is_done) = (Regions::start().await, Cell::new(false));
     let servers = Vec::from_iter(regions.proxies.iter().map(Proxy::url));
+    let node_ports = Vec::from_iter(regions.cluster.nodes.iter().map(|node| node.port));
     let jobs = async {
-        let firings = join_all(JOBS.map(|options| fire(options, periods.div_ceil(JOBS.len()), &servers))).await;
+        let firings = join_all(JOBS.map(|options| fire(options, periods.div_ceil(JOBS.len()), &servers, &node_ports))).await;
         is_done.set(true);
         firings
     };
