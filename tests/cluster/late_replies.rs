@@ -2,6 +2,10 @@
 
 use super::*;
 
+/// The limit on the rounds of a test. A round is repeated if its SET was queued behind a background
+/// operation whose reply is held back, because such a SET never reaches the node.
+const MAX_ROUNDS: usize = 20;
+
 /// Returns how many lost connections the proxy has counted for the node behind `gate`.
 async fn lost_connections(proxy: &Proxy, gate: &FaultGate) -> f64 {
     proxy.metric(&format!("redlock_node_errors_total{{node=\"{}\",kind=\"connection_lost\"}}", gate.address)).await
@@ -56,23 +60,31 @@ async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
     // First hold back the replies, then the SETs themselves, which arrive after their attempt has
     // ended.
     for hold in [FaultGate::hold_replies, FaultGate::hold_requests] {
-        let before: Vec<u64> = cluster.nodes.iter().map(|node| node.lock_set_count()).collect();
-        late.iter().for_each(|node| hold(&gates[*node]));
-        let status = client.acquire(long_lease_request("orders/42")).await.unwrap_err();
-        assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-        // The nodes were up when the round began, and cannot reconnect while the gates are closed.
-        until("the connections to be given up", || async {
-            let nodes = proxy.nodes().await.nodes;
-            late.iter().all(|node| nodes[*node].state() == proto::NodeState::Down).then_some(())
-        })
-        .await;
-        gates.iter().for_each(FaultGate::open);
-        // A SET that was queued behind a background read of its node is never sent.
-        until("the SETs to arrive", || async {
-            late.iter().any(|node| cluster.nodes[*node].lock_set_count() > before[*node]).then_some(())
-        })
-        .await;
-        assert_clean_and_healthy(&cluster, &proxy).await;
+        let mut rounds = 0..MAX_ROUNDS;
+        loop {
+            assert!(rounds.next().is_some(), "no SET reached a node");
+            let before: Vec<u64> = cluster.nodes.iter().map(|node| node.lock_set_count()).collect();
+            late.iter().for_each(|node| hold(&gates[*node]));
+            let status = client.acquire(long_lease_request("orders/42")).await.unwrap_err();
+            assert_eq!(status.code(), Code::Unavailable, "{status:?}");
+            // The nodes were up when the round began, and cannot reconnect while the gates are closed.
+            until("the connections to be given up", || async {
+                let nodes = proxy.nodes().await.nodes;
+                late.iter().all(|node| nodes[*node].state() == proto::NodeState::Down).then_some(())
+            })
+            .await;
+            gates.iter().for_each(FaultGate::open);
+            let has_arrived = until("the SETs to arrive, or the nodes to be up", || async {
+                let is_up = proxy.nodes().await.voting == 5;
+                let has_arrived = late.iter().any(|node| cluster.nodes[*node].lock_set_count() > before[*node]);
+                (has_arrived || is_up).then_some(has_arrived)
+            })
+            .await;
+            assert_clean_and_healthy(&cluster, &proxy).await;
+            if has_arrived {
+                break;
+            }
+        }
     }
 }
 
@@ -84,11 +96,28 @@ async fn cleanup_continues_after_a_connection_breaks() {
     let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
     let cut = [0, 1, 2];
-    for round in 0..5 {
+    let mut cuts = 0;
+    for round in 0..MAX_ROUNDS {
         cut.iter().for_each(|node| gates[*node].hold_replies());
         let mut client = proxy.client().await;
         let attempt = tokio::spawn(async move { client.acquire(long_lease_request(&format!("orders/{round}"))).await });
-        wait_for_keys(&cluster, &cut).await;
+        let has_arrived = until("the SETs to arrive, or to be queued", || async {
+            let nodes = proxy.nodes().await.nodes;
+            let is_queued = cut.iter().any(|node| nodes[*node].queued > 0 && nodes[*node].in_flight > 0);
+            let has_arrived = cluster.keys_on(&cut).len() == cut.len();
+            (has_arrived || is_queued).then_some(has_arrived)
+        })
+        .await;
+        if !has_arrived {
+            gates.iter().for_each(FaultGate::open);
+            if let Ok(Some(acquire_response::Outcome::Granted(grant))) =
+                attempt.await.unwrap().map(|response| response.into_inner().outcome)
+            {
+                release_with_retries(&mut proxy.client().await, &grant.lock_id).await;
+            }
+            assert_clean_and_healthy(&cluster, &proxy).await;
+            continue;
+        }
         cut.iter().for_each(|node| {
             gates[*node].cut();
             gates[*node].open();
@@ -97,6 +126,10 @@ async fn cleanup_continues_after_a_connection_breaks() {
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         assert!(status.message().contains("connection lost: "), "{}", status.message());
         assert_clean_and_healthy(&cluster, &proxy).await;
+        cuts += 1;
+        if cuts == 5 {
+            break;
+        }
     }
     for node in cut {
         assert!(lost_connections(&proxy, &gates[node]).await >= 5.0);
