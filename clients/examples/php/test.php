@@ -50,8 +50,10 @@ function test(string $url): void
     check('a second acquire fails and counts as expired', !$other->acquire() && $other->isExpired());
     $mine->refresh(60.0);
     check('a refresh extends the lease', $mine->getRemainingLifetime() > 30.0);
-    fails('a refresh beyond the limit fails', LockAcquiringException::class, fn () => $mine->refresh(86400.0));
+    fails('a refresh with too short a TTL fails', LockAcquiringException::class, fn () => $mine->refresh(0.001));
     check('a failed refresh keeps the expiry', $mine->getRemainingLifetime() > 20.0 && $mine->getRemainingLifetime() <= 60.0);
+    $mine->refresh(86400.0);
+    check('a refresh beyond the limit is shortened', $mine->getRemainingLifetime() > 60.0 && $mine->getRemainingLifetime() <= 300.0);
     check('acquiring a held lock again succeeds', $mine->acquire());
     $token = $store->token($myKey);
     $mine->release();
