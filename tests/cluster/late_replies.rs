@@ -105,7 +105,7 @@ async fn cleanup_continues_after_a_connection_breaks() {
             let nodes = proxy.nodes().await.nodes;
             let is_queued = cut.iter().any(|node| nodes[*node].queued > 0 && nodes[*node].in_flight > 0);
             let has_arrived = cluster.keys_on(&cut).len() == cut.len();
-            (has_arrived || is_queued).then_some(has_arrived)
+            (has_arrived || is_queued || attempt.is_finished()).then_some(has_arrived)
         })
         .await;
         if !has_arrived {
