@@ -185,7 +185,8 @@ func TestRule6FailedReleaseDoesNotMaskTheWorkResult(t *testing.T) {
 		}
 	}
 	releases := proxy.requests("Release")
-	if releases[0].duration("keepFor") == 0 || releases[1].duration("keepFor") != 0 {
+	// On a busy machine, the client may send a release twice.
+	if releases[0].duration("keepFor") == 0 || releases[len(releases)-1].duration("keepFor") != 0 {
 		t.Error("keepFor should be sent only if the work succeeded")
 	}
 }
