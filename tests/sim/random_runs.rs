@@ -360,7 +360,7 @@ mod mutants {
     /// continues with all seeds.
     const KNOWN_SEEDS: &[(&str, u64)] = &[
         ("drift-ignored", 1),
-        ("drift-of-the-wait-ignored", 28),
+        ("drift-of-the-wait-ignored", 29),
         ("elapsed-read-too-early", 1),
         ("too-late-is-granted", 7),
         ("unsent-set-is-sent", 5),
