@@ -9,7 +9,7 @@ use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
 use crate::quorum::NodeIndex;
 use crate::reply::StoredLock;
 
-/// What the nodes must store under one key.
+/// The state that every node must reach for one key.
 pub struct CopyGoal<'a> {
     /// The best copy, which may come from another group. `None` if no hold is in force.
     pub hold: Option<Hold>,
