@@ -1,18 +1,30 @@
 // Driver for the cross-language conformance tests. The protocol is described in `../README.md`.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
 
-import { Client } from "./index.js";
+import { Client, Lost } from "./index.js";
+import { FakeService } from "./testing.js";
 
-const client = new Client();
+const service = process.env.CONFORMANCE_DOUBLE === "1" ? new FakeService() : undefined;
+const newClient = () => service?.client() ?? new Client();
+const client = newClient();
+let rival;
 const leases = new Map();
+/** The running blocks. `end` ends a block's work, and `runInside` calls a function in its context. */
+const blocks = new Map();
 const cancels = new Map();
 const detached = new Set();
 
 const emit = (id, is, more) => process.stdout.write(`${JSON.stringify({ id, is, ...more })}\n`);
 
 const aborted = async (signal) => signal.aborted || once(signal, "abort");
+
+const clientFor = (command) => (command.rival ? (rival ??= newClient()) : client);
+
+/** The error with which the work fails when a command requests that. */
+class WorkFailed extends Error {}
 
 const ERROR_EVENTS = {
   Contended: "contended", Unavailable: "unavailable", NotAllowed: "not_allowed", Invalid: "invalid", Lost: "not_held",
@@ -21,13 +33,15 @@ const ERROR_EVENTS = {
 
 function fail(id, error) {
   if (!ERROR_EVENTS[error.name]) throw error;
-  const holder = error.name === "Contended" && { owner: error.owner, reason: error.reason, hold_left: error.holdLeft && Math.round(error.holdLeft) };
+  const { lockName: name, owner, reason, holdLeft } = error;
+  const holder = error.name === "Contended" && { name, owner, reason, hold_left: holdLeft && Math.round(holdLeft) };
   emit(id, ERROR_EVENTS[error.name], { detail: error.message, ...holder });
 }
 
-function options({ do: _, id, name, try: _try, at_most_every: atMostEvery, at_most_for: atMostFor, ...others }) {
+function options({ id, ttl, wait, owner, shared, and, subtree, slots, notice, reason, reentrant, ...command }) {
   cancels.set(id, new AbortController());
-  return { ...others, atMostEvery, atMostFor, signal: cancels.get(id).signal };
+  const times = { ttl, wait, notice, atMostEvery: command.at_most_every, atMostFor: command.at_most_for };
+  return { ...times, owner, shared, and, subtree, slots, reason, ...reentrant && { reentrant }, signal: cancels.get(id).signal };
 }
 
 async function hold(id, lock) {
@@ -38,23 +52,58 @@ async function hold(id, lock) {
   if (!detached.has(id)) emit(id, "lost", { detail, valid_for });
 }
 
+async function runBlock(command) {
+  const { id, name } = command;
+  try {
+    await clientFor(command).using(name, options(command), (lock) => new Promise((resolve, reject) => {
+      blocks.set(id, { end: (failed) => (failed ? reject(new WorkFailed()) : resolve()), runInside: AsyncLocalStorage.snapshot() });
+      hold(id, lock);
+    }));
+  } catch (error) {
+    if (!(error instanceof WorkFailed)) throw error;
+  } finally {
+    blocks.delete(id);
+  }
+  emit(id, "released");
+}
+
+/** Runs one term of a leader, until a lease is lost or the command is cancelled. */
+async function runTerm(command, lock) {
+  const { id, inner, ttl } = command;
+  const work = (signals) => {
+    emit(id, "leads", { token: lock.token });
+    return Promise.race(signals.map(aborted));
+  };
+  try {
+    if (inner) await clientFor(command).using(inner, { ttl }, ({ signal }) => work([lock.signal, signal]));
+    else await work([lock.signal]);
+    if (command.on_loss === "error" && lock.signal.reason instanceof Lost) throw new WorkFailed();
+  } finally {
+    emit(id, "follows");
+  }
+}
+
 const commands = {
   async lock(command) {
-    const lock = await client[command.try ? "tryLock" : "lock"](command.name, options(command));
+    if (command.within !== undefined) return blocks.get(command.within).runInside(runBlock, command);
+    if (command.block) return runBlock(command);
+    const lock = await clientFor(command)[command.try ? "tryLock" : "lock"](command.name, options(command));
     if (lock) await hold(command.id, lock);
     else emit(command.id, "busy");
   },
 
-  async attach({ id, lock_id: lockId, ttl, notice, at_most_for: atMostFor }) {
-    await hold(id, await client.attach(lockId, { ttl, notice, atMostFor }));
+  async attach(command) {
+    const { id, lock_id: lockId, ttl, notice, at_most_for: atMostFor } = command;
+    await hold(id, await clientFor(command).attach(lockId, { ttl, notice, atMostFor }));
   },
 
   async detach({ id }) {
     detached.add(id);
     try {
       emit(id, "detached", { lock_id: await leases.get(id).detach() });
-    } finally {
+    } catch (error) {
       detached.delete(id);
+      throw error;
     }
   },
 
@@ -69,7 +118,8 @@ const commands = {
   },
 
   async release({ id, failed }) {
-    emit(id, await leases.get(id).release({ failed }) ? "released" : "not_held");
+    if (blocks.has(id)) blocks.get(id).end(failed);
+    else emit(id, await leases.get(id).release({ failed }) ? "released" : "not_held");
   },
 
   cancel({ id }) {
@@ -86,17 +136,29 @@ const commands = {
   },
 
   async lead(command) {
-    const { id, name } = command;
-    await client.lead(name, options(command), async (lock) => {
-      emit(id, "leads", { token: lock.token });
-      await aborted(lock.signal);
-      emit(id, "follows");
-    });
-    emit(id, "cancelled");
+    let workError;
+    const work = (lock) => runTerm(command, lock).catch((error) => { throw (workError = error); });
+    try {
+      await clientFor(command).lead(command.name, options(command), work);
+      emit(command.id, "cancelled");
+    } catch (error) {
+      if (error !== workError) throw error;
+      emit(command.id, "failed", { detail: error.message });
+    }
   },
 
-  async leader({ id, name }) {
-    emit(id, "leader", { owner: await client.leader(name) });
+  async leader(command) {
+    emit(command.id, "leader", { owner: await clientFor(command).leader(command.name) });
+  },
+
+  lose({ id, name }) {
+    service.lose(name);
+    emit(id, "done");
+  },
+
+  outage({ id, on }) {
+    service.isAvailable = !on;
+    emit(id, "done");
   },
 };
 
@@ -105,5 +167,5 @@ for await (const line of createInterface({ input: process.stdin })) {
   Promise.resolve(command).then(commands[command.do]).catch((error) => fail(command.id, error));
 }
 await Promise.allSettled([...leases.values()].map((lock) => lock.release()));
-await client.close();
+await Promise.all([client.close(), rival?.close()]);
 process.exit(0);
