@@ -6,7 +6,6 @@ import (
 	"bufio"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -16,74 +15,36 @@ import (
 	redlockd "redlockd/clients/go"
 )
 
-// millis is a duration in milliseconds, the unit of the driver protocol.
-type millis int64
-
-func (m millis) duration() time.Duration { return time.Duration(m) * time.Millisecond }
-
-type command struct {
-	Do          string   `json:"do"`
-	ID          int      `json:"id"`
-	Name        string   `json:"name"`
-	TTL         millis   `json:"ttl"`
-	Wait        millis   `json:"wait"`
-	Owner       string   `json:"owner"`
-	Shared      bool     `json:"shared"`
-	And         []string `json:"and"`
-	Subtree     bool     `json:"subtree"`
-	Slots       int      `json:"slots"`
-	AtMostEvery millis   `json:"at_most_every"`
-	AtMostFor   millis   `json:"at_most_for"`
-	Try         bool     `json:"try"`
-	LockID      string   `json:"lock_id"`
-	Notice      millis   `json:"notice"`
-	Reason      string   `json:"reason"`
-	Failed      bool     `json:"failed"`
-	For         millis   `json:"for"`
-}
-
-func (c command) options() redlockd.Options {
-	return redlockd.Options{
-		TTL: c.TTL.duration(), Wait: c.Wait.duration(), Owner: c.Owner,
-		Shared: c.Shared, And: c.And, Subtree: c.Subtree, Slots: c.Slots,
-		AtMostEvery: c.AtMostEvery.duration(), AtMostFor: c.AtMostFor.duration(),
-		Notice: c.Notice.duration(), Reason: c.Reason,
-	}
-}
-
-// event holds the fields of one output line.
-type event map[string]interface{}
-
 // driver runs commands and tracks their leases and cancel functions by command ID.
 type driver struct {
-	client *redlockd.Client
+	service service
+	client  *redlockd.Client
+	// rival is the second client, or nil until a command uses it.
+	rival  *redlockd.Client
 	output *json.Encoder
 
 	mu      sync.Mutex
-	leases  map[int]*redlockd.Lease
+	holders map[int]*holder
 	cancels map[int]context.CancelFunc
-	// watchers has one channel per lease, which is closed after its last event.
-	watchers []chan struct{}
-	work     sync.WaitGroup
+	work    sync.WaitGroup
 }
 
 func main() {
-	client, err := redlockd.FromEnv()
-	if err != nil {
+	if err := runDriver(serviceFromEnv(), os.Stdin, os.Stdout); err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
-	}
-	defer client.Close()
-	if err := runDriver(client, os.Stdin, os.Stdout); err != nil {
-		fmt.Fprintln(os.Stderr, err)
 	}
 }
 
 // runDriver runs commands until the input ends, then cancels all requests and releases all leases.
-func runDriver(client *redlockd.Client, input io.Reader, output io.Writer) error {
+func runDriver(service service, input io.Reader, output io.Writer) error {
+	client, err := service.connect()
+	if err != nil {
+		return err
+	}
 	d := &driver{
-		client: client, output: json.NewEncoder(output),
-		leases: make(map[int]*redlockd.Lease), cancels: make(map[int]context.CancelFunc),
+		service: service, client: client, output: json.NewEncoder(output),
+		holders: make(map[int]*holder), cancels: make(map[int]context.CancelFunc),
 	}
 	defer d.shutdown()
 	return d.read(input)
@@ -97,205 +58,93 @@ func (d *driver) read(input io.Reader) error {
 		if err := json.Unmarshal(lines.Bytes(), &c); err != nil {
 			return err
 		}
-		switch c.Do {
-		case "lock", "attach", "lead":
-			// Register the context before reading on, so that a following cancel command finds it.
-			ctx := d.begin(c.ID)
-			work := d.lock
-			if c.Do == "lead" {
-				work = d.lead
-			}
-			d.run(func() { work(ctx, c) })
-		case "release", "downgrade", "detach":
-			d.run(func() { d.useLease(c) })
-		case "close":
-			d.run(func() { d.closeClient(c) })
-		case "cancel":
-			d.cancel(c.ID)
-		case "valid":
-			left := time.Duration(0)
-			if lease := d.lease(c.ID); lease != nil {
-				left = lease.ValidFor()
-			}
-			d.emit(c.ID, "valid", event{"valid_for": left.Milliseconds()})
-		case "block":
-			// Go has no event loop to block.
-			d.run(func() {
-				time.Sleep(c.For.duration())
-				d.emit(c.ID, "done", nil)
-			})
-		case "leader":
-			d.run(func() { d.leader(c) })
-		default:
-			return fmt.Errorf("unknown command %q", c.Do)
+		if err := d.start(c); err != nil {
+			return err
 		}
 	}
 	return lines.Err()
 }
 
-// obtain returns the lease for a lock or attach command, or no lease if a try finds the lock held.
-func (d *driver) obtain(ctx context.Context, c command) (context.Context, *redlockd.Lease, error) {
-	switch {
-	case c.Do == "attach":
-		return d.client.Attach(ctx, c.LockID, c.options())
-	case c.Try:
-		held, lease, _, err := d.client.TryLock(ctx, c.Name, c.options())
-		return held, lease, err
-	}
-	return d.client.Lock(ctx, c.Name, c.options())
-}
-
-func (d *driver) lock(ctx context.Context, c command) {
-	held, lease, err := d.obtain(ctx, c)
+func (d *driver) start(c command) error {
+	client, err := d.clientFor(c)
 	if err != nil {
-		d.fail(c.ID, err)
-		return
+		return err
 	}
-	if lease == nil {
-		d.emit(c.ID, "busy", nil)
-		return
-	}
-	watcher := make(chan struct{})
-	defer close(watcher)
-	if !d.storeLease(ctx, c.ID, lease, watcher) {
-		_ = lease.Release()
-		d.fail(c.ID, ctx.Err())
-		return
-	}
-	d.emit(c.ID, "held", event{"token": lease.Token(), "slot": lease.Slot()})
-	<-held.Done()
-	var lost *redlockd.Lost
-	if errors.As(lease.Err(), &lost) {
-		d.emit(c.ID, "lost", event{"detail": lost.Detail, "valid_for": lost.Left.Milliseconds()})
-	}
-}
-
-// useLease runs a release, downgrade or detach command.
-func (d *driver) useLease(c command) {
-	lease := d.lease(c.ID)
-	if lease == nil {
-		d.emit(c.ID, "not_held", nil)
-		return
-	}
-	var err error
-	is, more := "released", event{}
-	switch {
-	case c.Do == "downgrade":
-		is, err = "downgraded", lease.Downgrade(context.Background())
-	case c.Do == "detach":
-		is = "detached"
-		more["lock_id"], err = lease.Detach()
-	case c.Failed:
-		err = lease.ReleaseAtOnce()
+	switch c.Do {
+	case "lock", "attach", "lead":
+		// Register the context before reading on, so that a following cancel command finds it.
+		ctx, work := d.begin(c), d.lock
+		if c.Do == "lead" {
+			work = d.lead
+		} else if c.Block {
+			work = d.lockInBlock
+		}
+		d.run(func() { work(ctx, client, c) })
+	case "release", "downgrade", "detach":
+		d.run(func() { d.useLease(c) })
+	case "close":
+		d.run(func() { d.closeClient(c) })
+	case "cancel":
+		d.cancel(c.ID)
+	case "valid":
+		left := time.Duration(0)
+		if h := d.holder(c.ID); h != nil {
+			left = h.lease.ValidFor()
+		}
+		d.emit(c.ID, "valid", event{"valid_for": left.Milliseconds()})
+	case "block":
+		// Go has no event loop to block.
+		d.run(func() {
+			time.Sleep(c.For.duration())
+			d.emit(c.ID, "done", nil)
+		})
+	case "leader":
+		d.run(func() { d.leader(client, c) })
+	case "lose", "outage":
+		if err := d.service.simulate(c); err != nil {
+			return err
+		}
+		d.emit(c.ID, "done", nil)
 	default:
-		err = lease.Release()
+		return fmt.Errorf("unknown command %q", c.Do)
 	}
-	if err != nil {
-		d.fail(c.ID, err)
-		return
-	}
-	d.emit(c.ID, is, more)
+	return nil
 }
 
-// closeClient closes the client, and emits its event after the lost events of all leases.
+// clientFor returns the client that runs a command.
+func (d *driver) clientFor(c command) (client *redlockd.Client, err error) {
+	if !c.Rival {
+		return d.client, nil
+	}
+	if d.rival == nil {
+		d.rival, err = d.service.connect()
+	}
+	return d.rival, err
+}
+
+// closeClient closes the first client, and emits its event after the lost events of its leases.
 func (d *driver) closeClient(c command) {
 	d.client.Close()
-	d.mu.Lock()
-	watchers := d.watchers
-	d.mu.Unlock()
-	for _, watcher := range watchers {
-		<-watcher
+	for _, h := range d.allHolders() {
+		if !h.isRival {
+			<-h.watched
+		}
 	}
 	d.emit(c.ID, "closed", nil)
 }
 
-func (d *driver) lead(ctx context.Context, c command) {
-	err := d.client.Lead(ctx, c.Name, c.options(), func(ctx context.Context, lease *redlockd.Lease) error {
-		d.emit(c.ID, "leads", event{"token": lease.Token()})
-		<-ctx.Done()
-		d.emit(c.ID, "follows", nil)
-		return nil
-	})
-	d.fail(c.ID, err)
-}
-
-func (d *driver) leader(c command) {
-	owner, isLed, err := d.client.Leader(context.Background(), c.Name)
-	switch {
-	case err != nil:
-		d.fail(c.ID, err)
-	case isLed:
-		d.emit(c.ID, "leader", event{"owner": owner})
-	default:
-		d.emit(c.ID, "leader", event{"owner": nil})
-	}
-}
-
-// fail emits the event that corresponds to an error.
-func (d *driver) fail(id int, err error) {
-	var contended *redlockd.Contended
-	var lost *redlockd.Lost
-	var unavailable *redlockd.Unavailable
-	var notAllowed *redlockd.NotAllowed
-	var invalid *redlockd.Invalid
-	switch {
-	case errors.As(err, &contended):
-		more := event{"owner": contended.Owner, "detail": err.Error(), "reason": contended.Reason, "hold_left": nil}
-		if contended.HoldLeft > 0 {
-			more["hold_left"] = contended.HoldLeft.Milliseconds()
+// begin returns the context of a command that can be canceled.
+func (d *driver) begin(c command) context.Context {
+	ctx := context.Background()
+	if c.Within != nil {
+		if outer := d.holder(*c.Within); outer != nil {
+			ctx = outer.held
 		}
-		d.emit(id, "contended", more)
-	case errors.As(err, &lost):
-		d.emit(id, "not_held", event{"detail": lost.Detail})
-	case errors.As(err, &unavailable):
-		d.emit(id, "unavailable", event{"detail": unavailable.Detail})
-	case errors.As(err, &notAllowed):
-		d.emit(id, "not_allowed", event{"detail": notAllowed.Detail})
-	case errors.As(err, &invalid):
-		d.emit(id, "invalid", event{"detail": invalid.Detail})
-	case errors.Is(err, context.Canceled):
-		d.emit(id, "cancelled", nil)
-	default:
-		d.emit(id, "failed", event{"detail": err.Error()})
 	}
-}
-
-func (d *driver) emit(id int, is string, more event) {
-	line := event{"id": id, "is": is}
-	for name, value := range more {
-		line[name] = value
-	}
+	ctx, cancel := context.WithCancel(ctx)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	// A write error means that the test has stopped reading.
-	_ = d.output.Encode(line)
-}
-
-func (d *driver) lease(id int) *redlockd.Lease {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.leases[id]
-}
-
-// storeLease records a lease, after which its command can no longer be canceled. It returns false
-// if the command has already been canceled.
-func (d *driver) storeLease(ctx context.Context, id int, lease *redlockd.Lease, watcher chan struct{}) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if ctx.Err() != nil {
-		return false
-	}
-	d.leases[id] = lease
-	d.watchers = append(d.watchers, watcher)
-	delete(d.cancels, id)
-	return true
-}
-
-func (d *driver) begin(id int) context.Context {
-	ctx, cancel := context.WithCancel(context.Background())
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.cancels[id] = cancel
+	d.cancels[c.ID] = cancel
 	return ctx
 }
 
@@ -321,10 +170,16 @@ func (d *driver) shutdown() {
 	for _, cancel := range d.cancels {
 		cancel()
 	}
-	for _, lease := range d.leases {
-		lease := lease
-		d.run(func() { _ = lease.Release() })
-	}
 	d.mu.Unlock()
+	for _, h := range d.allHolders() {
+		h := h
+		if !h.endBlock(nil) {
+			d.run(func() { _ = h.lease.Release() })
+		}
+	}
 	d.work.Wait()
+	d.client.Close()
+	if d.rival != nil {
+		d.rival.Close()
+	}
 }

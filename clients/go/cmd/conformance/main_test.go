@@ -10,20 +10,16 @@ import (
 
 	redlockd "redlockd/clients/go"
 	"redlockd/clients/go/internal/testcluster"
-	"redlockd/clients/go/redlockdtest"
 )
 
 func TestDriverExecutesEachCommand(t *testing.T) {
-	client, err := redlockd.New(redlockd.Config{Servers: []string{testcluster.Start(t).URL}, Owner: "me"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
+	config := redlockd.Config{Servers: []string{testcluster.Start(t).URL}, Owner: "me"}
+	proxy := service{connect: func() (*redlockd.Client, error) { return redlockd.New(config) }}
 	input, commands := io.Pipe()
 	events, output := io.Pipe()
 	ended := make(chan error)
 	go func() {
-		err := runDriver(client, input, output)
+		err := runDriver(proxy, input, output)
 		output.Close()
 		ended <- err
 	}()
@@ -31,7 +27,7 @@ func TestDriverExecutesEachCommand(t *testing.T) {
 	for _, step := range [][2]string{
 		{`{"do": "lock", "id": 1, "name": "a", "ttl": 2000}`, `"id":1,"is":"held"`},
 		{`{"do": "valid", "id": 1}`, `"id":1,"is":"valid","valid_for":1`},
-		{`{"do": "lock", "id": 2, "name": "a"}`, `"id":2,"is":"contended","owner":"me"`},
+		{`{"do": "lock", "id": 2, "name": "a"}`, `"id":2,"is":"contended","name":"a","owner":"me"`},
 		{`{"do": "lock", "id": 3, "name": "a", "ttl": 1}`, `"id":3,"is":"invalid"`},
 		{`{"do": "leader", "id": 4, "name": "a"}`, `"id":4,"is":"leader","owner":"me"`},
 		{`{"do": "leader", "id": 4, "name": "b"}`, `"id":4,"is":"leader","owner":null`},
@@ -58,6 +54,11 @@ func TestDriverExecutesEachCommand(t *testing.T) {
 	if err := <-ended; err != nil {
 		t.Error(err)
 	}
+	client, err := proxy.connect()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer client.Close()
 	if _, isLed, err := client.Leader(context.Background(), "a"); isLed || err != nil {
 		t.Errorf("the lock was not released at shutdown: %v", err)
 	}
@@ -67,8 +68,7 @@ func TestDriverReportsLossesBeforeTheClose(t *testing.T) {
 	input, commands := io.Pipe()
 	events, output := io.Pipe()
 	defer commands.Close()
-	client := redlockdtest.New(t).Client()
-	go func() { _ = runDriver(client, input, output) }()
+	go func() { _ = runDriver(newDouble(), input, output) }()
 	lines := bufio.NewScanner(events)
 	for _, step := range [][2]string{
 		{`{"do": "lock", "id": 1, "name": "a"}`, `"id":1,"is":"held"`},
