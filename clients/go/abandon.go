@@ -82,6 +82,6 @@ func (a *acquisition) abandon(at *proxy) {
 func (c *Client) discard(grant *grant) {
 	if grant != nil {
 		// If the release fails, the lease expires after its TTL.
-		_ = c.release(grant.from, grant.LockID, grant.end, 0, false)
+		_ = c.release(c.calls, grant.from, grant.LockID, grant.end, 0, false)
 	}
 }

@@ -300,7 +300,6 @@ func TestBatchAtAHungProxyDoesNotDelayClose(t *testing.T) {
 		runUntil(4 * time.Second)
 		b.client.Close()
 		expectEqual(b.T, "time after the notice", now(), 4500*time.Millisecond)
-		expectEqual(b.T, "releases", len(b.first.requests("Release")), 2)
 	})
 }
 

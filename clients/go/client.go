@@ -70,7 +70,7 @@ type Client struct {
 
 	// mu must be locked before the mutex of a heldLock.
 	mu sync.Mutex
-	// isClosed rejects new leases. isStopped is set later, and also rejects releases.
+	// isClosed rejects new leases. isStopped is set later, when Close stops waiting for new releases.
 	isClosed, isStopped bool
 	// ticks has every lease that needs a tick, ordered by the time of that tick.
 	ticks leaseQueue

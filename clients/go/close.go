@@ -5,23 +5,28 @@ import "time"
 // Close shuts the client down. Call it before the program exits, so that pending releases and
 // canceled requests complete.
 //
-// Close first marks every held lease as lost, which cancels its context. It releases each lock once
-// its holder does or its [Options.Notice] has passed, and waits up to 10 s for the releases.
-// Running Lock and Lead calls end, and later ones fail with an *Unavailable.
+// Close first marks every held lease as lost, which cancels its context. It waits up to
+// [Options.Notice] for each holder to release its lease, and up to 10 s for those releases. Any other
+// lock stays held until its holder releases it or its TTL expires, because the work may still be
+// running. Running Lock and Lead calls end, and later ones fail with an *Unavailable.
 func (c *Client) Close() { c.closeOnce.Do(c.shutDown) }
 
 func (c *Client) shutDown() {
 	c.mu.Lock()
 	c.isClosed = true
-	for _, lease := range c.ticks.leases() {
-		lease.releaseAfterNotice("the client was closed")
+	leases, signaledAt := c.ticks.leases(), now()
+	for _, lease := range leases {
+		lease.signalClose()
 	}
 	c.mu.Unlock()
 	c.cancelOpen()
 	acquireTimeout := time.AfterFunc(callTimeout, c.cancelAcquires)
 	defer acquireTimeout.Stop()
 
-	// renewLoop runs until the release of every lease has started.
+	for _, lease := range leases {
+		lease.awaitRelease(signaledAt + lease.notice)
+	}
+	// renewLoop runs until it has started the releases for AtMostFor that were already signaled.
 	c.wakeRenewer()
 	c.renewer.Wait()
 	c.mu.Lock()
@@ -31,7 +36,31 @@ func (c *Client) shutDown() {
 	defer releaseTimeout.Stop()
 	c.work.Wait()
 	c.cancelCalls()
+	c.closeIdle()
+}
 
+// signalClose marks a held lease as lost. It requires the client's mutex to be held.
+func (h *heldLock) signalClose() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.checkHeld(now()) {
+		h.markLost("the client was closed")
+	}
+	h.reschedule()
+}
+
+// awaitRelease waits until the lock's release has finished or the deadline has passed.
+func (h *heldLock) awaitRelease(deadline time.Duration) {
+	timeout := time.NewTimer(deadline - now())
+	defer timeout.Stop()
+	select {
+	case <-h.released:
+	case <-timeout.C:
+	}
+}
+
+// closeIdle closes the idle connections to all proxies.
+func (c *Client) closeIdle() {
 	first := c.first.Load()
 	first.closeIdle()
 	for other := first.next; other != first; other = other.next {

@@ -107,12 +107,14 @@ var features = map[string]func(pair){
 		time.Sleep(7 * time.Second)
 		p.expectFree("dropped", options{}, false)
 	},
-	"close releases": func(p pair) {
-		held, _ := p.lock(background, "closed", options{TTL: time.Minute})
+	"close leaves a lock to its holder": func(p pair) {
+		held, lease := p.lock(background, "closed", options{TTL: time.Minute})
 		p.client.Close()
 		if held.Err() == nil {
 			p.Error("the holder was not signaled")
 		}
+		p.expectFree("closed", options{}, false)
+		expectError[*redlockd.Lost](p, lease.Release())
 		p.expectFree("closed", options{}, true)
 	},
 	"long hold": func(p pair) {

@@ -40,7 +40,7 @@ type heldLock struct {
 	minHoldUntil time.Duration
 	// end is the expiry time, and due is the time of the next renewal.
 	end, due time.Duration
-	// releaseAt is the time at which the client releases the lock for a holder that was signaled.
+	// releaseAt is maxHoldEnd once its loss signal was sent. The client then releases the lock itself.
 	releaseAt time.Duration
 	// last is the proxy that granted or last renewed the lease. next gets the next renewal.
 	last, next *proxy
@@ -103,23 +103,12 @@ func (h *heldLock) removeHolder(lease *Lease, hasFailed bool) (isEnded bool) {
 	return h.isEnded
 }
 
-// releaseAfterNotice marks a held lease as lost, and schedules its release for the time at which
-// its holder must have stopped. It requires the client's mutex to be held.
-func (h *heldLock) releaseAfterNotice(reason string) {
+// finishRelease stores the outcome of the release and wakes the callers that wait for it. isLate is
+// set if the holder outlasted its notice, which is a loss whatever the outcome.
+func (h *heldLock) finishRelease(outcome error, isLate bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if at := now(); h.checkHeld(at) {
-		h.releaseAt = atMost(h.maxHoldEnd, at+h.notice)
-		h.markLost(reason)
-	}
-	h.reschedule()
-}
-
-// finishRelease stores the outcome of the release and wakes the callers that wait for it.
-func (h *heldLock) finishRelease(outcome error, isForced bool) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	if outcome == errNotHeld || isForced {
+	if outcome == errNotHeld || isLate {
 		if h.lost == nil {
 			h.lost = &Lost{Name: h.name, Detail: errNotHeld.Error()}
 		}
@@ -143,17 +132,21 @@ func (h *heldLock) addHolder(ctx context.Context, name string) (context.Context,
 func (h *heldLock) startRelease(isForced bool) {
 	h.isEnded = true
 	h.cancelContexts()
-	if h.client.isStopped {
-		h.outcome = errClosed()
-		close(h.released)
-		return
-	}
-	first, end, minHoldUntil := h.last, h.end, h.minHoldUntil
+	c, first, end, minHoldUntil := h.client, h.last, h.end, h.minHoldUntil
 	// Decide this now, because the lease can expire before the goroutine runs.
 	wasValid := h.lost == nil || now() < end
-	h.client.run(func() {
-		h.finishRelease(h.client.release(first, *h.lockID, end, minHoldUntil, wasValid), isForced)
-	})
+	if !c.isStopped {
+		c.run(func() {
+			h.finishRelease(c.release(c.calls, first, *h.lockID, end, minHoldUntil, wasValid), isForced)
+		})
+		return
+	}
+	// The work has outlasted Close, which no longer waits for releases or closes their connections.
+	go func() {
+		outcome := c.release(context.Background(), first, *h.lockID, end, minHoldUntil, wasValid)
+		c.closeIdle()
+		h.finishRelease(outcome, true)
+	}()
 }
 
 // lostAt returns the time at which the lease is declared lost unless it is renewed.
@@ -161,7 +154,7 @@ func (h *heldLock) lostAt() time.Duration { return h.end - h.notice }
 
 // validFor returns the time until the lock expires or the client releases it.
 func (h *heldLock) validFor(at time.Duration) time.Duration {
-	return atLeast(0, atMost(h.end, atMost(h.maxHoldEnd, h.releaseAt))-at)
+	return atLeast(0, atMost(h.end, h.maxHoldEnd)-at)
 }
 
 // checkHeld reports whether the lock is held. It marks the lease as lost once that is due.

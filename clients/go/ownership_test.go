@@ -14,20 +14,29 @@ import (
 
 // Tests of when a lease ends, on a virtual clock.
 
-func TestCloseSignalsThenReleasesAfterTheNotice(t *testing.T) {
+func TestCloseSignalsButDoesNotFreeALockUnderRunningWork(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
-		ctx, lease := mustLock(t, client, Options{Notice: 3 * time.Second, AtMostEvery: time.Minute})
+		ctx, lease := mustLock(t, client, Options{Notice: 3 * time.Second})
 		signaled := make(chan time.Duration, 1)
 		go func() { <-ctx.Done(); signaled <- now() }()
 		client.Close()
 		expectEqual(t, "signal time", <-signaled, 0)
-		release := proxy.requests("Release")[0]
-		expectEqual(t, "release time", release.at, 3*time.Second)
-		expectEqual(t, "keepFor", release.duration("keepFor"), 57*time.Second)
+		expectEqual(t, "end of Close", now(), 3*time.Second)
+		time.Sleep(time.Minute)
+		expectEqual(t, "requests", len(proxy.requests("Renew"))+len(proxy.requests("Release")), 0)
 		var lost *Lost
-		expectEqual(t, "lost", errors.As(lease.Release(), &lost), true)
-		expectEqual(t, "time left", lost.Left, 3*time.Second)
-		expectEqual(t, "releases", len(proxy.requests("Release")), 1)
+		expectEqual(t, "lost", errors.As(lease.Err(), &lost), true)
+		expectEqual(t, "time left", lost.Left, defaultTTL)
+	})
+}
+
+func TestHolderThatOutlastsCloseStillReleasesItsLock(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
+		_, lease := mustLock(t, client, Options{Notice: 3 * time.Second, AtMostEvery: time.Minute})
+		client.Close()
+		time.Sleep(time.Second)
+		expectEqual(t, "lost", errors.As(lease.Release(), new(*Lost)), true)
+		expectEqual(t, "keepFor", proxy.requests("Release")[0].duration("keepFor"), 56*time.Second)
 	})
 }
 

@@ -1,6 +1,7 @@
 package redlockd
 
 import (
+	"context"
 	"errors"
 	"time"
 )
@@ -11,7 +12,7 @@ var errNotHeld = errors.New("the nodes no longer stored it at the time of the re
 // or the lease expires at deadline. The lock stays unavailable until minHoldUntil. The error is
 // errNotHeld if the lease had already ended. wasValid is set if the lease had not expired when its
 // holder finished.
-func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil time.Duration, wasValid bool) error {
+func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadline, minHoldUntil time.Duration, wasValid bool) error {
 	end := deadline
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
 	deadline = atLeast(saturatingAdd(now(), callTimeout), deadline)
@@ -19,7 +20,7 @@ func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil tim
 	for proxy := first; ; proxy = c.passOver(proxy) {
 		var response releaseResponse
 		request := releaseRequest{LockID: lockID, KeepFor: jsonDuration(atLeast(0, minHoldUntil-now()))}
-		err := proxy.call(c.calls, lockService+"Release", request, &response)
+		err := proxy.call(ctx, lockService+"Release", request, &response)
 		switch {
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil
@@ -38,9 +39,9 @@ func (c *Client) release(first *proxy, lockID string, deadline, minHoldUntil tim
 			return err
 		}
 		delay := errs.add(proxy, failed)
-		if now()+delay >= deadline || c.calls.Err() != nil || c.skipsRetries {
+		if now()+delay >= deadline || ctx.Err() != nil || c.skipsRetries {
 			return errs.combined()
 		}
-		sleep(c.calls, delay)
+		sleep(ctx, delay)
 	}
 }
