@@ -38,7 +38,7 @@ func (c *Client) Attach(ctx context.Context, lockID string, options Options) (co
 // attach looks up the name and token of a lease and renews it.
 func (p *proxy) attach(ctx context.Context, lockID string, options Options) (name string, renewed *grant, err error) {
 	var response checkResponse
-	switch err := p.call(ctx, lockService+"Check", checkRequest{LockID: lockID}, &response); {
+	switch err := p.call(ctx, p.calls, lockService+"Check", checkRequest{LockID: lockID}, &response); {
 	case err != nil:
 		return "", nil, err
 	case response.NotHeld != nil:
@@ -47,7 +47,7 @@ func (p *proxy) attach(ctx context.Context, lockID string, options Options) (nam
 		return "", nil, p.unavailable("the Check response has no result")
 	}
 	name = response.Held.Name
-	result, err := p.renew(ctx, renewRequest{LockID: lockID, TTL: jsonDuration(options.TTL)})
+	result, err := p.renew(ctx, p.calls, renewRequest{LockID: lockID, TTL: jsonDuration(options.TTL)})
 	switch {
 	case err != nil:
 		return "", nil, err

@@ -97,7 +97,7 @@ func (p *proxy) renewBatch(ctx context.Context, renewals []renewRequest) ([]batc
 	bearer, _ := p.credentials.bearer()
 	var response renewBatchResponse
 	sent := now()
-	status, err := p.send(ctx, p.calls, renewBatchMethod, renewBatchRequest{renewals}, &response)
+	status, err := p.send(ctx, p.renewals, renewBatchMethod, renewBatchRequest{renewals}, &response)
 	received := now()
 	switch {
 	case isBatchRejection(status, err):

@@ -17,7 +17,7 @@ func (p *proxy) checkHealth(ctx context.Context) (isServing bool, err error) {
 	if p.checkedAt == 0 || now()-p.checkedAt > callTimeout/2 {
 		var failed *Unavailable
 		var response healthResponse
-		err := p.call(ctx, healthCheck, healthRequest{Service: strings.TrimSuffix(lockService, "/")}, &response)
+		err := p.call(ctx, p.renewals, healthCheck, healthRequest{Service: strings.TrimSuffix(lockService, "/")}, &response)
 		p.isServing, p.healthErr = response.Status != statusNotServing, nil
 		if errors.As(err, &failed) && failed.isTransportError {
 			p.isServing, p.healthErr = false, failed

@@ -39,7 +39,7 @@ func (c *Client) Leader(ctx context.Context, name string) (owner string, isLed b
 	}
 	err = c.callAnyProxy(ctx, c.first.Load(), 0, func(proxy *proxy) error {
 		var response getResponse
-		switch err := proxy.call(ctx, lockService+"Get", getRequest{Name: name}, &response); {
+		switch err := proxy.call(ctx, proxy.calls, lockService+"Get", getRequest{Name: name}, &response); {
 		case err != nil:
 			return err
 		case response.Held != nil:

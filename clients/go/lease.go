@@ -109,7 +109,7 @@ func (l *Lease) Downgrade(ctx context.Context) error {
 		return err
 	}
 	return h.client.callAnyProxy(ctx, first, retryTimeout, func(via *proxy) error {
-		result, err := via.renew(ctx, renewRequest{LockID: *h.lockID, TTL: jsonDuration(h.ttl), Downgrade: true})
+		result, err := via.renew(ctx, via.calls, renewRequest{LockID: *h.lockID, TTL: jsonDuration(h.ttl), Downgrade: true})
 		h.client.mu.Lock()
 		defer h.client.mu.Unlock()
 		h.mu.Lock()

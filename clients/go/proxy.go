@@ -18,10 +18,10 @@ const (
 	// callTimeout is the timeout for a call that does not wait for a lock. It is also the interval
 	// between health checks while a call waits.
 	callTimeout = 2 * time.Second
-	// maxCallConns and maxWaitConns limit the connections to one proxy. Waiting requests have a
-	// separate pool, because each occupies a connection for its whole wait.
-	maxCallConns = 32
-	maxWaitConns = 1024
+	// These constants limit the connections in each pool of one proxy.
+	maxCallConns    = 32
+	maxRenewalConns = 32
+	maxWaitConns    = 1024
 	// maxResponseSize limits a response body, in bytes. A batch response can reach about 1 MB.
 	maxResponseSize = 4 << 20
 
@@ -32,9 +32,12 @@ const (
 type proxy struct {
 	address
 	// next is the proxy to try if this one fails. The proxies form a ring.
-	next         *proxy
-	credentials  *credentials
-	calls, waits *http.Transport
+	next        *proxy
+	credentials *credentials
+	// waits is the pool for requests that wait for a lock, and occupy a connection meanwhile.
+	// renewals is the pool for scheduled renewals and health checks, which must not queue behind the
+	// program's calls. calls is the pool for all other requests.
+	calls, waits, renewals *http.Transport
 	// noBatchUntil is the time until which renewals are sent singly because the proxy rejected a
 	// batch. The client's mutex guards it.
 	noBatchUntil time.Duration
@@ -52,6 +55,7 @@ func newProxyRing(addresses []address, credentials *credentials) *proxy {
 	for _, at := range addresses {
 		proxy := &proxy{address: at, credentials: credentials}
 		proxy.calls, proxy.waits = transport(at, credentials, maxCallConns), transport(at, credentials, maxWaitConns)
+		proxy.renewals = transport(at, credentials, maxRenewalConns)
 		if first == nil {
 			first, last = proxy, proxy
 		}
@@ -78,23 +82,26 @@ func transport(at address, credentials *credentials, connections int) *http.Tran
 	return transport
 }
 
+func (p *proxy) pools() []*http.Transport { return []*http.Transport{p.calls, p.waits, p.renewals} }
+
 func (p *proxy) closeIdle() {
-	p.calls.CloseIdleConnections()
-	p.waits.CloseIdleConnections()
+	for _, pool := range p.pools() {
+		pool.CloseIdleConnections()
+	}
 }
 
 // call sends a request that does not wait for a lock. The error is an *Unavailable, *NotAllowed or
 // *Invalid.
-func (p *proxy) call(ctx context.Context, method string, request, response interface{}) error {
+func (p *proxy) call(ctx context.Context, pool *http.Transport, method string, request, response interface{}) error {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	_, err := p.send(ctx, p.calls, method, request, response)
+	_, err := p.send(ctx, pool, method, request, response)
 	return err
 }
 
-// send sends a request on a connection from via. The status is the HTTP status of the response, or
+// send sends a request on a connection from a pool. The status is the HTTP status of the response, or
 // 0 if no complete response arrived.
-func (p *proxy) send(ctx context.Context, via *http.Transport, method string, request, response interface{}) (status int, err error) {
+func (p *proxy) send(ctx context.Context, pool *http.Transport, method string, request, response interface{}) (status int, err error) {
 	body, err := json.Marshal(request)
 	if err != nil {
 		return 0, &Invalid{Detail: sanitize(err.Error())}
@@ -116,7 +123,7 @@ func (p *proxy) send(ctx context.Context, via *http.Transport, method string, re
 	if bearer != "" {
 		post.Header.Set("Authorization", bearer)
 	}
-	reply, err := via.RoundTrip(post)
+	reply, err := pool.RoundTrip(post)
 	if err != nil {
 		return 0, p.transportError(err)
 	}

@@ -20,7 +20,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 	for proxy := first; ; proxy = c.passOver(proxy) {
 		var response releaseResponse
 		request := releaseRequest{LockID: lockID, KeepFor: jsonDuration(atLeast(0, minHoldUntil-now()))}
-		err := proxy.call(ctx, lockService+"Release", request, &response)
+		err := proxy.call(ctx, proxy.calls, lockService+"Release", request, &response)
 		switch {
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil

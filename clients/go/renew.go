@@ -2,6 +2,7 @@ package redlockd
 
 import (
 	"context"
+	"net/http"
 	"time"
 )
 
@@ -18,10 +19,10 @@ type renewal struct {
 }
 
 // renew sends one Renew request.
-func (p *proxy) renew(ctx context.Context, request renewRequest) (renewal, error) {
+func (p *proxy) renew(ctx context.Context, pool *http.Transport, request renewRequest) (renewal, error) {
 	var response renewResponse
 	sent := now()
-	if err := p.call(ctx, lockService+"Renew", request, &response); err != nil {
+	if err := p.call(ctx, pool, lockService+"Renew", request, &response); err != nil {
 		return renewal{}, err
 	}
 	return p.toRenewal(response, sent, now())
@@ -45,7 +46,7 @@ func (h *heldLock) renewRequest() renewRequest {
 // startSingleRenewal renews the lease in the background with a Renew request of its own.
 func (h *heldLock) startSingleRenewal(via *proxy) {
 	h.client.run(func() {
-		result, err := via.renew(h.calls, h.renewRequest())
+		result, err := via.renew(h.calls, via.renewals, h.renewRequest())
 		h.client.mu.Lock()
 		defer h.client.mu.Unlock()
 		h.finishAttempt(via, result, err, now())

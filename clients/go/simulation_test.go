@@ -47,7 +47,9 @@ func serveInMemory(t *testing.T, target *proxy) *mock {
 		_ = http.Serve(&singleListener{far}, m)
 		return near, nil
 	}
-	target.calls.DialContext, target.waits.DialContext = dial, dial
+	for _, pool := range target.pools() {
+		pool.DialContext = dial
+	}
 	return m
 }
 

@@ -10,8 +10,9 @@ func init() {
 	testhook.Connect = func(client any, transport http.RoundTripper) func(string) {
 		c := client.(*Client)
 		c.skipsRetries = true
-		c.first.Load().calls.RegisterProtocol("http", transport)
-		c.first.Load().waits.RegisterProtocol("http", transport)
+		for _, pool := range c.first.Load().pools() {
+			pool.RegisterProtocol("http", transport)
+		}
 		return c.simulateLoss
 	}
 }

@@ -57,11 +57,30 @@ func TestTimingFailedRenewalIsRetriedAtEveryProxy(t *testing.T) {
 		_, lease := mustLock(t, client, Options{TTL: 9 * time.Second})
 		time.Sleep(4 * time.Second)
 		expectEqual(t, "renewals at the second proxy", len(second.requests("Renew")), 1)
+		expectEqual(t, "time of the retry", second.requests("Renew")[0].at, first.requests("Renew")[0].at)
 		expectEqual(t, "validity", lease.ValidFor(), 5*time.Second)
 		first.on("Renew", nil)
 		time.Sleep(6 * time.Second)
 		expectEqual(t, "valid", lease.IsValid(), true)
 	})
+}
+
+func TestTimingBacklogOfOtherCallsDoesNotDelayARenewal(t *testing.T) {
+	for leases, method := range map[int]string{1: "Renew", 2: "RenewBatch"} {
+		simulate(t, func(t *testing.T, client *Client, first, _ *mock) {
+			for i := 0; i < leases; i++ {
+				mustLock(t, client, Options{TTL: 3 * time.Second})
+			}
+			first.on("Get", hangs)
+			for i := 0; i < 2*maxCallConns; i++ {
+				go func() { _, _, _ = client.Leader(context.Background(), "b") }()
+			}
+			time.Sleep(1500 * time.Millisecond)
+			expectEqual(t, "renewals", len(first.requests(method)), 1)
+			expectEqual(t, "renewal time", first.requests(method)[0].at, time.Second)
+			time.Sleep(callTimeout)
+		})
+	}
 }
 
 func TestTimingRevocationIsImmediateAndFinal(t *testing.T) {
