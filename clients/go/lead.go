@@ -1,31 +1,35 @@
 package redlockd
 
-import (
-	"context"
-	"errors"
-)
+import "context"
 
 // Lead takes part in a leader election. It waits for the lock, runs work while holding it, and then
 // waits for the lock again. Of all processes that call Lead with the same name, one runs work at a
 // time. work should run until its context is canceled. If it returns earlier, another process can
 // become the leader.
 //
-// Lead waits for the lock again after the lease is lost, and after work returns nil unless
-// [Options.NoRepeat] is set. It returns when ctx is done, work fails or the client is closed, or
-// with a *NotAllowed or *Invalid. It ignores [Options.Wait] and [Options.Reentrant].
+// Lead waits for the lock again after its own lease is lost, whatever work then returns. It does the
+// same after work returns nil, unless [Options.NoRepeat] is set. It returns the error if work fails
+// while the lease is valid, even if that is the *Lost of another lock. It also returns when ctx is
+// done or the client is closed, or with a *NotAllowed or *Invalid. It ignores [Options.Wait] and
+// [Options.Reentrant].
 func (c *Client) Lead(ctx context.Context, name string, options Options, work func(context.Context, *Lease) error) error {
 	// Re-entering an enclosing lease that is lost would fail forever.
 	options.Wait, options.Reentrant = Forever, false
 	for {
-		err := c.Do(ctx, name, options, work)
-		var lost *Lost
-		if err != nil && !errors.As(err, &lost) {
+		// isFatal stays set if the acquire fails.
+		isFatal := true
+		err := c.Do(ctx, name, options, func(held context.Context, lease *Lease) error {
+			err := work(held, lease)
+			// Decide this before the release, during which a valid lease can end.
+			isFatal = err != nil && lease.Err() == nil
 			return err
-		}
-		if ctx.Err() != nil {
+		})
+		switch {
+		case isFatal:
+			return err
+		case ctx.Err() != nil:
 			return ctx.Err()
-		}
-		if err == nil && options.NoRepeat {
+		case err == nil && options.NoRepeat:
 			return nil
 		}
 		sleep(ctx, defaultBackoff)
