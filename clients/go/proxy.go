@@ -207,6 +207,7 @@ func (p *proxy) transportError(err error) *Unavailable {
 		reason = "the connection closed before the response was complete"
 	}
 	failed := p.unavailable(reason)
-	failed.isTransportError = true
+	var network *net.OpError
+	failed.isTransportError, failed.isDialError = true, errors.As(err, &network) && network.Op == "dial"
 	return failed
 }

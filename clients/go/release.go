@@ -17,6 +17,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 	// Release an expired lease too, because a renewal whose response was lost may have extended it.
 	deadline = atLeast(saturatingAdd(now(), callTimeout), deadline)
 	var errs proxyErrors
+	mayHaveReleased := false
 	for proxy := first; ; proxy = c.passOver(proxy) {
 		var response releaseResponse
 		request := releaseRequest{LockID: lockID, KeepFor: jsonDuration(atLeast(0, minHoldUntil-now()))}
@@ -25,7 +26,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 		case err == nil && response.Outcome == outcomeReleased:
 			return nil
 		case err == nil && response.Outcome == outcomeNotHeld:
-			if wasValid && (now() >= end || len(errs.proxies) > 0) {
+			if wasValid && (now() >= end || mayHaveReleased) {
 				// The lease expired during the release, or an attempt whose response was lost
 				// released it. In both cases, the work finished while the lock was held.
 				return nil
@@ -38,6 +39,7 @@ func (c *Client) release(ctx context.Context, first *proxy, lockID string, deadl
 		if !isRetryable {
 			return err
 		}
+		mayHaveReleased = mayHaveReleased || !failed.isDialError
 		delay := errs.add(proxy, failed)
 		if now()+delay >= deadline || ctx.Err() != nil || c.skipsRetries {
 			return errs.combined()

@@ -171,6 +171,23 @@ func TestRule6ReleaseOfAnEndedLeaseReportsALoss(t *testing.T) {
 	}
 }
 
+func TestRule6RefusedConnectionDoesNotHideALoss(t *testing.T) {
+	t.Parallel()
+	other := newMock(t)
+	other.on("Release", respondOK(`{"outcome": "RELEASE_OUTCOME_NOT_HELD"}`))
+	client := connect(t, other.URL, "unix:"+filepath.Join(t.TempDir(), "missing"))
+	err := client.Do(context.Background(), "a", Options{TTL: time.Minute}, func(_ context.Context, lease *Lease) error {
+		lease.held.mu.Lock()
+		defer lease.held.mu.Unlock()
+		// Start the release at the proxy that does not listen.
+		lease.held.last = lease.held.last.next
+		return nil
+	})
+	if !errors.As(err, new(*Lost)) {
+		t.Errorf("expected Lost, got %v", err)
+	}
+}
+
 func TestRule6FailedReleaseDoesNotMaskTheWorkResult(t *testing.T) {
 	t.Parallel()
 	proxy := newMock(t)
