@@ -16,6 +16,7 @@ package redlockd
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"os"
@@ -40,6 +41,10 @@ type Config struct {
 	// ServerName is the name to expect in the proxies' certificates. Default: the host in each
 	// address.
 	ServerName string
+	// TLS is the base configuration for https:// proxies. CAFile, CertFile, KeyFile and ServerName
+	// override the corresponding fields. NextProtos is ignored, because the client uses HTTP/1.1.
+	// Default: TLS 1.2 or later.
+	TLS *tls.Config
 	// Owner is the label that identifies this client as a lock's holder. Default: user@host:pid.
 	Owner string
 	// OnRenewalError is called for each failed renewal attempt, for example to log it. The client
@@ -110,7 +115,10 @@ func New(config Config) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	credentials := &credentials{config.CAFile, config.CertFile, config.KeyFile, config.TokenFile, config.ServerName}
+	credentials := &credentials{
+		caFile: config.CAFile, certFile: config.CertFile, keyFile: config.KeyFile,
+		tokenFile: config.TokenFile, serverName: config.ServerName, base: config.TLS.Clone(),
+	}
 	if err := credentials.check(); err != nil {
 		return nil, err
 	}
@@ -129,7 +137,8 @@ func New(config Config) (*Client, error) {
 }
 
 // Lock acquires a lock. The returned context is canceled when the lease is lost or released, or
-// when ctx is done. Canceling ctx does not release the lease. On error, Lock returns ctx itself.
+// when ctx is done. After a loss, its context.Cause wraps the *Lost (from Go 1.20). Canceling ctx
+// does not release the lease. On error, Lock returns ctx itself.
 //
 // The error is a *Contended, *Unavailable, *NotAllowed or *Invalid, or it matches ctx.Err()
 // according to errors.Is. With [Options.Reentrant], it is a *Lost if the enclosing lease is lost.

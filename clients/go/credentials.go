@@ -19,6 +19,8 @@ const maxFileSize = 1 << 20
 // rotated without a restart.
 type credentials struct {
 	caFile, certFile, keyFile, tokenFile, serverName string
+	// base is a copy of [Config.TLS], or nil.
+	base *tls.Config
 }
 
 // check loads all files once, so that New reports errors that would make every call fail.
@@ -42,7 +44,14 @@ func (c *credentials) dial(ctx context.Context, network, address string) (net.Co
 }
 
 func (c *credentials) tlsConfig() (*tls.Config, error) {
-	config := &tls.Config{ServerName: c.serverName, MinVersion: tls.VersionTLS12}
+	config := &tls.Config{MinVersion: tls.VersionTLS12}
+	if c.base != nil {
+		config = c.base.Clone()
+		config.NextProtos = nil
+	}
+	if c.serverName != "" {
+		config.ServerName = c.serverName
+	}
 	if c.caFile != "" {
 		text, err := readFile(c.caFile)
 		if err != nil {
@@ -61,7 +70,7 @@ func (c *credentials) tlsConfig() (*tls.Config, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%s and %s: %w", c.certFile, c.keyFile, err)
 		}
-		config.Certificates = []tls.Certificate{certificate}
+		config.Certificates, config.GetClientCertificate = []tls.Certificate{certificate}, nil
 	}
 	return config, nil
 }

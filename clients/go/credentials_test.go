@@ -6,6 +6,7 @@ import (
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
@@ -82,7 +83,7 @@ func TestTLSCertificatesTokensAndSockets(t *testing.T) {
 	ca.write("token", []byte(token+"\n"))
 	ca.write("access.toml", []byte(fmt.Sprintf(`
 		worker = { certificates = ["dns:worker.internal"], lock = ["worker"] }
-		ci = { tokens = ["sha256:%x"], lock = ["ci"] }
+		ci = { tokens = ["sha256:%x"], lock = ["ci", "memory"] }
 		local = { users = ["%d"], lock = ["local"] }
 	`, sha256.Sum256([]byte(token)), os.Getuid())))
 	socket := ca.path("socket")
@@ -90,7 +91,12 @@ func TestTLSCertificatesTokensAndSockets(t *testing.T) {
 		"--tls-client-ca-file", ca.path("ca.crt"), "--access-file", ca.path("access.toml"), "--socket", socket)
 	encrypted := []string{strings.Replace(cluster.URL, "http://", "https://", 1)}
 
+	// A configuration that the program shares with an HTTP/2 client.
+	inMemory := &tls.Config{RootCAs: x509.NewCertPool(), NextProtos: []string{"h2"}}
+	inMemory.RootCAs.AddCert(ca.certificate)
+
 	for name, config := range map[string]Config{
+		"memory": {Servers: encrypted, TLS: inMemory, TokenFile: ca.path("token")},
 		"worker": {Servers: encrypted, CAFile: ca.path("ca.crt"), CertFile: ca.path("worker.crt"), KeyFile: ca.path("worker.key")},
 		"ci":     {Servers: encrypted, CAFile: ca.path("ca.crt"), TokenFile: ca.path("token"), ServerName: "proxy.internal"},
 		"local":  {Servers: []string{"unix:" + socket}},

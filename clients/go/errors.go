@@ -1,8 +1,20 @@
 package redlockd
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"time"
+)
+
+// Each of these values matches the error type of the same name in errors.Is. Use errors.As to read
+// an error's fields.
+var (
+	ErrContended   = errors.New("redlockd: the lock is held")
+	ErrLost        = errors.New("redlockd: the lease is lost")
+	ErrUnavailable = errors.New("redlockd: unavailable")
+	ErrNotAllowed  = errors.New("redlockd: not allowed")
+	ErrInvalid     = errors.New("redlockd: invalid")
 )
 
 // Contended reports that another client still held the lock when the wait ended.
@@ -22,6 +34,9 @@ type Contended struct {
 	// holdEnd is the wall-clock time at which the hold ends.
 	holdEnd time.Time
 }
+
+// Is reports whether target is [ErrContended].
+func (e *Contended) Is(target error) bool { return target == ErrContended }
 
 func (e *Contended) Error() string {
 	owner := "an unnamed client"
@@ -49,12 +64,22 @@ type Lost struct {
 	Left time.Duration
 }
 
+// Is reports whether target is [ErrLost].
+func (e *Lost) Is(target error) bool { return target == ErrLost }
+
 func (e *Lost) Error() string {
 	if e.Name == "" {
 		return "redlockd: the lease is lost: " + e.Detail
 	}
 	return fmt.Sprintf("redlockd: the lease of %s is lost: %s", sanitize(e.Name), e.Detail)
 }
+
+// lossCause is the cause of a lost lease's context. It also matches context.Canceled, because
+// packages such as net/http return the cause in place of that error.
+type lossCause struct{ *Lost }
+
+func (c lossCause) Unwrap() error        { return c.Lost }
+func (c lossCause) Is(target error) bool { return target == context.Canceled }
 
 // Unavailable reports that no proxy, or no quorum of nodes, responded in time. A retry may succeed.
 type Unavailable struct {
@@ -72,6 +97,9 @@ type Unavailable struct {
 	code string
 }
 
+// Is reports whether target is [ErrUnavailable].
+func (e *Unavailable) Is(target error) bool { return target == ErrUnavailable }
+
 func (e *Unavailable) Error() string {
 	return "redlockd: unavailable: " + e.Detail
 }
@@ -82,6 +110,9 @@ type NotAllowed struct {
 	// Detail is the proxy's error message.
 	Detail string
 }
+
+// Is reports whether target is [ErrNotAllowed].
+func (e *NotAllowed) Is(target error) bool { return target == ErrNotAllowed }
 
 func (e *NotAllowed) Error() string {
 	return "redlockd: not allowed: " + e.Detail
@@ -95,6 +126,9 @@ type Invalid struct {
 	// field is the request field that a proxy rejected, or empty.
 	field string
 }
+
+// Is reports whether target is [ErrInvalid].
+func (e *Invalid) Is(target error) bool { return target == ErrInvalid }
 
 func (e *Invalid) Error() string {
 	return "redlockd: invalid: " + e.Detail

@@ -34,7 +34,7 @@ type heldLock struct {
 
 	mu sync.Mutex
 	// holders maps each lease that has not been released to the function that cancels its context.
-	holders  map[*Lease]context.CancelFunc
+	holders  map[*Lease]func(cause error)
 	isShared bool
 	// minHoldUntil is the end of the AtMostEvery period, or 0 if there is none or the work failed.
 	minHoldUntil time.Duration
@@ -59,7 +59,7 @@ func (c *Client) newLease(ctx context.Context, grant *grant, name string, option
 		client: c, name: name, token: grant.Token, slot: grant.Slot, lockID: &grant.LockID,
 		ttl: options.TTL, notice: options.Notice, maxHoldSignal: never, maxHoldEnd: never,
 		slots: options.Slots, isSubtree: options.Subtree, isShared: options.Shared,
-		released: make(chan struct{}), holders: make(map[*Lease]context.CancelFunc, 1),
+		released: make(chan struct{}), holders: make(map[*Lease]func(cause error), 1),
 		end: grant.end, releaseAt: never,
 	}
 	at := now()
@@ -90,7 +90,7 @@ func (h *heldLock) removeHolder(lease *Lease, hasFailed bool) (isEnded bool) {
 	defer h.mu.Unlock()
 	h.checkHeld(now())
 	if cancel, isHolder := h.holders[lease]; isHolder {
-		cancel()
+		cancel(nil)
 		delete(h.holders, lease)
 		if hasFailed && !lease.isNested {
 			h.minHoldUntil = 0
@@ -123,7 +123,7 @@ func (h *heldLock) finishRelease(outcome error, isLate bool) {
 // addHolder returns a new lease of this lock and its context.
 func (h *heldLock) addHolder(ctx context.Context, name string) (context.Context, *Lease) {
 	lease := &Lease{name: name, token: h.token, slot: h.slot, held: h}
-	ctx, h.holders[lease] = context.WithCancel(ctx)
+	ctx, h.holders[lease] = withCancelCause(ctx)
 	return ctx, lease
 }
 
@@ -203,7 +203,11 @@ func (h *heldLock) markLost(reason string) {
 // cancelContexts cancels the renewals in flight and the contexts of all holders.
 func (h *heldLock) cancelContexts() {
 	h.cancelCalls()
+	var cause error
+	if h.lost != nil {
+		cause = lossCause{h.lost}
+	}
 	for _, cancel := range h.holders {
-		cancel()
+		cancel(cause)
 	}
 }

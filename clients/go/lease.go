@@ -67,13 +67,19 @@ func (l *Lease) ValidFor() time.Duration {
 // It returns a *Lost if the lease had already ended, in which case another client may have held the
 // lock. It returns an *Unavailable if no proxy confirms the release within 10 s; the lock then
 // expires after its TTL. Later calls only wait for the result of the first.
-func (l *Lease) Release() error { return l.release(false) }
+func (l *Lease) Release() error { return l.release(context.Background(), false) }
+
+// ReleaseContext is like [Lease.Release], but stops waiting when ctx is done. It then returns a
+// *Lost if the lease is known to be lost, and otherwise ctx.Err(). The release continues in the
+// background, even if ctx was already done. Do not pass the lease's own context, which the release
+// cancels.
+func (l *Lease) ReleaseContext(ctx context.Context) error { return l.release(ctx, false) }
 
 // ReleaseAtOnce is like [Lease.Release], but frees the lock immediately despite
 // [Options.AtMostEvery]. Use it after the work has failed.
-func (l *Lease) ReleaseAtOnce() error { return l.release(true) }
+func (l *Lease) ReleaseAtOnce() error { return l.release(context.Background(), true) }
 
-func (l *Lease) release(hasFailed bool) error {
+func (l *Lease) release(ctx context.Context, hasFailed bool) error {
 	h := l.held
 	if !h.removeHolder(l, hasFailed) {
 		return l.Err()
@@ -83,6 +89,11 @@ func (l *Lease) release(hasFailed bool) error {
 	select {
 	case <-h.released:
 		return h.outcome
+	case <-ctx.Done():
+		if lost := l.Err(); lost != nil {
+			return lost
+		}
+		return ctx.Err()
 	case <-timeout.C:
 		return &Unavailable{Detail: "no proxy has confirmed the release yet; the lock is freed when its TTL expires"}
 	}

@@ -165,6 +165,20 @@ func TestTimingReleaseRequestsTheRemainderOfAtMostEvery(t *testing.T) {
 	})
 }
 
+func TestTimingReleaseContinuesAfterItsContextHasEnded(t *testing.T) {
+	simulate(t, func(t *testing.T, client *Client, hung, other *mock) {
+		hung.on("Release", hangs)
+		_, lease := mustLock(t, client, Options{})
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		expectEqual(t, "error", lease.ReleaseContext(ctx), context.DeadlineExceeded)
+		expectEqual(t, "elapsed", now(), time.Second)
+		time.Sleep(callTimeout)
+		expectEqual(t, "releases at the other proxy", len(other.requests("Release")), 1)
+		expectEqual(t, "outcome", lease.ReleaseContext(context.Background()), nil)
+	})
+}
+
 func TestTimingAtMostEveryCountsFromTheArrivalOfTheGrant(t *testing.T) {
 	simulate(t, func(t *testing.T, client *Client, proxy, _ *mock) {
 		proxy.on("Acquire", delayed(5*time.Second, grants("60s", "4s")))
