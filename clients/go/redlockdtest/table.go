@@ -6,13 +6,18 @@ import (
 	"time"
 )
 
-// entry is a lease, or the minimum hold that remains of one.
+const lockIDPrefix = "test-lease-"
+
+// entry is a lease, or the hold that remains of one.
 type entry struct {
-	lockID, owner, reason       string
-	names                       []string
-	token, slot                 int
-	isShared, isSubtree, isHold bool
-	expiry                      time.Time
+	// request is the Acquire request that created the lease.
+	request           request
+	lockID            string
+	keys              []key
+	token, slot       int
+	grantedAt, expiry time.Time
+	// isReleased is set if only a hold remains.
+	isReleased bool
 }
 
 // table holds the entries by lock ID.
@@ -21,27 +26,33 @@ type table struct {
 	lastToken int
 }
 
+// conflict is the reason that a request cannot be granted.
+type conflict struct {
+	// key is the name of the first unavailable key.
+	key string
+	// holder is nil if the key is reserved for an earlier waiter.
+	holder *entry
+}
+
 func (t *table) removeExpired() {
+	now := time.Now()
 	for lockID, held := range t.entries {
-		if !time.Now().Before(held.expiry) {
+		if !now.Before(held.expiry) {
 			delete(t.entries, lockID)
 		}
 	}
 }
 
-// lease returns the unexpired lease with this lock ID, or nil.
+// lease returns the lease with this lock ID, or nil if it has ended.
 func (t *table) lease(lockID string) *entry {
-	t.removeExpired()
-	if held := t.entries[lockID]; held != nil && !held.isHold {
+	if held := t.entries[lockID]; held != nil && !held.isReleased {
 		return held
 	}
 	return nil
 }
 
-// holders returns the entries that cover a name.
-func (t *table) holders(name string) []*entry {
-	t.removeExpired()
-	var found []*entry
+// covering returns the entries that lock a name, one of its slots, or a subtree above it.
+func (t *table) covering(name string) (found []*entry) {
 	for _, held := range t.entries {
 		if held.covers(name) {
 			found = append(found, held)
@@ -50,49 +61,94 @@ func (t *table) holders(name string) []*entry {
 	return found
 }
 
-// acquire stores a new lease in the first free slot, or returns an entry that blocks it.
-func (t *table) acquire(r request) (granted, blocker *entry) {
-	t.removeExpired()
-	wanted := &entry{
-		owner: r.Owner, reason: r.Reason, names: append([]string{r.Name}, r.MoreNames...),
-		isShared: r.Mode == "LOCK_MODE_SHARED", isSubtree: r.Subtree, expiry: time.Now().Add(time.Duration(r.TTL)),
-	}
-	for ; wanted.slot == 0 || wanted.slot < r.Slots; wanted.slot++ {
-		if blocker = t.blocker(wanted); blocker == nil {
-			t.lastToken++
-			wanted.token, wanted.lockID = t.lastToken, fmt.Sprint("test-lease-", t.lastToken)
-			t.entries[wanted.lockID] = wanted
-			return wanted, nil
+// holder returns the entry that conflicts with a key and expires last, or nil if there is none.
+func (t *table) holder(wanted key) (last *entry) {
+	for _, held := range t.entries {
+		for _, k := range held.keys {
+			if k.name == wanted.name && !(k.isShared && wanted.isShared) && (last == nil || held.expiry.After(last.expiry)) {
+				last = held
+			}
 		}
 	}
-	return nil, blocker
+	return last
 }
 
-func (t *table) blocker(wanted *entry) *entry {
-	for _, held := range t.entries {
-		if held.slot == wanted.slot && !(held.isShared && wanted.isShared) && (held.firstCovered(wanted) != "" || wanted.firstCovered(held) != "") {
-			return held
+// acquire stores a new lease in the first slot that is neither held nor reserved. If there is none,
+// it returns the conflict that ends first, and the keys that the request reserves while it waits.
+func (t *table) acquire(r request, reserved reservations) (granted *entry, first *conflict, waitsFor []key) {
+	for slot := 0; slot == 0 || slot < r.Slots; slot++ {
+		keys := keysOf(r, slot)
+		blocked, count := t.firstConflict(keys, reserved)
+		if blocked == nil {
+			return t.store(r, slot, keys), nil, nil
+		}
+		waitsFor = append(waitsFor, keys[:count]...)
+		if first == nil || first.holder == nil || blocked.holder != nil && blocked.holder.expiry.Before(first.holder.expiry) {
+			first = blocked
 		}
 	}
-	return nil
+	return nil, first, waitsFor
 }
+
+// firstConflict returns nil if all keys are available. count includes the first unavailable key.
+func (t *table) firstConflict(keys []key, reserved reservations) (blocked *conflict, count int) {
+	for i, k := range keys {
+		if holder := t.holder(k); holder != nil || reserved.blocks(k) {
+			return &conflict{k.name, holder}, i + 1
+		}
+	}
+	return nil, 0
+}
+
+func (t *table) store(r request, slot int, keys []key) *entry {
+	t.lastToken++
+	held := &entry{
+		request: r, lockID: fmt.Sprint(lockIDPrefix, t.lastToken), keys: keys,
+		token: t.lastToken, slot: slot, grantedAt: time.Now(),
+	}
+	held.extend(time.Duration(r.TTL))
+	held.extend(time.Duration(r.HoldFor))
+	t.entries[held.lockID] = held
+	return held
+}
+
+// name returns the first lock name of the lease, with the suffix of its slot.
+func (e *entry) name() string { return slotName(e.request.Name, e.slot) }
 
 func (e *entry) covers(name string) bool {
-	for _, own := range e.names {
-		if own == name || e.isSubtree && strings.HasPrefix(name, own+"/") {
+	for _, own := range e.request.names() {
+		if own == name || e.request.Subtree && isPath(name) && strings.HasPrefix(name, own+"/") {
 			return true
 		}
 	}
-	return false
+	return e.name() == name
 }
 
-// firstCovered returns the first name of another entry that this one covers, or "" if there is
-// none.
-func (e *entry) firstCovered(other *entry) string {
-	for _, name := range other.names {
-		if e.covers(name) {
-			return name
-		}
+// extend makes the entry last for at least d from now.
+func (e *entry) extend(d time.Duration) {
+	if expiry := time.Now().Add(d); expiry.After(e.expiry) {
+		e.expiry = expiry
 	}
-	return ""
+}
+
+func (e *entry) downgrade() {
+	for i := range e.keys {
+		e.keys[i].isShared = true
+	}
+}
+
+// release ends the lease. Its name stays unavailable for keepFor, but not beyond its expiry.
+func (e *entry) release(keepFor time.Duration) {
+	e.isReleased, e.keys = true, []key{{name: e.name()}}
+	if expiry := time.Now().Add(keepFor); expiry.Before(e.expiry) {
+		e.expiry = expiry
+	}
+}
+
+// holdLeft returns the remaining time of a minimum or long hold. It is not positive without one.
+func (e *entry) holdLeft() time.Duration {
+	if e.isReleased {
+		return time.Until(e.expiry)
+	}
+	return time.Until(e.grantedAt.Add(time.Duration(e.request.HoldFor)))
 }

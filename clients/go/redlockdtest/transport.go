@@ -2,16 +2,23 @@ package redlockdtest
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
-	"path"
+	"strings"
 	"time"
 )
 
-// pollInterval is how often a waiting request checks whether its lock is free.
-const pollInterval = 2 * time.Millisecond
+const (
+	modeShared  = "LOCK_MODE_SHARED"
+	lockService = "/redlock.v1.LockService/"
+	renewBatch  = "/redlock.v1.BatchService/RenewBatch"
+)
+
+var errOutage = errors.New("the test simulates an outage")
 
 // duration is a duration in the protobuf JSON format.
 type duration time.Duration
@@ -24,13 +31,15 @@ func (d *duration) UnmarshalText(text []byte) error {
 
 // request has the fields of all request messages that the service uses.
 type request struct {
-	Name, Mode, Owner, Reason, LockID string
-	MoreNames                         []string
-	Slots                             int
-	Subtree, Downgrade                bool
-	TTL, Wait, KeepFor                duration
-	Renewals                          []request
+	Name, Mode, Owner, Reason, LockID   string
+	MoreNames                           []string
+	Slots                               int
+	Subtree, Downgrade                  bool
+	TTL, Wait, Waited, HoldFor, KeepFor duration
+	Renewals                            []request
 }
+
+func (r request) names() []string { return append([]string{r.Name}, r.MoreNames...) }
 
 // object is a JSON response, or a part of one.
 type object map[string]any
@@ -44,86 +53,135 @@ func (t transport) RoundTrip(post *http.Request) (*http.Response, error) {
 	if err := json.NewDecoder(post.Body).Decode(&r); err != nil {
 		return nil, err
 	}
-	for started := time.Now(); ; time.Sleep(pollInterval) {
-		if err := post.Context().Err(); err != nil {
-			return nil, err
-		}
-		servedFor := time.Since(started)
-		status, response := t.service.serve(path.Base(post.URL.Path), r, servedFor)
-		if response["contended"] == nil || servedFor >= time.Duration(r.Wait) {
-			body, err := json.Marshal(response)
-			return &http.Response{StatusCode: status, Body: io.NopCloser(bytes.NewReader(body))}, err
-		}
+	if err := post.Context().Err(); err != nil {
+		return nil, err
+	}
+	var response object
+	var err error
+	t.service.update(func() { response, err = t.service.serve(post.Context(), post.URL.Path, r) })
+	status := http.StatusOK
+	if err == errOutage {
+		status, response = http.StatusServiceUnavailable, object{"code": "unavailable", "message": err.Error()}
+	} else if err != nil {
+		status, response = http.StatusBadRequest, object{"code": "invalid_argument", "message": err.Error()}
+	}
+	body, err := json.Marshal(response)
+	return &http.Response{StatusCode: status, Body: io.NopCloser(bytes.NewReader(body))}, err
+}
+
+// serve returns the response to a request. Any error but errOutage describes an invalid request.
+func (s *Service) serve(ctx context.Context, method string, r request) (object, error) {
+	if s.isUnavailable {
+		return nil, errOutage
+	}
+	switch method {
+	case lockService + "Acquire":
+		return s.acquire(ctx, r)
+	case lockService + "Renew":
+		return s.renew(r)
+	case renewBatch:
+		return s.renewAll(r.Renewals)
+	case lockService + "Release":
+		return s.release(r), nil
+	case lockService + "Check":
+		return s.check(r)
+	case lockService + "Get":
+		return s.get(r)
+	}
+	// The only other method that a client calls is the health check.
+	return object{"status": "SERVING"}, nil
+}
+
+func (s *Service) acquire(ctx context.Context, r request) (object, error) {
+	if err := checkAcquire(r, s.maxTTL); err != nil {
+		return nil, err
+	}
+	received := time.Now()
+	switch w := s.wait(ctx, r); {
+	case w.granted != nil:
+		return object{"granted": object{
+			"lockId": w.granted.lockID, "fencingToken": fmt.Sprint(w.granted.token), "slot": w.granted.slot,
+			"validity": time.Duration(r.TTL).String(), "servedFor": w.granted.grantedAt.Sub(received).String(),
+		}}, nil
+	case s.isUnavailable:
+		return nil, errOutage
+	default:
+		return object{"contended": describe(w.blocked, r.Slots > 1)}, nil
 	}
 }
 
-func (s *Service) serve(method string, r request, servedFor time.Duration) (status int, response object) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.isUnavailable {
-		return http.StatusServiceUnavailable, object{"code": "unavailable", "message": "the test simulates an outage"}
+// describe returns the fields of a Contended message.
+func describe(blocked *conflict, isSemaphore bool) object {
+	contended := object{}
+	if !isSemaphore {
+		contended["name"] = strings.TrimPrefix(blocked.key, treePrefix)
+	}
+	if holder := blocked.holder; holder != nil {
+		contended["owner"], contended["retryAfter"] = holder.request.Owner, time.Until(holder.expiry).String()
+		if left := holder.holdLeft(); left > 0 && !isSemaphore && blocked.key == holder.name() {
+			contended["holdLeft"], contended["reason"] = left.String(), holder.request.Reason
+		}
+	}
+	return contended
+}
+
+func (s *Service) renew(r request) (object, error) {
+	ttl := time.Duration(r.TTL)
+	if ttl > s.maxTTL {
+		ttl = s.maxTTL
+	}
+	if err := checkTTL(ttl, s.maxTTL); err != nil {
+		return nil, err
 	}
 	held := s.table.lease(r.LockID)
-	switch method {
-	case "Acquire":
-		response = s.acquire(r, servedFor)
-	case "Renew":
-		response = renew(held, r)
-	case "RenewBatch":
-		results := make([]object, len(r.Renewals))
-		for i, renewal := range r.Renewals {
-			results[i] = renew(s.table.lease(renewal.LockID), renewal)
-		}
-		response = object{"results": results}
-	case "Release":
-		response = release(held, r)
-	case "Check":
-		// A health check also has this method name, and accepts any response.
-		response = object{"notHeld": object{}}
-		if held != nil {
-			response = object{"held": object{"name": held.names[0], "fencingToken": fmt.Sprint(held.token)}}
-		}
-	case "Get":
-		response = object{"free": object{}}
-		if holders := s.table.holders(r.Name); len(holders) > 0 {
-			response = object{"held": object{"owner": holders[0].owner}}
-		}
-	}
-	return http.StatusOK, response
-}
-
-func (s *Service) acquire(r request, servedFor time.Duration) object {
-	granted, blocker := s.table.acquire(r)
-	if granted != nil {
-		return object{"granted": object{
-			"lockId": granted.lockID, "fencingToken": fmt.Sprint(granted.token), "slot": granted.slot,
-			"validity": time.Duration(r.TTL).String(), "servedFor": servedFor.String(),
-		}}
-	}
-	left := time.Until(blocker.expiry).String()
-	name := blocker.firstCovered(&entry{names: append([]string{r.Name}, r.MoreNames...)})
-	contended := object{"name": name, "owner": blocker.owner, "retryAfter": left}
-	if blocker.isHold {
-		contended["holdLeft"], contended["reason"] = left, blocker.reason
-	}
-	return object{"contended": contended}
-}
-
-func renew(held *entry, r request) object {
 	if held == nil {
-		return object{"lost": object{}}
+		return object{"lost": object{}}, nil
 	}
-	held.isShared = held.isShared || r.Downgrade
-	if expiry := time.Now().Add(time.Duration(r.TTL)); expiry.After(held.expiry) {
-		held.expiry = expiry
+	if r.Downgrade {
+		if held.request.Mode == modeShared || held.request.Subtree {
+			return nil, errors.New("downgrade: the lock is already shared, or is a subtree lock")
+		}
+		held.downgrade()
 	}
-	return object{"renewed": object{"validity": time.Duration(r.TTL).String()}}
+	held.extend(ttl)
+	return object{"renewed": object{"validity": ttl.String()}}, nil
 }
 
-func release(held *entry, r request) object {
+func (s *Service) renewAll(renewals []request) (response object, err error) {
+	results := make([]object, len(renewals))
+	for i, renewal := range renewals {
+		if results[i], err = s.renew(renewal); err != nil {
+			return nil, err
+		}
+	}
+	return object{"results": results}, nil
+}
+
+func (s *Service) release(r request) object {
+	held := s.table.lease(r.LockID)
 	if held == nil {
 		return object{"outcome": "RELEASE_OUTCOME_NOT_HELD"}
 	}
-	held.isHold, held.expiry = true, time.Now().Add(time.Duration(r.KeepFor))
+	held.release(time.Duration(r.KeepFor))
 	return object{"outcome": "RELEASE_OUTCOME_RELEASED"}
+}
+
+func (s *Service) check(r request) (object, error) {
+	if !strings.HasPrefix(r.LockID, lockIDPrefix) {
+		return nil, errors.New("lock_id: the value is not a lock ID; use the one that Detach returned")
+	}
+	if held := s.table.lease(r.LockID); held != nil {
+		return object{"held": object{"name": held.name(), "fencingToken": fmt.Sprint(held.token)}}, nil
+	}
+	return object{"notHeld": object{}}, nil
+}
+
+func (s *Service) get(r request) (object, error) {
+	if err := checkName(r.Name); err != nil {
+		return nil, err
+	}
+	if held := s.table.holder(key{name: r.Name}); held != nil {
+		return object{"held": object{"owner": held.request.Owner}}, nil
+	}
+	return object{"free": object{}}, nil
 }
