@@ -25,6 +25,7 @@ type Elector struct {
 	ended  chan struct{}
 
 	mu    sync.Mutex
+	held  context.Context
 	lease *redlockd.Lease
 	err   error
 }
@@ -36,23 +37,40 @@ func NewElector(client *redlockd.Client, name string, options redlockd.Options) 
 	e := &Elector{client: client, name: name, resign: resign, ended: make(chan struct{}), err: errNotLeader}
 	go func() {
 		defer close(e.ended)
-		err := client.Lead(ctx, name, options, func(ctx context.Context, lease *redlockd.Lease) error {
-			e.set(lease, errNotLeader)
-			<-ctx.Done()
-			if lost := lease.Err(); lost != nil {
+		err := client.Lead(ctx, name, options, func(held context.Context, lease *redlockd.Lease) error {
+			e.set(held, lease, errNotLeader)
+			<-held.Done()
+			var lost *redlockd.Lost
+			if errors.As(lease.Err(), &lost) {
 				log.Printf("gocronlock: no longer the leader: %v", lost)
+				// Returning releases the lock, so first give running jobs the remaining time to stop.
+				stopping, cancel := context.WithTimeout(ctx, lost.Left)
+				defer cancel()
+				<-stopping.Done()
 			}
 			return nil
 		})
-		e.set(nil, err)
+		e.set(nil, nil, err)
 	}()
 	return e
 }
 
-func (e *Elector) set(lease *redlockd.Lease, err error) {
+func (e *Elector) set(held context.Context, lease *redlockd.Lease, err error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.lease, e.err = lease, err
+	e.held, e.lease, e.err = held, lease, err
+}
+
+// Lease returns the leader's lease, and a context that is canceled if that lease is lost or the
+// elector is closed. gocron cannot stop a running job, so a long job must call Lease at its start
+// and stop when the context is canceled. ok is false if this scheduler is not the leader.
+func (e *Elector) Lease() (held context.Context, lease *redlockd.Lease, ok bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.lease == nil || !e.lease.IsValid() {
+		return nil, nil, false
+	}
+	return e.held, e.lease, true
 }
 
 // IsLeader returns nil if this scheduler is the leader. gocron calls it before each job.

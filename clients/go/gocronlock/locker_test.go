@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"time"
 
 	redlockd "redlockd/clients/go"
+	"redlockd/clients/go/internal/testcluster"
 	"redlockd/clients/go/redlockdtest"
 )
 
@@ -31,6 +33,24 @@ func TestJobSeesTheLossOfItsLease(t *testing.T) {
 	}
 	if _, _, ok := locker.Lease("job"); ok {
 		t.Error("the finished job still has a lease")
+	}
+}
+
+func TestOutageLongerThanTheTTLAdmitsASecondRunOnlyAfterThePeriod(t *testing.T) {
+	for period, isAdmitted := range map[time.Duration]bool{0: true, time.Hour: false} {
+		service, options := redlockdtest.New(t), redlockd.Options{TTL: time.Second, AtMostEvery: period}
+		locker := NewLocker[Lock](service.Client(), options)
+		if _, err := locker.Lock(context.Background(), "job"); err != nil {
+			t.Fatal(err)
+		}
+		held, _, _ := locker.Lease("job")
+		service.SetUnavailable(true)
+		testcluster.Until(t, "the loss signal", func() bool { return held.Err() != nil })
+		time.Sleep(options.TTL)
+		service.SetUnavailable(false)
+		if _, err := NewLocker[Lock](service.Client(), options).Lock(context.Background(), "job"); (err == nil) != isAdmitted {
+			t.Errorf("with a period of %v, the second lock returned %v", period, err)
+		}
 	}
 }
 
