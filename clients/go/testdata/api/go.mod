@@ -1,0 +1,3 @@
+module redlockd/clients/go
+
+go 1.19
