@@ -9,22 +9,29 @@
   <artifactId>redlockd-client</artifactId>
   <description>Acquires and renews distributed locks through redlockd proxies</description>
 
+  <properties>
+    <api.package>redlockd</api.package>
+  </properties>
+
   <dependencies>
+    <!-- The jar contains relocated copies of these. Optional keeps them out of applications. -->
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-netty-shaded</artifactId>
       <version>${grpc.version}</version>
-      <scope>runtime</scope>
+      <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-protobuf</artifactId>
       <version>${grpc.version}</version>
+      <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-stub</artifactId>
       <version>${grpc.version}</version>
+      <optional>true</optional>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
@@ -62,6 +69,92 @@
               <goal>compile</goal>
               <goal>compile-custom</goal>
             </goals>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
+        <artifactId>maven-jar-plugin</artifactId>
+        <configuration>
+          <!-- Otherwise a second build would relocate the result of the first. -->
+          <forceCreation>true</forceCreation>
+        </configuration>
+      </plugin>
+      <plugin>
+        <artifactId>maven-shade-plugin</artifactId>
+        <version>3.6.2</version>
+        <executions>
+          <execution>
+            <goals>
+              <goal>shade</goal>
+            </goals>
+            <configuration>
+              <createDependencyReducedPom>false</createDependencyReducedPom>
+              <artifactSet>
+                <includes>
+                  <include>com.google.api.grpc:proto-google-common-protos</include>
+                  <include>com.google.code.gson:gson</include>
+                  <include>com.google.guava:*</include>
+                  <include>com.google.protobuf:protobuf-java</include>
+                  <include>io.grpc:*</include>
+                  <include>io.perfmark:perfmark-api</include>
+                </includes>
+              </artifactSet>
+              <filters>
+                <filter>
+                  <artifact>com.google.api.grpc:*</artifact>
+                  <includes>
+                    <include>com/google/rpc/*</include>
+                  </includes>
+                </filter>
+                <filter>
+                  <artifact>*:*</artifact>
+                  <excludes>
+                    <exclude>**/*.proto</exclude>
+                    <exclude>**/module-info.class</exclude>
+                    <exclude>META-INF/*.properties</exclude>
+                    <exclude>META-INF/MANIFEST.MF</exclude>
+                    <exclude>META-INF/maven/com.google.*/**</exclude>
+                    <exclude>META-INF/native-image/**</exclude>
+                    <exclude>META-INF/native/*epoll*</exclude>
+                    <exclude>META-INF/proguard/**</exclude>
+                    <exclude>META-INF/services/reactor.*</exclude>
+                    <exclude>META-INF/versions/**</exclude>
+                  </excludes>
+                </filter>
+              </filters>
+              <relocations>
+                <relocation>
+                  <pattern>com.google.</pattern>
+                  <shadedPattern>redlockd.shaded.com.google.</shadedPattern>
+                </relocation>
+                <relocation>
+                  <pattern>io.grpc.</pattern>
+                  <shadedPattern>redlockd.shaded.io.grpc.</shadedPattern>
+                </relocation>
+                <relocation>
+                  <pattern>io.perfmark.</pattern>
+                  <shadedPattern>redlockd.shaded.io.perfmark.</shadedPattern>
+                </relocation>
+                <!-- The service names look like class names, but are sent to the proxy. -->
+                <relocation>
+                  <pattern>redlock.v1.</pattern>
+                  <shadedPattern>redlockd.shaded.redlock.v1.</shadedPattern>
+                  <excludes>
+                    <exclude>redlock.v1.BatchService</exclude>
+                    <exclude>redlock.v1.LockService</exclude>
+                  </excludes>
+                </relocation>
+                <!-- Netty derives the file name of its TLS library from its package name. -->
+                <relocation>
+                  <pattern>^META-INF/native/(lib)?io_grpc_</pattern>
+                  <shadedPattern>META-INF/native/$1redlockd_shaded_io_grpc_</shadedPattern>
+                  <rawString>true</rawString>
+                </relocation>
+              </relocations>
+              <transformers>
+                <transformer implementation="org.apache.maven.plugins.shade.resource.ServicesResourceTransformer"/>
+              </transformers>
+            </configuration>
           </execution>
         </executions>
       </plugin>

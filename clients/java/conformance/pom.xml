@@ -41,7 +41,7 @@
         <version>3.6.4</version>
         <executions>
           <execution>
-            <phase>compile</phase>
+            <phase>package</phase>
             <goals>
               <goal>exec</goal>
             </goals>

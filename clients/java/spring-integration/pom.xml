@@ -9,6 +9,10 @@
   <artifactId>redlockd-spring-integration</artifactId>
   <description>Spring Integration LockRegistry for redlockd</description>
 
+  <properties>
+    <api.package>redlockd.spring</api.package>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>redlockd</groupId>

@@ -176,7 +176,7 @@ final class Acquisition {
       attempt();
     } else {
       long delay = ProxyErrors.backoff(Durations.nanos(details.getRetryAfter()));
-      ring.loop.schedule(Math.min(delay, waitLeft()), this::attempt);
+      ring.loop.executeAfter(Math.min(delay, waitLeft()), this::attempt);
     }
   }
 
@@ -209,7 +209,7 @@ final class Acquisition {
     if (ring.isClosed() || delay >= waitLeft() + ProxyRing.RETRY_TIMEOUT) {
       fail(new UnavailableException(errors.toString()));
     } else {
-      ring.loop.schedule(delay, this::attempt);
+      ring.loop.executeAfter(delay, this::attempt);
     }
   }
 

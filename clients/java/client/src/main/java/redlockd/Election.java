@@ -8,70 +8,83 @@ import java.util.concurrent.CompletableFuture;
 final class Election {
   private Election() {}
 
+  /**
+   * The end of one run of the work.
+   *
+   * @param failure the work's exception, or null if it returned
+   * @param wasLost whether the leader's own lease had been lost by then
+   */
+  private record Outcome(Throwable failure, boolean wasLost) {}
+
   static <E extends Exception> void lead(
       LockClient client, String name, LockOptions options, LeaderWork<E> work)
       throws E, InterruptedException {
     LockOptions candidate =
         options.waitFor(LockOptions.FOREVER).interruptOnLoss(false).reentrant(false);
-    while (true) {
-      try {
-        client.<Void, E>withLock(
-            name,
-            candidate,
-            lease -> {
-              runTerm(lease, work);
-              return null;
-            });
-        if (!options.repeat) {
-          return;
-        }
-      } catch (LostException e) {
-        // The loss of a lock that the work itself has acquired is a failure of the work.
-        if (!e.name().equals(name)) {
-          throw e;
-        }
-      }
+    while (runTerm(client.lock(name, candidate), work) || options.repeat) {
       NANOSECONDS.sleep(ProxyErrors.backoff(0));
     }
   }
 
+  /** Runs the work and releases the lease. Returns whether the lease was lost. */
+  @SuppressWarnings("unchecked") // The work can throw no checked exception other than these two.
+  private static <E extends Exception> boolean runTerm(Lease lease, LeaderWork<E> work)
+      throws E, InterruptedException {
+    Outcome outcome = runWork(lease, work);
+    Throwable failure = outcome.failure();
+    if (failure == null) {
+      try {
+        lease.close();
+        return false;
+      } catch (LostException e) {
+        return true;
+      }
+    }
+    lease.releaseAfter(failure);
+    if (failure instanceof Error error) {
+      throw error;
+    } else if (!outcome.wasLost()) {
+      throw (E) failure;
+    }
+    if (!(failure instanceof InterruptedException || failure instanceof LostException)) {
+      EventLoop.LOG.warn("The leader's work failed after the loss of the {}", lease, failure);
+    }
+    return true;
+  }
+
   /**
    * Runs the work on its own thread. On the caller's thread, the interrupt for a lost lease could
-   * not be distinguished from an interrupt that cancels the election.
+   * not be distinguished from an interrupt that cancels the election. A cancellation is reported as
+   * a failure of the work under a valid lease.
    */
-  @SuppressWarnings("unchecked") // The work can throw no checked exception other than these two.
-  private static <E extends Exception> void runTerm(Lease lease, LeaderWork<E> work)
-      throws E, InterruptedException {
-    CompletableFuture<Throwable> outcome = new CompletableFuture<>();
-    Thread worker =
-        EventLoop.daemons("leader")
-            .newThread(
-                () -> {
-                  try {
-                    lease.held.interruptOnLoss(Thread.currentThread());
-                    work.run(lease);
-                    outcome.complete(null);
-                  } catch (Throwable e) {
-                    outcome.complete(e);
-                  }
-                });
-    worker.start();
+  private static Outcome runWork(Lease lease, LeaderWork<?> work) {
+    CompletableFuture<Outcome> outcome = new CompletableFuture<>();
+    Runnable task =
+        () -> {
+          Throwable failure = null;
+          try {
+            lease.interruptOnLoss();
+            work.run(lease);
+          } catch (Throwable e) {
+            failure = e;
+          }
+          outcome.complete(new Outcome(failure, lease.held.loss() != null));
+        };
+    Thread worker = ClientThreads.daemon("leader", task);
     try {
+      worker.start();
       worker.join();
-    } catch (InterruptedException e) {
+      return outcome.join();
+    } catch (InterruptedException cancellation) {
       // Keep the lock until the work has stopped.
       worker.interrupt();
-      outcome.join();
-      throw e;
-    }
-    Throwable failure = outcome.join();
-    LostException loss = lease.held.loss();
-    if (failure instanceof InterruptedException && loss != null) {
-      throw loss;
-    } else if (failure instanceof Error error) {
-      throw error;
-    } else if (failure != null) {
-      throw (E) failure;
+      Throwable failure = outcome.join().failure();
+      if (failure != null) {
+        cancellation.addSuppressed(failure);
+      }
+      return new Outcome(cancellation, false);
+    } catch (OutOfMemoryError cannotStartThread) {
+      return new Outcome(cannotStartThread, false);
     }
   }
 }

@@ -1,60 +1,71 @@
 package redlockd;
 
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import java.util.List;
+import java.util.Queue;
 import java.util.Set;
 import java.util.concurrent.ArrayBlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledFuture;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.SynchronousQueue;
-import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import org.slf4j.Logger;
 import org.slf4j.LoggerFactory;
 
 /**
- * The threads of one client. All are daemon threads that exit when they are idle.
+ * The executors of one client, whose threads exit when they are idle.
  *
  * <p>One thread runs the protocol. Application code never runs on it, and so cannot delay renewals.
+ * Nor can other calls, because they wait in a backlog that renewals bypass.
  */
 final class EventLoop implements Executor {
   static final Logger LOG = LoggerFactory.getLogger(LockClient.class);
 
   private static final int IDLE_SECONDS = 5;
+  private static final int CLOSED_IDLE_MILLIS = 5;
   private static final int MAX_QUEUED_LOGS = 1024;
+  private static final int MAX_TASKS_PER_TURN = 32;
+
+  final ClientThreads threads = new ClientThreads();
 
   /** The executor for the application's callbacks, which may block. */
-  final Executor callbacks =
+  final ThreadPoolExecutor callbacks =
       new ThreadPoolExecutor(
           0,
           Integer.MAX_VALUE,
           IDLE_SECONDS,
           SECONDS,
           new SynchronousQueue<>(),
-          daemons("callback"));
+          threads.factory("callback"));
 
   /** The executor for logging, which drops messages if a logger or hook blocks for long. */
-  final Executor logs =
+  final ThreadPoolExecutor logs =
       new ThreadPoolExecutor(
           0,
           1,
           IDLE_SECONDS,
           SECONDS,
           new ArrayBlockingQueue<>(MAX_QUEUED_LOGS),
-          daemons("log"),
+          threads.factory("log"),
           new ThreadPoolExecutor.DiscardPolicy());
 
   private final ScheduledThreadPoolExecutor loop =
-      new ScheduledThreadPoolExecutor(1, daemons("loop"));
+      new ScheduledThreadPoolExecutor(1, threads.factory("loop"));
+  private final Queue<Runnable> backlog = new ConcurrentLinkedQueue<>();
+  private final AtomicBoolean isBacklogScheduled = new AtomicBoolean();
   private final Set<CompletableFuture<?>> cleanups = ConcurrentHashMap.newKeySet();
 
   EventLoop() {
@@ -63,30 +74,50 @@ final class EventLoop implements Executor {
     loop.allowCoreThreadTimeOut(true);
   }
 
-  static ThreadFactory daemons(String role) {
-    return task -> {
-      Thread thread = new Thread(task, "redlockd-" + role);
-      thread.setDaemon(true);
-      return thread;
-    };
-  }
-
+  /** Adds a task to the backlog, which runs in order and gives way to scheduled tasks. */
   @Override
   public void execute(Runnable task) {
-    schedule(0, task);
+    backlog.add(task);
+    scheduleBacklog();
   }
 
-  /** Runs a task on the protocol thread after a delay in nanoseconds. */
+  /** Adds a task to the backlog after a delay in nanoseconds. */
+  void executeAfter(long delay, Runnable task) {
+    schedule(delay, () -> execute(task));
+  }
+
+  /** Runs a task ahead of the backlog, after a delay in nanoseconds. */
   ScheduledFuture<?> schedule(long delay, Runnable task) {
-    Runnable logged =
-        () -> {
-          try {
-            task.run();
-          } catch (RuntimeException | Error e) {
-            logs.execute(() -> LOG.error("Unexpected failure in the redlockd client", e));
-          }
-        };
-    return loop.schedule(logged, delay, NANOSECONDS);
+    return loop.schedule(() -> runLogged(task), delay, NANOSECONDS);
+  }
+
+  private void scheduleBacklog() {
+    if (!backlog.isEmpty() && isBacklogScheduled.compareAndSet(false, true)) {
+      schedule(0, this::runBacklog);
+    }
+  }
+
+  private void runBacklog() {
+    for (int i = 0; i < MAX_TASKS_PER_TURN && !backlog.isEmpty(); i++) {
+      runLogged(backlog.remove());
+    }
+    isBacklogScheduled.set(false);
+    scheduleBacklog();
+  }
+
+  private void runLogged(Runnable task) {
+    try {
+      task.run();
+    } catch (RuntimeException | Error e) {
+      logs.execute(() -> LOG.error("Unexpected failure in the redlockd client", e));
+    }
+  }
+
+  /** Makes idle threads exit at once. Later tasks still run, such as the release of a lease. */
+  void stopIdleThreads() {
+    for (ThreadPoolExecutor pool : List.of(loop, callbacks, logs)) {
+      pool.setKeepAliveTime(CLOSED_IDLE_MILLIS, MILLISECONDS);
+    }
   }
 
   /** Starts an asynchronous operation on the protocol thread. */

@@ -7,13 +7,20 @@ import static redlockd.Durations.SECOND;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.ConnectivityState;
-import io.grpc.Grpc;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
-import io.grpc.ManagedChannelBuilder;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
+import io.grpc.netty.shaded.io.grpc.netty.NettyChannelBuilder;
+import io.grpc.netty.shaded.io.netty.channel.ChannelOption;
+import io.grpc.netty.shaded.io.netty.channel.SingleThreadIoEventLoop;
+import io.grpc.netty.shaded.io.netty.channel.nio.NioIoHandler;
+import io.grpc.netty.shaded.io.netty.channel.socket.nio.NioDomainSocketChannel;
+import io.grpc.netty.shaded.io.netty.channel.socket.nio.NioSocketChannel;
+import io.grpc.netty.shaded.io.netty.util.concurrent.FastThreadLocalThread;
+import java.net.URI;
+import java.net.UnixDomainSocketAddress;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -26,6 +33,7 @@ final class GrpcTransport implements Transport {
   private static final Metadata.Key<String> AUTHORIZATION =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
   private static final long RECONNECT_INTERVAL = 100 * MILLISECOND;
+  private static final long SHUTDOWN_TIMEOUT = SECOND;
 
   /** Extra time for the first calls of a JVM, which load and initialize gRPC's classes. */
   private static final long STARTUP_ALLOWANCE = 3 * SECOND;
@@ -34,22 +42,42 @@ final class GrpcTransport implements Transport {
 
   private final Address address;
   private final Credentials credentials;
+  private final EventLoop loop;
+
+  /** The I/O thread, which starts on first use. Unlike gRPC's shared threads, it can be stopped. */
+  private final SingleThreadIoEventLoop io;
+
   private ManagedChannel channel;
   private long openedAt;
   private String token = "";
   private boolean isClosed;
   private volatile ManagedChannel timedOut;
 
-  GrpcTransport(Address address, Credentials credentials) {
+  GrpcTransport(Address address, Credentials credentials, EventLoop loop) {
     this.address = address;
     this.credentials = credentials;
-    channel = open();
+    this.loop = loop;
+    io =
+        new SingleThreadIoEventLoop(
+            null,
+            loop.threads.factory("io", FastThreadLocalThread::new),
+            NioIoHandler.newFactory());
+    try {
+      channel = open();
+    } catch (InvalidException e) {
+      io.shutdownGracefully(0, 0, NANOSECONDS);
+      throw e;
+    }
   }
 
   private ManagedChannel open() {
     try {
       openedAt = LeaseClock.now();
-      return newBuilder().directExecutor().build();
+      return newBuilder()
+          .eventLoopGroup(io)
+          .offloadExecutor(loop.callbacks)
+          .directExecutor()
+          .build();
     } catch (RuntimeException e) {
       throw new InvalidException(
           "cannot use "
@@ -60,29 +88,36 @@ final class GrpcTransport implements Transport {
     }
   }
 
-  private ManagedChannelBuilder<?> newBuilder() {
-    ManagedChannelBuilder<?> builder =
-        Grpc.newChannelBuilder(
-            address.target(),
-            address.isTls() ? credentials.tls() : InsecureChannelCredentials.create());
-    if (address.isTls() && credentials.serverName() != null) {
-      builder.overrideAuthority(credentials.serverName());
-    } else if (address.isSocket()) {
-      builder.overrideAuthority("localhost");
+  private NettyChannelBuilder newBuilder() {
+    if (address.isSocket()) {
+      return NettyChannelBuilder.forAddress(
+              UnixDomainSocketAddress.of(URI.create(address.target()).getPath()),
+              InsecureChannelCredentials.create())
+          .channelType(NioDomainSocketChannel.class, UnixDomainSocketAddress.class)
+          .withOption(ChannelOption.SO_KEEPALIVE, null)
+          .overrideAuthority("localhost");
     }
-    return builder;
+    NettyChannelBuilder builder =
+        NettyChannelBuilder.forTarget(
+                address.target(),
+                address.isTls() ? credentials.tls() : InsecureChannelCredentials.create())
+            .channelType(NioSocketChannel.class);
+    boolean hasServerName = address.isTls() && credentials.serverName() != null;
+    return hasServerName ? builder.overrideAuthority(credentials.serverName()) : builder;
   }
 
   @Override
   public synchronized <Q, R> CompletableFuture<R> call(
       MethodDescriptor<Q, R> method, Q request, long timeout) {
+    if (isClosed) {
+      return unavailable("the client was closed");
+    }
     try {
       reconnectIfFailed();
       token = credentials.token();
     } catch (InvalidException e) {
       // The file may be in the middle of a rotation, so the call can be retried.
-      return CompletableFuture.failedFuture(
-          Status.UNAVAILABLE.withDescription(e.getMessage()).asRuntimeException());
+      return unavailable(e.getMessage());
     }
     Metadata headers = new Metadata();
     if (!token.isEmpty()) {
@@ -128,10 +163,15 @@ final class GrpcTransport implements Transport {
     return result;
   }
 
+  private static <R> CompletableFuture<R> unavailable(String problem) {
+    return CompletableFuture.failedFuture(
+        Status.UNAVAILABLE.withDescription(problem).asRuntimeException());
+  }
+
   private void reconnectIfFailed() {
     boolean hasFailed =
         timedOut == channel || channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
-    if (hasFailed && !isClosed && LeaseClock.now() - openedAt > RECONNECT_INTERVAL) {
+    if (hasFailed && LeaseClock.now() - openedAt > RECONNECT_INTERVAL) {
       ManagedChannel failed = channel;
       channel = open();
       // Calls in flight continue until their deadlines.
@@ -146,7 +186,19 @@ final class GrpcTransport implements Transport {
 
   @Override
   public synchronized void close() {
-    isClosed = true;
-    channel.shutdownNow();
+    if (!isClosed) {
+      isClosed = true;
+      ManagedChannel last = channel.shutdownNow();
+      loop.callbacks.execute(() -> stopIoThreadAfter(last));
+    }
+  }
+
+  private void stopIoThreadAfter(ManagedChannel last) {
+    try {
+      last.awaitTermination(SHUTDOWN_TIMEOUT, NANOSECONDS);
+    } catch (InterruptedException e) {
+      Thread.currentThread().interrupt();
+    }
+    io.shutdownGracefully(0, SHUTDOWN_TIMEOUT, NANOSECONDS);
   }
 }

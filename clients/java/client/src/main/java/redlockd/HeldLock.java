@@ -74,7 +74,11 @@ final class HeldLock {
   private long replacedAt;
 
   private int handles = 1;
+
+  /** The thread that a loss interrupts, or null, and the number of open handles that need this. */
   private Thread worker;
+
+  private int interruptingHandles;
   private LostException loss;
   private boolean isDetached;
 
@@ -301,6 +305,7 @@ final class HeldLock {
 
   synchronized void interruptOnLoss(Thread thread) {
     worker = thread;
+    interruptingHandles++;
     if (loss != null) {
       thread.interrupt();
     }
@@ -340,15 +345,19 @@ final class HeldLock {
             + grant.name()
             + " with other values of shared, subtree, slots or and; release that lease first");
     handles++;
-    if (inner.interruptOnLoss) {
-      worker = Thread.currentThread();
-    }
     return true;
   }
 
+  synchronized boolean hasOneHandle() {
+    return handles == 1;
+  }
+
   /** Closes one handle, and releases the lock if it was the last. Fails if the lease was lost. */
-  synchronized CompletableFuture<Void> closeHandle(boolean keepHold) {
-    LostException earlierLoss = loss();
+  synchronized CompletableFuture<Void> closeHandle(boolean keepHold, boolean wasInterrupting) {
+    final LostException earlierLoss = loss();
+    if (wasInterrupting && --interruptingHandles == 0) {
+      worker = null;
+    }
     CompletableFuture<Boolean> outcome = CompletableFuture.completedFuture(true);
     if (!isDetached && --handles == 0) {
       unreferenced.complete(null);
@@ -427,8 +436,14 @@ final class HeldLock {
             || (options.isSingleExclusive() && options.slots == 1 && grant.request() != null),
         "atMostEvery requires an exclusive lock on one name that this client acquired; pass zero");
     requireHeld();
-    limitHold(atMostFor);
     holdEnd = atMostEvery == 0 ? 0 : LeaseClock.now() + atMostEvery;
+    return extend(atMostFor);
+  }
+
+  /** Replaces {@code atMostFor}, and keeps the minimum hold. */
+  synchronized CompletableFuture<Void> extend(long atMostFor) {
+    requireHeld();
+    limitHold(atMostFor);
     ring.loop.execute(this::tick);
     if (!options.holdUntilReleased) {
       return CompletableFuture.completedFuture(null);

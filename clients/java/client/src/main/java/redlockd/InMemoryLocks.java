@@ -1,18 +1,28 @@
 package redlockd;
 
+import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 
 /**
  * A test double for a redlockd cluster. Its clients are ordinary {@link LockClient}s that compete
- * for locks in this object, without a network. Waiters are not served in order of arrival.
+ * for locks in this object, without a network. It responds like a proxy with the default limits,
+ * and serves waiters in order of arrival.
  */
 public final class InMemoryLocks implements AutoCloseable {
-  private final InMemoryProxy proxy = new InMemoryProxy();
+  private final InMemoryProxy proxy;
   private final List<LockClient> clients = new CopyOnWriteArrayList<>();
 
   /** Creates a cluster in which all locks are free. */
-  public InMemoryLocks() {}
+  public InMemoryLocks() {
+    this(InMemoryLimits.DEFAULT_MAX_TTL);
+  }
+
+  /** Creates a cluster whose {@code limits.max_ttl} differs from the default of 5 minutes. */
+  public InMemoryLocks(Duration maxTtl) {
+    LockOptions.checkDuration("maxTtl", maxTtl, 10);
+    proxy = new InMemoryProxy(maxTtl);
+  }
 
   /** Returns a new client. */
   public LockClient client() {
@@ -28,18 +38,21 @@ public final class InMemoryLocks implements AutoCloseable {
 
   /** Simulates contention: another process holds the lock until {@link #lose} is called. */
   public void hold(String name, String owner) {
-    lose(name);
-    proxy.hold(name, owner);
+    signalLoss(proxy.hold(name, owner));
   }
 
   /** Simulates loss: frees the lock, and fires the loss signal of each lease that covers it. */
   public void lose(String name) {
-    List<String> lockIds = proxy.remove(name);
+    signalLoss(proxy.remove(name));
+  }
+
+  private void signalLoss(List<String> lockIds) {
     for (LockClient client : clients) {
       client.heldLocks().stream()
           .filter(held -> lockIds.contains(held.grant.lockId()))
           .forEach(held -> held.lose("the test simulated a loss"));
     }
+    proxy.serveWaiters();
   }
 
   /**

@@ -18,9 +18,21 @@ public final class Lease implements AutoCloseable {
   private final EventLoop loop;
   private final AtomicBoolean isClosed = new AtomicBoolean();
 
-  Lease(HeldLock held, EventLoop loop) {
+  /** Whether a re-entrant call has created this handle for a lock that was already held. */
+  private final boolean isNested;
+
+  private volatile boolean interruptsOnLoss;
+
+  Lease(HeldLock held, EventLoop loop, boolean isNested) {
     this.held = held;
     this.loop = loop;
+    this.isNested = isNested;
+  }
+
+  /** Makes a loss interrupt the current thread, until this handle is closed. */
+  void interruptOnLoss() {
+    interruptsOnLoss = true;
+    held.interruptOnLoss(Thread.currentThread());
   }
 
   /** Returns the lock name, or the first name if the lease covers several. */
@@ -49,6 +61,18 @@ public final class Lease implements AutoCloseable {
   /** Returns whether the lock is still held. Once false, the result never becomes true again. */
   public boolean isValid() {
     return !validFor().isZero();
+  }
+
+  /**
+   * Checks for a loss, without a request and without releasing the lock.
+   *
+   * @throws LostException if the lease was lost
+   */
+  public void throwIfLost() {
+    LostException loss = held.loss();
+    if (loss != null) {
+      throw loss;
+    }
   }
 
   /**
@@ -95,11 +119,20 @@ public final class Lease implements AutoCloseable {
     }
   }
 
+  /** Releases after failed work, without hiding that failure. */
+  void releaseAfter(Throwable failure) {
+    try {
+      releaseAtOnce();
+    } catch (RedlockdException e) {
+      failure.addSuppressed(e);
+    }
+  }
+
   CompletableFuture<Void> startRelease(boolean keepHold) {
     if (isClosed.getAndSet(true)) {
       return CompletableFuture.completedFuture(null);
     }
-    return held.closeHandle(keepHold)
+    return held.closeHandle(keepHold, interruptsOnLoss)
         .orTimeout(ProxyRing.RETRY_TIMEOUT, NANOSECONDS)
         .exceptionallyCompose(
             error ->
@@ -133,11 +166,24 @@ public final class Lease implements AutoCloseable {
    * @throws LostException if the lease is lost
    */
   public void extend(Duration atMostFor, Duration atMostEvery) {
-    requireOpen();
+    requireExtendable();
     EventLoop.join(
         held.extend(
             LockOptions.checkDuration("atMostFor", atMostFor, 1),
             LockOptions.checkDuration("atMostEvery", atMostEvery, 0)));
+  }
+
+  /** Replaces only {@code atMostFor}. See {@link #extend(Duration, Duration)}. */
+  public void extend(Duration atMostFor) {
+    requireExtendable();
+    EventLoop.join(held.extend(LockOptions.checkDuration("atMostFor", atMostFor, 1)));
+  }
+
+  private void requireExtendable() {
+    requireOpen();
+    LockOptions.require(
+        !isNested || held.hasOneHandle(),
+        "extend on a nested lease would change the outer one; extend the outermost lease");
   }
 
   /**

@@ -85,7 +85,11 @@ public final class LockClient implements AutoCloseable {
     throwIfInterrupted();
     HeldLock outer = reentrantLocks.get(new ReentrancyKey(Thread.currentThread(), name));
     if (options.reentrant && outer != null && outer.reenter(options)) {
-      return new Lease(outer, loop);
+      Lease nested = new Lease(outer, loop, true);
+      if (options.interruptOnLoss) {
+        nested.interruptOnLoss();
+      }
+      return nested;
     }
     return awaitLease(acquire(name, options, Runnable::run), options);
   }
@@ -129,11 +133,7 @@ public final class LockClient implements AutoCloseable {
       try {
         return work.run(lease);
       } catch (Throwable failure) {
-        try {
-          lease.releaseAtOnce();
-        } catch (RedlockdException e) {
-          failure.addSuppressed(e);
-        }
+        lease.releaseAfter(failure);
         throw failure;
       }
     }
@@ -142,9 +142,10 @@ public final class LockClient implements AutoCloseable {
   /**
    * Takes part in a leader election: waits for the lock, and runs the work on a new thread.
    *
-   * <p>If the lease is lost, the work is interrupted and this process competes again. The call ends
-   * when the work fails, or when it returns unless {@link LockOptions#repeat} is set. To resign,
-   * interrupt the calling thread. Closing the client ends the call with {@link
+   * <p>If the lease is lost, the work is interrupted and this process competes again, even if the
+   * work then throws an exception. The call ends when the work throws an {@link Error}, when it
+   * fails while the lease is valid, or when it returns unless {@link LockOptions#repeat} is set. To
+   * resign, interrupt the calling thread. Closing the client ends the call with {@link
    * UnavailableException}.
    */
   public <E extends Exception> void lead(String name, LockOptions options, LeaderWork<E> work)
@@ -277,7 +278,7 @@ public final class LockClient implements AutoCloseable {
     HeldLock held = new HeldLock(ring, scheduler, grant, options, this::reportRenewalFailure);
     heldLocks.add(held);
     held.ended.thenRun(() -> heldLocks.remove(held));
-    Lease lease = new Lease(held, loop);
+    Lease lease = new Lease(held, loop, false);
     completer.execute(
         () -> {
           if (!result.complete(lease)) {
@@ -298,7 +299,7 @@ public final class LockClient implements AutoCloseable {
       throw e;
     }
     if (options.interruptOnLoss) {
-      lease.held.interruptOnLoss(Thread.currentThread());
+      lease.interruptOnLoss();
     }
     if (options.reentrant) {
       ReentrancyKey key = new ReentrancyKey(Thread.currentThread(), lease.name());
@@ -332,10 +333,12 @@ public final class LockClient implements AutoCloseable {
 
   /**
    * Closes the client. Pending and later calls fail. Each lease that is still held gets its loss
-   * signal, and is released when its holder closes it or when its notice has passed.
+   * signal, and is released when its holder closes it or when its notice has passed. The call then
+   * waits up to 2 s for the client's threads to exit.
    *
-   * <p>A lease with {@link LockOptions#holdUntilReleased} stays held, and the connections stay open
-   * until it ends. It gets the loss signal only with {@link LockOptions#interruptOnLoss}.
+   * <p>A lease with {@link LockOptions#holdUntilReleased} stays held, and the connections and
+   * threads remain until it ends. It gets the loss signal only with {@link
+   * LockOptions#interruptOnLoss}.
    */
   @Override
   public void close() {
@@ -353,8 +356,19 @@ public final class LockClient implements AutoCloseable {
       }
     }
     loop.awaitCleanups(Proxy.CALL_TIMEOUT);
-    CompletableFuture.allOf(outlasting.toArray(CompletableFuture<?>[]::new)).thenRun(ring::close);
+    CompletableFuture<Void> unused =
+        CompletableFuture.allOf(outlasting.toArray(CompletableFuture<?>[]::new));
+    boolean isUnused = unused.isDone();
+    unused.thenRun(this::disconnect);
     updateExitHook(() -> Runtime.getRuntime().removeShutdownHook(exitHook));
+    if (isUnused) {
+      loop.threads.awaitExit(Proxy.CALL_TIMEOUT);
+    }
+  }
+
+  private void disconnect() {
+    loop.execute(scheduler::stopIfIdle);
+    ring.close();
   }
 
   private List<HeldLock> signalClose() {
@@ -471,11 +485,7 @@ public final class LockClient implements AutoCloseable {
       List<Proxy> proxies = new ArrayList<>();
       for (Address address : addresses) {
         proxies.add(
-            new Proxy(
-                address.text(),
-                loop,
-                new GrpcTransport(address, credentials),
-                new GrpcTransport(address, credentials)));
+            new Proxy(address.text(), loop, () -> new GrpcTransport(address, credentials, loop)));
       }
       return new LockClient(new ProxyRing(loop, proxies), this);
     }
@@ -485,7 +495,7 @@ public final class LockClient implements AutoCloseable {
       EventLoop loop = new EventLoop();
       List<Proxy> proxies = new ArrayList<>();
       for (Transport transport : transports) {
-        proxies.add(new Proxy("memory:" + proxies.size(), loop, transport, transport));
+        proxies.add(new Proxy("memory:" + proxies.size(), loop, () -> transport));
       }
       return new LockClient(new ProxyRing(loop, proxies), this);
     }

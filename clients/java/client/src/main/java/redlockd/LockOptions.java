@@ -146,6 +146,11 @@ public final class LockOptions implements Cloneable {
     return Duration.ofNanos(waitFor);
   }
 
+  /** Returns the duration that {@link #atMostFor} has set, or {@link #FOREVER}. */
+  public Duration holdTimeout() {
+    return Duration.ofNanos(atMostFor);
+  }
+
   private LockOptions with(Consumer<LockOptions> change) {
     try {
       LockOptions copy = (LockOptions) clone();

@@ -19,7 +19,9 @@ import java.util.List;
 import java.util.Objects;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
 import java.util.concurrent.Future;
+import java.util.function.Supplier;
 import java.util.regex.Pattern;
 import redlock.v1.Lock.AcquireRequest;
 import redlock.v1.Lock.AcquireResponse;
@@ -69,18 +71,22 @@ final class Proxy {
   private final EventLoop loop;
   private final Transport calls;
 
-  /** A separate connection for waiters, so that they cannot use up the streams for renewals. */
+  /** A separate connection for waiters, so that they cannot use up the streams for releases. */
   private final Transport waits;
+
+  /** A separate connection for renewals, so that they never queue behind other calls. */
+  private final Transport renewals;
 
   private final Set<CompletableFuture<?>> waiters = new HashSet<>();
   private Future<?> nextHealthCheck;
   private volatile long noBatchUntil;
 
-  Proxy(String address, EventLoop loop, Transport calls, Transport waits) {
+  Proxy(String address, EventLoop loop, Supplier<Transport> connect) {
     this.address = address;
     this.loop = loop;
-    this.calls = calls;
-    this.waits = waits;
+    calls = connect.get();
+    waits = connect.get();
+    renewals = connect.get();
   }
 
   boolean acceptsBatches(long now) {
@@ -98,7 +104,11 @@ final class Proxy {
    */
   <Q extends Message, R> CompletableFuture<Reply<R>> call(
       MethodDescriptor<Q, R> method, Q request) {
-    return send(calls, method, request, CALL_TIMEOUT);
+    return send(isRenewal(request) ? renewals : calls, method, request, CALL_TIMEOUT);
+  }
+
+  private static boolean isRenewal(Message request) {
+    return request instanceof RenewRequest || request instanceof RenewBatchRequest;
   }
 
   /** Starts an Acquire call. A waiting call fails early if the proxy stops responding. */
@@ -138,12 +148,13 @@ final class Proxy {
   private <Q extends Message, R> CompletableFuture<Reply<R>> send(
       Transport transport, MethodDescriptor<Q, R> method, Q request, long timeout) {
     CompletableFuture<Reply<R>> reply = new CompletableFuture<>();
+    Executor completer = isRenewal(request) ? task -> loop.schedule(0, task) : loop;
     long sentAt = LeaseClock.now();
     try {
       CompletableFuture<R> call = transport.call(method, request, timeout);
       call.whenComplete(
           (response, error) ->
-              loop.execute(
+              completer.execute(
                   () -> {
                     if (error == null) {
                       reply.complete(new Reply<>(response, this, sentAt));
@@ -172,7 +183,7 @@ final class Proxy {
   /** Returns the error that a Renew call would have had for a renewal that failed in a batch. */
   RedlockdException toError(RenewFailed failed, RenewRequest request) {
     Status status = Status.fromCodeValue(failed.getCode()).withDescription(failed.getMessage());
-    return convert(status.asRuntimeException(), calls, request);
+    return convert(status.asRuntimeException(), renewals, request);
   }
 
   /** Converts a gRPC error, and redacts any secret that the server has echoed. */
@@ -248,5 +259,6 @@ final class Proxy {
   void close() {
     calls.close();
     waits.close();
+    renewals.close();
   }
 }

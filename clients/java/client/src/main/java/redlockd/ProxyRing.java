@@ -102,10 +102,11 @@ final class ProxyRing {
     return isClosed;
   }
 
-  /** Closes all connections and ends all retries. May be called from any thread. */
+  /** Closes all connections, and ends all retries and threads. May be called from any thread. */
   void close() {
     isClosed = true;
     proxies.forEach(Proxy::close);
+    loop.stopIdleThreads();
   }
 
   /** One request that is sent to each proxy in turn until its deadline. */
@@ -154,7 +155,7 @@ final class ProxyRing {
       } else if (LeaseClock.now() + delay >= deadline) {
         result.completeExceptionally(new UnavailableException(errors.toString()));
       } else {
-        loop.schedule(delay, () -> send(next));
+        loop.executeAfter(delay, () -> send(next));
       }
     }
   }

@@ -116,6 +116,14 @@ final class RenewalScheduler {
     return new Entry(lock);
   }
 
+  /** Cancels a timer that no lease needs, because it would keep the event loop's thread alive. */
+  void stopIfIdle() {
+    if (timer != null && ticks.earliest() >= FOREVER) {
+      timer.cancel(false);
+      timer = null;
+    }
+  }
+
   /** Makes the timer fire no later than the given time. */
   private void wakeBy(long time, long now) {
     if (isTicking || time >= FOREVER) {

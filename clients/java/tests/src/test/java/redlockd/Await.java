@@ -43,15 +43,15 @@ final class Await {
   static <T> Background<T> background(Callable<T> task) {
     CompletableFuture<T> result = new CompletableFuture<>();
     Thread thread =
-        EventLoop.daemons("test")
-            .newThread(
-                () -> {
-                  try {
-                    result.complete(task.call());
-                  } catch (Throwable e) {
-                    result.completeExceptionally(e);
-                  }
-                });
+        ClientThreads.daemon(
+            "test",
+            () -> {
+              try {
+                result.complete(task.call());
+              } catch (Throwable e) {
+                result.completeExceptionally(e);
+              }
+            });
     thread.start();
     return new Background<>(thread, result);
   }

@@ -32,7 +32,7 @@ class BatchRenewalTest {
 
   /** A client of two scripted proxies. */
   private final class Fixture {
-    final InMemoryProxy locks = new InMemoryProxy();
+    final InMemoryProxy locks = new InMemoryProxy(Duration.ofHours(1));
     final ScriptedProxy first = new ScriptedProxy(locks);
     final ScriptedProxy second = new ScriptedProxy(locks);
     final Map<String, RedlockdException> hookErrors = new ConcurrentHashMap<>();
@@ -263,9 +263,7 @@ class BatchRenewalTest {
 
   @Test
   void realProxyRenewsManyLeasesInBatches() throws Exception {
-    Address address = Address.parseList(TestCluster.address()).get(0);
-    Credentials none = new Credentials(null, null, null, null, null);
-    ScriptedProxy proxy = new ScriptedProxy(new GrpcTransport(address, none));
+    ScriptedProxy proxy = new ScriptedProxy(TestCluster.transport());
     Set<String> renewed = ConcurrentHashMap.newKeySet();
     proxy.rewrite =
         (request, response) -> {

@@ -40,7 +40,7 @@ class InvalidInputTest {
 
   @Test
   void rejectsNamesAndCombinations() {
-    ScriptedProxy proxy = new ScriptedProxy(new InMemoryProxy());
+    ScriptedProxy proxy = new ScriptedProxy(new InMemoryProxy(InMemoryLimits.DEFAULT_MAX_TTL));
     try (LockClient client = LockClient.builder().buildWith(proxy)) {
       assertInvalid("name", () -> client.lock(null));
       assertInvalid("name", () -> client.lock(String.valueOf(Character.MIN_SURROGATE)));

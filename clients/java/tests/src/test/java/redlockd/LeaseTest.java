@@ -6,6 +6,7 @@ import static redlockd.Await.LONG;
 
 import java.io.IOException;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
@@ -177,5 +178,40 @@ class LeaseTest {
     assertThatThrownBy(() -> client.lead("a", LONG, lease -> client.close()))
         .isInstanceOf(UnavailableException.class);
     assertThat(locks.isLocked("a")).isFalse();
+  }
+
+  @Test
+  void nestedLeaseDoesNotChangeTheOuterOne() throws Exception {
+    LockOptions reentrant = LONG.reentrant(true);
+    Lease outer = client.lock("a", reentrant);
+    Duration instant = Duration.ofMillis(1);
+    try (Lease inner = client.lock("a", reentrant.interruptOnLoss(true).atMostFor(instant))) {
+      assertThatThrownBy(() -> inner.extend(instant)).isInstanceOf(InvalidException.class);
+      for (Lease handle : List.of(inner, outer)) {
+        assertThatThrownBy(handle::downgrade).isInstanceOf(InvalidException.class);
+        assertThatThrownBy(handle::detach).isInstanceOf(InvalidException.class);
+      }
+    }
+    assertThat(outer.validFor()).isGreaterThan(Duration.ofMinutes(1));
+    locks.lose("a");
+    assertThat(Thread.interrupted()).isFalse();
+  }
+
+  @Test
+  void handledFailureOfNestedBlockKeepsTheMinimumHold() throws Exception {
+    LockOptions reentrant = LONG.reentrant(true);
+    try (Lease outer = client.lock("a", reentrant.atMostEvery(Duration.ofHours(1)))) {
+      assertThatThrownBy(() -> client.withLock("a", reentrant, lease -> Integer.parseInt("x")))
+          .isInstanceOf(NumberFormatException.class);
+    }
+    assertThat(locks.isLocked("a")).isTrue();
+  }
+
+  @Test
+  void doubleAcceptsAnotherMaximumTtl() throws Exception {
+    try (InMemoryLocks generous = new InMemoryLocks(Duration.ofHours(1))) {
+      Lease lease = generous.client().lock("a", LONG.ttl(Duration.ofHours(1)));
+      assertThat(lease.validFor()).isGreaterThan(Duration.ofMinutes(30));
+    }
   }
 }

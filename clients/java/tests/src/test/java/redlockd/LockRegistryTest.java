@@ -6,11 +6,17 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.locks.Lock;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
+import org.springframework.integration.leader.Context;
+import org.springframework.integration.leader.DefaultCandidate;
+import org.springframework.integration.support.leader.LockRegistryLeaderInitiator;
+import org.springframework.scheduling.concurrent.ThreadPoolTaskScheduler;
+import redlock.v1.Lock.ReleaseRequest;
 import redlockd.spring.RedlockdLockRegistry;
 
 class LockRegistryTest {
@@ -102,5 +108,82 @@ class LockRegistryTest {
       }
     }
     assertThat(tokens).hasSize(15).isSorted().doesNotHaveDuplicates();
+  }
+
+  /** Returns whether the current thread's lock lasts longer than the duration. */
+  private static boolean outlasts(RedlockdLockRegistry registry, String key, long seconds) {
+    return registry.lease(key).validFor().toSeconds() >= seconds;
+  }
+
+  @Test
+  void renewLockExtendsToTheDefaultTtlAndNeverShortens() {
+    registry.obtain("brief").lock(Duration.ofSeconds(20));
+    registry.obtain("lengthy").lock(Duration.ofMinutes(3));
+    registry.obtain("unlimited").lock();
+    List.of("brief", "lengthy", "unlimited").forEach(registry::renewLock);
+    assertThat(outlasts(registry, "brief", 21)).isTrue();
+    assertThat(outlasts(registry, "brief", 61)).isFalse();
+    assertThat(outlasts(registry, "lengthy", 61)).isTrue();
+    assertThat(outlasts(registry, "unlimited", 61)).isTrue();
+  }
+
+  @Test
+  void renewLockUsesTheBaseLimitAndKeepsTheMinimumHold() {
+    LockOptions base = Await.LONG.atMostFor(Duration.ofMinutes(3)).atMostEvery(Duration.ofHours(1));
+    RedlockdLockRegistry limited = new RedlockdLockRegistry(locks.client(), "app", base);
+    limited.obtain("a").lock(Duration.ofSeconds(20));
+    limited.renewLock("a", Duration.ofSeconds(30));
+    limited.renewLock("a");
+    assertThat(outlasts(limited, "a", 61)).isTrue();
+    limited.obtain("a").unlock();
+    assertThat(locks.isLocked("app:a")).isTrue();
+  }
+
+  @Test
+  void renewalSchedulerKeepsLocksBeyondTheirTtl() {
+    registry.setRenewalTaskScheduler(new ThreadPoolTaskScheduler());
+    registry.obtain("a").lock(Duration.ofSeconds(20));
+    assertThat(outlasts(registry, "a", 61)).isTrue();
+  }
+
+  @Test
+  void leaderIsRevokedBeforeItsLostLeaseIsReleased() throws Exception {
+    ScriptedProxy proxy = new ScriptedProxy(new InMemoryProxy(InMemoryLimits.DEFAULT_MAX_TTL));
+    CompletableFuture<Void> granted = new CompletableFuture<>();
+    CompletableFuture<List<ReleaseRequest>> releasesAtRevocation = new CompletableFuture<>();
+    try (LockClient client = LockClient.builder().buildWith(proxy)) {
+      LockRegistryLeaderInitiator initiator =
+          new LockRegistryLeaderInitiator(
+              new RedlockdLockRegistry(client, "app", Await.LONG),
+              new DefaultCandidate("first", "role") {
+                @Override
+                public void onGranted(Context context) {
+                  granted.complete(null);
+                }
+
+                @Override
+                public void onRevoked(Context context) {
+                  releasesAtRevocation.complete(proxy.requests(ReleaseRequest.class));
+                }
+              });
+      initiator.start();
+      try {
+        Await.result(granted);
+        client.heldLocks().forEach(held -> held.lose("the test simulated a loss"));
+        assertThat(Await.result(releasesAtRevocation)).isEmpty();
+      } finally {
+        initiator.destroy();
+      }
+    }
+  }
+
+  @Test
+  void lostLockIsReleasedAfterUnlock() {
+    LockClient client = locks.client();
+    Lock own = new RedlockdLockRegistry(client, "app", Await.LONG).obtain("a");
+    own.lock();
+    client.heldLocks().forEach(held -> held.lose("the test simulated a loss"));
+    assertThatThrownBy(own::unlock).isInstanceOf(LostException.class);
+    Await.until("the release", () -> !locks.isLocked("app:a"));
   }
 }

@@ -6,7 +6,10 @@ import static org.assertj.core.api.Assertions.catchThrowableOfType;
 import static redlockd.Await.LONG;
 
 import java.time.Duration;
+import java.util.List;
 import java.util.function.Supplier;
+import java.util.stream.IntStream;
+import org.assertj.core.api.ThrowableAssert.ThrowingCallable;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Nested;
@@ -89,6 +92,45 @@ class LockTypesTest {
                   .name())
           .isEqualTo(name + "2");
       assertThat(other.tryLock("//" + name + "/child")).isEmpty();
+    }
+
+    @Test
+    void requestsBeyondTheDefaultLimitsAreInvalid() {
+      String[] names = IntStream.range(0, 64).mapToObj(i -> name + i).toArray(String[]::new);
+      List<ThrowingCallable> calls =
+          List.of(
+              () -> client.lock(name, LONG.ttl(Duration.ofHours(1))),
+              () -> client.lock(name, LONG.atMostEvery(Duration.ofDays(36))),
+              () -> client.lock(name, LONG.and(names)),
+              () -> client.lock("redlockd:" + name),
+              () -> client.leader("redlockd:" + name),
+              () -> client.lock("x".repeat(509), LONG.slots(2)),
+              () -> client.lock("//a//" + name, LONG.subtree(true)),
+              () -> client.lock("/" + "/a".repeat(200)),
+              () -> client.attach(name, LONG));
+      assertThat(calls)
+          .allSatisfy(call -> assertThatThrownBy(call).isInstanceOf(InvalidException.class));
+    }
+
+    @Test
+    void subtreeConflictsWithExclusiveButNotSharedAncestors() throws Exception {
+      String root = "//" + name;
+      client.lock(root + "/a", LONG.subtree(true));
+      assertThat(
+              catchThrowableOfType(ContendedException.class, () -> other.lock(root + "/a/b"))
+                  .name())
+          .isEqualTo(root + "/a");
+      assertThat(other.leader(root + "/a/b")).isEmpty();
+      assertThat(other.tryLock(root + "/a//b")).isPresent();
+      assertThat(other.tryLock(root)).isEmpty();
+      assertThat(other.tryLock(root, WAITING.shared(true))).isPresent();
+    }
+
+    @Test
+    void waiterGetsDetachedLockWhenItExpires() throws Exception {
+      String lockId = client.lock(name, WAITING.ttl(Duration.ofSeconds(3))).detach();
+      other.lock(name, WAITING);
+      assertThatThrownBy(() -> client.attach(lockId, LONG)).isInstanceOf(LostException.class);
     }
 
     @Test

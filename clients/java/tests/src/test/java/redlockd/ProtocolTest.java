@@ -6,6 +6,7 @@ import static redlockd.Await.LONG;
 
 import io.grpc.Status;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
@@ -13,13 +14,15 @@ import java.util.concurrent.Semaphore;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 import redlock.v1.Lock.AcquireRequest;
+import redlock.v1.Lock.AcquireResponse;
+import redlock.v1.Lock.Contended;
 import redlock.v1.Lock.LockMode;
 import redlock.v1.Lock.ReleaseRequest;
 import redlock.v1.Lock.RenewRequest;
 
 /** The requests that the client sends when proxies fail, hang or are older. */
 class ProtocolTest {
-  private final InMemoryProxy locks = new InMemoryProxy();
+  private final InMemoryProxy locks = new InMemoryProxy(InMemoryLimits.DEFAULT_MAX_TTL);
   private final ScriptedProxy first = new ScriptedProxy(locks);
   private final ScriptedProxy second = new ScriptedProxy(locks);
   private final LockClient client = LockClient.builder().buildWith(first, second);
@@ -48,9 +51,17 @@ class ProtocolTest {
   @Test
   void splitsLongWaitsAtOneProxy() throws Exception {
     locks.hold("a", "other");
-    CompletableFuture<Lease> waiter = client.lockAsync("a", LONG.waitFor(LockOptions.FOREVER));
+    // End the first request early, as its timeout would.
+    first.respond =
+        request ->
+            first.requests(AcquireRequest.class).isEmpty()
+                ? AcquireResponse.newBuilder().setContended(Contended.getDefaultInstance()).build()
+                : null;
+    final CompletableFuture<Lease> waiter =
+        client.lockAsync("a", LONG.waitFor(LockOptions.FOREVER));
     Await.until("a second request", () -> first.requests(AcquireRequest.class).size() > 1);
     locks.remove("a");
+    locks.serveWaiters();
     Await.result(waiter).close();
     List<AcquireRequest> requests = first.requests(AcquireRequest.class);
     assertThat(requests).allMatch(request -> request.getWait().getSeconds() == 20);
@@ -102,11 +113,6 @@ class ProtocolTest {
 
   @Test
   void longHoldFollowsRejectedTtl() throws Exception {
-    first.reject =
-        request ->
-            request instanceof AcquireRequest acquire && acquire.getTtl().getSeconds() > 300
-                ? ScriptedProxy.invalid("ttl")
-                : null;
     Duration period = Duration.ofDays(35);
     client.lock("a", LONG.atMostEvery(period)).close();
     AcquireRequest hold = first.requests(AcquireRequest.class).get(1);
@@ -191,5 +197,28 @@ class ProtocolTest {
                 assertThat(error.getSuppressed())
                     .hasOnlyElementsOfType(InvalidException.class)
                     .hasSize(1));
+  }
+
+  @Test
+  void blockFailsIfItsReleaseFindsTheLockGone() {
+    assertThatThrownBy(() -> client.withLock("a", LONG, lease -> locks.remove("a")))
+        .isInstanceOf(LostException.class)
+        .hasMessageContaining("at the release");
+  }
+
+  @Test
+  void doubleServesWaitersInOrderAndWritersBeforeLaterReaders() throws Exception {
+    LockOptions waiting = LONG.waitFor(Await.TIMEOUT);
+    final Lease reader = client.lock("a", LONG.shared(true));
+    List<CompletableFuture<Lease>> waiters = new ArrayList<>();
+    for (boolean isShared : List.of(false, true, false)) {
+      waiters.add(client.lockAsync("a", waiting.shared(isShared)));
+      Await.until("the waiter", () -> locks.waiters() == waiters.size());
+    }
+    assertThat(client.tryLock("a", LONG.shared(true))).isEmpty();
+    reader.close();
+    for (CompletableFuture<Lease> waiter : waiters) {
+      Await.result(waiter).close();
+    }
   }
 }

@@ -19,6 +19,9 @@ final class ScriptedProxy implements Transport {
   /** Returns the error for a request, or null to process the request. */
   volatile Function<Object, Throwable> reject = request -> null;
 
+  /** Returns the response to a request that must not take effect, or null to process it. */
+  volatile Function<Object, Object> respond = request -> null;
+
   /** Selects the requests that take effect but get no response. */
   volatile Predicate<Object> dropResponse = request -> false;
 
@@ -35,6 +38,11 @@ final class ScriptedProxy implements Transport {
 
   @Override
   public <Q, R> CompletableFuture<R> call(MethodDescriptor<Q, R> method, Q request, long timeout) {
+    Object canned = respond.apply(request);
+    if (canned != null) {
+      requests.add(request);
+      return rewritten(request, canned);
+    }
     Throwable error = reject.apply(request);
     CompletableFuture<R> response =
         error == null
@@ -50,7 +58,7 @@ final class ScriptedProxy implements Transport {
   }
 
   @SuppressWarnings("unchecked") // Tests replace a response with one of the same type.
-  private <R> CompletableFuture<R> rewritten(Object request, R response) {
+  private <R> CompletableFuture<R> rewritten(Object request, Object response) {
     return (CompletableFuture<R>) rewrite.apply(request, response);
   }
 

@@ -38,9 +38,7 @@ class ShedLockContractTest {
 
   @BeforeEach
   void connect() throws InterruptedException {
-    Address address = Address.parseList(TestCluster.address()).get(0);
-    Credentials none = new Credentials(null, null, null, null, null);
-    network = new ScriptedProxy(new GrpcTransport(address, none));
+    network = new ScriptedProxy(TestCluster.transport());
     client = LockClient.builder().buildWith(network);
     rival = TestCluster.client();
     // A slow first call would count as a late grant.

@@ -52,6 +52,12 @@ final class TestCluster {
     return LockClient.builder().servers(address()).build();
   }
 
+  /** Returns a connection to the shared proxy, for a {@link ScriptedProxy} to wrap. */
+  static Transport transport() {
+    Credentials none = new Credentials(null, null, null, null, null);
+    return new GrpcTransport(Address.parseList(address()).get(0), none, new EventLoop());
+  }
+
   static String uniqueName() {
     return UUID.randomUUID().toString();
   }

@@ -1,43 +1,41 @@
 package redlockd.conformance;
 
-import com.google.gson.Gson;
-import com.google.gson.GsonBuilder;
-import com.google.gson.JsonElement;
-import com.google.gson.JsonObject;
+import static redlockd.conformance.Events.emit;
+
 import com.google.gson.JsonParser;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
-import java.io.PrintStream;
 import java.nio.charset.StandardCharsets;
-import java.time.Duration;
-import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.CountDownLatch;
-import redlockd.ContendedException;
-import redlockd.InvalidException;
+import java.util.concurrent.LinkedBlockingQueue;
+import redlockd.InMemoryLocks;
 import redlockd.Lease;
 import redlockd.LockClient;
-import redlockd.LockOptions;
-import redlockd.LostException;
-import redlockd.NotAllowedException;
 import redlockd.RedlockdException;
 
 /** The driver for the conformance suite. The file clients/README.md describes its protocol. */
 public final class Main {
-  private static final Gson GSON = new GsonBuilder().serializeNulls().create();
+  /** A lease, its client, and a future that completes when its loss has been reported. */
+  private record Held(Lease lease, LockClient client, CompletableFuture<Void> lossReported) {}
 
-  /** A lease, and a future that completes when its loss has been reported. */
-  private record Held(Lease lease, CompletableFuture<Void> lossReported) {}
+  /** The test double, or null if the driver uses real proxies. */
+  private final InMemoryLocks memory =
+      "1".equals(System.getenv("CONFORMANCE_DOUBLE")) ? new InMemoryLocks() : null;
 
-  private final PrintStream output = new PrintStream(System.out, true, StandardCharsets.UTF_8);
-  private final LockClient client = LockClient.fromEnv();
+  private final LockClient client = newClient();
   private final Map<Long, Thread> cancellable = new ConcurrentHashMap<>();
   private final Map<Long, Held> leases = new ConcurrentHashMap<>();
+
+  /** The commands that the work of each open block has yet to run. */
+  private final Map<Long, BlockingQueue<Command>> blocks = new ConcurrentHashMap<>();
+
+  private LockClient rival;
 
   private Main() {}
 
@@ -47,64 +45,99 @@ public final class Main {
     BufferedReader input =
         new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
     for (String line = input.readLine(); line != null; line = input.readLine()) {
-      driver.start(JsonParser.parseString(line).getAsJsonObject());
+      driver.start(new Command(JsonParser.parseString(line).getAsJsonObject()));
     }
     driver.finish();
   }
 
-  /** Runs a command on its own thread, which a later cancel command interrupts. */
-  private void start(JsonObject command) {
-    long id = command.get("id").getAsLong();
-    String action = command.get("do").getAsString();
-    if (action.equals("cancel")) {
+  private LockClient newClient() {
+    return memory == null ? LockClient.fromEnv() : memory.client();
+  }
+
+  private synchronized LockClient clientFor(Command command) {
+    if (command.flag("rival") && rival == null) {
+      rival = newClient();
+    }
+    return command.flag("rival") ? rival : client;
+  }
+
+  /** Runs a command in its block, or on its own thread, which a later cancel command interrupts. */
+  private void start(Command command) {
+    long id = command.id();
+    if (command.action().equals("cancel")) {
       Optional.ofNullable(cancellable.get(id)).ifPresent(Thread::interrupt);
+      return;
+    }
+    BlockingQueue<Command> block =
+        blocks.get(command.has("within") ? command.number("within") : id);
+    if (block != null) {
+      block.add(command);
       return;
     }
     Thread thread =
         new Thread(
             () -> {
               try {
-                run(id, action, command);
+                runAndReport(command);
               } catch (InterruptedException e) {
                 emit(id, "cancelled");
-              } catch (RedlockdException e) {
-                emitError(id, e);
               } finally {
                 cancellable.remove(id, Thread.currentThread());
               }
             });
-    if (action.equals("lock") || action.equals("lead")) {
+    if (command.action().equals("lock") || command.action().equals("lead")) {
       cancellable.put(id, thread);
     }
     thread.setDaemon(true);
     thread.start();
   }
 
-  private void run(long id, String action, JsonObject command) throws InterruptedException {
-    switch (action) {
-      case "lock" -> lock(id, command);
+  private void runAndReport(Command command) throws InterruptedException {
+    try {
+      run(command);
+    } catch (RedlockdException e) {
+      Events.emitError(command.id(), e);
+    }
+  }
+
+  private void run(Command command) throws InterruptedException {
+    long id = command.id();
+    switch (command.action()) {
+      case "lock" -> lock(command);
       case "attach" ->
-          hold(id, client.attach(command.get("lock_id").getAsString(), options(command)));
-      case "lead" ->
-          client.lead(name(command), options(command), lease -> leadUntilInterrupted(id, lease));
-      case "leader" -> emit(id, "leader", "owner", client.leader(name(command)).orElse(null));
+          hold(command, clientFor(command).attach(command.text("lock_id"), command.options()));
+      case "lead" -> new Leader(clientFor(command), command).run();
+      case "leader" ->
+          emit(id, "leader", "owner", clientFor(command).leader(command.name()).orElse(null));
       case "block" -> {
-        Thread.sleep(command.get("for").getAsLong());
+        Thread.sleep(command.number("for"));
+        emit(id, "done");
+      }
+      case "lose" -> {
+        memory.lose(command.name());
+        emit(id, "done");
+      }
+      case "outage" -> {
+        memory.setAvailable(!command.flag("on"));
         emit(id, "done");
       }
       case "close" -> {
-        List<Held> open = leases.values().stream().filter(held -> held.lease().isValid()).toList();
+        List<Held> open =
+            leases.values().stream()
+                .filter(held -> held.client() == client && held.lease().isValid())
+                .toList();
         client.close();
         open.forEach(held -> held.lossReported().join());
         emit(id, "closed");
       }
-      default -> runOnLease(id, action, command);
+      default -> runOnLease(command);
     }
   }
 
-  private void runOnLease(long id, String action, JsonObject command) throws InterruptedException {
+  private void runOnLease(Command command) throws InterruptedException {
+    long id = command.id();
     Held held = leases.get(id);
-    if (action.equals("valid")) {
+    if (command.action().equals("valid")) {
       emit(id, "valid", "valid_for", held == null ? 0 : held.lease().validFor().toMillis());
       return;
     }
@@ -113,13 +146,11 @@ public final class Main {
       return;
     }
     Lease lease = held.lease();
-    if (!lease.isValid()) {
-      held.lossReported().join();
-    }
-    switch (action) {
+    awaitLossReport(held);
+    switch (command.action()) {
       case "release" -> {
         leases.remove(id);
-        if (flag(command, "failed")) {
+        if (command.flag("failed")) {
           lease.releaseAtOnce();
         } else {
           lease.release();
@@ -139,22 +170,61 @@ public final class Main {
           emit(id, "detached", "lock_id", lockId);
         }
       }
-      default -> emit(id, "invalid", "detail", "unknown command " + action);
+      default -> emit(id, "invalid", "detail", "unknown command " + command.action());
     }
   }
 
-  private void lock(long id, JsonObject command) throws InterruptedException {
-    if (flag(command, "try")) {
-      client
-          .tryLock(name(command), options(command))
-          .ifPresentOrElse(lease -> hold(id, lease), () -> emit(id, "busy"));
+  private static void awaitLossReport(Held held) {
+    if (!held.lease().isValid()) {
+      held.lossReported().join();
+    }
+  }
+
+  private void lock(Command command) throws InterruptedException {
+    LockClient locker = clientFor(command);
+    if (command.flag("block")) {
+      runBlock(locker, command);
+    } else if (command.flag("try")) {
+      locker
+          .tryLock(command.name(), command.options())
+          .ifPresentOrElse(lease -> hold(command, lease), () -> emit(command.id(), "busy"));
     } else {
-      hold(id, client.lock(name(command), options(command)));
+      hold(command, locker.lock(command.name(), command.options()));
     }
   }
 
-  private void hold(long id, Lease lease) {
-    Held held = new Held(lease, new CompletableFuture<>());
+  private void runBlock(LockClient locker, Command command) throws InterruptedException {
+    try {
+      locker.withLock(command.name(), command.options(), lease -> serveBlock(command, lease));
+    } catch (IOException expected) {
+      // The release command has asked for this failure.
+    }
+    emit(command.id(), "released");
+  }
+
+  private Void serveBlock(Command lock, Lease lease) throws IOException, InterruptedException {
+    BlockingQueue<Command> commands = new LinkedBlockingQueue<>();
+    blocks.put(lock.id(), commands);
+    try {
+      Held held = hold(lock, lease);
+      Command next = commands.take();
+      for (; !next.action().equals("release"); next = commands.take()) {
+        runAndReport(next);
+      }
+      awaitLossReport(held);
+      if (next.flag("failed")) {
+        throw new IOException("the work failed");
+      }
+      return null;
+    } finally {
+      blocks.remove(lock.id());
+      leases.remove(lock.id());
+    }
+  }
+
+  private Held hold(Command command, Lease lease) {
+    long id = command.id();
+    Held held = new Held(lease, clientFor(command), new CompletableFuture<>());
     leases.put(id, held);
     emit(id, "held", "token", lease.token(), "slot", lease.slot());
     lease
@@ -174,15 +244,7 @@ public final class Main {
                 }
               }
             });
-  }
-
-  private void leadUntilInterrupted(long id, Lease lease) throws InterruptedException {
-    emit(id, "leads", "token", lease.token());
-    try {
-      new CountDownLatch(1).await();
-    } finally {
-      emit(id, "follows");
-    }
+    return held;
   }
 
   private void finish() throws InterruptedException {
@@ -193,79 +255,8 @@ public final class Main {
     }
     leases.values().forEach(held -> held.lease().releaseAsync());
     client.close();
-  }
-
-  private static String name(JsonObject command) {
-    return command.get("name").getAsString();
-  }
-
-  private static boolean flag(JsonObject command, String key) {
-    return command.has(key) && command.get(key).getAsBoolean();
-  }
-
-  private static LockOptions options(JsonObject command) {
-    LockOptions options = LockOptions.defaults();
-    for (Map.Entry<String, JsonElement> field : command.entrySet()) {
-      JsonElement value = field.getValue();
-      options =
-          switch (value.isJsonNull() ? "" : field.getKey()) {
-            case "ttl" -> options.ttl(millis(value));
-            case "wait" -> options.waitFor(millis(value));
-            case "notice" -> options.notice(millis(value));
-            case "at_most_every" -> options.atMostEvery(millis(value));
-            case "at_most_for" -> options.atMostFor(millis(value));
-            case "owner" -> options.owner(value.getAsString());
-            case "reason" -> options.reason(value.getAsString());
-            case "shared" -> options.shared(value.getAsBoolean());
-            case "subtree" -> options.subtree(value.getAsBoolean());
-            case "slots" -> options.slots(value.getAsInt());
-            case "and" -> options.and(GSON.fromJson(value, String[].class));
-            default -> options;
-          };
+    if (rival != null) {
+      rival.close();
     }
-    return options;
-  }
-
-  private static Duration millis(JsonElement value) {
-    return Duration.ofMillis(value.getAsLong());
-  }
-
-  private void emitError(long id, RedlockdException error) {
-    String detail = error.getMessage();
-    if (error instanceof ContendedException held) {
-      Long holdLeft = held.holdLeft().map(Duration::toMillis).orElse(null);
-      emit(
-          id,
-          "contended",
-          "detail",
-          detail,
-          "owner",
-          held.owner(),
-          "reason",
-          held.reason(),
-          "hold_left",
-          holdLeft);
-    } else if (error instanceof LostException) {
-      emit(id, "not_held", "detail", detail);
-    } else if (error instanceof InvalidException) {
-      emit(id, "invalid", "detail", detail);
-    } else {
-      emit(
-          id,
-          error instanceof NotAllowedException ? "not_allowed" : "unavailable",
-          "detail",
-          detail);
-    }
-  }
-
-  /** Prints an event. The fields alternate between keys and values. */
-  private void emit(long id, String type, Object... fields) {
-    Map<Object, Object> event = new LinkedHashMap<>();
-    event.put("id", id);
-    event.put("is", type);
-    for (int i = 0; i < fields.length; i += 2) {
-      event.put(fields[i], fields[i + 1]);
-    }
-    output.println(GSON.toJson(event));
   }
 }

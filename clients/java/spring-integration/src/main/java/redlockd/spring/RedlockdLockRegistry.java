@@ -6,36 +6,68 @@ import java.util.Deque;
 import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Executor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.locks.Condition;
 import org.springframework.integration.support.locks.DistributedLock;
 import org.springframework.integration.support.locks.ExpirableLockRegistry;
 import org.springframework.integration.support.locks.RenewableLockRegistry;
+import org.springframework.scheduling.TaskScheduler;
 import redlockd.Lease;
 import redlockd.LockClient;
 import redlockd.LockOptions;
+import redlockd.LostException;
 
 /**
  * A Spring Integration lock registry whose locks are re-entrant and are renewed automatically.
  *
  * <p>A TTL that is passed to a lock method maps to {@link LockOptions#atMostFor}. The methods throw
  * {@link redlockd.UnavailableException} if redlockd is unreachable. Unlocking or re-entering a lock
- * whose lease was lost throws {@link redlockd.LostException}.
+ * whose lease was lost throws {@link LostException}.
  */
 public final class RedlockdLockRegistry
     implements ExpirableLockRegistry<DistributedLock>, RenewableLockRegistry<DistributedLock> {
   /** The length of one wait of an unlimited call. An outage fails the call when a wait ends. */
   private static final Duration WAIT_INTERVAL = Duration.ofMinutes(1);
 
+  /** The default expiry of Spring's Redis registry. */
+  private static final Duration DEFAULT_TTL = Duration.ofSeconds(60);
+
+  /** The executor that releases a lost lease, once its holder has had time to react. */
+  private static final Executor AFTER_LOSS =
+      CompletableFuture.delayedExecutor(1, TimeUnit.SECONDS, Runnable::run);
+
   private record Holder(Thread thread, String name) {}
+
+  /** The state of a held lock, which only its holder's thread uses. */
+  private static final class Held {
+    /** The open leases, innermost first. */
+    final Deque<Lease> leases = new ArrayDeque<>();
+
+    /** The latest TTL, or {@link LockOptions#FOREVER}. */
+    Duration ttl;
+
+    Held(Duration ttl) {
+      this.ttl = ttl;
+    }
+
+    Lease outermost() {
+      return leases.getLast();
+    }
+  }
 
   private final LockClient client;
   private final String registryKey;
   private final LockOptions options;
 
-  /** The leases of each holder, innermost first. Only the holder's thread uses its stack. */
-  private final Map<Holder, Deque<Lease>> leases = new ConcurrentHashMap<>();
+  private final Map<Holder, Held> locks = new ConcurrentHashMap<>();
+
+  /** The lost leases that are unlocked, but not yet released. */
+  private final Map<Holder, Lease> lostLeases = new ConcurrentHashMap<>();
+
+  private volatile boolean ignoresTtls;
 
   /** Creates a registry whose lock names have the form {@code registryKey:lockKey}. */
   public RedlockdLockRegistry(LockClient client, String registryKey) {
@@ -60,21 +92,49 @@ public final class RedlockdLockRegistry
    * @throws IllegalMonitorStateException if the thread has not locked the key
    */
   public Lease lease(Object lockKey) {
-    return heldLeases(nameOf(lockKey)).getLast();
+    return held(nameOf(lockKey)).outermost();
   }
 
-  /** Checks that the current thread still holds the lock. Renewal itself is automatic. */
+  /**
+   * Renews the current thread's lock for the default TTL, or for its own TTL if that is longer. The
+   * default TTL is {@code atMostFor} of the base options, or else 60 s. A lock without a TTL stays
+   * unlimited.
+   */
   @Override
   public void renewLock(Object lockKey) {
-    if (!lease(lockKey).isValid()) {
-      throw lease(lockKey).lost().toCompletableFuture().join();
+    Held held = held(nameOf(lockKey));
+    held.outermost().throwIfLost();
+    if (isLimit(held.ttl)) {
+      Duration standard = isLimit(options.holdTimeout()) ? options.holdTimeout() : DEFAULT_TTL;
+      held.outermost().extend(held.ttl.compareTo(standard) > 0 ? held.ttl : standard);
     }
   }
 
   /** Makes the current thread's lock end after the given time from now. */
   @Override
   public void renewLock(Object lockKey, Duration ttl) {
-    lease(lockKey).extend(ttl, Duration.ZERO);
+    Held held = held(nameOf(lockKey));
+    Duration limit = withTtl(ttl).holdTimeout();
+    held.outermost().extend(limit);
+    held.ttl = limit;
+  }
+
+  /**
+   * Makes the registry ignore the TTLs of later calls, so that a lock does not expire while its
+   * holder is working. The client renews the locks, and the scheduler itself is not used.
+   */
+  @Override
+  public void setRenewalTaskScheduler(TaskScheduler scheduler) {
+    Objects.requireNonNull(scheduler, "scheduler");
+    ignoresTtls = true;
+  }
+
+  private LockOptions withTtl(Duration ttl) {
+    return ignoresTtls ? options : options.atMostFor(ttl);
+  }
+
+  private static boolean isLimit(Duration ttl) {
+    return !ttl.equals(LockOptions.FOREVER);
   }
 
   /** Does nothing, because the registry keeps no state for locks that are not held. */
@@ -89,18 +149,31 @@ public final class RedlockdLockRegistry
     return registryKey + ":" + key;
   }
 
-  private Deque<Lease> heldLeases(String name) {
-    Deque<Lease> stack = leases.get(new Holder(Thread.currentThread(), name));
-    if (stack == null) {
+  private Held held(String name) {
+    Held held = locks.get(new Holder(Thread.currentThread(), name));
+    if (held == null) {
       throw new IllegalMonitorStateException("this thread does not hold the lock " + name);
     }
-    return stack;
+    return held;
   }
 
   private boolean acquire(String name, LockOptions callOptions) throws InterruptedException {
-    Optional<Lease> lease = client.tryLock(name, callOptions);
     Holder holder = new Holder(Thread.currentThread(), name);
-    lease.ifPresent(held -> leases.computeIfAbsent(holder, key -> new ArrayDeque<>()).push(held));
+    Lease previous = lostLeases.remove(holder);
+    if (previous != null) {
+      try {
+        previous.close();
+      } catch (LostException expected) {
+        // The call to unlock has already reported this loss.
+      }
+    }
+    Optional<Lease> lease = client.tryLock(name, callOptions);
+    if (lease.isPresent()) {
+      locks
+          .computeIfAbsent(holder, key -> new Held(callOptions.holdTimeout()))
+          .leases
+          .push(lease.get());
+    }
     return lease.isPresent();
   }
 
@@ -122,12 +195,32 @@ public final class RedlockdLockRegistry
   }
 
   private void release(String name) {
-    Deque<Lease> stack = heldLeases(name);
-    Lease innermost = stack.pop();
-    if (stack.isEmpty()) {
-      leases.remove(new Holder(Thread.currentThread(), name));
+    Holder holder = new Holder(Thread.currentThread(), name);
+    Deque<Lease> leases = held(name).leases;
+    Lease innermost = leases.pop();
+    if (leases.isEmpty()) {
+      locks.remove(holder);
+      try {
+        innermost.throwIfLost();
+      } catch (LostException e) {
+        releaseLater(holder, innermost);
+        throw e;
+      }
     }
     innermost.close();
+  }
+
+  /**
+   * Releases a lost lease after a delay. A leader initiator revokes its candidate only after {@code
+   * unlock} has ended, so that call must neither wait for a proxy nor let a successor start.
+   */
+  private void releaseLater(Holder holder, Lease lease) {
+    lostLeases.put(holder, lease);
+    AFTER_LOSS.execute(
+        () -> {
+          lease.releaseAsync();
+          lostLeases.remove(holder, lease);
+        });
   }
 
   /** A stateless view of one lock. Views with the same key are equal and interchangeable. */
@@ -140,7 +233,7 @@ public final class RedlockdLockRegistry
 
     @Override
     public void lock(Duration ttl) {
-      lock(registry.options.atMostFor(ttl));
+      lock(registry.withTtl(ttl));
     }
 
     private void lock(LockOptions options) {
@@ -170,7 +263,7 @@ public final class RedlockdLockRegistry
 
     @Override
     public boolean tryLock(Duration waitTime, Duration ttl) throws InterruptedException {
-      return tryLock(registry.options.atMostFor(ttl), waitTime);
+      return tryLock(registry.withTtl(ttl), waitTime);
     }
 
     private boolean tryLock(LockOptions options, Duration wait) throws InterruptedException {

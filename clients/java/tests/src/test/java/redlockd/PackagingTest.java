@@ -1,0 +1,77 @@
+package redlockd;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.junit.jupiter.api.Assumptions.assumeTrue;
+
+import java.io.File;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.stream.Stream;
+import java.util.zip.ZipEntry;
+import java.util.zip.ZipFile;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.io.TempDir;
+
+/** The jar that applications get, which must not depend on or collide with their libraries. */
+class PackagingTest {
+  private static final String CLASS_PATH = System.getenv().getOrDefault("PACKAGED_CLASS_PATH", "");
+
+  private static Path packaged(String prefix) {
+    assumeTrue(!CLASS_PATH.isEmpty(), "set PACKAGED_CLASS_PATH to the output of build-conformance");
+    return Stream.of(CLASS_PATH.split(File.pathSeparator))
+        .map(Path::of)
+        .filter(path -> path.getFileName().toString().startsWith(prefix))
+        .findAny()
+        .orElseThrow();
+  }
+
+  @Test
+  void classesServicesAndNativeLibrariesHaveOwnNames() throws Exception {
+    try (ZipFile jar = new ZipFile(packaged("client.jar").toFile())) {
+      assertThat(jar.stream().filter(entry -> !entry.isDirectory()).map(ZipEntry::getName))
+          .contains("redlockd/LockClient.class")
+          .filteredOn(
+              name ->
+                  !name.matches(
+                      "redlockd/.*|META-INF/(services/|native/(lib)?|maven/)redlockd\\W?.*"))
+          .allMatch(name -> name.matches("META-INF/(MANIFEST|LICENSE|NOTICE|license/).*"));
+    }
+  }
+
+  @Test
+  void applicationsInheritOnlySlf4j() {
+    packaged("slf4j-api");
+    assertThat(CLASS_PATH).doesNotContain("/io/grpc/", "/protobuf-java", "/guava");
+  }
+
+  @Test
+  void locksWithoutOtherLibrariesAndLeavesNoThreads(@TempDir Path directory) throws Exception {
+    Files.writeString(
+        directory.resolve("Probe.java"),
+        """
+        import redlockd.LockClient;
+        import redlockd.shaded.io.grpc.netty.shaded.io.netty.handler.ssl.OpenSsl;
+
+        class Probe {
+          public static void main(String[] arguments) throws Exception {
+            OpenSsl.ensureAvailability();
+            var before = Thread.getAllStackTraces().keySet();
+            try (LockClient client = LockClient.builder().servers(arguments[0]).build()) {
+              client.lock("packaging").downgrade();
+            }
+            var left = Thread.getAllStackTraces().keySet();
+            left.removeAll(before);
+            // The JDK owns the timer of CompletableFuture.
+            left.removeIf(thread -> thread.getName().matches("CompletableFuture.*|ForkJoin.*"));
+            if (!left.isEmpty()) {
+              throw new AssertionError("threads after close: " + left);
+            }
+          }
+        }
+        """);
+    String classPath = packaged("client.jar") + File.pathSeparator + packaged("slf4j-api");
+    TestCluster.run(
+        directory,
+        "java -XX:TieredStopAtLevel=1 -cp '" + classPath + "' Probe.java " + TestCluster.address());
+  }
+}
