@@ -62,7 +62,9 @@ export interface UsingOptions extends LockOptions {
    * Whether a nested block on the same names and client joins this lease instead of waiting for it.
    * Set this on both blocks. The scope is the asynchronous context of the work, so nested blocks
    * that run in parallel do not exclude each other. The last block to end releases the lock.
-   * Options such as `ttl` and `atMostFor` apply only to the block that acquires the lock.
+   * Options such as `ttl` and `atMostFor` apply only to the block that acquires the lock. A nested
+   * block rejects with `Invalid` if the lease admits holders that the block must exclude: if only
+   * the lease is `shared`, or if the lease has more `slots`.
    */
   reentrant?: boolean;
 }
@@ -111,13 +113,15 @@ export interface Lease extends AsyncDisposable {
   release(how?: { failed?: boolean }): Promise<boolean>;
   /**
    * Makes an exclusive lock shared, without letting another writer in. Stop writing first. Rejects
-   * with `Invalid` for a lock acquired with `shared`, `subtree` or `atMostEvery`.
+   * with `Invalid` for a lock acquired with `shared`, `subtree` or `atMostEvery`, and while several
+   * `reentrant` blocks hold the lease.
    */
   downgrade(): Promise<void>;
   /**
    * Stops renewing the lease without releasing it, aborts `signal`, and resolves to the lock ID.
    * Another process must pass that ID to `attach` before the lease expires. Keep the ID secret.
-   * Rejects with `Invalid` for a lock acquired with `atMostEvery`.
+   * Rejects with `Invalid` for a lock acquired with `atMostEvery`, and while several `reentrant`
+   * blocks hold the lease.
    */
   detach(): Promise<string>;
   /**
@@ -125,7 +129,7 @@ export interface Lease extends AsyncDisposable {
    *
    * Disposal cannot detect whether the block threw, so `atMostEvery` applies even after a failure.
    * To avoid that, use `using()` or call `release({ failed: true })` first. Disposal also does not
-   * report a lost lease: end the block with `lock.signal.throwIfAborted()` to detect one.
+   * report a lost lease: use `using()`, or check the result of `release()` at the end of the block.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
@@ -167,7 +171,7 @@ export class Client implements AsyncDisposable {
   /**
    * Creates a client. Without `servers`, it reads `REDLOCKD_SERVER` (a comma-separated list),
    * `REDLOCKD_CA_FILE` and the related environment variables. Throws `Invalid` for an unknown or
-   * malformed option.
+   * malformed option. Calls reject with `Invalid` until the TLS and token files can be loaded.
    */
   constructor(options?: ClientOptions);
 
@@ -186,12 +190,20 @@ export class Client implements AsyncDisposable {
    */
   attach(lockId: string, options?: AttachOptions): Promise<Lease>;
 
+  /** Runs `work` under a lock with the default options. */
+  using<Result>(name: string, work: (lock: Lease) => Result | Promise<Result>): Promise<Result>;
   /**
    * Runs `work` while holding a lock and resolves to its result. Rejects with the error from
-   * `work`, or with `Lost` if the lease was lost before `work` finished.
+   * `work`, or else with `Lost` if the lease was lost before `work` finished. That includes a loss
+   * that only the release detects.
    */
   using<Result>(name: string, options: UsingOptions, work: (lock: Lease) => Result | Promise<Result>): Promise<Result>;
 
+  /** Wraps `work` in a lock with the default options. */
+  wrap<Args extends unknown[], Result>(
+    name: string | ((...args: Args) => string),
+    work: (lock: Lease, ...args: Args) => Result | Promise<Result>,
+  ): (...args: Args) => Promise<Result>;
   /**
    * Returns a function that runs `work` as `using` does. `work` receives the lease and then the
    * arguments of the call. If `name` is a function, it derives the lock name from those arguments.
@@ -202,11 +214,16 @@ export class Client implements AsyncDisposable {
     work: (lock: Lease, ...args: Args) => Result | Promise<Result>,
   ): (...args: Args) => Promise<Result>;
 
+  /** Takes part in a leader election with the default options. */
+  lead(name: string, work: (lock: Lease) => unknown): Promise<void>;
   /**
-   * Runs `work` each time that this program becomes the leader by acquiring the lock. When `work`
-   * returns, or stops because the lease was lost, the client waits for the lock again. Rejects if
-   * `work` fails for another reason. Resolves once `work` has stopped after `signal` was aborted or
-   * the client was closed. With `repeat: false`, also resolves when `work` returns without a loss.
+   * Runs `work` each time that this program becomes the leader by acquiring the lock. The client
+   * waits for the lock again when `work` returns, and when it fails with any error after the lease
+   * was lost. An error while the lease is valid rejects the call, even the `Lost` of another lock.
+   *
+   * Resolves once `work` has stopped after `signal` was aborted or the client was closed. With
+   * `repeat: false`, also resolves when `work` returns without a loss. Until then, the call keeps
+   * the process alive.
    */
   lead(name: string, options: LeadOptions, work: (lock: Lease) => unknown): Promise<void>;
 
@@ -234,8 +251,13 @@ export const using: Client["using"];
 export const lead: Client["lead"];
 export const leader: Client["leader"];
 
+/** The base class of the five errors below. */
+export class RedlockdError extends Error {}
+
 /** Another client still held the lock when the wait ended. */
-export class Contended extends Error {
+export class Contended extends RedlockdError {
+  /** The lock name that was unavailable, which can be one of the `and` names. */
+  readonly lockName: string;
   /** The holder's owner label, or an empty string if it has none. */
   readonly owner: string;
   /** The time until the lock expires if its holder neither renews nor releases it. */
@@ -247,16 +269,16 @@ export class Contended extends Error {
 }
 
 /** The lease ended before the work finished. Another client may now hold the lock. */
-export class Lost extends Error {
+export class Lost extends RedlockdError {
   /** The validity that remained when the loss was reported. The work must stop within this time. */
   readonly validFor: number;
 }
 
 /** No proxy, or no quorum of nodes, responded in time. A retry may succeed. */
-export class Unavailable extends Error {}
+export class Unavailable extends RedlockdError {}
 
 /** The proxy could not authenticate the client, or the client lacks a permission. */
-export class NotAllowed extends Error {}
+export class NotAllowed extends RedlockdError {}
 
 /** An argument or setting is invalid. Retrying the same request will fail again. */
-export class Invalid extends Error {}
+export class Invalid extends RedlockdError {}

@@ -3,7 +3,7 @@
 import { Client, wrapWork } from "./lib/client.js";
 
 export { Client };
-export { Contended, Invalid, Lost, NotAllowed, Unavailable } from "./lib/errors.js";
+export { Contended, Invalid, Lost, NotAllowed, RedlockdError, Unavailable } from "./lib/errors.js";
 
 /** @type {Client | undefined} */
 let client;

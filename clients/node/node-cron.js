@@ -1,4 +1,4 @@
-import { Invalid, Unavailable, sanitize } from "./lib/errors.js";
+import { Invalid, Unavailable, goneAtReleaseError, sanitize } from "./lib/errors.js";
 import { checkKeys } from "./lib/options.js";
 
 /** @import { Client, Lease } from "./index.cjs" */
@@ -63,9 +63,10 @@ export class RedlockdCoordinator {
       const lock = this.#running.get(key);
       if (!lock) return;
       this.#running.delete(key);
-      const isLost = !lock.isValid;
-      await lock.release();
-      if (isLost) lock.signal.throwIfAborted();
+      // A loss takes precedence over a failed release, which the same outage often causes.
+      const loss = lock.isValid ? undefined : lock.signal.reason;
+      const wasHeld = await lock.release().catch((error) => { throw loss ?? error; });
+      if (loss || !wasHeld) throw loss ?? goneAtReleaseError(key);
     });
   }
 

@@ -1,14 +1,27 @@
 import type { Client } from "./index.cjs";
 
+/** The limits of the simulated proxy, in milliseconds. */
+export interface FakeServiceOptions {
+  /** The longest `ttl`, like the proxy's `limits.max_ttl`. Default: 5 minutes. */
+  maxTtl?: number;
+  /** The longest `atMostEvery` beyond `maxTtl`, like the proxy's `limits.max_hold`. Default: 35 days. */
+  maxHold?: number;
+}
+
 /**
  * An in-memory lock service for unit tests. It starts no thread and opens no connection.
  *
- * Its clients are ordinary `Client` objects that exclude each other. Leases do not expire by their
- * TTL, and the limits and permissions of a proxy are not checked. `wait`, `atMostEvery` and
- * `atMostFor` use the global `setTimeout` and `Date`, so they follow fake timers.
+ * Its clients are ordinary `Client` objects. It grants, queues and rejects their requests as a proxy
+ * does, but checks no permissions or capacity limits. All waits, holds and expiries use the global
+ * `setTimeout` and `Date`, so they follow fake timers.
  */
 export class FakeService {
-  /** Whether the service responds. While it is false, calls reject at once with `Unavailable`. */
+  /** Creates a service. Throws `Invalid` for a limit that a proxy would not accept. */
+  constructor(options?: FakeServiceOptions);
+  /**
+   * Whether the service responds. While it is false, calls and waiting requests reject at once with
+   * `Unavailable`. Leases are not renewed meanwhile, so an outage as long as their TTL loses them.
+   */
   isAvailable: boolean;
   /** Returns a new client of this service. */
   client(options?: { owner?: string }): Client;

@@ -1,11 +1,18 @@
 import { BACKEND, Client } from "./lib/client.js";
-import { FakeBackend } from "./lib/fake-backend.js";
-import { FakeLocks } from "./lib/fake-locks.js";
+import { FakeBackend } from "./lib/fake/backend.js";
+import { checkRequest, limitsFrom } from "./lib/fake/limits.js";
+import { FakeLocks } from "./lib/fake/locks.js";
 import { lockSpec } from "./lib/options.js";
+
+/** @import { Entry, Waiter } from "./lib/fake/locks.js" */
 
 /** An in-memory lock service for unit tests. See `testing.d.cts`. */
 export class FakeService {
-  #locks = new FakeLocks();
+  #locks;
+
+  constructor(options = {}) {
+    this.#locks = new FakeLocks(limitsFrom(options));
+  }
 
   get isAvailable() {
     return this.#locks.isAvailable;
@@ -13,7 +20,6 @@ export class FakeService {
 
   set isAvailable(value) {
     this.#locks.isAvailable = value;
-    this.#locks.notifyWaiters();
   }
 
   client(options = {}) {
@@ -22,16 +28,22 @@ export class FakeService {
 
   /** @param {string} name */
   occupy(name, options = {}) {
-    const entry = this.#locks.grant(lockSpec("lock", name, options, "another process"));
-    return () => void this.#locks.remove(entry);
+    const locks = this.#locks;
+    const spec = lockSpec("lock", name, options, "another process");
+    checkRequest(spec, locks.limits);
+    locks.alarms.catchUp();
+    /** @type {Entry} */
+    let granted;
+    /** @type {Waiter} */
+    const waiter = { spec, onGrant: (entry) => { granted = entry; }, onFailure: (error) => { throw error; } };
+    locks.enqueue(waiter);
+    locks.refuse(waiter);
+    return () => void locks.release(granted, false);
   }
 
   /** @param {string} name */
   lose(name) {
-    for (const entry of this.#locks.covering(name)) {
-      entry.onLost?.();
-      this.#locks.remove(entry);
-    }
+    for (const entry of this.#locks.covering(name)) this.#locks.revoke(entry);
   }
 
   /** @param {string} name */

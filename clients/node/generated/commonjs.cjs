@@ -4,21 +4,28 @@ var __create=Object.create;var __defProp=Object.defineProperty;var __getOwnPropD
 "object"||typeof from==="function"){for(let key of __getOwnPropNames(from))if(!__hasOwnProp.call(to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=
 __getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{
 value:mod,enumerable:true}):target,mod));var __toCommonJS=mod=>__copyProps(__defProp({},"__esModule",{value:true}),mod);var stdin_exports={};__export(stdin_exports,{index:()=>index_exports,nodeCron:()=>node_cron_exports,testing:()=>testing_exports});module.exports=__toCommonJS(stdin_exports);var index_exports={};__export(index_exports,{Client:()=>Client,Contended:()=>import_error_classes.Contended,Invalid:()=>import_error_classes.Invalid,Lost:()=>import_error_classes.Lost,
-NotAllowed:()=>import_error_classes.NotAllowed,Unavailable:()=>import_error_classes.Unavailable,attach:()=>attach,lead:()=>lead,leader:()=>leader,lock:()=>lock,
-tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
+NotAllowed:()=>import_error_classes.NotAllowed,RedlockdError:()=>import_error_classes.RedlockdError,Unavailable:()=>import_error_classes.Unavailable,attach:()=>attach,
+lead:()=>lead,leader:()=>leader,lock:()=>lock,tryLock:()=>tryLock,using:()=>using,wrap:()=>wrap});var import_node_async_hooks=require("node:async_hooks");var import_promises2=require("node:timers/promises");var import_node_worker_threads2=require("node:worker_threads");var import_error_classes=require("../lib/error-classes.cjs");var ERROR_CLASSES={Contended:import_error_classes.Contended,Lost:import_error_classes.Lost,Unavailable:import_error_classes.Unavailable,NotAllowed:import_error_classes.NotAllowed,
 Invalid:import_error_classes.Invalid};var deserializeError=({kind,message,fields})=>Object.assign(new(ERROR_CLASSES[kind]??Error)(message),fields);var sanitize=text=>String(text).replace(/[\p{C}\p{Zl}\p{Zp}]/gu,
 character=>`\\u{${character.codePointAt(0)?.toString(16)}}`);var closedError=()=>new import_error_classes.Unavailable("the client was closed");function contendedError({
 name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":` until ${new Date(Date.
 now()+holdLeft).toISOString()}`;const message=`${sanitize(name)} is held by ${owner||"an unnamed client"}${until}${reason&&`: ${reason}`}`;return Object.assign(
-new import_error_classes.Contended(message),{owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
+new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
 `the lease of ${sanitize(subject)} is lost: ${reason}`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\
-ed",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held,stopSignal){
+ed",0);var goneAtReleaseError=name=>lostError(name,"it had ended before its release",0);var Lease=class _Lease{static#SIGNAL={enumerable:true,configurable:true,get(){return this.#combinedSignal??this.#held.signal}};#held;#combinedSignal;#isOutermost;#released;constructor(held,stopSignal){
 this.name=held.name;this.token=held.token;this.slot=held.slot;this.signal;Object.defineProperty(this,"signal",_Lease.#SIGNAL);this.#combinedSignal=stopSignal&&AbortSignal.
 any([held.signal,stopSignal]);this.#held=held;this.#isOutermost=held.holders++===0}get isValid(){return!this.#released&&this.#held.isValid}get validFor(){return this.#released?
 0:this.#held.validFor}release({failed=false}={}){if(this.#released)return this.#released;const held=this.#held;if(this.#isOutermost)held.hasFailed=failed;this.#released=
 --held.holders===0?held.release():Promise.resolve(held.isValid);return this.#released}async downgrade(){await this.#unreleased("downgrade").downgrade()}async detach(){
 return this.#unreleased("detach").detach()}async[Symbol.asyncDispose](){await this.release().catch(()=>{})}#unreleased(action){if(this.#released)throw new import_error_classes.Invalid(
-`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
+`cannot ${action} the lease of ${sanitize(this.name)} after its release; acquire it again`);return this.#held}};function rejectGenerator(value){if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid(
+"the work must not be or return a generator, which would run after the release; call `lock` inside the generator")}}function blockArguments(options={},work){if(typeof options===
+"function"&&work===void 0)[options,work]=[{},options];if(typeof work!=="function")throw new import_error_classes.Invalid("the work must be a function; pass the \
+name, any options and then the work");rejectGenerator(work);return[options,work]}async function runBlock(held,work,stopSignal){const lock2=new Lease(held,stopSignal);
+const outcome={};try{if(held.loss)throw held.loss;outcome.result=await work(lock2);rejectGenerator(outcome.result)}catch(error){outcome.failure={error}}outcome.
+loss=held.loss;const failed=Boolean(outcome.failure||outcome.loss&&!stopSignal);const wasHeld=await lock2.release({failed}).catch(()=>true);if(!wasHeld&&!outcome.
+failure&&!held.isDetached)outcome.loss??=goneAtReleaseError(held.name);return outcome}function blockResult({result,failure,loss}){if(failure)throw failure.error;
+if(loss)throw loss;return result}var DEFAULT_TTL=1e4;var LOCK_OPTIONS=["ttl","wait","owner","shared","and","subtree","slots","atMostEvery","atMostFor","notice","reason","signal"];var METHOD_OPTIONS={
 lock:LOCK_OPTIONS,using:[...LOCK_OPTIONS,"reentrant"],lead:[...LOCK_OPTIONS,"repeat"],attach:["ttl","notice","atMostFor"]};var CLOCK_STEP_MARGIN=20;function checkKeys(options,known,example){
 if(Object.prototype.toString.call(options)!=="[object Object]"){throw new import_error_classes.Invalid(`the options must be an object, such as ${example}`)}const unknown=Object.
 keys(options).find(key=>!known.includes(key));if(unknown!==void 0)throw new import_error_classes.Invalid(`unknown option ${sanitize(unknown)}; the options are ${known.
@@ -52,14 +59,14 @@ servers must be an array of one or more addresses, as in ${EXAMPLE}`)}if(onRenew
 env[CREDENTIAL_VARIABLES[key]])}if(!credentials.certFile!==!credentials.keyFile)throw new import_error_classes.Invalid("a client certificate requires both certF\
 ile and keyFile");return{servers:servers.map(address),credentials,owner:owner??defaultOwner(),onRenewalError}}var import_node_worker_threads=require("node:worker_threads");var import_worker_source=__toESM(require("../generated/worker-source.cjs"),1);var import_node_os2=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
 uptime()*1e3,uptime:()=>import_node_os2.default.uptime()*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function uptimeOffset({awake,uptime}){
-let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after2=awake();highest=Math.max(highest,up-after2);if(after2-
-before<MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;
-this.shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),
-uptimeOffset(source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();
-return this.#suspendedAt(awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.
-awake,Math.abs(wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(
-Math.ceil(uptimeOffset(this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);
-Atomics.compareExchange(this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
+let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<
+MAX_SAMPLE_GAP)break}return highest}var Clock=class{#source;#sampledAt={awake:-Infinity,wall:-Infinity};constructor(shared,source=system){this.#source=source;this.
+shared=shared??new BigInt64Array(new SharedArrayBuffer(16));if(!shared&&source.stopsOnSuspend){const offset=Math.max(uptimeOffset(source),uptimeOffset(source),uptimeOffset(
+source));this.shared[0]=BigInt(Math.floor(offset))}}get suspended(){return this.#suspendedAt(this.#source.awake())}now(){const awake=this.#source.awake();return this.#suspendedAt(
+awake)+awake}#suspendedAt(awake){if(!this.#source.stopsOnSuspend)return 0;const wall=this.#source.wall();const age=Math.max(awake-this.#sampledAt.awake,Math.abs(
+wall-this.#sampledAt.wall));if(age<MAX_SAMPLE_AGE)return Number(Atomics.load(this.shared,1));this.#sampledAt={awake,wall};const suspended=BigInt(Math.ceil(uptimeOffset(
+this.#source)))-this.shared[0];for(;;){const known=Atomics.load(this.shared,1);if(suspended<known+BigInt(MIN_SUSPEND))return Number(known);Atomics.compareExchange(
+this.shared,1,known,suspended+BigInt(SUSPEND_MARGIN))}}};var CELLS_PER_PAGE=128;function nextCell(previous){if(previous&&previous.index+1<CELLS_PER_PAGE)return{page:previous.page,index:previous.index+1};return{page:new BigInt64Array(
 new SharedArrayBuffer(CELLS_PER_PAGE*BigInt64Array.BYTES_PER_ELEMENT)),index:0}}var toWholeMs=instant=>BigInt(Math.floor(instant));var Deadline=class _Deadline{#clock;#notice;#page;#index;constructor(clock,notice,{page,index}){this.#clock=clock;this.#notice=notice;this.#page=page;this.#index=
 index}static from(clock,notice,end,cell){Atomics.store(cell.page,cell.index,toWholeMs(end-notice));return new _Deadline(clock,notice,cell)}get#value(){return Atomics.
 load(this.#page,this.#index)}#compareAndSwap(from,to){return Atomics.compareExchange(this.#page,this.#index,from,to)===from}get lostAt(){return Math.abs(Number(
@@ -68,17 +75,20 @@ if(value<0n)return true;if(this.#clock.now()<Number(value))return false;if(this.
 const value=this.#value;const later=toWholeMs(end-this.#notice);if(value<0n||later<=value||this.#compareAndSwap(value,later))return}}lose(end=Infinity){for(;;){
 const value=this.#value;const lostAt=BigInt(Math.max(1,Math.floor(Math.min(this.lostAt,end-this.#notice))));if(this.#compareAndSwap(value,-lostAt))return}}};var CLEANUP_TIMEOUT=2e3;var hooks=new Set;function runHooks(){const flags=[...hooks].map(hook=>{const done=new Int32Array(new SharedArrayBuffer(4));hook(done);return done});const deadline=process.
 uptime()*1e3+CLEANUP_TIMEOUT;for(const done of flags)Atomics.wait(done,0,0,Math.max(0,deadline-process.uptime()*1e3))}function onProcessExit(hook){if(hooks.size===
-0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
-this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.isShared=Boolean(spec.shared)}get signal(){return this.#loss.
-signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.#isLost}get validFor(){return this.isValid?
-this.#backend.deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.#isLost)return;this.#isLost=true;this.#backend.deadline.lose();this.#loss.abort(
-lostError(this.name,reason,Math.min(this.#backend.deadline.left,limit)))}release(){this.#released??=this.#backend.release(this.hasFailed);this.#noticeWait?.abort();
-return this.#released}async shutDown(){const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was closed",notice);this.#noticeWait??=
-new AbortController;if(!this.#released)await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(()=>{});await this.release().catch(
-()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid("downgrade requires an\
- exclusive lock; do not call it on a `shared` or `subtree` lock")}this.isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.isValid)this.signal.
-throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.detach();
-this.#noticeWait?.abort();this.#loss.abort(lostError(this.name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();
+0)process.on("exit",runHooks);hooks.add(hook);return()=>{hooks.delete(hook);if(hooks.size===0)process.off("exit",runHooks)}}var import_promises=require("node:timers/promises");var HeldLock=class{#spec;#backend;#loss=new AbortController;#isLost=false;#isShared;#noticeWait;#released;holders=0;hasFailed=false;isDetached=false;constructor(spec,backend){
+this.#spec=spec;this.#backend=backend;this.name=backend.name;this.token=backend.token;this.slot=backend.slot;this.#isShared=Boolean(spec.shared)}get signal(){return this.#loss.
+signal}get isValid(){if(this.#released)return false;if(this.#backend.deadline.isLost)this.lose("it expired");return!this.#isLost}get loss(){return!this.isValid&&
+this.#isLost?this.signal.reason:void 0}get validFor(){return this.isValid?this.#backend.deadline.left:0}lose(reason,limit=Infinity){if(this.#released||this.#isLost)
+return;this.#isLost=true;this.#backend.deadline.lose();this.#loss.abort(lostError(this.name,reason,Math.min(this.#backend.deadline.left,limit)))}checkReentry(inner){
+const name=sanitize(this.name);if(this.#isShared&&!inner.shared){throw new import_error_classes.Invalid(`cannot re-enter the shared lock ${name} exclusively; se\
+t \`shared\` or lock the outer block exclusively`)}const{slots}=this.#spec;if(slots>Math.max(inner.slots,1)){throw new import_error_classes.Invalid(`cannot re-e\
+nter the semaphore ${name} with fewer than its ${slots} slots; set the same \`slots\` on both blocks`)}}release(){this.#released??=this.#backend.release(this.hasFailed);
+this.#noticeWait?.abort();return this.#released}async shutDown(){const notice=Math.min(this.#spec.notice,this.#backend.deadline.left);this.lose("the client was \
+closed",notice);this.#noticeWait??=new AbortController;if(!this.#released)await(0,import_promises.setTimeout)(notice,void 0,{signal:this.#noticeWait.signal}).catch(
+()=>{});await this.release().catch(()=>{})}async downgrade(){this.#checkChange("downgrade");if(this.#spec.shared||this.#spec.subtree){throw new import_error_classes.Invalid(
+"downgrade requires an exclusive lock; do not call it on a `shared` or `subtree` lock")}this.#isShared=true;try{await this.#backend.downgrade()}catch(error){if(!this.
+isValid)this.signal.throwIfAborted();throw error}}detach(){this.#checkChange("detach");this.#released=Promise.resolve(false);this.isDetached=true;const lockId=this.#backend.
+detach();this.#noticeWait?.abort();this.#loss.abort(lostError(this.name,"it was detached",0));return lockId}#checkChange(action){if(!this.isValid)this.signal.throwIfAborted();
 const problem2=`cannot ${action} the lease of ${sanitize(this.name)}`;if(this.#spec.atMostEvery)throw new import_error_classes.Invalid(`${problem2}, which has a\
  minimum hold; omit atMostEvery`);if(this.holders>1)throw new import_error_classes.Invalid(`${problem2} while several reentrant blocks hold it; do so after the \
 inner ones end`)}};var CANCELLABLE_TASKS=["lock","attach","leader"];function unwrap(outcome){if("thrown"in outcome)throw outcome.thrown;if(outcome.error)throw deserializeError(outcome.
@@ -106,32 +116,28 @@ reason)});worker.unref();return worker}#onMessage(message){const lease=this.#lea
 this.#leases.delete(message.id);else if(!message.renewalError)this.#calls.get(message.id)?.settle(message);else if(lease)this.#reportRenewalError(message.renewalError,
 lease).catch(()=>{})}async#reportRenewalError(error,{name,validFor}){await this.#onRenewalError?.(deserializeError(error),{name,validFor})}#onExit(reason){this.#worker=
 this.#lastCell=void 0;const leases=[...this.#leases.values()];this.#leases.clear();for(const{settle}of[...this.#calls.values()])settle({thrown:new import_error_classes.Unavailable(
-reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function rejectGenerator(value){
-if(/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))){throw new import_error_classes.Invalid("the work must not be or retu\
-rn a generator, which would run after the release; call `lock` inside the generator")}}function checkWork(work){if(typeof work!=="function")throw new import_error_classes.Invalid(
-"the work must be a function; pass the name, the options and then the work");rejectGenerator(work)}async function runBlock(held,work,stopSignal){const lock2=new Lease(
-held,stopSignal);const isLost=()=>!lock2.isValid&&!held.isDetached&&held.signal.aborted;let failed=true;try{if(isLost())throw held.signal.reason;const result=await work(
-lock2);rejectGenerator(result);if(isLost()&&!stopSignal)throw held.signal.reason;failed=false;return result}finally{await lock2.release({failed}).catch(()=>{})}}
-function wrapWork(using2,name,options,work){if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid("the lock name must be a stri\
-ng, or a function that returns one");checkOptions("using",options);checkWork(work);return async function(...args){return using2(typeof name==="string"?name:name.
-apply(this,args),options,lock2=>work.call(this,lock2,...args))}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks.AsyncLocalStorage;constructor(options={}){
+reason)});for(const lease of leases)lease.lose(reason)}};var BACKEND=Symbol("backend");var LEAD_RETRY_DELAY=1e3;var isAbortError=(signal,error)=>signal.aborted&&(error===signal.reason||error?.name==="AbortError");function wrapWork(using2,name,optionsOrWork,lastArgument){
+if(!["string","function"].includes(typeof name))throw new import_error_classes.Invalid("the lock name must be a string, or a function that returns one");const[options,
+work]=blockArguments(optionsOrWork,lastArgument);checkOptions("using",options);return async function(...args){const call=lock2=>work.call(this,lock2,...args);return using2(
+typeof name==="string"?name:name.apply(this,args),options,call)}}var Client=class{#owner;#backend;#closed;#isClosed=false;#scope=new import_node_async_hooks.AsyncLocalStorage;constructor(options={}){
 const backend=options?.[BACKEND];const{owner,onRenewalError,...connection}=clientSettings(options,backend?{}:process.env);this.#owner=owner;this.#backend=backend??
 new WorkerHandle(connection,onRenewalError)}async lock(name,options={}){const spec=lockSpec("lock",name,options,this.#owner);return new Lease(await this.#openBackend().
 lock(spec,options.signal))}async tryLock(name,options){try{return await this.lock(name,options)}catch(error){if(error instanceof import_error_classes.Contended)
 return null;throw error}}async attach(lockId,options={}){if(typeof lockId!=="string"||!lockId)throw new import_error_classes.Invalid("the lock ID must be the st\
-ring to which `detach` resolved");return new Lease(await this.#openBackend().attach(lockId,lockSpec("attach","",options,this.#owner)))}async using(name,options={},work){
-const spec=lockSpec("using",name,options,this.#owner);checkWork(work);const backend=this.#openBackend();if(!options.reentrant)return runBlock(await backend.lock(
-spec,options.signal),work);const key=JSON.stringify([[name,...spec.and??[]].sort(),Boolean(spec.subtree)]);const scope=this.#scope.getStore();const outer=scope?.
-get(key);if(outer?.holders&&!outer.isDetached){options.signal?.throwIfAborted();if(outer.isShared&&!spec.shared){throw new import_error_classes.Invalid(`cannot \
-re-enter the shared lock ${sanitize(name)} exclusively; set \`shared\` or lock the outer block exclusively`)}return runBlock(outer,work)}const held=await backend.
-lock(spec,options.signal);return this.#scope.run(new Map(scope).set(key,held),()=>runBlock(held,work))}wrap(name,options,work){return wrapWork(this.using.bind(this),
-name,options,work)}async lead(name,options,work){const spec={...lockSpec("lead",name,options,this.#owner),wait:Infinity};checkWork(work);this.#openBackend();const signal=options.
-signal??new AbortController().signal;while(!signal.aborted&&!this.#isClosed){const held=await this.#campaign(spec,signal);if(!held)continue;try{await runBlock(held,
-work,signal);if(options.repeat===false&&(held.isDetached||!held.signal.aborted))return}catch(error){if(!isAbortError(held.signal,error)&&!isAbortError(signal,error))
-throw error}}}async#campaign(spec,signal){try{return await this.#backend.lock(spec,signal)}catch(error){if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof
-import_error_classes.Unavailable))throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().
-leader(name)}async close(){if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await this.#closed}async[Symbol.asyncDispose](){await this.
-close()}#openBackend(){if(this.#isClosed)throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
+ring to which `detach` resolved");return new Lease(await this.#openBackend().attach(lockId,lockSpec("attach","",options,this.#owner)))}async using(name,optionsOrWork,lastArgument){
+const[options,work]=blockArguments(optionsOrWork,lastArgument);const spec=lockSpec("using",name,options,this.#owner);const backend=this.#openBackend();if(!options.
+reentrant)return blockResult(await runBlock(await backend.lock(spec,options.signal),work));const key=JSON.stringify([[name,...spec.and??[]].sort(),Boolean(spec.
+subtree)]);const scope=this.#scope.getStore();const outer=scope?.get(key);if(outer?.holders&&!outer.isDetached){options.signal?.throwIfAborted();outer.checkReentry(
+spec);return blockResult(await runBlock(outer,work))}const held=await backend.lock(spec,options.signal);return blockResult(await this.#scope.run(new Map(scope).
+set(key,held),()=>runBlock(held,work)))}wrap(name,optionsOrWork,lastArgument){return wrapWork(this.using.bind(this),name,optionsOrWork,lastArgument)}async lead(name,optionsOrWork,lastArgument){
+const[options,work]=blockArguments(optionsOrWork,lastArgument);const spec={...lockSpec("lead",name,options,this.#owner),wait:Infinity};this.#openBackend();const signal=options.
+signal??new AbortController().signal;const keepAlive=new import_node_worker_threads2.MessageChannel().port1;keepAlive.ref();try{while(!signal.aborted&&!this.#isClosed){
+const held=await this.#campaign(spec,signal);if(!held)continue;const{failure,loss}=await runBlock(held,work,signal);if(loss)continue;if(failure&&!isAbortError(held.
+signal,failure.error)&&!isAbortError(signal,failure.error))throw failure.error;if(!failure&&options.repeat===false)return}}finally{keepAlive.close()}}async#campaign(spec,signal){
+try{return await this.#backend.lock(spec,signal)}catch(error){if(signal.aborted||this.#isClosed)return void 0;if(!(error instanceof import_error_classes.Unavailable))
+throw error;return(0,import_promises2.setTimeout)(LEAD_RETRY_DELAY,void 0,{signal}).catch(()=>void 0)}}async leader(name){return this.#openBackend().leader(name)}async close(){
+if(!this.#isClosed){this.#isClosed=true;this.#closed=this.#backend.close()}await this.#closed}async[Symbol.asyncDispose](){await this.close()}#openBackend(){if(this.#isClosed)
+throw new import_error_classes.Invalid("the client was closed; create a new Client");return this.#backend}};var client;var defaultClient=()=>client??=new Client;var lock=async(name,options)=>defaultClient().lock(name,options);var tryLock=async(name,options)=>defaultClient().
 tryLock(name,options);var attach=async(lockId,options)=>defaultClient().attach(lockId,options);var using=async(name,options,work)=>defaultClient().using(name,options,
 work);var lead=async(name,options,work)=>defaultClient().lead(name,options,work);var leader=async name=>defaultClient().leader(name);var wrap=(name,options,work)=>wrapWork(
 using,name,options,work);var node_cron_exports={};__export(node_cron_exports,{RedlockdCoordinator:()=>RedlockdCoordinator});var MAX_KEY_AGE=6e4;var MIN_DELAY_LIMIT=1e3;var printError=(error,key)=>console.error(`redlockd: node-cron run ${sanitize(key)}: ${error.message}`);var RedlockdCoordinator=class{#client;#onError;#running=new Map;#recent=new Map;constructor(client2,options={}){
@@ -142,33 +148,89 @@ ttlMs>0))throw new import_error_classes.Invalid("distributedLease must be a posi
 now();const lock2=await this.#client.tryLock(key,{atMostEvery:ttlMs});if(!lock2)return false;const delay=Math.round(performance.now()-firedAt);if(delay>=Math.max(
 ttlMs,MIN_DELAY_LIMIT)){await lock2.release({failed:true}).catch(()=>{});throw new import_error_classes.Unavailable(`the lock arrived after ${delay} ms, so anot\
 her host may have run this firing; raise \`distributedLease\` to allow a longer delay`)}this.#running.set(key,lock2);return true})}onComplete(key){return this.#reportingErrors(
-key,async()=>{const lock2=this.#running.get(key);if(!lock2)return;this.#running.delete(key);const isLost=!lock2.isValid;await lock2.release();if(isLost)lock2.signal.
-throwIfAborted()})}lease({date,task}){return this.#running.get(`${task?.name}:${date.toISOString()}`)}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,
-until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.has(key))throw new import_error_classes.Invalid("two distributed tasks in this p\
-rocess have the same name; give each task its own `name`");this.#recent.set(key,now+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){
-this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_promises3=require("node:timers/promises");var MAX_TIMER_DELAY=2**31-1;function after(delay,callback,keepsAlive=false){let timer;const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):
-callback,Math.min(left,MAX_TIMER_DELAY));if(!keepsAlive)timer.unref?.()};if(delay<Infinity||keepsAlive)arm(delay);return()=>clearTimeout(timer)}var FakeBackend=class{#locks;#leases=new Set;#waits=new Set;constructor(locks){
-this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waits.delete(fail);
-this.#locks.waiters.delete(attempt);signal?.removeEventListener("abort",cancel)};const fail=error=>{stop();reject(error)};const cancel=()=>fail(signal?.reason);
-const attempt=(isLast=false)=>{try{this.#checkAvailable();resolve(this.#addLease(spec,this.#locks.grant(spec)));stop()}catch(error){if(isLast||!(error instanceof
-import_error_classes.Contended))fail(error)}};const cancelTimeout=after(spec.wait,()=>attempt(true),true);this.#waits.add(fail);this.#locks.waiters.add(attempt);
-signal?.addEventListener("abort",cancel);attempt(spec.wait===0)})}async attach(lockId,spec){this.#checkAvailable();const entry=[...this.#locks.entries].find(entry2=>entry2.
-lockId===lockId);if(!entry)throw notAttachedError();return this.#addLease(spec,entry)}async leader(name){this.#checkAvailable();return this.#locks.covering(name)[0]?.
-spec.owner??null}async close(){for(const fail of this.#waits)fail(closedError());await Promise.all([...this.#leases].map(lease=>lease.shutDown()))}#checkAvailable(){
-if(!this.#locks.isAvailable)throw new import_error_classes.Unavailable("the fake service is unavailable; set `isAvailable` to true")}#addLease(spec,entry){const locks=this.#locks;
-const cancelTimers=[after(spec.atMostFor-spec.notice,()=>lease.lose("it is reaching its maximum hold (atMostFor)",spec.notice)),after(spec.atMostFor,()=>lease.release().
-catch(()=>{}))];const forget=()=>{for(const cancel of cancelTimers)cancel();this.#leases.delete(lease)};const deadline={isLost:false,left:spec.ttl,lose(){}};const lease=new HeldLock(
-spec,{name:entry.spec.name,token:entry.token,slot:entry.slot,deadline,release:async failed=>{forget();const holdLeft=failed?0:entry.holdUntil-Date.now();const wasHeld=locks.
-entries.has(entry)&&!lease.signal.aborted;if(holdLeft>0)after(holdLeft,()=>locks.remove(entry));else locks.remove(entry);await(0,import_promises3.setImmediate)();
-this.#checkAvailable();return wasHeld},downgrade:async()=>{this.#checkAvailable();entry.spec={...entry.spec,shared:true};locks.notifyWaiters()},detach:async()=>{
-forget();return entry.lockId}});entry.onLost=()=>{deadline.left=0;lease.lose("the fake service ended it")};this.#leases.add(lease);return lease}};var namesOf=({name,and})=>[name,...and??[]];var covers=(spec,name)=>namesOf(spec).some(own=>own===name||spec.subtree&&name.startsWith(`${own}/`));var commonName=(one,other)=>namesOf(
-one).find(name=>covers(other,name))??namesOf(other).find(name=>covers(one,name));var FakeLocks=class{isAvailable=true;entries=new Set;waiters=new Set;#lastToken=0;covering(name){
-return[...this.entries].filter(({spec})=>covers(spec,name))}grant(spec){const rivals=[...this.entries].filter(entry2=>commonName(spec,entry2.spec)!==void 0&&!(spec.
-shared&&entry2.spec.shared));let slot=0;while(rivals.some(entry2=>entry2.slot===slot))slot++;if(slot>=Math.max(spec.slots,1)){const{spec:holder,holdUntil}=rivals[0];
-const holdLeft=holdUntil>Date.now()?holdUntil-Date.now():null;const[name,reason]=[commonName(spec,holder)??spec.name,holdLeft&&holder.reason||""];throw contendedError(
-{name,owner:holder.owner,retryAfter:holdLeft??holder.ttl,reason,holdLeft})}const token=++this.#lastToken;const entry={spec,lockId:`fake-${token}`,token,slot,holdUntil:Date.
-now()+spec.atMostEvery};this.entries.add(entry);return entry}remove(entry){const existed=this.entries.delete(entry);this.notifyWaiters();return existed}notifyWaiters(){
-for(const retry of this.waiters)retry()}};var FakeService=class{#locks=new FakeLocks;get isAvailable(){return this.#locks.isAvailable}set isAvailable(value){this.#locks.isAvailable=value;this.#locks.notifyWaiters()}client(options={}){
-return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const entry=this.#locks.grant(lockSpec("lock",name,options,"anoth\
-er process"));return()=>void this.#locks.remove(entry)}lose(name){for(const entry of this.#locks.covering(name)){entry.onLost?.();this.#locks.remove(entry)}}isHeld(name){
-return this.#locks.covering(name).length>0}};0&&(module.exports={index,nodeCron,testing});
+key,async()=>{const lock2=this.#running.get(key);if(!lock2)return;this.#running.delete(key);const loss=lock2.isValid?void 0:lock2.signal.reason;const wasHeld=await lock2.
+release().catch(error=>{throw loss??error});if(loss||!wasHeld)throw loss??goneAtReleaseError(key)})}lease({date,task}){return this.#running.get(`${task?.name}:${date.
+toISOString()}`)}#checkUnique(key,ttlMs){const now=Date.now();for(const[oldKey,until]of this.#recent)if(until<=now)this.#recent.delete(oldKey);if(this.#recent.has(
+key))throw new import_error_classes.Invalid("two distributed tasks in this process have the same name; give each task its own `name`");this.#recent.set(key,now+
+Math.min(ttlMs,MAX_KEY_AGE))}async#reportingErrors(key,action){try{return await action()}catch(error){this.#onError(error,key);throw error}}};var testing_exports={};__export(testing_exports,{FakeService:()=>FakeService});var import_node_timers=__toESM(require("node:timers"),1);var Heap=class{#entries=[];get minKey(){return this.#entries.length>0?this.#entries[0].key:Infinity}add(key,value){const entry={key,value,index:this.#entries.length};
+this.#entries.push(entry);this.#restoreOrder(entry);return entry}pop(){const entry=this.#entries[0];this.remove(entry);return entry.value}remove(entry){if(entry.
+index<0)return;const last=this.#entries.pop();if(last!==entry){this.#entries[last.index=entry.index]=last;this.#restoreOrder(last)}entry.index=-1}#restoreOrder(entry){
+const entries=this.#entries;while(entry.index>0&&entries[entry.index-1>>1].key>entry.key)this.#swap(entry,entries[entry.index-1>>1]);for(let left;(left=entry.index*
+2+1)<entries.length;){const child=entries[left+1<entries.length&&entries[left+1].key<entries[left].key?left+1:left];if(child.key>=entry.key)return;this.#swap(entry,
+child)}}#swap(one,other){const{index}=one;this.#entries[one.index=other.index]=one;this.#entries[other.index=index]=other}};var MAX_TIMER_DELAY=2**31-1;var{setImmediate}=import_node_timers.default;var nextIteration=()=>new Promise(resolve=>setImmediate(resolve));var Alarms=class{#pending=new Heap;#isCatchingUp=false;at(instant,callback,keepsAlive=false){
+if(instant===Infinity&&!keepsAlive)return()=>{};let timer;const cancel=()=>{clearTimeout(timer);this.#pending.remove(entry)};const fire=()=>{cancel();callback()};
+const arm=left=>{timer=setTimeout(left>MAX_TIMER_DELAY?()=>arm(left-MAX_TIMER_DELAY):fire,Math.min(left,MAX_TIMER_DELAY));if(!keepsAlive)timer.unref?.()};const entry=this.#pending.
+add(instant,fire);arm(Math.max(instant-Date.now(),0));return cancel}catchUp(){if(this.#isCatchingUp)return;this.#isCatchingUp=true;while(this.#pending.minKey<=Date.
+now())this.#pending.pop()();this.#isCatchingUp=false}};var TREE_PREFIX="redlockd:tree:";var isPath=name=>/^\/(\/[^/]+)+$/.test(name);var namesOf=({name,and})=>[name,...and??[]];var slotName=(name,slot)=>slot===0?name:
+`${name}#${slot}`;function ancestors(name){const parts=isPath(name)?name.split("/"):[];return parts.slice(3).map((_,index)=>parts.slice(0,index+3).join("/"))}function claimsOf(spec,slot){
+const claims=new Map;const add=(prefix,name,isShared)=>{const key=prefix+name;if(!isShared||!claims.has(key))claims.set(key,{key,name,isShared})};for(const name of namesOf(
+spec)){add("",slotName(name,slot),Boolean(spec.shared));for(const ancestor of ancestors(name))add(spec.subtree?"":TREE_PREFIX,ancestor,true);if(spec.subtree)add(
+TREE_PREFIX,name,false)}return[...claims.values()].sort((one,other)=>one.key<other.key?-1:1)}var FakeLease=class{#locks;#entry;#notice;#ttl;#onForget;#expiry=Infinity;#maxHoldEnd;#isLost=false;#cancelLoss=()=>{};#cancelMaxHold;constructor(locks,entry,spec,onForget){
+this.#locks=locks;this.#entry=entry;this.#notice=spec.notice;this.#ttl=Math.min(spec.ttl,locks.limits.maxTtl);this.#onForget=onForget;this.#maxHoldEnd=Date.now()+
+spec.atMostFor;const isAttached=spec!==entry.spec;this.name=isAttached?slotName(entry.spec.name,entry.slot):spec.name;this.slot=isAttached?0:entry.slot;this.token=
+entry.token;this.held=new HeldLock(spec,this);entry.holders.add(this);this.#scheduleEnd();this.#cancelMaxHold=locks.alarms.at(this.#maxHoldEnd,()=>{this.#signalLoss();
+this.#release(false)})}get deadline(){return this}get isLost(){this.#locks.alarms.catchUp();return this.#isLost}get left(){return Math.max(0,Math.min(this.#ttl,
+Math.min(this.#expiry,this.#maxHoldEnd)-Date.now()))}lose(){this.#isLost=true;this.setRenewed(false)}setRenewed(isRenewed){this.#expiry=isRenewed&&!this.#isLost?
+Infinity:Math.min(this.#expiry,Date.now()+this.#ttl);this.#scheduleEnd()}onEnded(){this.#expiry=-Infinity;this.held.lose("the fake service ended it")}async release(failed){
+this.#locks.alarms.catchUp();const wasHeld=this.#release(failed);await nextIteration();this.#locks.connect();return wasHeld}async downgrade(){this.#locks.connect();
+const{shared,subtree}=this.#entry.spec;if(shared||subtree)throw new import_error_classes.Invalid("only an exclusive lease can be downgraded, but this one was ac\
+quired with `shared` or `subtree`");this.#locks.downgrade(this.#entry)}async detach(){this.setRenewed(false);this.#forget();return this.#entry.lockId}#release(failed){
+this.#forget();return this.#locks.release(this.#entry,!failed)}#forget(){this.#entry.holders.delete(this);this.#cancelLoss();this.#cancelMaxHold();this.#onForget()}#scheduleEnd(){
+const{alarms}=this.#locks;this.#cancelLoss();if(!this.#isLost)this.#cancelLoss=alarms.at(Math.min(this.#expiry,this.#maxHoldEnd)-this.#notice,()=>this.#signalLoss());
+this.#locks.expireAt(this.#entry,Math.max(...[...this.#entry.holders].map(holder=>holder.#expiry)))}#signalLoss(){this.held.lose(this.#maxHoldEnd<=this.#expiry?
+"it is reaching its maximum hold (atMostFor)":"the fake service was unavailable")}};var DAY=864e5;var MIN_TTL=10;var SETTINGS={maxTtl:{initial:3e5,min:MIN_TTL,max:36e5},maxHold:{initial:35*DAY,min:0,max:400*DAY}};var MAX_BYTES={name:512,semaphore:508,
+owner:128,reason:256,keys:16<<10};var MAX_SLOTS=1e3;var MAX_NAMES=64;var MAX_KEYS=256;function check(isValid,message){if(!isValid)throw new import_error_classes.Invalid(
+message)}function checkRange(what,value,min,max,setting){const isInRange=typeof value==="number"&&value>=min&&value<=max;check(isInRange,`${what} is ${sanitize(
+value)}; the allowed range is ${min} to ${max}${setting?` (${setting})`:""}`)}function checkText(what,text,maxBytes){if(typeof text!=="string")throw new import_error_classes.Invalid(
+`${what} must be a string`);check(Buffer.byteLength(text)<=maxBytes,`${what} has ${Buffer.byteLength(text)} bytes; the maximum is ${maxBytes}`);check(!/[\p{Cc}\p{Cs}]/u.
+test(text),`${what} "${sanitize(text)}" must be valid Unicode without control characters`)}function checkName(name){checkText("the lock name",name,MAX_BYTES.name);
+check(name,"the lock name must not be empty");check(!name.startsWith("redlockd:"),`the lock name "${sanitize(name)}" must not start with the reserved prefix \`re\
+dlockd:\``)}function limitsFrom(options){checkKeys(options,Object.keys(SETTINGS),"{ maxTtl: 600_000 }");const{maxTtl=SETTINGS.maxTtl.initial,maxHold=SETTINGS.maxHold.
+initial}=options;checkRange("maxTtl",maxTtl,SETTINGS.maxTtl.min,SETTINGS.maxTtl.max);checkRange("maxHold",maxHold,SETTINGS.maxHold.min,SETTINGS.maxHold.max);return{
+maxTtl,maxHold}}function checkNames(spec){check(Array.isArray(spec.and??[]),"`and` must be an array of lock names");const names=namesOf(spec);check(names.length<=
+MAX_NAMES,`the request has ${names.length} lock names; the maximum is ${MAX_NAMES}`);for(const[index,name]of names.entries()){checkName(name);check(names.indexOf(
+name)===index,`"${sanitize(name)}" appears twice among the lock names; list each name only once`);check(!spec.subtree||isPath(name),`"${sanitize(name)}" is not \
+a path; \`subtree\` requires a lock name such as //a/b`)}const keys=claimsOf(spec,0).map(({key})=>key);const bytes=Buffer.byteLength(keys.join(""));const size=`\
+counting parent paths, the request needs ${keys.length} locks whose names total ${bytes} bytes`;check(keys.length<=MAX_KEYS&&bytes<=MAX_BYTES.keys,`${size}; the\
+ limit is ${MAX_KEYS} locks and ${MAX_BYTES.keys} bytes`)}function checkMode({name,and,shared,subtree,slots}){check(typeof(subtree??false)==="boolean","subtree \
+must be true or false");check(!(shared&&subtree),"a subtree lock is always exclusive; omit `subtree` or `shared`");check(Number.isInteger(slots),"slots must be \
+a whole number");if(slots===0||slots===1)return;checkRange("slots",slots,1,MAX_SLOTS);check(!shared&&!subtree&&!and?.length,"a semaphore cannot be `shared`, loc\
+k a `subtree` or have more names; omit `slots` or that option");checkText("the name of a semaphore",name,MAX_BYTES.semaphore)}function checkRequest(spec,{maxTtl,
+maxHold}){checkRange("ttl",Math.round(spec.ttl),MIN_TTL,maxTtl,"limits.max_ttl");if(spec.firstTtl>maxTtl&&spec.atMostEvery)checkRange("atMostEvery",spec.atMostEvery,
+MIN_TTL,maxHold,"limits.max_hold");checkMode(spec);checkNames(spec);checkText("the owner",spec.owner??"",MAX_BYTES.owner);check(!spec.owner?.includes(";"),`the \
+owner "${sanitize(spec.owner)}" must not contain a semicolon`);checkText("the reason",spec.reason??"",MAX_BYTES.reason)}var LOCK_ID_PREFIX="fake-";var unavailableError=()=>new import_error_classes.Unavailable("the fake service is unavailable; set `isAvailable` to true");var FakeLocks=class{alarms=new Alarms;#isAvailable=true;#entries=new Set;#keys=new Map;#waiters=new Set;#lastToken=0;constructor(limits){
+this.limits=limits}get isAvailable(){return this.#isAvailable}set isAvailable(value){this.alarms.catchUp();this.#isAvailable=value;for(const{holders}of this.#entries)
+for(const holder of holders)holder.setRenewed(value);if(!value)this.fail([...this.#waiters],unavailableError)}connect(){this.alarms.catchUp();if(!this.#isAvailable)
+throw unavailableError()}findLease(lockId){return[...this.#entries].find(entry=>entry.lockId===lockId&&entry.isLease)}holderOf(key){return[...this.#keys.get(key)?.
+keys()??[]].at(-1)}covering(name){this.alarms.catchUp();return[...this.#entries].filter(({spec,slot})=>namesOf(spec).some(own=>own===name||slotName(own,slot)===
+name||spec.subtree&&name.startsWith(`${own}/`)))}enqueue(waiter){this.#waiters.add(waiter);this.#serveWaiters()}refuse(waiter){this.fail([waiter],()=>this.#contended(
+waiter.spec,waiter.blockedAt))}fail(waiters,error){const failures=waiters.filter(waiter=>this.#waiters.delete(waiter)).map(waiter=>({waiter,error:error()}));if(failures.
+length>0)this.#serveWaiters();for(const{waiter,error:error2}of failures)waiter.onFailure(error2)}expireAt(entry,instant){if(!entry.isLease)return;entry.cancelExpiry();
+entry.cancelExpiry=this.alarms.at(instant,()=>this.release(entry,true))}release(entry,keepsHold){if(!entry.isLease)return false;this.#endLease(entry);const remove=()=>{
+this.#remove(entry);this.#serveWaiters()};if(!keepsHold||entry.holdUntil<=Date.now()){remove()}else{this.#setClaims(entry,entry.claims.filter(({isShared})=>!isShared));
+entry.cancelExpiry=this.alarms.at(entry.holdUntil,remove);this.#serveWaiters()}return true}downgrade(entry){this.#setClaims(entry,entry.claims.map(claim=>({...claim,
+isShared:true})));this.#serveWaiters()}revoke(entry){this.#endLease(entry);this.#remove(entry);nextIteration().then(()=>this.#serveWaiters())}#endLease(entry){entry.
+isLease=false;entry.cancelExpiry();for(const holder of entry.holders)holder.onEnded()}#remove(entry){this.#setClaims(entry,[]);this.#entries.delete(entry)}#setClaims(entry,claims){
+for(const{key}of entry.claims){this.#keys.get(key)?.delete(entry);if(this.#keys.get(key)?.size===0)this.#keys.delete(key)}entry.claims=claims;for(const{key,isShared}of claims)
+this.#keys.set(key,(this.#keys.get(key)??new Map).set(entry,isShared))}#serveWaiters(){const reserved=new Map;const isBlocked=({key,isShared})=>[reserved.get(key),
+this.#keys.get(key)?.values().next().value].some(other=>other!==void 0&&!(other&&isShared));for(const waiter of this.#waiters){const{spec}=waiter;let slot=0;while(slot<
+Math.max(spec.slots,1)&&claimsOf(spec,slot).some(isBlocked))slot++;if(slot<Math.max(spec.slots,1)){this.#waiters.delete(waiter);waiter.onGrant(this.#add(spec,slot));
+continue}const claims=claimsOf(spec,0);const blocked=claims.findIndex(isBlocked);waiter.blockedAt=claims[blocked];for(const{key,isShared}of claims.slice(0,blocked+
+1))reserved.set(key,isShared&&(reserved.get(key)??true))}}#add(spec,slot){const token=++this.#lastToken;const holdUntil=spec.atMostEvery?Date.now()+spec.atMostEvery:
+-Infinity;const entry={spec,claims:[],lockId:LOCK_ID_PREFIX+token,token,slot,holdUntil,isLease:true,holders:new Set,cancelExpiry(){}};this.#entries.add(entry);this.#setClaims(
+entry,claimsOf(spec,slot));return entry}#contended(spec,{key,name}){const holder=this.holderOf(key);const left=(holder?.holdUntil??0)-Date.now();const isHold=holder&&
+left>0&&(!holder.isLease||holder.spec.firstTtl>this.limits.maxTtl);return contendedError({name,owner:holder?.spec.owner??"",retryAfter:isHold?left:Math.max(left,
+(holder?.spec??spec).ttl),reason:isHold&&holder.spec.reason||"",holdLeft:isHold?left:null})}};var FakeBackend=class{#locks;#leases=new Set;#waiters=new Set;constructor(locks){this.#locks=locks}async lock(spec,signal){signal?.throwIfAborted();const locks=this.#locks;
+locks.connect();checkRequest(spec,locks.limits);return new Promise((resolve,reject)=>{const stop=()=>{cancelTimeout();this.#waiters.delete(waiter);signal?.removeEventListener(
+"abort",cancel)};const waiter={spec,onGrant:entry=>{stop();resolve(this.#addLease(spec,entry))},onFailure:error=>{stop();reject(error)}};const cancel=()=>locks.
+fail([waiter],()=>signal?.reason);const cancelTimeout=locks.alarms.at(Date.now()+spec.wait,()=>locks.refuse(waiter),true);this.#waiters.add(waiter);signal?.addEventListener(
+"abort",cancel);locks.enqueue(waiter);if(spec.wait===0)locks.refuse(waiter)})}async attach(lockId,spec){this.#locks.connect();if(!lockId.startsWith(LOCK_ID_PREFIX))
+throw new import_error_classes.Invalid("the lock ID is malformed; pass the string to which `detach` resolved");const entry=this.#locks.findLease(lockId);if(!entry)
+throw notAttachedError();checkRange("ttl",Math.round(spec.ttl),MIN_TTL,Infinity);return this.#addLease(spec,entry)}async leader(name){this.#locks.connect();checkName(
+name);const holder=this.#locks.holderOf(name);return holder?holder.spec.owner??"":null}async close(){this.#locks.fail([...this.#waiters],closedError);await Promise.
+all([...this.#leases].map(lease=>lease.shutDown()))}#addLease(spec,entry){const held=new FakeLease(this.#locks,entry,spec,()=>this.#leases.delete(held)).held;this.#leases.
+add(held);return held}};var FakeService=class{#locks;constructor(options={}){this.#locks=new FakeLocks(limitsFrom(options))}get isAvailable(){return this.#locks.isAvailable}set isAvailable(value){
+this.#locks.isAvailable=value}client(options={}){return new Client({...options,[BACKEND]:new FakeBackend(this.#locks)})}occupy(name,options={}){const locks=this.#locks;
+const spec=lockSpec("lock",name,options,"another process");checkRequest(spec,locks.limits);locks.alarms.catchUp();let granted;const waiter={spec,onGrant:entry=>{
+granted=entry},onFailure:error=>{throw error}};locks.enqueue(waiter);locks.refuse(waiter);return()=>void locks.release(granted,false)}lose(name){for(const entry of this.#locks.
+covering(name))this.#locks.revoke(entry)}isHeld(name){return this.#locks.covering(name).length>0}};0&&(module.exports={index,nodeCron,testing});

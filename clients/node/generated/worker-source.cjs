@@ -3,13 +3,14 @@ module.exports = `"use strict";
 var __create=Object.create;var __defProp=Object.defineProperty;var __getOwnPropDesc=Object.getOwnPropertyDescriptor;var __getOwnPropNames=Object.getOwnPropertyNames;var __getProtoOf=Object.getPrototypeOf;var __hasOwnProp=Object.prototype.hasOwnProperty;var __commonJS=(cb,mod)=>function __require(){try{return mod||(0,cb[__getOwnPropNames(cb)[0]])((mod={exports:{}}).exports,mod),mod.exports}catch(e){throw mod=0,
 e}};var __copyProps=(to,from,except,desc)=>{if(from&&typeof from==="object"||typeof from==="function"){for(let key of __getOwnPropNames(from))if(!__hasOwnProp.call(
 to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=__getOwnPropDesc(from,key))||desc.enumerable})}return to};var __toESM=(mod,isNodeMode,target)=>(target=mod!=null?__create(__getProtoOf(mod)):{},__copyProps(isNodeMode||!mod||!mod.__esModule?__defProp(target,"default",{
-value:mod,enumerable:true}):target,mod));var require_error_classes=__commonJS({"lib/error-classes.cjs"(exports2){exports2.Contended=class Contended extends Error{get name(){return"Contended"}};exports2.
-Lost=class Lost extends Error{get name(){return"Lost"}};exports2.Unavailable=class Unavailable extends Error{get name(){return"Unavailable"}};exports2.NotAllowed=
-class NotAllowed extends Error{get name(){return"NotAllowed"}};exports2.Invalid=class Invalid extends Error{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises3=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
+value:mod,enumerable:true}):target,mod));var require_error_classes=__commonJS({"lib/error-classes.cjs"(exports2){var RedlockdError2=class extends Error{};exports2.RedlockdError=RedlockdError2;exports2.
+Contended=class Contended extends RedlockdError2{get name(){return"Contended"}};exports2.Lost=class Lost extends RedlockdError2{get name(){return"Lost"}};exports2.
+Unavailable=class Unavailable extends RedlockdError2{get name(){return"Unavailable"}};exports2.NotAllowed=class NotAllowed extends RedlockdError2{get name(){return"\\
+NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises3=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
-return Object.assign(new import_error_classes.Contended(message),{owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.assign(new import_error_classes.Lost(
-\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID","it expired, or was released or revok\\
-ed",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var NOT_ALLOWED_CODES=[7,16];var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
+return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
+assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
+"it expired, or was released or revoked",0);var REJECTION_STATUSES=[400,403,404,405,413,501];var NOT_ALLOWED_CODES=[7,16];var FINAL_ERRORS={invalid_argument:import_error_classes.Invalid,failed_precondition:import_error_classes.Invalid,
 unauthenticated:import_error_classes.NotAllowed,permission_denied:import_error_classes.NotAllowed};var failures=new WeakMap;var failureDetails=error=>failures.get(
 error)??{};function withFailureDetails(error,details){failures.set(error,details);return error}function parseDuration(duration="0s"){const match=/^(\\d+(?:\\.\\d+)?)s$/.
 exec(duration);if(!match)throw new import_error_classes.Unavailable("the response contains an invalid duration; check that the address is a redlockd proxy");return Number(
@@ -42,9 +43,15 @@ this.#all=all;this.#clock=clock2}get size(){return this.#all.length}get current(
 run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;
 const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,
 describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(
-\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_node_fs2=__toESM(require("node:fs"),1);var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
+\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises2=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}function readTlsFiles({caFile,
+certFile,keyFile}){const[ca,cert,key]=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(file):void 0);if(ca&&!ca.includes("CERTIFICAT\\
+E-----"))throw new Error(\`\${caFile}: expected a certificate in PEM format\`);return{ca,cert,key}}function checkCredentials({caFile,certFile,keyFile,tokenFile},usesTls){
+if(tokenFile)check("tokenFile",()=>readToken(tokenFile));if(usesTls&&caFile)check("caFile",()=>readTlsFiles({caFile}));if(usesTls&&certFile)check("certFile and \\
+keyFile",()=>import_node_tls.default.createSecureContext(readTlsFiles({certFile,keyFile})))}function check(option,load){try{load()}catch(error){throw new import_error_classes.Invalid(
+\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
 hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
-80))};return{target,authority:host,isEncrypted}}var import_node_fs=__toESM(require("node:fs"),1);var import_node_net=__toESM(require("node:net"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
+80))};return{target,authority:host,isEncrypted}}var import_node_net=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
 var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
 \`the response \${problem}; check that the address is a redlockd proxy\`);var ResponseParser=class{#state="head";#input="";#body="";#missing=0;#status=0;#contentType;#isKeepAlive=false;bytesReceived=0;get isReusable(){
 return this.#state==="done"&&this.#isKeepAlive&&this.#input===""}push(bytes){this.bytesReceived+=bytes.length;if(this.bytesReceived>MAX_RESPONSE_BYTES)throw malformed(
@@ -66,11 +73,13 @@ sfer encoding");this.#state="chunkSize"}else{if(length!==void 0&&!/^\\d{1,15}$/.
 length??Infinity);this.#state=length===void 0?"untilClose":"body"}}};function parseHeaders(head){const text=head.toLowerCase();const headers={contentType:void 0,
 length:void 0,encoding:void 0,connection:""};for(let match;match=USED_HEADER.exec(text);){const value=match[2].trim();if(match[1]==="content-type")headers.contentType=
 value;else if(match[1]==="connection")headers.connection+=\`,\${value}\`;else if(match[1]==="content-length")headers.length=headers.length===void 0?value:\`\${headers.
-length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
-target,isEncrypted},{caFile,certFile,keyFile,serverName},onread){const options={...target,onread};if(!isEncrypted)return import_node_net.default.connect(options);
-const[ca,cert,key]=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(file):void 0);const servername=serverName||("host"in target&&!import_node_net.default.
-isIP(target.host)?target.host:void 0);return import_node_tls.default.connect({...options,ca,cert,key,servername})}var closedEarlyError=()=>Object.assign(new Error(
-"the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
+length},\${value}\`;else headers.encoding=headers.encoding===void 0?value:\`\${headers.encoding},\${value}\`}return headers}var import_node_dns=__toESM(require("node:dns"),1);var MAX_JOIN_AGE=500;var pending=new Map;function sharedLookup(host,options,callback){const[latest,now]=[pending.
+get(host),performance.now()];if(latest&&now-latest.started<MAX_JOIN_AGE)return void latest.callbacks.push(callback);const lookup={started:now,callbacks:[callback]};
+pending.set(host,lookup);import_node_dns.default.lookup(host,options,(...result)=>{if(pending.get(host)===lookup)pending.delete(host);for(const callback2 of lookup.
+callbacks)callback2(...result)})}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
+target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net.default.connect(options);const servername=credentials2.
+serverName||("host"in target&&!import_node_net.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,...readTlsFiles(
+credentials2),servername})}var closedEarlyError=()=>Object.assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
 this.#onIdle=onIdle;const callback=size=>{this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
 callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=
 true;this.#write()});this.#socket.on("end",()=>this.#finish(this.#current?.parser.end()??closedEarlyError(),false));this.#socket.on("error",error=>this.#finish(
@@ -95,11 +104,9 @@ content-type: application/json\\r
 \${body}\`,onOutcome)}#takeConnection(){for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connection;return new HttpConnection(this.#route,
 this.#credentials,connection=>{this.#idle.push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){
 const oldest=++this.#checks-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.
-filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var MAX_TOKEN_LENGTH=16<<10;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var BATCH_PATH="/redlock.v1.Bat\\
-chService/RenewBatch";var LOCK_SERVICE_PATHS={Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",
-Release:"/redlock.v1.LockService/Release",Renew:"/redlock.v1.LockService/Renew"};var decodeHealthResponse=(response,request)=>GATEWAY_ERRORS.includes(response.status)?
-decodeResponse(response,request):{};function readToken(file){const token=import_node_fs2.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.
-length<=MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
+filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var BATCH_PATH="/redlock.v1.BatchService/RenewBatch";var LOCK_SERVICE_PATHS={
+Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
+/redlock.v1.LockService/Renew"};var decodeHealthResponse=(response,request)=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,request):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
 LOCK_SERVICE_PATHS[method],message,decodeResponse,options)}renewBatch(renewals){return this.#send(BATCH_PATH,{renewals},decodeBatchResponse)}#send(path,message,decode,{
 timeout=CALL_TIMEOUT,isWaiting=false,cancellation,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
@@ -222,21 +229,22 @@ Math.min(this.#pending.minKey,now+SUSPEND_CHECK_INTERVAL);this.#timer=setTimeout
 now();while(this.#pending.minKey<=now)this.#pending.pop()();if(this.#pending.minKey<Infinity)this.#arm();else this.#wakeAt=Infinity}};var port=import_node_worker_threads.parentPort;var{servers,credentials,reportsRenewalErrors}=import_node_worker_threads.workerData;var clock=new Clock(import_node_worker_threads.workerData.
 clock);var semaphores={calls:new Semaphore(64),renewals:new Semaphore(64),waits:new Semaphore(1e3)};var proxies=new ProxyPool(servers.map(address=>new RedlockProxy(
 address,credentials,clock)),clock);var cleanup=new CleanupTasks;var timers=new Timers(clock);var scheduler=new RenewalScheduler({clock,timers,proxies,semaphores});
-var context={clock,timers,proxies,semaphores,cleanup,scheduler};var pending=new Map;var held=new Map;var deadlinePage;var outbox=[];function post(message){if(outbox.
-push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,page=deadlinePage,index},obtain){
-deadlinePage=page;const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,cancellation);pending.set(id,{cancellation,result});
-let grant;try{grant=await result}finally{pending.delete(id)}const renewer=new LeaseRenewer(context,spec,grant,{page,index},{onLost:reason=>post({id,lost:reason}),
-onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(id,false));post({id,isReleased:true})}});
-held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.get(id);held.delete(id);return renewer}
-var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending.get(id);call?.cancellation.cancel();
-cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(context,spec,cancellation).
-acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,failed,validUntil}){return new Promise(
-(resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the release yet; the lock is freed when its T\\
-TL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);releaseLease(lease,failed).then(settle,reject).
-finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(takeLease(lease)).detach(),
-async leader({name}){const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.retry(proxy=>proxy.call("Get",{name}),
-options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.store(done,0,1);Atomics.notify(done,
-0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}port.on("message",async message=>{
-if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){post({id:message.id,error:serializeError(
-error)})}});
+var context={clock,timers,proxies,semaphores,cleanup,scheduler};var pending2=new Map;var held=new Map;var deadlinePage;var outbox=[];var hasLoadedCredentials=false;
+function requireCredentials(){if(!hasLoadedCredentials)checkCredentials(credentials,servers.some(address=>address.startsWith("https:")));hasLoadedCredentials=true}
+function post(message){if(outbox.push(message)>1)return;setImmediate(()=>{port.postMessage(JSON.stringify(outbox));outbox=[]})}async function startLease({id,spec:packed,
+page=deadlinePage,index},obtain){deadlinePage=page;requireCredentials();const cancellation=new Cancellation;const spec=unpackSpec(packed);const result=obtain(spec,
+cancellation);pending2.set(id,{cancellation,result});let grant;try{grant=await result}finally{pending2.delete(id)}const renewer=new LeaseRenewer(context,spec,grant,
+{page,index},{onLost:reason=>post({id,lost:reason}),onError:error=>reportsRenewalErrors&&post({id,renewalError:serializeError(error)}),onMaxHold(){cleanup.add(releaseLease(
+id,false));post({id,isReleased:true})}});held.set(id,renewer);return{name:grant.name,token:grant.token,slot:grant.slot}}function takeLease(id){const renewer=held.
+get(id);held.delete(id);return renewer}var releaseLease=(id,failed)=>takeLease(id)?.release(failed)??Promise.resolve(false);function cancel(id){const call=pending2.
+get(id);call?.cancellation.cancel();cleanup.add(call?.result??releaseLease(id,true))}var tasks={lock:message=>startLease(message,(spec,cancellation)=>new AcquireRequest(
+context,spec,cancellation).acquire()),attach:message=>startLease(message,(spec,cancellation)=>attachLease(context,spec,message.lockId,cancellation)),release({lease,
+failed,validUntil}){return new Promise((resolve,reject)=>{const timer=setTimeout(()=>{reject(new import_error_classes.Unavailable("no proxy has confirmed the re\\
+lease yet; the lock is freed when its TTL expires"))},RETRY_TIMEOUT);const settle=wasHeld=>resolve(wasHeld||validUntil!==null&&clock.now()>=validUntil);releaseLease(
+lease,failed).then(settle,reject).finally(()=>clearTimeout(timer))})},downgrade:async({lease})=>requireLease(held.get(lease)).downgrade(),detach:async({lease})=>requireLease(
+takeLease(lease)).detach(),async leader({name}){requireCredentials();const options={semaphore:semaphores.calls,until:clock.now()+RETRY_TIMEOUT};const{response}=await proxies.
+retry(proxy=>proxy.call("Get",{name}),options);return response.held?response.held.owner??"":null},async flush({done}){await cleanup.flush();if(!done)return;Atomics.
+store(done,0,1);Atomics.notify(done,0)}};function requireLease(renewer){if(!renewer)throw lostError("this lock","it reached its maximum hold (atMostFor)",0);return renewer}
+port.on("message",async message=>{if(message.cancel)return cancel(message.cancel);try{post({id:message.id,response:await tasks[message.task](message)})}catch(error){
+post({id:message.id,error:serializeError(error)})}});
 `;

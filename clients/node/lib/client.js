@@ -1,13 +1,15 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setTimeout as sleep } from "node:timers/promises";
+import { MessageChannel } from "node:worker_threads";
 
-import { Contended, Invalid, Unavailable, sanitize } from "./errors.js";
+import { blockArguments, blockResult, runBlock } from "./block.js";
+import { Contended, Invalid, Unavailable } from "./errors.js";
 import { Lease } from "./lease.js";
 import { checkOptions, lockSpec } from "./options.js";
 import { clientSettings } from "./settings.js";
 import { WorkerHandle } from "./worker-handle.js";
 
-/** @import { AttachOptions, ClientOptions, LeadOptions, LockOptions, UsingOptions } from "../index.cjs" */
+/** @import { AttachOptions, ClientOptions, LockOptions } from "../index.cjs" */
 /** @import { HeldLock } from "./held-lock.js" */
 /** @import { Backend, LockSpec } from "./types.js" */
 
@@ -23,58 +25,21 @@ const LEAD_RETRY_DELAY = 1_000;
 const isAbortError = (signal, error) => signal.aborted && (error === signal.reason || error?.name === "AbortError");
 
 /**
- * Rejects a generator or generator function, whose body would run after the lock was released.
- * @param {any} value
- */
-function rejectGenerator(value) {
-  if (/^\[object (Async)?Generator(Function)?\]$/.test(Object.prototype.toString.call(value))) {
-    throw new Invalid("the work must not be or return a generator, which would run after the release; call `lock` inside the generator");
-  }
-}
-
-/** @param {unknown} work */
-function checkWork(work) {
-  if (typeof work !== "function") throw new Invalid("the work must be a function; pass the name, the options and then the work");
-  rejectGenerator(work);
-}
-
-/**
- * Runs `work`, releases the lease, and rejects with `Lost` if the lease was lost in between.
- * @type {<T>(held: HeldLock, work: (lock: Lease) => T | Promise<T>, stopSignal?: AbortSignal) => Promise<T>}
- */
-async function runBlock(held, work, stopSignal) {
-  const lock = new Lease(held, stopSignal);
-  // Reading `isValid` aborts the signal if the lease expired while the event loop was blocked.
-  const isLost = () => !lock.isValid && !held.isDetached && held.signal.aborted;
-  let failed = true;
-  try {
-    if (isLost()) throw held.signal.reason;
-    const result = await work(lock);
-    rejectGenerator(result);
-    // A leader that returns after a loss has stopped as requested, which is not a failure.
-    if (isLost() && !stopSignal) throw held.signal.reason;
-    failed = false;
-    return result;
-  } finally {
-    // A failed release must not mask the work's outcome. The lease then expires by itself.
-    await lock.release({ failed }).catch(() => {});
-  }
-}
-
-/**
  * Returns a function that runs `work` through `using`, with a lock name derived from its arguments.
  * @param {Client["using"]} using
  * @param {string | ((...args: any[]) => string)} name
- * @param {UsingOptions} options
- * @param {(lock: Lease, ...args: any[]) => unknown} work
+ * @param {unknown} optionsOrWork
+ * @param {unknown} [lastArgument]
  */
-export function wrapWork(using, name, options, work) {
+export function wrapWork(using, name, optionsOrWork, lastArgument) {
   if (!["string", "function"].includes(typeof name)) throw new Invalid("the lock name must be a string, or a function that returns one");
+  const [options, work] = blockArguments(optionsOrWork, lastArgument);
   checkOptions("using", options);
-  checkWork(work);
   /** @type {(this: unknown, ...args: unknown[]) => Promise<unknown>} */
   return async function (...args) {
-    return using(typeof name === "string" ? name : name.apply(this, args), options, (lock) => work.call(this, lock, ...args));
+    /** @type {(lock: Lease) => unknown} */
+    const call = (lock) => work.call(this, lock, ...args);
+    return using(typeof name === "string" ? name : name.apply(this, args), options, call);
   };
 }
 
@@ -122,12 +87,12 @@ export class Client {
     return new Lease(await this.#openBackend().attach(lockId, lockSpec("attach", "", options, this.#owner)));
   }
 
-  /** @type {<T>(name: string, options: UsingOptions, work: (lock: Lease) => T | Promise<T>) => Promise<T>} */
-  async using(name, options = {}, work) {
+  /** @type {(name: string, optionsOrWork: unknown, lastArgument?: unknown) => Promise<any>} */
+  async using(name, optionsOrWork, lastArgument) {
+    const [options, work] = blockArguments(optionsOrWork, lastArgument);
     const spec = lockSpec("using", name, options, this.#owner);
-    checkWork(work);
     const backend = this.#openBackend();
-    if (!options.reentrant) return runBlock(await backend.lock(spec, options.signal), work);
+    if (!options.reentrant) return blockResult(await runBlock(await backend.lock(spec, options.signal), work));
 
     const key = JSON.stringify([[name, ...spec.and ?? []].sort(), Boolean(spec.subtree)]);
     const scope = this.#scope.getStore();
@@ -135,35 +100,39 @@ export class Client {
     // A timer or callback can inherit the scope of a block that has already ended.
     if (outer?.holders && !outer.isDetached) {
       options.signal?.throwIfAborted();
-      if (outer.isShared && !spec.shared) {
-        throw new Invalid(`cannot re-enter the shared lock ${sanitize(name)} exclusively; set \`shared\` or lock the outer block exclusively`);
-      }
-      return runBlock(outer, work);
+      outer.checkReentry(spec);
+      return blockResult(await runBlock(outer, work));
     }
     const held = await backend.lock(spec, options.signal);
-    return this.#scope.run(new Map(scope).set(key, held), () => runBlock(held, work));
+    return blockResult(await this.#scope.run(new Map(scope).set(key, held), () => runBlock(held, work)));
   }
 
-  /** @type {(name: string | ((...args: any[]) => string), options: UsingOptions, work: (...args: any[]) => any) => any} */
-  wrap(name, options, work) {
-    return wrapWork(this.using.bind(this), name, options, work);
+  /** @type {(name: string | ((...args: any[]) => string), optionsOrWork: unknown, lastArgument?: unknown) => any} */
+  wrap(name, optionsOrWork, lastArgument) {
+    return wrapWork(this.using.bind(this), name, optionsOrWork, lastArgument);
   }
 
-  /** @type {(name: string, options: LeadOptions, work: (lock: Lease) => unknown) => Promise<void>} */
-  async lead(name, options, work) {
+  /** @type {(name: string, optionsOrWork: unknown, lastArgument?: unknown) => Promise<void>} */
+  async lead(name, optionsOrWork, lastArgument) {
+    const [options, work] = blockArguments(optionsOrWork, lastArgument);
     const spec = { ...lockSpec("lead", name, options, this.#owner), wait: Infinity };
-    checkWork(work);
     this.#openBackend();
     const signal = options.signal ?? new AbortController().signal;
-    while (!signal.aborted && !this.#isClosed) {
-      const held = await this.#campaign(spec, signal);
-      if (!held) continue;
-      try {
-        await runBlock(held, work, signal);
-        if (options.repeat === false && (held.isDetached || !held.signal.aborted)) return;
-      } catch (error) {
-        if (!isAbortError(held.signal, error) && !isAbortError(signal, error)) throw error;
+    // An open port keeps the process alive while the work only awaits its signal. A timer would
+    // too, but a test that runs all fake timers would then never finish.
+    const keepAlive = new MessageChannel().port1;
+    keepAlive.ref();
+    try {
+      while (!signal.aborted && !this.#isClosed) {
+        const held = await this.#campaign(spec, signal);
+        if (!held) continue;
+        const { failure, loss } = await runBlock(held, work, signal);
+        if (loss) continue;
+        if (failure && !isAbortError(held.signal, failure.error) && !isAbortError(signal, failure.error)) throw failure.error;
+        if (!failure && options.repeat === false) return;
       }
+    } finally {
+      keepAlive.close();
     }
   }
 

@@ -1,9 +1,9 @@
 // Creates and serializes errors. Errors are serialized explicitly between threads, because a
 // structured clone would lose their class.
 
-import { Contended, Invalid, Lost, NotAllowed, Unavailable } from "./error-classes.cjs";
+import { Contended, Invalid, Lost, NotAllowed, RedlockdError, Unavailable } from "./error-classes.cjs";
 
-export { Contended, Invalid, Lost, NotAllowed, Unavailable };
+export { Contended, Invalid, Lost, NotAllowed, RedlockdError, Unavailable };
 
 /** @typedef {{ kind: string, message: string, fields: object }} SerializedError */
 
@@ -34,7 +34,7 @@ export function contendedError({ name, retryAfter, holdLeft, ...labels }) {
   const [owner, reason] = [sanitize(labels.owner), sanitize(labels.reason)];
   const until = holdLeft === null ? "" : ` until ${new Date(Date.now() + holdLeft).toISOString()}`;
   const message = `${sanitize(name)} is held by ${owner || "an unnamed client"}${until}${reason && `: ${reason}`}`;
-  return Object.assign(new Contended(message), { owner, retryAfter, reason, holdLeft });
+  return Object.assign(new Contended(message), { lockName: name, owner, retryAfter, reason, holdLeft });
 }
 
 /** @type {(subject: string, reason: string, validFor: number) => Error} */
@@ -43,3 +43,9 @@ export const lostError = (subject, reason, validFor) =>
 
 /** Returns the error for `attach` with a lease that has ended. */
 export const notAttachedError = () => lostError("the given lock ID", "it expired, or was released or revoked", 0);
+
+/**
+ * Returns the error for work whose release found that the lease had ended.
+ * @param {string} name
+ */
+export const goneAtReleaseError = (name) => lostError(name, "it had ended before its release", 0);

@@ -11,6 +11,7 @@ export class HeldLock {
   #backend;
   #loss = new AbortController();
   #isLost = false;
+  #isShared;
   /**
    * A controller that a release aborts. Only `shutDown` creates it, because aborting is slow.
    * @type {AbortController | undefined}
@@ -34,7 +35,7 @@ export class HeldLock {
     this.name = backend.name;
     this.token = backend.token;
     this.slot = backend.slot;
-    this.isShared = Boolean(spec.shared);
+    this.#isShared = Boolean(spec.shared);
   }
 
   /** The loss signal. Node creates it on first use, which is slow. */
@@ -45,6 +46,14 @@ export class HeldLock {
     // Check the clock, because the worker's loss message may not have been delivered yet.
     if (this.#backend.deadline.isLost) this.lose("it expired");
     return !this.#isLost;
+  }
+
+  /**
+   * The `Lost` error if the lease was lost before its release. Detaching is not a loss.
+   * @type {Error | undefined}
+   */
+  get loss() {
+    return !this.isValid && this.#isLost ? this.signal.reason : undefined;
   }
 
   get validFor() {
@@ -61,6 +70,21 @@ export class HeldLock {
     this.#isLost = true;
     this.#backend.deadline.lose();
     this.#loss.abort(lostError(this.name, reason, Math.min(this.#backend.deadline.left, limit)));
+  }
+
+  /**
+   * Throws `Invalid` unless this lease excludes every holder that a request for the same names would.
+   * @param {LockSpec} inner
+   */
+  checkReentry(inner) {
+    const name = sanitize(this.name);
+    if (this.#isShared && !inner.shared) {
+      throw new Invalid(`cannot re-enter the shared lock ${name} exclusively; set \`shared\` or lock the outer block exclusively`);
+    }
+    const { slots } = this.#spec;
+    if (slots > Math.max(inner.slots, 1)) {
+      throw new Invalid(`cannot re-enter the semaphore ${name} with fewer than its ${slots} slots; set the same \`slots\` on both blocks`);
+    }
   }
 
   /** Releases the lease once, and resolves to whether it was still held. */
@@ -85,7 +109,7 @@ export class HeldLock {
       throw new Invalid("downgrade requires an exclusive lock; do not call it on a `shared` or `subtree` lock");
     }
     // Set this first, because a downgrade without a response may still have taken effect.
-    this.isShared = true;
+    this.#isShared = true;
     try {
       await this.#backend.downgrade();
     } catch (error) {

@@ -1,10 +1,11 @@
 // One HTTP/1.1 connection over TCP, TLS or a Unix socket. It carries one request at a time.
 
-import fs from "node:fs";
 import net from "node:net";
 import tls from "node:tls";
 
+import { readTlsFiles } from "./credentials.js";
 import { ResponseParser } from "./http-parser.js";
+import { sharedLookup } from "./lookup.js";
 import { withFailureDetails } from "./response.js";
 
 /** @import { Route } from "./address.js" */
@@ -37,13 +38,12 @@ const readBuffer = Buffer.allocUnsafeSlow(64 << 10);
  * Sessions are not resumed, because that would keep using the old certificate.
  * @type {(route: Route, credentials: Credentials, onread: net.OnReadOpts) => net.Socket}
  */
-function connect({ target, isEncrypted }, { caFile, certFile, keyFile, serverName }, onread) {
-  const options = { ...target, onread };
+function connect({ target, isEncrypted }, credentials, onread) {
+  const options = { ...target, onread, lookup: sharedLookup };
   if (!isEncrypted) return net.connect(options);
-  const [ca, cert, key] = [caFile, certFile, keyFile].map((file) => (file ? fs.readFileSync(file) : undefined));
   // The server name extension does not allow an IP address.
-  const servername = serverName || ("host" in target && !net.isIP(target.host) ? target.host : undefined);
-  return tls.connect({ ...options, ca, cert, key, servername });
+  const servername = credentials.serverName || ("host" in target && !net.isIP(target.host) ? target.host : undefined);
+  return tls.connect({ ...options, ...readTlsFiles(credentials), servername });
 }
 
 /** Returns the error for a connection that ended before its response did. */

@@ -1,8 +1,8 @@
 // JSON calls to one proxy over HTTP, with timeouts and health checks.
 
-import fs from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 
+import { readToken } from "./credentials.js";
 import { Unavailable } from "./errors.js";
 import { HttpPool } from "./http-pool.js";
 import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.js";
@@ -30,7 +30,6 @@ import { decodeBatchResponse, decodeResponse, failureDetails } from "./response.
  * health checks while a call waits.
  */
 export const CALL_TIMEOUT = 2_000;
-const MAX_TOKEN_LENGTH = 16 << 10;
 /** The statuses with which a load balancer reports that it cannot reach a proxy. */
 const GATEWAY_ERRORS = [502, 503, 504];
 const HEALTH_PATH = "/grpc.health.v1.Health/Check";
@@ -48,16 +47,6 @@ const LOCK_SERVICE_PATHS = {
  * @type {typeof decodeResponse}
  */
 const decodeHealthResponse = (response, request) => (GATEWAY_ERRORS.includes(response.status) ? decodeResponse(response, request) : {});
-
-/**
- * Reads the bearer token. Every call does this, so that the file can be rotated.
- * @param {string} file
- */
-function readToken(file) {
-  const token = fs.readFileSync(file, "utf8").replace(/^\ufeff/, "").trim();
-  if (token.length <= MAX_TOKEN_LENGTH && /^[!-~]+$/.test(token)) return token;
-  throw new Error(`${file}: expected one token of printable ASCII without spaces`);
-}
 
 export class RedlockProxy {
   #clock;

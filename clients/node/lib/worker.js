@@ -10,6 +10,7 @@ import { attachLease } from "./attach.js";
 import { Cancellation } from "./cancellation.js";
 import { CleanupTasks } from "./cleanup.js";
 import { Clock } from "./clock.js";
+import { checkCredentials } from "./credentials.js";
 import { Unavailable, lostError, serializeError } from "./errors.js";
 import { ProxyPool, RETRY_TIMEOUT, Semaphore } from "./failover.js";
 import { unpackSpec } from "./options.js";
@@ -47,6 +48,16 @@ const held = new Map();
 let deadlinePage;
 /** @type {Message[]} */
 let outbox = [];
+let hasLoadedCredentials = false;
+
+/**
+ * Throws `Invalid` until the credential files have been loaded once. Later failures are retried
+ * like a broken connection, because a file can be missing for a moment while it is rotated.
+ */
+function requireCredentials() {
+  if (!hasLoadedCredentials) checkCredentials(credentials, servers.some((address) => address.startsWith("https:")));
+  hasLoadedCredentials = true;
+}
 
 /**
  * Sends a message to the main thread. The messages of one event loop iteration travel together,
@@ -64,6 +75,7 @@ function post(message) {
 /** @type {(message: Message, obtain: (spec: LockSpec, cancellation: Cancellation) => Promise<Grant>) => Promise<Message>} */
 async function startLease({ id, spec: packed, page = deadlinePage, index }, obtain) {
   deadlinePage = page;
+  requireCredentials();
   const cancellation = new Cancellation();
   const spec = unpackSpec(packed);
   const result = obtain(spec, cancellation);
@@ -131,6 +143,7 @@ const tasks = {
   detach: async ({ lease }) => requireLease(takeLease(lease)).detach(),
 
   async leader({ name }) {
+    requireCredentials();
     const options = { semaphore: semaphores.calls, until: clock.now() + RETRY_TIMEOUT };
     const { response } = await proxies.retry((proxy) => proxy.call("Get", { name }), options);
     return response.held ? response.held.owner ?? "" : null;

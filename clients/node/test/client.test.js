@@ -30,7 +30,7 @@ test("malformed arguments are rejected by name before any request", async (t) =>
   const proxy = await mock(t);
   const one = client([proxy]);
   const wrong = [
-    [() => one.using("a", () => {}), /options/], [() => one.using("a", {}), /\bwork\b/], [() => one.lock("a", 5_000), /options/],
+    [() => one.using("a", () => {}, {}), /options/], [() => one.using("a", {}), /\bwork\b/], [() => one.lock("a", 5_000), /options/],
     [() => one.lock("a", { atMostFor: 0 }), /atMostFor/], [() => one.lock("a", { signal: new AbortController() }), /signal/],
     [() => one.lead("a", { repeat: "no" }, () => {}), /repeat/], [() => one.attach("id", { wait: 1 }), /wait/], [() => one.attach(), /lock ID/],
   ];

@@ -46,7 +46,7 @@ test("TLS certificates are read again for each new connection", async (t) => {
   await encrypted.lock("b");
   assert.deepEqual([...new Set(seen)], ["worker-1", "worker-2"]);
 
-  const wrong = [[{ serverName: "locks.test" }, "self-signed"], [{ caFile: server.certFile }, "IP"], [{ caFile: file("none") }, "ENOENT"]];
+  const wrong = [[{ serverName: "locks.test" }, "self-signed"], [{ caFile: server.certFile }, "IP"]];
   await Promise.all(wrong.map(async ([options, word]) => {
     const error = await failure(new Client({ servers, ...mine, ...options }).lock("a"));
     assert(error instanceof Unavailable && error.message.includes(word), `${word}: ${error}`);
@@ -141,4 +141,46 @@ test("hundreds of concurrent leases use few connections", async (t) => {
   await one.close();
   assert.equal(proxy.countDistinct("Release", "lockId"), 500);
   assert(leases.every((lease) => !lease.isValid && lease.signal.aborted));
+});
+
+test("an unusable credential file is `Invalid` and names its option", async (t) => {
+  const file = folder(t);
+  const [missing, text] = [file("missing"), file("text")];
+  fs.writeFileSync(text, "two words");
+  const servers = [`https://127.0.0.1:${(await mock(t)).port}`];
+  for (const path of [missing, text]) {
+    for (const options of [{ caFile: path }, { certFile: path, keyFile: path }, { tokenFile: path }]) {
+      const one = new Client({ servers, ...options });
+      const expected = { name: "Invalid", message: new RegExp(Object.keys(options)[0]) };
+      for (const call of [() => one.lock("a"), () => one.leader("a"), () => one.lead("a", assert.fail)]) await assert.rejects(call, expected);
+      await one.close();
+    }
+  }
+});
+
+test("a token file may appear after the first call, and vanish while it is rotated", async (t) => {
+  const tokenFile = folder(t)("token");
+  const errors = [];
+  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }) });
+  const one = client([proxy], { tokenFile, onRenewalError: (error) => errors.push(error) });
+  await assert.rejects(one.lock("a"), Invalid);
+  fs.writeFileSync(tokenFile, "first");
+  await one.lock("a", { ttl: 600 });
+  fs.rmSync(tokenFile);
+  const owner = one.leader("a");
+  await until("a failed renewal", () => errors.length > 0);
+  fs.writeFileSync(tokenFile, "second");
+  assert.equal(await owner, null);
+});
+
+test("a lease is renewed while a backlog of acquires occupies every connection for calls", async (t) => {
+  const proxy = await mock(t, { Acquire: ({ name }) => (name === "held" ? granted({ validity: "60s" }) : HANG) });
+  const one = client([proxy]);
+  await one.lock("held", { ttl: 600 });
+  const backlog = Array.from({ length: 2_000 }, (_, index) => failure(one.lock(`queued/${index}`)));
+  await until("the backlog", () => proxy.callsTo("Acquire").length > 64);
+  const before = proxy.callsTo("Renew").length;
+  await until("more renewals", () => proxy.callsTo("Renew").length >= before + 3);
+  assert(proxy.countDistinct("Acquire", "name") < backlog.length, "the renewals waited for the backlog");
+  await Promise.all([one.close(), ...backlog]);
 });

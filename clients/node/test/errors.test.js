@@ -5,7 +5,7 @@ import fs from "node:fs";
 import { test } from "node:test";
 import { inspect } from "node:util";
 
-import { Contended, Invalid, NotAllowed, Unavailable } from "../index.js";
+import { Contended, Invalid, Lost, NotAllowed, RedlockdError, Unavailable } from "../index.js";
 import { granted, refused } from "./mock.js";
 import { client, failure, folder, mock } from "./support.js";
 
@@ -83,4 +83,14 @@ test("`leader` returns the owner label, or null for a free lock", async (t) => {
   assert.equal(await one.leader("a"), "");
   proxy.handlers.Get = () => ({ free: {} });
   assert.equal(await one.leader("a"), null);
+});
+
+test("all error classes extend `RedlockdError`", () => {
+  for (const kind of [Contended, Invalid, Lost, NotAllowed, Unavailable]) assert(new kind("message") instanceof RedlockdError);
+});
+
+test("`Contended` has the unavailable name as a field", async (t) => {
+  const one = client([await mock(t, { Acquire: ({ moreNames }) => ({ contended: { name: moreNames?.[0] } }) })]);
+  await assert.rejects(one.lock("a"), { lockName: "a" });
+  await assert.rejects(one.lock("a", { and: ["b"] }), { lockName: "b" });
 });

@@ -1,6 +1,7 @@
 // Connection reuse and failures, against a server that writes raw bytes.
 
 import assert from "node:assert/strict";
+import dns from "node:dns";
 import { once } from "node:events";
 import net from "node:net";
 import { test } from "node:test";
@@ -142,4 +143,15 @@ test("an idle connection does not keep the process alive", async (t) => {
   `]);
   await until("the exit", () => program.child.exitCode === 0);
   assert.equal(requests.length, 1);
+});
+
+test("connections that open together share one DNS lookup, whose result is not cached", async (t) => {
+  const { port } = new URL((await serve(t, ...Array(4).fill(write(ok("", "connection: close\r\n"))))).pool.address);
+  const { lookup } = dns;
+  const lookups = t.mock.method(dns, "lookup", (_, options, callback) => lookup("127.0.0.1", options, callback)).mock;
+  t.mock.method(performance, "now", () => 0);
+  const pool = new HttpPool(`http://localhost:${port}`, {});
+  const post = () => new Promise((resolve) => pool.post("/path", undefined, "{}", ({ status }) => resolve(status)));
+  assert.deepEqual([await Promise.all([post(), post(), post()]), lookups.callCount()], [[200, 200, 200], 1]);
+  assert.deepEqual([await post(), lookups.callCount()], [200, 2]);
 });

@@ -4,9 +4,10 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { Unavailable } from "../index.js";
+import { Lost, Unavailable } from "../index.js";
+import { FakeService } from "../testing.js";
 import { HANG, granted, refused } from "./mock.js";
-import { client, failure, mock, until } from "./support.js";
+import { client, failure, mock, script, until } from "./support.js";
 
 test("a leader stops when its lease is lost and then waits for the lock again", async (t) => {
   const responses = [refused(429, "resource_exhausted"), granted({ fencingToken: "8" }), granted({ fencingToken: "9" })];
@@ -63,4 +64,42 @@ test("closing a client ends `lead` for leaders and followers", async (t) => {
   await one.close();
   await Promise.all(calls);
   assert.deepEqual(terms, ["a"]);
+});
+
+test("`lead` competes again if the work reports its loss with an error of its own", async () => {
+  const service = new FakeService();
+  let terms = 0;
+  await service.client().lead("a", { repeat: false }, () => {
+    if (++terms > 1) return;
+    service.lose("a");
+    throw new Error("the query was interrupted");
+  });
+  assert.equal(terms, 2);
+});
+
+test("the loss of another lock ends `lead`", async () => {
+  const service = new FakeService();
+  const one = service.client();
+  await assert.rejects(one.lead("a", () => one.using("b", () => service.lose("b"))), Lost);
+  assert.equal(service.isHeld("a"), false);
+});
+
+test("`repeat: false` competes again if the release finds the lock gone", async (t) => {
+  const responses = [{ outcome: "RELEASE_OUTCOME_NOT_HELD" }];
+  const Release = () => responses.shift() ?? { outcome: "RELEASE_OUTCOME_RELEASED" };
+  let terms = 0;
+  await client([await mock(t, { Acquire: () => granted({ validity: "60s" }), Release })]).lead("a", { repeat: false }, () => terms++);
+  assert.equal(terms, 2);
+});
+
+test("`lead` keeps the process alive while its work awaits the signal, and no longer", async (t) => {
+  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Renew: () => ({ renewed: { validity: "60s" } }) });
+  const program = script(t, proxy, `
+    const stop = new AbortController();
+    process.once("SIGTERM", () => stop.abort());
+    await redlockd.lead("a", { ttl: 600, signal: stop.signal }, ({ signal }) => new Promise((end) => { signal.onabort = end; }));
+  `);
+  await until("renewals", () => proxy.callsTo("Renew").length >= 3);
+  program.child.kill("SIGTERM");
+  assert.equal(await program.ended, 0);
 });

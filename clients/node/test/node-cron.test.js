@@ -8,7 +8,7 @@ import { test } from "node:test";
 import { Invalid, Lost, Unavailable } from "../index.js";
 import { RedlockdCoordinator } from "../node-cron.js";
 import { FakeService } from "../testing.js";
-import { refused } from "./mock.js";
+import { granted, refused } from "./mock.js";
 import { client, folder, mock, until } from "./support.js";
 
 const cron = createRequire(import.meta.url)("node-cron");
@@ -83,4 +83,12 @@ test("a lease that is lost during a run is reported", async (t) => {
   const { host, errors } = coordinator(service.client());
   schedule(t, host, (context) => service.lose(host.lease(context).name));
   assert(await until("the report", () => errors[0]) instanceof Lost);
+});
+
+test("a run whose release finds the lock gone is reported as lost", async (t) => {
+  const proxy = await mock(t, { Acquire: () => granted({ validity: "60s" }), Release: () => ({ outcome: "RELEASE_OUTCOME_NOT_HELD" }) });
+  const { host, errors } = coordinator(client([proxy]));
+  assert.equal(await host.shouldRun("report", 1_000), true);
+  await assert.rejects(host.onComplete("report"), Lost);
+  assert.equal(errors.length, 1);
 });

@@ -109,3 +109,21 @@ test("`detach` signals the holder, and neither the block's end nor `close` relea
   await one.close();
   assert.deepEqual(counts(), [2, 1]);
 });
+
+test("a reentrant block joins only a lease that excludes the holders that it must exclude", async (t) => {
+  const { one, counts } = await setUp(t);
+  const nest = (outer, inner) => one.using("a", { ...REENTRANT, ...outer }, () => one.using("a", { ...REENTRANT, ...inner }, () => "ran"));
+  const refused = [[{ slots: 2 }, {}], [{ slots: 3 }, { slots: 2 }], [{ slots: 2 }, { shared: true }], [{ shared: true }, { slots: 2 }]];
+  for (const pair of refused) await assert.rejects(nest(...pair), Invalid, JSON.stringify(pair));
+  const joined = [[{}, { slots: 2 }], [{}, { slots: 0 }], [{ slots: 2 }, { slots: 2 }], [{ slots: 2 }, { slots: 3 }], [{}, { shared: true }]];
+  for (const pair of joined) assert.equal(await nest(...pair), "ran");
+  assert.deepEqual(counts(), [9, 9]);
+});
+
+test("the options and the handled failure of an inner block do not affect the outer lease", async (t) => {
+  const { one, proxy } = await setUp(t);
+  await one.using("a", { ...REENTRANT, atMostEvery: 50_000 }, () => failure(one.using("a", REENTRANT, assert.fail)));
+  await one.using("a", REENTRANT, () => one.using("a", { ...REENTRANT, atMostEvery: 50_000 }, () => {}));
+  const releases = proxy.callsTo("Release");
+  assert.deepEqual([releases[0], releases.at(-1)].map(({ message }) => "keepFor" in message), [true, false]);
+});

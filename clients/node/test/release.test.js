@@ -99,3 +99,17 @@ test("invalid arguments are rejected before any request is sent", async (t) => {
   }
   assert.equal(proxy.calls.length, 0);
 });
+
+test("`using` rejects with `Lost` if the release finds the lock gone, unless the work failed", async (t) => {
+  const one = client([await mock(t, { Acquire: long, Release: () => NOT_HELD })]);
+  for (const options of [{}, { reentrant: true }]) await assert.rejects(one.using("a", options, () => 42), Lost);
+  await assert.rejects(one.wrap("a", () => 42)(), Lost);
+  const mine = new Error("mine");
+  assert.equal(await failure(one.using("a", () => { throw mine; })), mine);
+});
+
+test("`using` resolves if only a repeated release finds the lock gone", async (t) => {
+  const responses = [refused(503, "unavailable")];
+  const proxy = await mock(t, { Acquire: long, Release: () => responses.shift() ?? NOT_HELD });
+  assert.equal(await client([proxy]).using("a", () => 42), 42);
+});

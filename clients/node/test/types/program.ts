@@ -2,7 +2,7 @@
 
 import { setRunCoordinator } from "node-cron";
 import * as redlockd from "redlockd";
-import { Client, Contended, Lease, Lost } from "redlockd";
+import { Client, Contended, Lease, Lost, RedlockdError } from "redlockd";
 import { RedlockdCoordinator } from "redlockd/node-cron";
 import { FakeService } from "redlockd/testing";
 
@@ -22,11 +22,15 @@ async function program(): Promise<void> {
   (await ship(42)).toFixed();
   // @ts-expect-error a wrapped function keeps its parameter types
   await ship("42");
+  (await redlockd.using("a", (lease) => lease.token)).toFixed();
+  (await client.wrap("a", (lease, id: number) => lease.token + id)(42)).toFixed();
+  await client.lead("a", (lease) => lease.signal);
   await client[Symbol.asyncDispose]();
 }
 
 program().catch((error: unknown) => {
-  const detail: string | number = error instanceof Contended ? error.owner : error instanceof Lost ? error.validFor : "";
+  if (!(error instanceof RedlockdError)) throw error;
+  const detail: string | number = error instanceof Contended ? error.lockName + error.owner : error instanceof Lost ? error.validFor : "";
   return detail;
 });
 
