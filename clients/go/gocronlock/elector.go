@@ -50,7 +50,7 @@ func NewElector(client *redlockd.Client, name string, options redlockd.Options) 
 			}
 			return nil
 		})
-		e.set(nil, nil, err)
+		e.set(ctx, nil, err)
 	}()
 	return e
 }
