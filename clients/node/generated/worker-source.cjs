@@ -44,12 +44,14 @@ run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attem
 const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,
 describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(
 \`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises2=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
-MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}function readTlsFiles({caFile,
-certFile,keyFile}){const[ca,cert,key]=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(file):void 0);if(ca&&!ca.includes("CERTIFICAT\\
-E-----"))throw new Error(\`\${caFile}: expected a certificate in PEM format\`);return{ca,cert,key}}function checkCredentials({caFile,certFile,keyFile,tokenFile},usesTls){
-if(tokenFile)check("tokenFile",()=>readToken(tokenFile));if(usesTls&&caFile)check("caFile",()=>readTlsFiles({caFile}));if(usesTls&&certFile)check("certFile and \\
-keyFile",()=>import_node_tls.default.createSecureContext(readTlsFiles({certFile,keyFile})))}function check(option,load){try{load()}catch(error){throw new import_error_classes.Invalid(
-\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
+MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
+function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(
+file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
+key]=contents;for(const[index,file]of[caFile,certFile,keyFile].entries()){if(file&&!contents[index]?.includes("-----BEGIN "))throw new Error(\`\${file}: expected \\
+a file in PEM format\`)}const context2=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials2,{contents,context:context2});return context2}
+function checkCredentials({caFile,certFile,keyFile,tokenFile},usesTls){if(tokenFile)check("tokenFile",()=>readToken(tokenFile));if(usesTls&&caFile)check("caFile",
+()=>tlsContext({caFile}));if(usesTls&&certFile)check("certFile and keyFile",()=>tlsContext({certFile,keyFile}))}function check(option,load){try{load()}catch(error){
+throw new import_error_classes.Invalid(\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
 hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
 80))};return{target,authority:host,isEncrypted}}var import_node_net=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
 var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
@@ -78,7 +80,7 @@ get(host),performance.now()];if(latest&&now-latest.started<MAX_JOIN_AGE)return v
 pending.set(host,lookup);import_node_dns.default.lookup(host,options,(...result)=>{if(pending.get(host)===lookup)pending.delete(host);for(const callback2 of lookup.
 callbacks)callback2(...result)})}var TCP_KEEPALIVE_DELAY=1e3;var CLOSED_CODES=["ECONNRESET","EPIPE"];var REQUEST_TIMEOUT_STATUS=408;var readBuffer=Buffer.allocUnsafeSlow(64<<10);function connect({
 target,isEncrypted},credentials2,onread){const options={...target,onread,lookup:sharedLookup};if(!isEncrypted)return import_node_net.default.connect(options);const servername=credentials2.
-serverName||("host"in target&&!import_node_net.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,...readTlsFiles(
+serverName||("host"in target&&!import_node_net.default.isIP(target.host)?target.host:void 0);return import_node_tls2.default.connect({...options,secureContext:tlsContext(
 credentials2),servername})}var closedEarlyError=()=>Object.assign(new Error("the connection was closed before the response was complete"),{code:"ECONNRESET"});var HttpConnection=class{#socket;#onIdle;#isConnected=false;#isReused=false;#current;#closeTimer;constructor(route2,credentials2,onIdle){
 this.#onIdle=onIdle;const callback=size=>{this.#receive(readBuffer.toString("latin1",0,size));return true};this.#socket=connect(route2,credentials2,{buffer:readBuffer,
 callback});this.#socket.setNoDelay(true).setKeepAlive(true,TCP_KEEPALIVE_DELAY).unref();this.#socket.once(route2.isEncrypted?"secureConnect":"connect",()=>{this.#isConnected=

@@ -1,4 +1,4 @@
-// Reads the files with a client's credentials. Nothing is cached, so that the files can be rotated.
+// Reads the files with a client's credentials. Every use reads them, so that they can be rotated.
 
 import fs from "node:fs";
 import tls from "node:tls";
@@ -16,12 +16,30 @@ export function readToken(file) {
   throw new Error(`${file}: expected one token of printable ASCII without spaces`);
 }
 
-/** @param {Credentials} credentials */
-export function readTlsFiles({ caFile, certFile, keyFile }) {
-  const [ca, cert, key] = [caFile, certFile, keyFile].map((file) => (file ? fs.readFileSync(file) : undefined));
-  // Node would accept such a file and then trust no proxy.
-  if (ca && !ca.includes("CERTIFICATE-----")) throw new Error(`${caFile}: expected a certificate in PEM format`);
-  return { ca, cert, key };
+/**
+ * The latest TLS context of each client, with the file contents from which it was made. Parsing a CA
+ * bundle for each connection of a backlog would block the renewals for many seconds.
+ * @type {WeakMap<Credentials, { contents: (string | undefined)[], context: tls.SecureContext }>}
+ */
+const contexts = new WeakMap();
+
+/**
+ * Returns the TLS context for the current contents of the files.
+ * @param {Credentials} credentials
+ */
+export function tlsContext(credentials) {
+  const { caFile, certFile, keyFile } = credentials;
+  const contents = [caFile, certFile, keyFile].map((file) => (file ? fs.readFileSync(file, "utf8") : undefined));
+  const latest = contexts.get(credentials);
+  if (latest?.contents.every((text, index) => text === contents[index])) return latest.context;
+  const [ca, cert, key] = contents;
+  // Node would accept such a file, and then trust no proxy or send no certificate.
+  for (const [index, file] of [caFile, certFile, keyFile].entries()) {
+    if (file && !contents[index]?.includes("-----BEGIN ")) throw new Error(`${file}: expected a file in PEM format`);
+  }
+  const context = tls.createSecureContext({ ca, cert, key });
+  contexts.set(credentials, { contents, context });
+  return context;
 }
 
 /**
@@ -30,8 +48,8 @@ export function readTlsFiles({ caFile, certFile, keyFile }) {
  */
 export function checkCredentials({ caFile, certFile, keyFile, tokenFile }, usesTls) {
   if (tokenFile) check("tokenFile", () => readToken(tokenFile));
-  if (usesTls && caFile) check("caFile", () => readTlsFiles({ caFile }));
-  if (usesTls && certFile) check("certFile and keyFile", () => tls.createSecureContext(readTlsFiles({ certFile, keyFile })));
+  if (usesTls && caFile) check("caFile", () => tlsContext({ caFile }));
+  if (usesTls && certFile) check("certFile and keyFile", () => tlsContext({ certFile, keyFile }));
 }
 
 /** @type {(option: string, load: () => unknown) => void} */

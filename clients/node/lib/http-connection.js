@@ -3,7 +3,7 @@
 import net from "node:net";
 import tls from "node:tls";
 
-import { readTlsFiles } from "./credentials.js";
+import { tlsContext } from "./credentials.js";
 import { ResponseParser } from "./http-parser.js";
 import { sharedLookup } from "./lookup.js";
 import { withFailureDetails } from "./response.js";
@@ -43,7 +43,7 @@ function connect({ target, isEncrypted }, credentials, onread) {
   if (!isEncrypted) return net.connect(options);
   // The server name extension does not allow an IP address.
   const servername = credentials.serverName || ("host" in target && !net.isIP(target.host) ? target.host : undefined);
-  return tls.connect({ ...options, ...readTlsFiles(credentials), servername });
+  return tls.connect({ ...options, secureContext: tlsContext(credentials), servername });
 }
 
 /** Returns the error for a connection that ended before its response did. */

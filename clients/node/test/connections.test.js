@@ -10,6 +10,7 @@ import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, Invalid, Unavailable } from "../index.js";
+import { tlsContext } from "../lib/credentials.js";
 import { HANG, granted, refused } from "./mock.js";
 import { Program, client, failure, folder, mock, script, until } from "./support.js";
 
@@ -183,4 +184,13 @@ test("a lease is renewed while a backlog of acquires occupies every connection f
   await until("more renewals", () => proxy.callsTo("Renew").length >= before + 3);
   assert(proxy.countDistinct("Acquire", "name") < backlog.length, "the renewals waited for the backlog");
   await Promise.all([one.close(), ...backlog]);
+});
+
+test("TLS files are parsed again only when they have changed", (t) => {
+  const file = folder(t);
+  const credentials = certificate(file, "worker");
+  const first = tlsContext(credentials);
+  assert.equal(tlsContext(credentials), first);
+  certificate(file, "worker");
+  assert.notEqual(tlsContext(credentials), first);
 });
