@@ -373,10 +373,17 @@ final class HeldLock {
     return outcome.thenAccept(
         wasHeld -> {
           if (!wasHeld) {
-            throw new LostException(
-                grant.name(), "the nodes no longer stored it at the release", Duration.ZERO);
+            throw recordLossAtRelease();
           }
         });
+  }
+
+  /** Records a loss without the signal, because the work has already ended. */
+  private synchronized LostException recordLossAtRelease() {
+    loss =
+        new LostException(
+            grant.name(), "the nodes no longer stored it at the release", Duration.ZERO);
+    return loss.copy();
   }
 
   private CompletableFuture<Boolean> startRelease(long until) {

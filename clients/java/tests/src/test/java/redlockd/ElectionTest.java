@@ -95,4 +95,21 @@ class ElectionTest {
         .isInstanceOf(InterruptedException.class);
     assertThat(terms).hasValue(1);
   }
+
+  @Test
+  void competesAgainIfTheWorksOwnReleaseFindsTheLockGone() throws Exception {
+    InMemoryProxy proxy = new InMemoryProxy(InMemoryLimits.DEFAULT_MAX_TTL);
+    try (LockClient unaware = LockClient.builder().buildWith(proxy)) {
+      unaware.lead(
+          "a",
+          LONG,
+          lease -> {
+            if (terms.incrementAndGet() == 1) {
+              proxy.remove("a");
+              lease.release();
+            }
+          });
+    }
+    assertThat(terms).hasValue(2);
+  }
 }
