@@ -6,7 +6,7 @@ to,key)&&key!==except)__defProp(to,key,{get:()=>from[key],enumerable:!(desc=__ge
 value:mod,enumerable:true}):target,mod));var require_error_classes=__commonJS({"lib/error-classes.cjs"(exports2){var RedlockdError2=class extends Error{};exports2.RedlockdError=RedlockdError2;exports2.
 Contended=class Contended extends RedlockdError2{get name(){return"Contended"}};exports2.Lost=class Lost extends RedlockdError2{get name(){return"Lost"}};exports2.
 Unavailable=class Unavailable extends RedlockdError2{get name(){return"Unavailable"}};exports2.NotAllowed=class NotAllowed extends RedlockdError2{get name(){return"\\
-NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises3=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
+NotAllowed"}};exports2.Invalid=class Invalid extends RedlockdError2{get name(){return"Invalid"}}}});var import_node_worker_threads=require("node:worker_threads");var import_node_crypto=require("node:crypto");var import_promises4=require("node:timers/promises");var import_error_classes=__toESM(require_error_classes(),1);var serializeError=error=>({kind:error.name,message:error.message,fields:{...error}});var sanitize=text=>String(text).replace(/[\\p{C}\\p{Zl}\\p{Zp}]/gu,character=>\`\\\\u{\${character.codePointAt(0)?.toString(16)}}\`);function contendedError({name,retryAfter,holdLeft,...labels}){const[owner,reason]=[sanitize(labels.owner),sanitize(labels.reason)];const until=holdLeft===null?"":
 \` until \${new Date(Date.now()+holdLeft).toISOString()}\`;const message=\`\${sanitize(name)} is held by \${owner||"an unnamed client"}\${until}\${reason&&\`: \${reason}\`}\`;
 return Object.assign(new import_error_classes.Contended(message),{lockName:name,owner,retryAfter,reason,holdLeft})}var lostError=(subject,reason,validFor)=>Object.
 assign(new import_error_classes.Lost(\`the lease of \${sanitize(subject)} is lost: \${reason}\`),{validFor});var notAttachedError=()=>lostError("the given lock ID",
@@ -43,7 +43,7 @@ this.#all=all;this.#clock=clock2}get size(){return this.#all.length}get current(
 run(()=>{cancellation?.throwIfCancelled();proxy=first??this.current;return attempt(proxy)})}catch(error){if(cancellation?.isCancelled||isFinal(error))throw error;
 const{isStaleConnection,retryAfter}=failureDetails(error);first=isStaleConnection?proxy:void 0;if(isStaleConnection)continue;(errors??=new Map).set(proxy.address,
 describeFailure(proxy,error));this.markFailed(proxy);const wait=++failures2%this.#all.length===0?backoff(retryAfter):0;if(this.#clock.now()+wait>=until){throw new import_error_classes.Unavailable(
-\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises2=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
+\`no proxy completed the request in time: \${[...errors.values()].join("; ")}\`)}await(0,import_promises.setTimeout)(wait,void 0,{signal:cancellation?.signal})}}}};var import_promises3=require("node:timers/promises");var import_node_fs=__toESM(require("node:fs"),1);var import_node_tls=__toESM(require("node:tls"),1);var MAX_TOKEN_LENGTH=16<<10;function readToken(file){const token=import_node_fs.default.readFileSync(file,"utf8").replace(/^\\ufeff/,"").trim();if(token.length<=
 MAX_TOKEN_LENGTH&&/^[!-~]+$/.test(token))return token;throw new Error(\`\${file}: expected one token of printable ASCII without spaces\`)}var contexts=new WeakMap;
 function tlsContext(credentials2){const{caFile,certFile,keyFile}=credentials2;const contents=[caFile,certFile,keyFile].map(file=>file?import_node_fs.default.readFileSync(
 file,"utf8"):void 0);const latest=contexts.get(credentials2);if(latest?.contents.every((text,index)=>text===contents[index]))return latest.context;const[ca,cert,
@@ -51,7 +51,7 @@ key]=contents;for(const[index,file]of[caFile,certFile,keyFile].entries()){if(fil
 a file in PEM format\`)}const context2=import_node_tls.default.createSecureContext({ca,cert,key});contexts.set(credentials2,{contents,context:context2});return context2}
 function checkCredentials({caFile,certFile,keyFile,tokenFile},usesTls){if(tokenFile)check("tokenFile",()=>readToken(tokenFile));if(usesTls&&caFile)check("caFile",
 ()=>tlsContext({caFile}));if(usesTls&&certFile)check("certFile and keyFile",()=>tlsContext({certFile,keyFile}))}function check(option,load){try{load()}catch(error){
-throw new import_error_classes.Invalid(\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
+throw new import_error_classes.Invalid(\`cannot load \${option}: \${sanitize(error.message)}; check the path and the contents\`)}}var import_promises2=require("node:timers/promises");var UNIX="unix:";function route(address){if(address.startsWith(UNIX))return{target:{path:address.slice(UNIX.length)},authority:"localhost",isEncrypted:false};const{protocol,host,
 hostname,port:port2}=new URL(address);const isEncrypted=protocol==="https:";const target={host:hostname.replace(/^\\[|\\]$/g,""),port:Number(port2||(isEncrypted?443:
 80))};return{target,authority:host,isEncrypted}}var import_node_net=__toESM(require("node:net"),1);var import_node_tls2=__toESM(require("node:tls"),1);var MAX_RESPONSE_BYTES=4<<20;var MAX_HEAD_BYTES=16<<10;var VERSION_PREFIX="HTTP/1.";var HEAD=/^HTTP\\/1\\.[01] [1-5]\\d\\d(?: [^\\r\\n]*)?(?:\\r\\n[\\w!#$%&'*+.^\`|~-]+:[^\\r\\n]*)*$/;
 var USED_HEADER=/\\r\\n(content-length|content-type|transfer-encoding|connection):(.*)/g;var CHUNK_SIZE=/^[\\da-f]{1,16}[ \\t]*(?:;.*)?$/i;var malformed=problem=>new Error(
@@ -95,22 +95,23 @@ new Error("the idle connection timed out"),{isStaleConnection:true}),false)}else
 writableLength===0)}}#finish(outcome,isReusable){const current=this.#current;this.#current=void 0;if(outcome instanceof Error&&CLOSED_CODES.includes(outcome.code??
 "")){withFailureDetails(outcome,{isStaleConnection:this.#isReused&&current?.parser.bytesReceived===0})}if(isReusable){this.#isReused=true;this.#onIdle(this)}else{
 clearTimeout(this.#closeTimer);this.destroy()}current?.onOutcome(outcome)}};var IDLE_TIMEOUT=15e3;var IDLE_CHECK_INTERVAL=1e3;function checkPrintable(what,value){if(/^[!-~]+$/.test(value))return value;throw new Error(\`the \${what} must c\\
-onsist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;constructor(address,credentials2){this.
-address=address;this.#route=route(address);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
+onsist of printable ASCII without spaces\`)}var HttpPool=class{#route;#credentials;#fixedHead;#idle=[];#checks=0;#idleCheck;#lastTurn=Promise.resolve();constructor(address,credentials2){
+this.address=address;this.#route=route(address);this.#credentials=credentials2;this.#fixedHead=\` HTTP/1.1\\r
 host: \${checkPrintable("host",this.#route.authority)}\\r
 content-type: application/json\\r
 \`}post(path,token,body,onOutcome){const authorization=token===void 0?"":\`authorization: Bearer \${checkPrintable("bearer token",token)}\\r
 \`;const head=\`POST \${checkPrintable("path",path)}\${this.#fixedHead}\${authorization}content-length: \${Buffer.byteLength(body)}\`;return this.#takeConnection().send(
 \`\${head}\\r
 \\r
-\${body}\`,onOutcome)}#takeConnection(){for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connection;return new HttpConnection(this.#route,
-this.#credentials,connection=>{this.#idle.push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){
-const oldest=++this.#checks-IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.
-filter(({connection})=>connection.isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var BATCH_PATH="/redlock.v1.BatchService/RenewBatch";var LOCK_SERVICE_PATHS={
+\${body}\`,onOutcome)}pace(){if(this.#route.isEncrypted&&this.#idle.length===0)return this.#lastTurn=this.#lastTurn.then(()=>(0,import_promises2.setImmediate)())}#takeConnection(){
+for(let idle;idle=this.#idle.pop();)if(idle.connection.isOpen)return idle.connection;return new HttpConnection(this.#route,this.#credentials,connection=>{this.#idle.
+push({connection,since:this.#checks});this.#idleCheck??=setInterval(()=>this.#closeExpired(),IDLE_CHECK_INTERVAL).unref()})}#closeExpired(){const oldest=++this.#checks-
+IDLE_TIMEOUT/IDLE_CHECK_INTERVAL;for(const{connection,since}of this.#idle)if(since<=oldest)connection.destroy();this.#idle=this.#idle.filter(({connection})=>connection.
+isOpen);if(this.#idle.length>0)return;clearInterval(this.#idleCheck);this.#idleCheck=void 0}};var CALL_TIMEOUT=2e3;var GATEWAY_ERRORS=[502,503,504];var HEALTH_PATH="/grpc.health.v1.Health/Check";var BATCH_PATH="/redlock.v1.BatchService/RenewBatch";var LOCK_SERVICE_PATHS={
 Acquire:"/redlock.v1.LockService/Acquire",Check:"/redlock.v1.LockService/Check",Get:"/redlock.v1.LockService/Get",Release:"/redlock.v1.LockService/Release",Renew:"\\
 /redlock.v1.LockService/Renew"};var decodeHealthResponse=(response,request)=>GATEWAY_ERRORS.includes(response.status)?decodeResponse(response,request):{};var RedlockProxy=class{#clock;#pool;#tokenFile;#waiting=new Set;#isCheckingHealth=false;constructor(address,credentials2,clock2){
 this.address=address;this.#clock=clock2;this.#tokenFile=credentials2.tokenFile;this.#pool=new HttpPool(address,credentials2)}call(method,message,options){return this.#send(
-LOCK_SERVICE_PATHS[method],message,decodeResponse,options)}renewBatch(renewals){return this.#send(BATCH_PATH,{renewals},decodeBatchResponse)}#send(path,message,decode,{
+LOCK_SERVICE_PATHS[method],message,decodeResponse,options)}pace(){return this.#pool.pace()}renewBatch(renewals){return this.#send(BATCH_PATH,{renewals},decodeBatchResponse)}#send(path,message,decode,{
 timeout=CALL_TIMEOUT,isWaiting=false,cancellation,onUnanswered}={}){return new Promise((resolve,reject)=>{cancellation?.throwIfCancelled();const token=this.#tokenFile&&
 path!==HEALTH_PATH?readToken(this.#tokenFile):void 0;const body=JSON.stringify(message);const sent=this.#clock.now();let isPending=true;const exchange=this.#pool.
 post(path,token,body,outcome=>{const wasPending=isPending;stopWaiting();try{if(outcome instanceof Error)throw outcome;resolve({sent,response:decode(outcome,message,
@@ -119,7 +120,7 @@ if(!isPending)return;isPending=false;clearTimeout(timer);if(cancellation)cancell
 if(!isPending)return;stopWaiting();reject(error);exchange.close(Math.max(sent+timeout-this.#clock.now(),CALL_TIMEOUT));if(exchange.isSent)onUnanswered?.(new Promise(
 (...settlers)=>{[resolve,reject]=settlers}))};const timer=setTimeout(()=>fail(new import_error_classes.Unavailable("the request timed out")),timeout);if(cancellation)
 cancellation.onCancel=fail;if(!isWaiting)return;this.#waiting.add(fail);if(!this.#isCheckingHealth)this.#runHealthChecks()})}async#runHealthChecks(){this.#isCheckingHealth=
-true;while(this.#waiting.size>0){await(0,import_promises2.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){
+true;while(this.#waiting.size>0){await(0,import_promises3.setTimeout)(CALL_TIMEOUT);const waiting=[...this.#waiting];if(waiting.length>0&&!await this.#isAlive()){
 for(const fail of waiting)fail(new import_error_classes.Unavailable("the proxy did not respond to a health check"))}}this.#isCheckingHealth=false}async#isAlive(){
 try{await this.#send(HEALTH_PATH,{},decodeHealthResponse);return true}catch(error){const{isResponse=false,isStaleConnection}=failureDetails(error);return isStaleConnection?
 this.#isAlive():isResponse}}};function release({proxies:proxies2,clock:clock2,semaphores:semaphores2},{lockId,until,first,minHoldUntil=0}){const wasHeld=clock2.now()<until;let mayHaveReleased=false;
@@ -134,40 +135,40 @@ for(const[proxy,isAnswered]of this.#unanswered)this.#context.cleanup.add(this.#a
 proxies:proxies2}=this.#context;let first;for(;;){const semaphore=this.#waitDeadline>clock2.now()?semaphores2.waits:semaphores2.calls;const options={semaphore,first,
 until:this.#waitDeadline+RETRY_TIMEOUT,cancellation:this.#cancellation};const result=await proxies2.retry(proxy=>this.#tryAcquire(proxy),options);if("lockId"in result)
 return result;first=result.proxy;const delay=clock2.now()-result.sent>=MIN_QUEUED_TIME?0:backoff(result.error.retryAfter);if(clock2.now()+delay>=this.#waitDeadline)
-throw result.error;if(delay>0)await(0,import_promises3.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const{sent,response}=await this.#send(
-proxy,false);if(response.contended){const{owner="",reason="",name,retryAfter,holdLeft}=response.contended;const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?
-parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,
-response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){for(;;){const now=this.#context.clock.now();const wait=isAbandon?
-0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),MAX_REQUEST_WAIT);const message=this.#message(now,wait,isAbandon);try{return await proxy.call("Acquire",
-message,{timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(proxy,late)})}catch(error){
-this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,slots,notice}=this.#spec;const exclusiveMode=and?.
-length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"LOCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(
-firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)
-Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(
-wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];
-return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.
-push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,
-error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade the proxies to use an atMostEvery beyond their maximum TTL\`)}else{throw error}}#parseGrant(proxy,sent,granted){
-const{lockId,fencingToken,slot=0}=granted;const token=Number(fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable(
-"the response contains neither a valid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(
-clock2,sent,granted);if(expiry-this.#spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the gran\\
-t arrived");return{name:this.#spec.name,lockId,token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(
-proxy,response);return true},error=>Boolean(failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).
-then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){const{cleanup:cleanup2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,
-ABANDON_DELAY))return;for(;;){try{return this.#releaseUnwanted(proxy,(await semaphores2.calls.run(()=>this.#send(proxy,true))).response)}catch(error){if(!failureDetails(
-error).isStaleConnection)throw error}}}#releaseUnwanted(proxy,{granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.
-add(release(this.#context,{lockId:granted.lockId,first:proxy,until:clock2.now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||
-field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
+throw result.error;if(delay>0)await(0,import_promises4.setTimeout)(delay,void 0,{signal:this.#cancellation.signal})}}async#tryAcquire(proxy){const turn=proxy.pace();
+if(turn)await turn;const{sent,response}=await this.#send(proxy,false);if(response.contended){const{owner="",reason="",name,retryAfter,holdLeft}=response.contended;
+const times={retryAfter:parseDuration(retryAfter),holdLeft:holdLeft?parseDuration(holdLeft):null};return{sent,proxy,error:contendedError({name:name||this.#spec.
+name,owner,reason,...times})}}try{return this.#parseGrant(proxy,sent,response.granted??{})}catch(error){this.#releaseUnwanted(proxy,response);throw error}}async#send(proxy,isAbandon){
+for(;;){const now=this.#context.clock.now();const wait=isAbandon?0:Math.min(Math.ceil(Math.max(this.#waitDeadline-now,0)),MAX_REQUEST_WAIT);const message=this.#message(
+now,wait,isAbandon);try{return await proxy.call("Acquire",message,{timeout:wait+CALL_TIMEOUT,isWaiting:wait>0,cancellation:isAbandon?void 0:this.#cancellation,onUnanswered:late=>this.#watchLateResponse(
+proxy,late)})}catch(error){this.#adaptOrThrow(error,message)}}}#message(now,wait,isAbandon){const{name,and,subtree,shared,owner,reason,ttl,firstTtl,atMostEvery,
+slots,notice}=this.#spec;const exclusiveMode=and?.length||subtree||atMostEvery>0?"LOCK_MODE_ALL":void 0;const message={name,moreNames:and,subtree,mode:shared?"L\\
+OCK_MODE_SHARED":exclusiveMode,owner,reason,ttl:formatDuration(firstTtl),requestId:this.#requestId,attempt:++this.#attempt,minValidity:formatDuration(Math.min(notice+
+1,ttl))};if(slots!==1)message.slots=slots;if(this.#ttlError)Object.assign(message,{mode:"LOCK_MODE_HOLD",holdFor:formatDuration(atMostEvery),ttl:formatDuration(
+ttl)});if(isAbandon)message.abandon=true;else message.wait=formatDuration(wait);if(wait>0&&this.#firstSent!==void 0)message.waited=formatDuration(now-this.#firstSent);
+this.#firstSent??=now;for(const field of this.#unsupportedFields)delete message[field];return message}#adaptOrThrow(error,message){const{field=""}=failureDetails(
+error);if(OPTIONAL_FIELDS.includes(field)&&field in message){this.#unsupportedFields.push(field)}else if(field==="ttl"&&!message.holdFor&&this.#spec.firstTtl>this.#spec.
+ttl){this.#ttlError??=error}else if(message.holdFor&&isLongHoldUnknown(field,error)){throw new import_error_classes.Invalid(\`\${this.#ttlError?.message}; upgrade\\
+ the proxies to use an atMostEvery beyond their maximum TTL\`)}else{throw error}}#parseGrant(proxy,sent,granted){const{lockId,fencingToken,slot=0}=granted;const token=Number(
+fencingToken);if(typeof lockId!=="string"||!Number.isSafeInteger(token)||token<1){throw new import_error_classes.Unavailable("the response contains neither a va\\
+lid grant nor a holder; check that the address is a redlockd proxy")}const{clock:clock2}=this.#context;const expiry=leaseExpiry(clock2,sent,granted);if(expiry-this.#spec.
+notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired, or was about to, when the grant arrived");return{name:this.#spec.name,lockId,
+token,slot,expiry,sent,proxy}}#watchLateResponse(proxy,late){const isAnswered=late.then(({response})=>{this.#releaseUnwanted(proxy,response);return true},error=>Boolean(
+failureDetails(error).isResponse));this.#unanswered.set(proxy,Promise.all([this.#unanswered.get(proxy)??true,isAnswered]).then(all=>all.every(Boolean)))}async#abandon(proxy,isAnswered){
+const{cleanup:cleanup2,semaphores:semaphores2}=this.#context;if(await cleanup2.waitFor(isAnswered,ABANDON_DELAY))return;for(;;){try{return this.#releaseUnwanted(
+proxy,(await semaphores2.calls.run(()=>this.#send(proxy,true))).response)}catch(error){if(!failureDetails(error).isStaleConnection)throw error}}}#releaseUnwanted(proxy,{
+granted}){if(!granted?.lockId)return;const{cleanup:cleanup2,clock:clock2}=this.#context;cleanup2.add(release(this.#context,{lockId:granted.lockId,first:proxy,until:clock2.
+now()+this.#spec.firstTtl}))}};var isLongHoldUnknown=(field,error)=>field==="holdFor"||field==="mode"&&!error.message.includes("LOCK_MODE_HOLD");function attachLease({clock:clock2,proxies:proxies2,semaphores:semaphores2},spec,lockId,cancellation){return proxies2.retry(async proxy=>{const{held:held2,notHeld}=(await proxy.
 call("Check",{lockId},{cancellation})).response;if(notHeld)throw notAttachedError();if(!held2)throw new import_error_classes.Unavailable("the check response has\\
  no outcome; check that the address is a redlockd proxy");if(!held2.fencingToken)throw new import_error_classes.Invalid("the lease has no fencing token; attach \\
 only a lease that was acquired with one");const{sent,response}=await proxy.call("Renew",{lockId,ttl:formatDuration(spec.ttl)},{cancellation});if(response.lost)throw notAttachedError();
 const expiry=leaseExpiry(clock2,sent,response.renewed??{});if(expiry-spec.notice<=clock2.now())throw new import_error_classes.Unavailable("the lease had expired\\
 , or was about to, when the renewal arrived");return{name:held2.name,lockId,token:Number(held2.fencingToken),slot:0,sent,expiry,proxy}},{semaphore:semaphores2.calls,
 until:clock2.now()+RETRY_TIMEOUT,cancellation})}var Cancellation=class{#controller;isCancelled=false;onCancel;get signal(){return(this.#controller??=new AbortController).signal}cancel(){this.isCancelled=true;
-(this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises4=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
+(this.#controller??=new AbortController).abort();this.onCancel?.(this.signal.reason)}throwIfCancelled(){if(this.isCancelled)throw this.signal.reason}};var import_promises5=require("node:timers/promises");var CLEANUP_TIMEOUT=2e3;var CleanupTasks=class{#tasks=new Set;#delays=new Set;#flushTimeout;add(task){const settled=task.
 catch(()=>{}).finally(()=>this.#tasks.delete(settled));this.#tasks.add(settled)}async waitFor(promise,time){if(this.#flushTimeout)return Promise.race([promise,void 0]);
-const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises4.setTimeout)(time,void 0,{signal:delay.signal}).
-catch(()=>void 0)])}finally{this.#delays.delete(delay);delay.abort()}}async flush(){this.#flushTimeout??=(0,import_promises4.setTimeout)(CLEANUP_TIMEOUT);for(const delay of this.#delays)
+const delay=new AbortController;this.#delays.add(delay);try{return await Promise.race([promise,(0,import_promises5.setTimeout)(time,void 0,{signal:delay.signal}).
+catch(()=>void 0)])}finally{this.#delays.delete(delay);delay.abort()}}async flush(){this.#flushTimeout??=(0,import_promises5.setTimeout)(CLEANUP_TIMEOUT);for(const delay of this.#delays)
 delay.abort();const drain=async()=>{while(this.#tasks.size>0)await Promise.all(this.#tasks)};await Promise.race([drain(),this.#flushTimeout])}};var import_node_os=__toESM(require("node:os"),1);var MIN_SUSPEND=60;var SUSPEND_MARGIN=30;var MAX_SAMPLE_GAP=10;var MAX_SAMPLE_AGE=50;var system={awake:()=>process.
 uptime()*1e3,uptime:()=>import_node_os.default.uptime()*1e3,wall:()=>Date.now(),stopsOnSuspend:process.platform==="linux"};function uptimeOffset({awake,uptime}){
 let highest=-Infinity;for(let tries=0;tries<5;tries++){const before=awake();const up=uptime();const after=awake();highest=Math.max(highest,up-after);if(after-before<

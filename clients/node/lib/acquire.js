@@ -102,6 +102,8 @@ export class AcquireRequest {
 
   /** @param {RedlockProxy} proxy */
   async #tryAcquire(proxy) {
+    const turn = proxy.pace();
+    if (turn) await turn;
     const { sent, response } = await this.#send(proxy, false);
     if (response.contended) {
       const { owner = "", reason = "", name, retryAfter, holdLeft } = response.contended;

@@ -1,6 +1,8 @@
 // Sends JSON POST requests to one address over keep-alive connections. This replaces `node:http`,
 // which costs several times as much CPU per request.
 
+import { setImmediate } from "node:timers/promises";
+
 import { route } from "./address.js";
 import { HttpConnection } from "./http-connection.js";
 
@@ -36,6 +38,8 @@ export class HttpPool {
   #checks = 0;
   /** @type {NodeJS.Timeout | undefined} */
   #idleCheck;
+  /** The promise that `pace` returned last. */
+  #lastTurn = Promise.resolve();
 
   /**
    * @param {string} address
@@ -57,6 +61,15 @@ export class HttpPool {
     const authorization = token === undefined ? "" : `authorization: Bearer ${checkPrintable("bearer token", token)}\r\n`;
     const head = `POST ${checkPrintable("path", path)}${this.#fixedHead}${authorization}content-length: ${Buffer.byteLength(body)}`;
     return this.#takeConnection().send(`${head}\r\n\r\n${body}`, onOutcome);
+  }
+
+  /**
+   * Delays a request that needs a TLS handshake, so that only one starts per event loop iteration. A
+   * burst of handshakes would block the thread, and with it the renewals, for seconds. Returns
+   * `undefined` if the request can start now.
+   */
+  pace() {
+    if (this.#route.isEncrypted && this.#idle.length === 0) return (this.#lastTurn = this.#lastTurn.then(() => setImmediate()));
   }
 
   #takeConnection() {

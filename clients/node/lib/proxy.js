@@ -79,6 +79,11 @@ export class RedlockProxy {
     return this.#send(LOCK_SERVICE_PATHS[method], message, decodeResponse, options);
   }
 
+  /** Delays a request that is part of a burst. See `HttpPool.pace`. */
+  pace() {
+    return this.#pool.pace();
+  }
+
   /**
    * Renews several leases. `decodeBatchResponse` describes the response.
    * @param {Message[]} renewals

@@ -155,3 +155,15 @@ test("connections that open together share one DNS lookup, whose result is not c
   assert.deepEqual([await Promise.all([post(), post(), post()]), lookups.callCount()], [[200, 200, 200], 1]);
   assert.deepEqual([await post(), lookups.callCount()], [200, 2]);
 });
+
+test("requests that need a TLS handshake start in order, one per event loop iteration", async (t) => {
+  const { pool } = await serve(t);
+  assert.equal(pool.pace(), undefined);
+  const encrypted = new HttpPool(pool.address.replace("http:", "https:"), {});
+  const events = [];
+  await Promise.all([1, 2, 3].map((turn) => encrypted.pace().then(() => {
+    events.push(turn);
+    setImmediate(() => events.push("iteration"));
+  })));
+  assert.deepEqual(events, [1, "iteration", 2, "iteration", 3]);
+});
