@@ -12,7 +12,10 @@ equivalent API for asyncio, and `redlockd.testing` an in-memory service for test
 
 from __future__ import annotations
 
-from .client import Client, Lease, Lock
+import importlib
+from typing import TYPE_CHECKING
+
+from .client import Client, Lease, Lock, current_lease
 from .errors import Contended, Error, Invalid, Lost, NotAllowed, Unavailable
 from .options import Options
 
@@ -28,6 +31,7 @@ __all__ = [
     "Options",
     "Unavailable",
     "attach",
+    "current_lease",
     "lead",
     "leader",
     "lock",
@@ -38,3 +42,13 @@ __all__ = [
 _client = Client.from_environment()
 lock, locked, lead, leader = _client.lock, _client.locked, _client.lead, _client.leader
 try_lock, attach = _client.try_lock, _client.attach
+
+if TYPE_CHECKING:
+    from . import aio as aio
+else:
+
+    def __getattr__(name):
+        """Imports `redlockd.aio` on first use, so that synchronous programs do not load asyncio."""
+        if name == "aio":
+            return importlib.import_module(".aio", __name__)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

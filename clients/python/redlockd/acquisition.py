@@ -5,12 +5,14 @@ from __future__ import annotations
 import binascii
 import contextlib
 import os
+from typing import Callable
 
 from . import clock
 from .connection import Connection
 from .coroutines import Wait, poll_until
 from .errors import Contended, Error, Invalid, Unavailable, sanitize
 from .failover import Failover, backoff
+from .interrupts import reraise_interrupt
 from .manager import LeaseManager
 from .messages import ACQUIRE, FIELD_ERRORS, Message, format_duration, parse_duration, parse_expiry
 from .options import LockRequest
@@ -35,6 +37,8 @@ class Acquisition:
         self._request = request
         self._message = request.message(_create_request_id())
         self._attempt = 0
+        #: The proxy of the latest attempt.
+        self._proxy: Proxy | None = None
         self._started = clock.now()
         #: The time after which the latest attempt can no longer get a response.
         self._response_deadline = 0.0
@@ -45,19 +49,24 @@ class Acquisition:
         #: The error that rejected the stretched TTL, once this acquire has switched to a long hold.
         self._ttl_error: Invalid | None = None
 
-    async def run(self) -> LeaseState:
-        """Acquires the lock. If this fails or is cancelled, no attempt leaves the lock held."""
-        self._manager.acquires.add(self)
+    async def run(self, on_grant: Callable[[LeaseState], None]) -> LeaseState:
+        """Acquires the lock and passes it to `on_grant`. After a failure, no attempt holds it."""
         try:
+            self._manager.acquires.add(self)
             state = await self._acquire()
-        except BaseException:
+            on_grant(state)
+            self._manager.acquires.discard(self)
+        except BaseException as error:
+            self._manager.waiters.discard(self)
+            if self._proxy is not None and not isinstance(error, (Error, GeneratorExit)):
+                # An interrupt outside a wait may have discarded a grant.
+                self._unresolved[self._attempt] = self._proxy
             # Never abandon earlier: the request would replace the lease of a later attempt.
             if self._unresolved:
                 self._manager.scheduler.spawn(self._abandon())
             else:
                 self._manager.acquires.discard(self)
             raise
-        self._manager.acquires.discard(self)
         return state
 
     async def _acquire(self) -> LeaseState:
@@ -102,7 +111,8 @@ class Acquisition:
             if "contended" in response:
                 return _parse_contended(response["contended"], self._request)
             state = _parse_grant(response["granted"], self._request, sent, self._manager.proxies.index(proxy))
-        except FIELD_ERRORS:
+        except FIELD_ERRORS as error:
+            reraise_interrupt(error)
             self._manager.release_unwanted(proxy, response)
             raise proxy.invalid_response() from None
         if state.loss:
@@ -113,7 +123,7 @@ class Acquisition:
     async def _send(self, proxy: Proxy, fields: Message, wait: float) -> tuple[float, Message]:
         """Sends an attempt, and repeats it in another form if the proxy rejects this one."""
         while True:
-            self._attempt += 1
+            self._attempt, self._proxy = self._attempt + 1, proxy
             self._response_deadline = clock.now() + wait + CALL_TIMEOUT
             message = {**self._message, "attempt": self._attempt, **fields}
             try:
@@ -169,7 +179,8 @@ def _create_request_id() -> str:
     try:
         # Unlike `os.urandom`, this call keeps the GIL, so it causes no thread switch.
         secret = os.getrandom(_REQUEST_ID_SIZE, os.GRND_NONBLOCK)  # type: ignore[attr-defined, unused-ignore]
-    except (AttributeError, OSError):  # Only Linux has the call, and a sandbox may deny it.
+    except (AttributeError, OSError) as error:  # Only Linux has the call, and a sandbox may deny it.
+        reraise_interrupt(error)
         secret = os.urandom(_REQUEST_ID_SIZE)
     return binascii.b2a_base64(secret, newline=False).decode()
 

@@ -10,10 +10,10 @@ import asyncio
 import contextlib
 import functools
 import inspect
+import logging
 import math
-import threading
+import sys
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Coroutine
-from concurrent.futures import Future
 from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, Union, cast
@@ -21,24 +21,28 @@ from typing import TYPE_CHECKING, Any, Callable, TypeVar, Union, cast
 from .background import Task
 from .base import BaseClient
 from .base_lock import BaseLock, attach_request
-from .blocks import calling_block
+from .blocks import bind_to_statement, guarded_exit
 from .callbacks import OnLost
-from .cancel_scope import CancelScope, current_task
-from .coroutines import Cancelled
-from .decorators import Name, resolve_name
-from .engine import CLOSED, Engine
-from .errors import Contended, Error, Lost, Unavailable
+from .cancel_scope import CancelScope, call_soon, count_cancellations, current_task
+from .decorators import Name, decorated_lease, find_decorated_lease, resolve_name
+from .engine import Engine
+from .errors import Contended, Error, Lost
 from .lease import BaseLease, is_failure
+from .manual_blocks import calling_block
 from .options import Options, create_request
-from .state import LeaseState
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-__all__ = ["Client", "Lease", "Lock", "attach", "lead", "leader", "lock", "locked", "try_lock"]
+__all__ = ["Client", "Lease", "Lock", "attach", "current_lease", "lead", "leader", "lock", "locked", "try_lock"]
 
 F = TypeVar("F", bound=Callable[..., Union[Awaitable[Any], AsyncIterator[Any]]])
 R = TypeVar("R")
+
+_log = logging.getLogger("redlockd")
+
+# The running `async def` callbacks. A loop keeps only weak references to its tasks.
+_callback_tasks: set[asyncio.Task[None]] = set()
 
 
 class Lease(BaseLease):
@@ -49,6 +53,8 @@ class Lease(BaseLease):
     """
 
     _scope: CancelScope | None = None
+    #: Whether a background task sends the release, which then continues after a cancellation.
+    _is_release_spawned = False
 
     async def release(self, *, failed: bool = False) -> None:
         """Releases the lock. Any task may call this. Later calls do nothing.
@@ -59,26 +65,44 @@ class Lease(BaseLease):
         Raises `Lost` if the lease had already ended. Raises `Unavailable` if no proxy confirms the
         release within 10 s; the client then keeps trying until the lease expires.
         """
-        if sending := self._begin_release(failed):
-            await _result_of(self._engine.scheduler.spawn(sending))
+        try:
+            if sending := self._begin_release(failed):
+                task = self._engine.scheduler.spawn(sending)
+                self._is_release_spawned = True
+                await _result_of(task)
+        except BaseException as error:
+            self._on_failed_release(error, failed)
+            raise
 
     async def downgrade(self) -> None:
         """Converts the exclusive lock to a shared one. See `redlockd.Lease.downgrade`."""
         await _call(self._engine, self._begin_downgrade())
 
     async def __aenter__(self) -> Lease:
-        self._check_enterable()
-        self._scope = self._scope or CancelScope(self)
+        bind_to_statement(self, self)
+        self._begin_block()
         return self
 
+    @guarded_exit
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        lost, failed = self._exit_scope(error), is_failure(error)
+        await self._end_block(error)
+
+    def _abandon(self, failed: bool = False) -> None:
+        if not self._is_release_spawned:
+            super()._abandon(failed)
+
+    def _begin_block(self) -> None:
+        self._check_enterable()
+        self._scope = self._scope or CancelScope(self)
+
+    async def _end_block(self, error: BaseException | None) -> None:
+        lost = self._exit_scope(error)
         try:
-            await self.release(failed=failed)
+            await self.release(failed=is_failure(error))
         except Error as release_error:
-            self._handle_release_error(release_error, failed)
+            self._handle_release_error(release_error, error)
         if lost:
             raise lost
 
@@ -98,7 +122,7 @@ class Lock(BaseLock[Lease]):
         The lock is held until `release` is called on this object or on the lease, the client is
         closed, or the program exits.
         """
-        return self._remember(await self._acquire(), current_task())
+        return await self._acquire(self._create_lease(), is_remembered=True)
 
     async def try_acquire(self) -> Lease | None:
         """Works like `acquire`, but returns `None` instead of raising `Contended`."""
@@ -114,29 +138,50 @@ class Lock(BaseLock[Lease]):
         """
         await self._lease_of(current_task(), lambda task: task.done()).release(failed=failed)
 
-    async def _acquire(self, lock_id: str | None = None) -> Lease:
-        owner = current_task()
-        engine, state = self._prepare(owner)
-        if state is None:
-            acquiring = engine.acquire(self._request, threading.current_thread(), lock_id)
-            state = await _call(engine, acquiring, functools.partial(_release_unwanted, engine))
-        return self._create_lease(engine, state, owner)
-
-    async def __aenter__(self) -> Lease:
-        block = calling_block()
-        lease = await (await self._acquire()).__aenter__()
-        self._blocks.enter(block, lease)
+    def _create_lease(self) -> Lease:
+        lease = super()._create_lease()
+        if self._on_lost is not None:
+            lease._on_lost = functools.partial(_call_on_lost, self._on_lost, asyncio.get_running_loop())
         return lease
 
+    async def _acquire(self, lease: Lease, lock_id: str | None = None, is_remembered: bool = False) -> Lease:
+        engine, task = lease._engine, current_task()
+        try:
+            if not (self._request.reentrant and self._reenter(lease, task)):
+                await _call(engine, engine.acquire(self._request, lease._on_grant, lock_id))
+                if self._request.reentrant:
+                    self._allow_reentry(lease, task)
+            if is_remembered:
+                self._remember(lease, task)
+            return lease
+        except BaseException:
+            lease._abandon(failed=True)
+            raise
+
+    async def __aenter__(self) -> Lease:
+        lease = self._create_lease()
+        is_bound = bind_to_statement(self, lease)
+        try:
+            await self._acquire(lease)
+            lease._begin_block()
+            if not is_bound:
+                self._blocks.enter(calling_block(), lease)
+            return lease
+        except BaseException:
+            self._blocks.discard(lease)
+            lease._abandon(failed=True)
+            raise
+
+    @guarded_exit
     async def __aexit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         ended = self._blocks.exit(calling_block())
         for delayed in ended[1:]:
             delayed._exit_scope(None)
-            delayed._release_in_background()
+            delayed._abandon()
         if ended:
-            await ended[0].__aexit__(exc_type, error, traceback)
+            await ended[0]._end_block(error)
 
 
 class Client(BaseClient):
@@ -150,7 +195,7 @@ class Client(BaseClient):
 
         Entering the block raises `Contended`, `Unavailable`, `NotAllowed` or `Invalid` if the lock
         cannot be acquired. If the lease is lost, the task is cancelled and the block raises `Lost`.
-        `on_lost` is a plain function, which is called on another thread.
+        `on_lost` is called on another thread. An `async def` function runs as a task on this loop.
         """
         return Lock(self, create_request(name, options), on_lost)
 
@@ -172,14 +217,16 @@ class Client(BaseClient):
     ) -> Lease:
         """Takes over the lease whose ID `Lease.detach` returned. Raises `Lost` if it has ended."""
         request = attach_request(lock_id, ttl=ttl, notice=notice, at_most_for=at_most_for)
-        return await Lock(self, request, on_lost)._acquire(lock_id)
+        lock = Lock(self, request, on_lost)
+        return await lock._acquire(lock._create_lease(), lock_id)
 
     def locked(self, name: Name, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Callable[[F], F]:
         """Returns a decorator that holds the lock during each call of a coroutine function.
 
         `name` can be a function, which receives the call's arguments and returns the lock name. An
         async generator holds the lock from its first step until it finishes or is closed. After a
-        loss, its running or next step raises `Lost`.
+        loss, its running or next step raises `Lost`. Below `asynccontextmanager`, a loss cancels the
+        caller's block. The function gets its lease from `current_lease`.
         """
 
         def create_lock(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Lock:
@@ -187,8 +234,8 @@ class Client(BaseClient):
 
         def decorate(function: F) -> F:
             async def call(*args: Any, **kwargs: Any) -> Any:
-                async with create_lock(args, kwargs):
-                    return await cast(Awaitable[Any], function(*args, **kwargs))
+                async with create_lock(args, kwargs) as lease:
+                    return await _await_with_lease(lease, functools.partial(function, *args, **kwargs))
 
             is_generator = inspect.isasyncgenfunction(function)
             wrapper = _locked_generator(function, create_lock) if is_generator else call
@@ -201,29 +248,24 @@ class Client(BaseClient):
     ) -> R:
         """Waits to become the leader, then runs `work` while holding the lock `name`.
 
-        If the lease is lost, `work` is cancelled and runs again once this process regains the lock.
-        If `work` finishes while the lease is valid, the lock is released and the result is
-        returned, or with `repeat=True` the process competes again. Exceptions from `work`
-        propagate. Closing the client ends the call with `Unavailable`.
+        If the lease is lost, `work` is cancelled and runs again once this process regains the lock,
+        even if it ends with an `Exception`. If `work` finishes while the lease is valid, the lock
+        is released and the result is returned, or with `repeat=True` the process competes again.
+        All other exceptions propagate. Closing the client ends the call with `Unavailable`.
         """
         options.setdefault("wait", math.inf)
+        lock, task = self.lock(name, **options), current_task()
+        lock._lead_engine, cancellations = self._ensure_engine(), count_cancellations(task)
         while True:
-            lease = await self.lock(name, **options)._acquire()
-            error: Lost | None = None
+            lease = None
             try:
-                async with lease:
-                    try:
-                        result = await work(lease)
-                    except Lost as work_error:
-                        error = work_error
-                        raise
+                async with lock as lease:
+                    result = await work(lease)
                 if not repeat:
                     return result
-            except Lost as lost:
-                if lost is error:
+            except Exception as error:
+                if count_cancellations(task) > cancellations or lock._ends_lead(lease, error):
                     raise
-            if lease._engine.is_closed():
-                raise Unavailable(CLOSED)
 
     async def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""
@@ -231,7 +273,7 @@ class Client(BaseClient):
         return await _call(engine, engine.manager.leader(name))
 
     async def close(self) -> None:
-        """Ends all leases and calls. Later calls raise `Invalid`.
+        """Ends all leases and calls. A later call opens the client again.
 
         Each lease that is still held first gets its loss signal, which cancels its block. It is
         released when its holder releases it, or after its `notice` time.
@@ -246,37 +288,58 @@ class Client(BaseClient):
         await self.close()
 
 
+def current_lease() -> Lease:
+    """Returns the lease of the running `locked` function, or raises `Invalid`."""
+    return find_decorated_lease(Lease)
+
+
+async def _await_with_lease(lease: Lease, function: Callable[[], Any]) -> Any:
+    outer = decorated_lease.get()
+    try:
+        decorated_lease.set(lease)
+        return await function()
+    finally:
+        decorated_lease.set(outer)
+
+
 def _locked_generator(function: Callable[..., Any], create_lock: Callable[..., Lock]) -> Callable[..., Any]:
-    """Wraps an async generator function. A loss never cancels the consumer between two steps."""
+    """Wraps an async generator function. A loss never cancels an iterating consumer between steps."""
 
     async def generate(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
-        async with await create_lock(args, kwargs)._acquire() as lease:
-            lease._exit_scope(None)
+        # Under `asynccontextmanager`, the time between the two steps is the caller's block.
+        is_block = sys._getframe(1).f_globals is vars(contextlib)
+        async with create_lock(args, kwargs) as lease:
+            if not is_block:
+                lease._exit_scope(None)
             generator = function(*args, **kwargs)
-            resume, argument = generator.asend, None
+            resume = functools.partial(generator.asend, None)
             try:
                 while True:
                     try:
-                        item = await _run_step(lease, resume, argument)
+                        item = await _run_step(lease, resume)
                     except StopAsyncIteration:
                         return
                     try:
-                        resume, argument = generator.asend, (yield item)
+                        resume = functools.partial(generator.asend, (yield item))
                     except GeneratorExit:
                         raise
                     except BaseException as thrown:
-                        resume, argument = generator.athrow, thrown
+                        resume = functools.partial(generator.athrow, thrown)
+                    else:
+                        lease._raise_if_ended()
             finally:
-                await generator.aclose()
+                await _await_with_lease(lease, generator.aclose)
 
     return generate
 
 
-async def _run_step(lease: Lease, resume: Callable[[Any], Awaitable[R]], argument: object) -> R:
-    lease._raise_if_ended()
+async def _run_step(lease: Lease, resume: Callable[[], Any]) -> Any:
+    """Runs one step of a generator. A loss during the step cancels it and raises `Lost`."""
+    if lease._scope is not None or not lease.is_valid:
+        return await _await_with_lease(lease, resume)
     scope = CancelScope(lease)
     try:
-        item = await resume(argument)
+        item = await _await_with_lease(lease, resume)
     except BaseException as error:
         if lost := scope.exit(error):
             raise lost from None
@@ -285,40 +348,40 @@ async def _run_step(lease: Lease, resume: Callable[[Any], Awaitable[R]], argumen
     return item
 
 
+def _call_on_lost(on_lost: OnLost, loop: asyncio.AbstractEventLoop, lost: Lost) -> None:
+    """Calls `on_lost`, and passes the body of an `async def` function to the holder's loop."""
+
+    async def finish(body: Awaitable[object]) -> None:
+        try:
+            await body
+        except Exception:
+            _log.exception("the on_lost callback raised an exception")
+
+    def start(body: Awaitable[object]) -> None:
+        task = loop.create_task(finish(body))
+        _callback_tasks.add(task)
+        task.add_done_callback(_callback_tasks.discard)
+
+    if inspect.iscoroutine(result := on_lost(lost)):
+        call_soon(loop, start, result)
+
+
 async def _result_of(task: Task[R]) -> R:
     """Waits for a background task. Cancelling the caller does not cancel that task."""
-    loop = asyncio.get_running_loop()
-    finished = asyncio.Event()
-
-    def on_done(_: object) -> None:
-        with contextlib.suppress(RuntimeError):  # The loop has already closed.
-            loop.call_soon_threadsafe(finished.set)
-
-    task.future.add_done_callback(on_done)
+    loop, finished = asyncio.get_running_loop(), asyncio.Event()
+    task.call_when_done(lambda: call_soon(loop, finished.set))
     await finished.wait()
-    try:
-        return task.future.result()
-    except Cancelled:
-        raise Unavailable(CLOSED) from None
+    return task.future.result()
 
 
-async def _call(
-    engine: Engine, work: Coroutine[Any, Any, R], on_unwanted: Callable[[Future[R]], None] | None = None
-) -> R:
-    """Runs a call in the background. If the caller is cancelled, `on_unwanted` gets the outcome."""
+async def _call(engine: Engine, work: Coroutine[Any, Any, R]) -> R:
+    """Runs a call in the background. Cancelling the caller cancels it."""
     task = engine.submit(work)
     try:
         return await _result_of(task)
     except BaseException:
         engine.scheduler.cancel(task)
-        if on_unwanted is not None:
-            task.future.add_done_callback(on_unwanted)
         raise
-
-
-def _release_unwanted(engine: Engine, outcome: Future[LeaseState]) -> None:
-    if outcome.exception() is None:
-        engine.release_in_background(outcome.result(), failed=True)
 
 
 _client = Client.from_environment()

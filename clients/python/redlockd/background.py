@@ -20,8 +20,9 @@ from concurrent.futures import Future
 from typing import Any, Callable, Generic, TypeVar
 
 from . import clock
-from .coroutines import Cancelled, Wait
-from .errors import Unavailable
+from .coroutines import Wait
+from .errors import CLOSED, Unavailable
+from .interrupts import reraise_interrupt
 
 T = TypeVar("T")
 
@@ -35,6 +36,28 @@ class Task(Generic[T]):
         #: The wait on which the task is suspended, and the number of that wait's timer.
         self.wait: Wait | None = None
         self.timer = 0
+        #: Whether the coroutine has ended. Reading this takes no mutex, unlike `future.done`.
+        self.is_done = False
+        self._callbacks: list[Callable[[], object]] = []
+
+    def call_when_done(self, callback: Callable[[], object]) -> None:
+        """Calls `callback` on any thread, at least once, when the future has its result.
+
+        Unlike `Future.add_done_callback`, this does not swallow an interrupt.
+        """
+        self._callbacks.append(callback)
+        if self.is_done:
+            callback()
+
+    def finish(self, result: Any = None, error: Exception | None = None) -> None:
+        """Records the outcome of the coroutine."""
+        if error is None:
+            self.future.set_result(result)
+        else:
+            self.future.set_exception(error)
+        self.is_done = True
+        while self._callbacks:
+            self._callbacks.pop()()
 
 
 class Scheduler:
@@ -58,7 +81,8 @@ class Scheduler:
         self._suspended: dict[int, Task[Any]] = {}
         self._timers: list[tuple[float, int]] = []
         self._timer_numbers = itertools.count(1)
-        self._waker: socket.socket | None = None
+        #: The socket that wakes the thread, under the key 0. Only the thread itself adds it.
+        self._wakers: dict[int, socket.socket] = {}
         self._thread_id: int | None = None
         self._selector: selectors.BaseSelector
 
@@ -75,11 +99,11 @@ class Scheduler:
             self.wake()
         except Unavailable as error:
             work.close()
-            task.future.set_exception(error)
+            task.finish(error=error)
         return task
 
     def cancel(self, task: Task[Any]) -> None:
-        """Raises `Cancelled` inside a task, unless it has finished."""
+        """Closes the coroutine of an unfinished task. Its future fails with `Unavailable`."""
         self._submit(self._cancel, task)
 
     def end_sleep(self, task: Task[Any]) -> None:
@@ -87,7 +111,7 @@ class Scheduler:
         self._submit(self._end_sleep, task)
 
     def _submit(self, action: Callable[[Task[Any]], None], task: Task[Any]) -> None:
-        if self._pid == os.getpid() and not task.future.done():
+        if self._pid == os.getpid() and not task.is_done:
             self._inbox.append((action, task))
             self.wake()
 
@@ -98,37 +122,41 @@ class Scheduler:
         if self.is_current_thread:
             return
         with self._lock:
-            if self._waker is None:
+            waker = self._wakers.get(0)
+            if waker is None:
                 self._start()
             else:
                 with contextlib.suppress(BlockingIOError):  # Enough wake-ups are already queued.
-                    self._waker.send(b"\0")
+                    waker.send(b"\0")
 
     def _start(self) -> None:
+        """Starts a thread. This changes no state, so an interrupt cannot leave it half done."""
         try:
-            with contextlib.ExitStack() as resources:
-                self._selector = resources.enter_context(selectors.DefaultSelector())
-                alarm, waker = map(resources.enter_context, socket.socketpair())
-                waker.setblocking(False)
-                alarm.setblocking(False)
-                self._selector.register(alarm, selectors.EVENT_READ)
-                threading.Thread(target=self._run, args=(alarm, waker), name="redlockd", daemon=True).start()
-                self._waker = waker
-                resources.pop_all()
+            resources = selectors.DefaultSelector(), *socket.socketpair()
+            threading.Thread(target=self._run, args=resources, name="redlockd", daemon=True).start()
         except (OSError, RuntimeError) as error:
+            reraise_interrupt(error)
             raise Unavailable(f"failed to start the thread that renews leases: {error}") from None
 
-    def _run(self, alarm: socket.socket, waker: socket.socket) -> None:
+    def _run(self, selector: selectors.BaseSelector, alarm: socket.socket, waker: socket.socket) -> None:
+        with selector, alarm, waker:
+            waker.setblocking(False)
+            alarm.setblocking(False)
+            selector.register(alarm, selectors.EVENT_READ)
+            # Of several threads that start at once, only the first continues.
+            if self._wakers.setdefault(0, waker) is waker:
+                self._selector = selector
+                self._serve()
+
+    def _serve(self) -> None:
         self._thread_id = threading.get_ident()
         while self._pid == os.getpid():
             if self._run_once():
                 continue
             with self._lock:
                 if not self._inbox:
-                    self._waker = self._thread_id = None
-                    self._selector.close()
-                    alarm.close()
-                    waker.close()
+                    self._thread_id = None
+                    self._wakers.clear()
                     return
         # Under gevent this thread is a greenlet, which also continues in a forked child. It must
         # not act there, and returning would make `threading` raise an error.
@@ -183,8 +211,8 @@ class Scheduler:
             self._resume(task)
 
     def _resume(self, task: Task[Any], ready: Sequence[socket.socket] | None = ()) -> None:
-        """Runs a task until its next wait. If `ready` is `None`, raises `Cancelled` in it."""
-        if task.future.done():
+        """Runs a task until its next wait. If `ready` is `None`, cancels it instead."""
+        if task.is_done:
             return
         previous, task.wait = task.wait, None
         if previous is not None:
@@ -193,11 +221,14 @@ class Scheduler:
                 self._selector.unregister(each)
         self.current = task
         try:
-            wait = task.work.throw(Cancelled()) if ready is None else task.work.send(previous and ready)
+            if ready is None:
+                task.work.close()
+                raise Unavailable(CLOSED)
+            wait = task.work.send(previous and ready)
         except StopIteration as finished:
-            task.future.set_result(finished.value)
-        except (Exception, Cancelled) as error:
-            task.future.set_exception(error)
+            task.finish(finished.value)
+        except Exception as error:
+            task.finish(error=error)
         else:
             task.wait, task.timer = wait, next(self._timer_numbers)
             self._suspended[task.timer] = task

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Sequence
-from typing import Callable, TypeVar
+from typing import Callable, TypeVar, Union
 
 from .background import Task
 from .callbacks import OnRenewalError
 from .config import DEFAULT_SERVER, Address, Credentials, from_environment, parse
-from .engine import CLOSED, Engine, inherited
+from .engine import Engine, inherited
 from .errors import Invalid
 from .proxy import Proxy
 from .renewer import RenewalProcess
 
 Settings = tuple[list[Address], Credentials]
+FilePath = Union[str, "os.PathLike[str]"]
 S = TypeVar("S", bound="BaseClient")
 
 
@@ -25,10 +27,10 @@ class BaseClient:
         self,
         servers: str | Sequence[str] = DEFAULT_SERVER,
         *,
-        ca_file: str | None = None,
-        cert_file: str | None = None,
-        key_file: str | None = None,
-        token_file: str | None = None,
+        ca_file: FilePath | None = None,
+        cert_file: FilePath | None = None,
+        key_file: FilePath | None = None,
+        token_file: FilePath | None = None,
         server_name: str | None = None,
         renew_in: str = "thread",
         on_renewal_error: OnRenewalError | None = None,
@@ -48,21 +50,19 @@ class BaseClient:
         `on_renewal_error(name, error)` is called on another thread after each failed renewal. The
         client keeps retrying, so such a failure does not yet mean that the lease is lost.
         """
-        settings = parse(servers), Credentials(ca_file, cert_file, key_file, token_file, server_name)
+        ca, cert, key, token = (
+            os.fspath(file) if file else None for file in (ca_file, cert_file, key_file, token_file)
+        )
+        settings = parse(servers), Credentials(ca, cert, key, token, server_name)
         self._settings: Callable[[], Settings] = lambda: settings
         if renew_in not in ("thread", "process"):
             raise Invalid(f"renew_in must be 'thread' or 'process', got {renew_in!r}")
         self._has_renewer = renew_in == "process"
         self._on_renewal_error = _checked_hook(on_renewal_error)
-        self._is_closed = False
         #: A replacement for the network, which `testing` sets.
         self._engine_factory: Callable[[], Engine] | None = None
         # The key is a process ID. There is no mutex, which a forked child could inherit locked.
         self._engines: dict[int, Engine] = {}
-
-    def __del__(self) -> None:
-        for running in list(getattr(self, "_engines", {}).values()):
-            running.is_client_dropped = True
 
     @classmethod
     def from_environment(
@@ -89,25 +89,23 @@ class BaseClient:
         )
 
     def _ensure_engine(self) -> Engine:
-        """Returns this process's engine. Starts one on first use and after a fork."""
+        """Returns this process's engine. Starts one on first use, after `close` and after a fork."""
         pid = os.getpid()
         engine = self._engines.get(pid)
-        # An engine also closes at exit, after which other exit handlers may still need locks.
-        if not self._is_closed and (engine is None or engine.manager.is_closing):
+        if engine is None or engine.manager.is_closing:
+            created = self._create_engine()
+            created.client = weakref.ref(self)
             for key, stale in self._engines.copy().items():
                 if key != pid:
                     inherited.append(stale)
-                if stale.is_closed():
+                if stale.is_closed() and self._engines.get(key) is stale:
                     self._engines.pop(key, None)
-            engine = self._engines.setdefault(pid, self._create_engine())
-        if self._is_closed or engine is None:
-            raise Invalid(f"{CLOSED}; create a new Client")
+            engine = self._engines.setdefault(pid, created)
         engine.start()
         return engine
 
     def _begin_close(self) -> Task[None] | None:
         """Starts to close the client. Returns the task that the caller should wait for, if any."""
-        self._is_closed = True
         engine = self._engines.get(os.getpid())
         if engine is None:
             return None

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import logging
 from contextvars import ContextVar
 from typing import Any, Callable, Generic, TypeVar
 
 from .base import BaseClient
-from .blocks import OpenBlocks
 from .callbacks import OnLost, loss_thread
 from .engine import Engine
-from .errors import Invalid
+from .errors import CLOSED, Invalid, Lost, Unavailable
+from .interrupts import is_interrupt
 from .lease import BaseLease
+from .manual_blocks import OpenBlocks
 from .options import LockRequest
 from .state import LeaseState
 
@@ -19,6 +21,8 @@ L = TypeVar("L", bound=BaseLease)
 # The reentrant leases of the current context. Each key includes the thread or task. The thread
 # alone is not enough: a pool thread serves other requests while an earlier one holds a lease.
 _reentrant_leases: ContextVar[tuple[tuple[object, LeaseState], ...]] = ContextVar("redlockd", default=())
+
+_log = logging.getLogger("redlockd")
 
 
 class BaseLock(Generic[L]):
@@ -35,34 +39,51 @@ class BaseLock(Generic[L]):
         self._blocks: OpenBlocks[L] = OpenBlocks()
         #: The leases that `acquire` returned, each with the thread or task that called it.
         self._acquired: dict[L, Any] = {}
+        #: The engine to which `lead` is tied, so that it cannot reopen a closed client.
+        self._lead_engine: Engine | None = None
 
-    def _prepare(self, owner: object) -> tuple[Engine, LeaseState | None]:
-        """Returns the engine, and the lease that `owner` can re-enter, if there is one."""
-        engine = self._client._ensure_engine()
+    def _create_lease(self) -> L:
+        """Returns a handle that has no lease yet."""
+        engine = self._lead_engine
+        if engine is None:
+            engine = self._client._ensure_engine()
+        elif engine.is_closed():
+            raise Unavailable(CLOSED)
         if self._on_lost is not None:
             loss_thread.start()
-        if self._request.reentrant:
-            wanted = self._reentry_key(engine, owner)
-            for key, state in _reentrant_leases.get():
-                if key == wanted and state.handles and not state.is_downgraded:
-                    state.raise_if_lost()
-                    return engine, state
-        return engine, None
+        return self._lease_class(engine, None, self._on_lost)
 
-    def _create_lease(self, engine: Engine, state: LeaseState, owner: object) -> L:
-        if self._request.reentrant:
-            others = (entry for entry in _reentrant_leases.get() if entry[1].handles and entry[1] is not state)
-            _reentrant_leases.set((*others, (self._reentry_key(engine, owner), state)))
-        return self._lease_class(engine, state, self._on_lost)
+    def _reenter(self, lease: L, owner: object) -> bool:
+        """Joins `lease` to a lease of `owner` that has the same names and type, if there is one."""
+        lease._engine.end_abandoned()
+        wanted = self._reentry_key(lease._engine, owner)
+        for key, state in _reentrant_leases.get():
+            if key == wanted and state.handles and not state.is_downgraded:
+                state.raise_if_lost()
+                lease._join(state)
+                return True
+        return False
+
+    def _allow_reentry(self, lease: L, owner: object) -> None:
+        others = (entry for entry in _reentrant_leases.get() if entry[1].handles)
+        _reentrant_leases.set((*others, (self._reentry_key(lease._engine, owner), lease._state)))
+
+    def _ends_lead(self, lease: L | None, error: Exception) -> bool:
+        """Returns whether `lead` raises `error`. `lease` is `None` if the work has not started."""
+        if lease is None:
+            return not isinstance(error, Lost) or self._request.reentrant
+        if not lease._was_lost or is_interrupt(error):
+            return True
+        _log.info("%s: the leader lost its lease, and its work ended with %r", lease.name, error)
+        return False
 
     def _reentry_key(self, engine: Engine, owner: object) -> object:
         request = self._request
         return engine, owner, frozenset((request.name, *request.and_)), request.shared, request.subtree, request.slots
 
-    def _remember(self, lease: L, owner: object) -> L:
+    def _remember(self, lease: L, owner: object) -> None:
         lease._acquired = self._acquired
         self._acquired[lease] = owner
-        return lease
 
     def _lease_of(self, owner: object, has_ended: Callable[[Any], bool]) -> L:
         """Returns the latest lease of `owner`, or else the only lease if its owner has ended."""

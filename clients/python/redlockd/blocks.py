@@ -1,74 +1,109 @@
-"""Matches the end of a `with` block to its start when one `Lock` has several blocks open.
+"""Ties a lease to its `with` statement, so that it ends even if `__exit__` is interrupted.
 
-Python does not tell `__exit__` which block is ending. The thread is no guide, because web
-frameworks start and end a generator's block on any thread of a pool. The stack frame that contains
-the `with` statement identifies the block instead.
+Python runs a pending signal handler when a function starts. If the handler raises an exception at
+the start of `__exit__`, no code in that method runs. However, a `with` statement looks up
+`__exit__` just before it calls `__enter__`, and keeps the result exactly until the statement ends.
+The lookup therefore returns a new object for each statement, and a weak reference reports its end.
 """
 
 from __future__ import annotations
 
-import contextlib
-import logging
+import functools
+import opcode
 import sys
 import threading
-from typing import Generic, TypeVar
+import weakref
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from .lease import BaseLease
 
-_PROTOCOL_METHODS = frozenset(("__enter__", "__exit__", "__aenter__", "__aexit__"))
+F = TypeVar("F", bound=Callable[..., Any])
 
-_log = logging.getLogger("redlockd")
+# The instructions with which a `with` statement looks up its methods, from Python 3.9 to 3.14.
+_WITH_OPCODES = frozenset(
+    opcode.opmap[name]
+    for name in ("SETUP_WITH", "BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")
+    if name in opcode.opmap
+)
 
-
-def calling_block() -> object:
-    """Returns the frame or `ExitStack` on whose behalf `__enter__` or `__exit__` was called."""
-    frame = sys._getframe(2)
-    while True:
-        if frame.f_globals is contextlib.__dict__:
-            stack = frame.f_locals.get("self")
-            if isinstance(stack, (contextlib.ExitStack, contextlib.AsyncExitStack)):
-                return stack
-        # Skip context managers that delegate to the lock.
-        if frame.f_code.co_name not in _PROTOCOL_METHODS or frame.f_back is None:
-            return frame
-        frame = frame.f_back
+# `exit` is a weak reference to the result of this thread's last lookup, until `__enter__` takes it.
+_starting = threading.local()
 
 
-class OpenBlocks(Generic[T]):
-    """The open blocks of one `Lock`, each with a value. Thread-safe."""
+class Block:
+    """One execution of a `with` or `async with` statement."""
 
-    def __init__(self) -> None:
-        self._blocks: dict[T, object] = {}
-        #: The number of blocks that have ended but could not be identified.
-        self._unmatched = 0
-        self._unmatched_lock = threading.RLock()
+    __slots__ = ("_guard", "_lease", "_manager", "_method")
 
-    def enter(self, block: object, value: T) -> None:
-        """Records the start of a block."""
-        self._blocks[value] = block
+    def __init__(self, manager: object, method: Callable[..., Any]) -> None:
+        self._manager = manager
+        self._method = method
+        self._lease: Any = None
+        #: A weak reference that passes the lease to the background thread when the statement ends.
+        self._guard: object = None
 
-    def exit(self, block: object) -> list[T]:
-        """Records the end of a block. Returns the values of the blocks that have certainly ended.
+    def _watch(self, holder: object) -> None:
+        # The callback is built in, so no signal handler can run inside it.
+        report = functools.partial(self._lease._engine.abandoned.__setitem__, self._lease._abandon)
+        self._guard = weakref.ref(holder, report)
 
-        If the block is unknown, guessing could release a lease that is in use. Its value is
-        therefore returned only once all the blocks that it could be have ended.
-        """
-        ended = [value for value, candidate in self._blocks.copy().items() if candidate is block][-1:]
-        if ended:
-            del self._blocks[ended[0]]
-            if not self._unmatched:
-                return ended
-        with self._unmatched_lock:
-            self._unmatched += not ended
-            remaining = list(self._blocks)
-            if len(remaining) <= self._unmatched:
-                self._unmatched = 0
-                for value in remaining:
-                    del self._blocks[value]
-                return ended + remaining
-        if not ended:
-            _log.warning(
-                "__exit__ was called outside a with statement on a Lock that has several holders, so the "
-                "release is delayed until all have finished; use one Lock per holder, or Lease.release()"
-            )
-        return ended
+    def __exit__(self, *details: Any) -> None:
+        if self._lease is None:
+            self._method(self._manager, *details)
+        else:
+            self._lease._end_block(details[1])
+            self._guard = None
+
+    def __aexit__(self, *details: Any) -> Awaitable[None]:
+        if self._lease is None:
+            return cast(Awaitable[None], self._method(self._manager, *details))
+        try:
+            # From here on, the statement keeps this coroutine instead of the result of its lookup.
+            ending = self._end_async(details[1])
+            self._watch(ending)
+            return ending
+        except BaseException:  # The traceback would keep the coroutine alive.
+            self._lease._abandon()
+            raise
+
+    async def _end_async(self, error: BaseException | None) -> None:
+        await self._lease._end_block(error)
+        self._guard = None
+
+
+def bind_to_statement(manager: object, lease: BaseLease) -> bool:
+    """Makes the `with` statement that is entering `manager` end `lease`.
+
+    Returns false if other code, such as an `ExitStack`, has called `__enter__`.
+    """
+    reference = _starting.__dict__.pop("exit", None)
+    statement_exit = reference and reference()
+    if statement_exit is None or statement_exit.args[0]._manager is not manager:
+        return False
+    block: Block = statement_exit.args[0]
+    block._lease = lease
+    block._watch(statement_exit)
+    return True
+
+
+class _ExitLookup:
+    """A descriptor that gives a `with` statement a new `Block`, and other code the plain method."""
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+        self._block_method = getattr(Block, method.__name__)
+
+    def __get__(self, manager: object, owner: type | None = None) -> Any:
+        frame = sys._getframe().f_back
+        if manager is None or frame is None or frame.f_code.co_code[frame.f_lasti] not in _WITH_OPCODES:
+            return self._method.__get__(manager, owner)
+        statement_exit = functools.partial(self._block_method, Block(manager, self._method))
+        _starting.exit = weakref.ref(statement_exit)
+        return statement_exit
+
+
+def guarded_exit(method: F) -> F:
+    """Decorates the `__exit__` or `__aexit__` of a class that calls `bind_to_statement`."""
+    return cast(F, _ExitLookup(method))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import inspect
 import logging
 import os
 import queue
@@ -10,6 +10,7 @@ import threading
 from typing import Any, Callable
 
 from .errors import Error, Lost
+from .interrupts import reraise_interrupt
 
 OnLost = Callable[[Lost], object]
 OnRenewalError = Callable[[str, Error], object]
@@ -37,19 +38,30 @@ class CallbackThread:
 
     def put(self, callback: Callable[..., object], *arguments: object) -> None:
         """Queues a call without blocking."""
-        with contextlib.suppress(RuntimeError):  # No thread can start while the interpreter exits.
+        try:
             self.start()
-            calls = self._queues[os.getpid()]
-            if calls.qsize() < self._capacity:
-                calls.put((callback, arguments))
+        except RuntimeError as error:  # No thread can start while the interpreter exits.
+            reraise_interrupt(error)
+            return
+        calls = self._queues[os.getpid()]
+        if calls.qsize() < self._capacity:
+            calls.put((callback, arguments))
 
     def _run(self, calls: queue.SimpleQueue[Any]) -> None:
         while call := calls.get():
             try:
-                call[0](*call[1])
+                _complete(call[0](*call[1]))
             except (Exception, SystemExit):
                 _log.exception("the %s callback raised an exception", self._name)
             del call
+
+
+def _complete(result: object) -> None:
+    """Runs the body of an `async def` callback on an event loop of its own."""
+    if inspect.iscoroutine(result):
+        import asyncio  # Most synchronous programs never need this large module.
+
+        asyncio.run(result)
 
 
 # There are two threads, so that a blocked log handler cannot delay a loss signal.

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import sys
-from typing import Any
+from typing import Any, Callable
 
 from .errors import Lost
+from .interrupts import reraise_interrupt
 from .lease import BaseLease
 
 
@@ -18,20 +18,27 @@ def current_task() -> asyncio.Task[Any]:
     return task
 
 
+def call_soon(loop: asyncio.AbstractEventLoop, function: Callable[..., object], *arguments: object) -> None:
+    """Schedules a call on a loop from any thread. Does nothing if the loop has closed."""
+    try:
+        loop.call_soon_threadsafe(function, *arguments)
+    except RuntimeError as error:
+        reraise_interrupt(error)
+
+
 class CancelScope:
     """A stretch of the current task's work, from this object's creation until `exit`."""
 
     def __init__(self, lease: BaseLease) -> None:
         self._lease = lease
         self._task = current_task()
-        self._cancelled_before = _cancelling(self._task)
+        self._cancelled_before = count_cancellations(self._task)
         self._is_active = True
         self._cause: Lost | None = None
         lease._state.add_listener(self, self._on_lost)
 
     def _on_lost(self, lost: Lost) -> None:
-        with contextlib.suppress(RuntimeError):  # The loop, and so the task, has already ended.
-            self._task.get_loop().call_soon_threadsafe(self._cancel, lost)
+        call_soon(self._task.get_loop(), self._cancel, lost)
 
     def _cancel(self, lost: Lost) -> None:
         if self._is_active and not self._lease._is_released:
@@ -46,11 +53,11 @@ class CancelScope:
             return None
         if sys.version_info >= (3, 11):
             self._task.uncancel()
-        is_own = isinstance(error, asyncio.CancelledError) and _cancelling(self._task) <= self._cancelled_before
+        is_own = isinstance(error, asyncio.CancelledError) and count_cancellations(self._task) <= self._cancelled_before
         return self._cause if is_own else None
 
 
-def _cancelling(task: asyncio.Task[Any]) -> int:
+def count_cancellations(task: asyncio.Task[Any]) -> int:
     """Returns the task's pending cancellation count. Always 0 before Python 3.11."""
     if sys.version_info >= (3, 11):
         return task.cancelling()

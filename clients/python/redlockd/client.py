@@ -6,19 +6,28 @@ import functools
 import inspect
 import math
 import threading
+from collections.abc import Generator
 from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Callable, TypeVar, cast
 
 from .base import BaseClient
 from .base_lock import BaseLock, attach_request
-from .blocks import calling_block
+from .blocks import bind_to_statement, guarded_exit
 from .callbacks import OnLost
 from .coroutines import run_blocking
-from .decorators import Name, checked_result, reject_async_function, reject_generator_function, resolve_name
-from .engine import CLOSED
-from .errors import Contended, Error, Lost, Unavailable
+from .decorators import (
+    Name,
+    call_with_lease,
+    checked_result,
+    find_decorated_lease,
+    reject_async_function,
+    reject_generator_function,
+    resolve_name,
+)
+from .errors import Contended, Error
 from .lease import BaseLease, is_failure
+from .manual_blocks import calling_block
 from .options import Options, create_request
 
 if TYPE_CHECKING:
@@ -43,36 +52,44 @@ class Lease(BaseLease):
         Raises `Lost` if the lease had already ended. Raises `Unavailable` if no proxy confirms the
         release within 10 s; the client then keeps trying until the lease expires.
         """
-        sending = self._begin_release(failed)
-        if sending is None:
-            return
-        if self._engine.scheduler.is_current_thread:
-            # The garbage collector is closing a generator on the thread that must keep renewing.
-            self._engine.scheduler.spawn(sending)
-        else:
-            run_blocking(sending)
+        try:
+            sending = self._begin_release(failed)
+            if sending is None:
+                return
+            if self._engine.scheduler.is_current_thread:
+                # The garbage collector is closing a generator on the thread that must keep renewing.
+                self._engine.scheduler.spawn(sending)
+            else:
+                run_blocking(sending)
+        except BaseException as error:
+            self._on_failed_release(error, failed)
+            raise
 
     def downgrade(self) -> None:
         """Converts the exclusive lock to a shared one, without letting a writer in between.
 
         Stop writing first, and do not resume if this raises `Unavailable`, because the downgrade
         may still take effect. Raises `Lost` if the lease has ended, and `Invalid` with `shared`,
-        `subtree` or `at_most_every`.
+        `subtree` or `at_most_every`, or while a reentrant lock is held more than once.
         """
         self._engine.run(self._begin_downgrade())
 
     def __enter__(self) -> Lease:
+        bind_to_statement(self, self)
         self._check_enterable()
         return self
 
+    @guarded_exit
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        failed = is_failure(error)
+        self._end_block(error)
+
+    def _end_block(self, error: BaseException | None) -> None:
         try:
-            self.release(failed=failed)
+            self.release(failed=is_failure(error))
         except Error as release_error:
-            self._handle_release_error(release_error, failed)
+            self._handle_release_error(release_error, error)
 
 
 class Lock(BaseLock[Lease]):
@@ -86,7 +103,7 @@ class Lock(BaseLock[Lease]):
         The lock is held until `release` is called on this object or on the lease, the client is
         closed, or the program exits.
         """
-        return self._remember(self._acquire(), threading.current_thread())
+        return self._acquire(self._create_lease(), is_remembered=True)
 
     def try_acquire(self) -> Lease | None:
         """Works like `acquire`, but returns `None` instead of raising `Contended`."""
@@ -102,25 +119,42 @@ class Lock(BaseLock[Lease]):
         """
         self._lease_of(threading.current_thread(), lambda thread: not thread.is_alive()).release(failed=failed)
 
-    def _acquire(self, lock_id: str | None = None) -> Lease:
-        thread = threading.current_thread()
-        engine, state = self._prepare(thread)
-        return self._create_lease(engine, state or engine.run(engine.acquire(self._request, thread, lock_id)), thread)
+    def _acquire(self, lease: Lease, lock_id: str | None = None, is_remembered: bool = False) -> Lease:
+        engine, thread = lease._engine, lease._holder
+        try:
+            if not (self._request.reentrant and self._reenter(lease, thread)):
+                engine.run(engine.acquire(self._request, lease._on_grant, lock_id))
+                if self._request.reentrant:
+                    self._allow_reentry(lease, thread)
+            if is_remembered:
+                self._remember(lease, thread)
+            return lease
+        except BaseException:
+            lease._abandon(failed=True)
+            raise
 
     def __enter__(self) -> Lease:
-        block = calling_block()
-        lease = self._acquire()
-        self._blocks.enter(block, lease)
-        return lease
+        lease = self._create_lease()
+        is_bound = bind_to_statement(self, lease)
+        try:
+            self._acquire(lease)
+            if not is_bound:
+                self._blocks.enter(calling_block(), lease)
+            return lease
+        except BaseException:
+            self._blocks.discard(lease)
+            lease._abandon(failed=True)
+            raise
 
+    @guarded_exit
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         ended = self._blocks.exit(calling_block())
         for delayed in ended[1:]:
-            delayed._release_in_background()
+            delayed._abandon()
         if ended:
-            ended[0].__exit__(exc_type, error, traceback)
+            ended[0]._end_block(error)
 
 
 class Client(BaseClient):
@@ -163,25 +197,27 @@ class Client(BaseClient):
     ) -> Lease:
         """Takes over the lease whose ID `Lease.detach` returned. Raises `Lost` if it has ended."""
         request = attach_request(lock_id, ttl=ttl, notice=notice, at_most_for=at_most_for)
-        return Lock(self, request, on_lost)._acquire(lock_id)
+        lock = Lock(self, request, on_lost)
+        return lock._acquire(lock._create_lease(), lock_id)
 
     def locked(self, name: Name, *, on_lost: OnLost | None = None, **options: Unpack[Options]) -> Callable[[F], F]:
         """Returns a decorator that holds the lock during each call of a function.
 
         `name` can be a function, which receives the call's arguments and returns the lock name. A
-        generator holds the lock from its first step until it finishes or is closed.
+        generator holds the lock from its first step until it finishes or is closed. After a loss,
+        its next step raises `Lost`. The function gets its lease from `current_lease`.
         """
 
         def decorate(function: F) -> F:
             reject_async_function(function)
 
             def call(*args: Any, **kwargs: Any) -> Any:
-                with self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options):
-                    return checked_result(function, function(*args, **kwargs))
+                with self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options) as lease:
+                    return checked_result(function, call_with_lease(lease, function, *args, **kwargs))
 
             def generate(*args: Any, **kwargs: Any) -> Any:
-                with self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options):
-                    return (yield from function(*args, **kwargs))
+                with self.lock(resolve_name(name, args, kwargs), on_lost=on_lost, **options) as lease:
+                    return (yield from _run_steps(lease, function(*args, **kwargs)))
 
             return cast(F, functools.wraps(function)(generate if inspect.isgeneratorfunction(function) else call))
 
@@ -198,31 +234,27 @@ class Client(BaseClient):
     ) -> R:
         """Waits to become the leader, then runs `work` while holding the lock `name`.
 
-        `work` must return when its lease is lost. It runs again once this process regains the lock.
-        If `work` finishes while the lease is valid, the lock is released and the result is
-        returned, or with `repeat=True` the process competes again. Exceptions from `work`
-        propagate. Closing the client ends the call with `Unavailable`.
+        `work` must end when its lease is lost, by returning or by raising an `Exception`. It runs
+        again once this process regains the lock. If `work` finishes while the lease is valid, the
+        lock is released and the result is returned, or with `repeat=True` the process competes
+        again. All other exceptions propagate, including `SystemExit` after a loss. Closing the
+        client ends the call with `Unavailable`.
         """
         reject_async_function(work)
         reject_generator_function(work)
         options.setdefault("wait", math.inf)
+        lock = self.lock(name, on_lost=on_lost, **options)
+        lock._lead_engine = self._ensure_engine()
         while True:
-            lease = self.lock(name, on_lost=on_lost, **options)._acquire()
-            error: Lost | None = None
+            lease = None
             try:
-                with lease:
-                    try:
-                        result = checked_result(work, work(lease))
-                    except Lost as work_error:
-                        error = work_error
-                        raise
+                with lock as lease:
+                    result = checked_result(work, work(lease))
                 if not repeat:
                     return result
-            except Lost as lost:
-                if lost is error:
+            except Exception as error:
+                if lock._ends_lead(lease, error):
                     raise
-            if lease._engine.is_closed():
-                raise Unavailable(CLOSED)
 
     def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""
@@ -230,7 +262,7 @@ class Client(BaseClient):
         return engine.run(engine.manager.leader(name))
 
     def close(self) -> None:
-        """Ends all leases and calls. Later calls raise `Invalid`.
+        """Ends all leases and calls. A later call opens the client again.
 
         Each lease that is still held first gets its loss signal. It is released when its holder
         releases it, or after its `notice` time.
@@ -243,3 +275,30 @@ class Client(BaseClient):
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+
+def current_lease() -> Lease:
+    """Returns the lease of the running `locked` or `scheduled_once` function, or raises `Invalid`."""
+    return find_decorated_lease(Lease)
+
+
+def _run_steps(lease: Lease, generator: Generator[Any, Any, R]) -> Generator[Any, Any, R]:
+    """Works like `yield from generator`, but raises `Lost` instead of resuming after a loss."""
+    resume: Callable[[Any], Any] = generator.send
+    argument = None
+    try:
+        while True:
+            try:
+                item = call_with_lease(lease, resume, argument)
+            except StopIteration as finished:
+                return cast(R, finished.value)
+            try:
+                resume, argument = generator.send, (yield item)
+            except GeneratorExit:
+                raise
+            except BaseException as thrown:
+                resume, argument = generator.throw, thrown
+            else:
+                lease._raise_if_lost()
+    finally:
+        call_with_lease(lease, generator.close)

@@ -10,6 +10,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from .errors import Invalid, sanitize
+from .interrupts import reraise_interrupt
 
 DEFAULT_SERVER = "http://127.0.0.1:50051"
 
@@ -48,6 +49,7 @@ class Credentials:
         try:
             return _tls_context(files, tuple(Path(file).stat().st_mtime_ns for file in files if file))
         except (OSError, ssl.SSLError) as error:
+            reraise_interrupt(error)
             raise Invalid(
                 f"failed to load the TLS files {', '.join(file for file in files if file)}: {error}"
             ) from None
@@ -60,6 +62,7 @@ class Credentials:
             with Path(self.token_file).open(encoding="utf-8-sig") as file:
                 token = file.read(_MAX_TOKEN_LENGTH).strip()
         except (OSError, ValueError) as error:
+            reraise_interrupt(error)
             # Omit the decoding error, because it could quote part of the secret.
             reason = error.strerror if isinstance(error, OSError) else "not valid UTF-8"
             raise Invalid(f"token file {self.token_file}: {reason}") from None
@@ -112,6 +115,7 @@ def _parse_address(text: str) -> Address:
         parts = urlsplit(url)
         host, port = parts.hostname, parts.port
     except ValueError as error:
+        reraise_interrupt(error)
         raise Invalid(f"{message}: {error}") from None
     if (
         parts.scheme not in ("http", "https")

@@ -6,7 +6,6 @@ that a cancelled request never loses a grant that is already in transit.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import socket
 import ssl
@@ -15,6 +14,7 @@ from . import clock
 from .config import Address, Credentials
 from .coroutines import Wait
 from .dialer import Dialer
+from .interrupts import reraise_interrupt
 from .response import Response, parse_response
 
 _READ_SIZE = 64 << 10
@@ -57,7 +57,7 @@ class Connection:
                 await self._write(self._tls_output.read(), deadline)
             data = await self._read(deadline)
             if data is None:
-                raise TimeoutError("the TLS handshake timed out")
+                raise ConnectionError("the TLS handshake timed out")
             if not data:
                 raise ConnectionError("the connection closed during the TLS handshake")
             self._tls_input.write(data)
@@ -66,8 +66,10 @@ class Connection:
         """Returns whether an idle connection is still open. Load balancers may close it."""
         try:
             self._socket.recv(1)
+        except BlockingIOError:
+            return True
         except OSError as error:
-            return isinstance(error, BlockingIOError)
+            reraise_interrupt(error)
         return False
 
     async def send(self, method: str, body: bytes, token: str | None, deadline: float) -> None:
@@ -128,7 +130,7 @@ class Connection:
                 data = data[self._socket.send(data) :]
             except BlockingIOError:
                 if not await Wait(deadline, (self._socket,), is_write=True):
-                    raise TimeoutError("the request timed out") from None
+                    raise ConnectionError("the request timed out") from None
 
     def half_close(self) -> None:
         """Closes the sending side, which cancels the request. A response can still be read."""
@@ -141,5 +143,7 @@ class Connection:
 
     def _shutdown(self, how: int) -> None:
         if self._pid == os.getpid():
-            with contextlib.suppress(OSError):  # The peer has already closed the connection.
+            try:
                 self._socket.shutdown(how)
+            except OSError as error:  # The peer has already closed the connection.
+                reraise_interrupt(error)

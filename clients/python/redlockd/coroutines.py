@@ -2,7 +2,8 @@
 
 The protocol is written once, as coroutines that await only `Wait`. They do not use asyncio.
 `run_blocking` serves each `Wait` with a blocking system call, and `background.Scheduler` serves
-many of them at once.
+many of them at once. Neither raises an exception inside a coroutine. They cancel one by closing it,
+so its cleanup cannot await anything, and must spawn a background task instead.
 """
 
 from __future__ import annotations
@@ -14,16 +15,13 @@ from collections.abc import Coroutine, Generator, Sequence
 from typing import Any, Callable, TypeVar
 
 from . import clock
+from .errors import CLOSED, Unavailable
 
 T = TypeVar("T")
 
 # Longest blocking system call in seconds. Bounds how late a caller notices `close()` or the host
 # resuming from a suspend.
 _POLL_INTERVAL = 0.2
-
-
-class Cancelled(BaseException):
-    """Raised inside a coroutine whose result is no longer wanted."""
 
 
 class Wait:
@@ -55,21 +53,15 @@ async def poll_until(condition: Callable[[], object], deadline: float) -> bool:
     return True
 
 
-def run_blocking(work: Coroutine[Any, Any, T], is_cancelled: Callable[[], bool] = bool) -> T:
-    """Runs a coroutine to its end on this thread.
+def run_blocking(work: Coroutine[Any, Any, T], is_closed: Callable[[], bool] = bool) -> T:
+    """Runs a coroutine to its end on this thread. Raises `Unavailable` once `is_closed` is true.
 
-    An interrupt, such as `KeyboardInterrupt` or a gevent timeout, is raised inside the coroutine so
-    that it can clean up. So is `Cancelled`, once `is_cancelled` returns true.
+    An interrupt during a wait goes straight to the caller. The coroutine is only closed.
     """
     try:
-        wait = work.send(None)
+        ready = None
         while True:
-            try:
-                ready = _block(wait, is_cancelled)
-            except BaseException as interrupt:
-                wait = work.throw(interrupt)
-            else:
-                wait = work.send(ready)
+            ready = _block(work.send(ready), is_closed)
     except StopIteration as finished:
         result: T = finished.value
         return result
@@ -77,13 +69,13 @@ def run_blocking(work: Coroutine[Any, Any, T], is_cancelled: Callable[[], bool] 
         work.close()
 
 
-def _block(wait: Wait, is_cancelled: Callable[[], bool]) -> Sequence[socket.socket]:
-    while not is_cancelled():
+def _block(wait: Wait, is_closed: Callable[[], bool]) -> Sequence[socket.socket]:
+    while not is_closed():
         left = wait.deadline - clock.now()
         ready = _select(wait, _POLL_INTERVAL if left > _POLL_INTERVAL else max(left, 0.0))
         if ready or clock.now() >= wait.deadline:
             return ready
-    raise Cancelled
+    raise Unavailable(CLOSED)
 
 
 def _select(wait: Wait, timeout: float) -> Sequence[socket.socket]:

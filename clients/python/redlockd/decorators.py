@@ -1,11 +1,14 @@
-"""Checks that keep a decorated function's body from running after its lock is released."""
+"""Support for decorated functions: their lease, and checks that their body runs under it."""
 
 from __future__ import annotations
 
 import contextlib
 import inspect
 from collections.abc import AsyncGenerator, Generator
+from contextvars import ContextVar
 from typing import Any, Callable, TypeVar, Union
+
+from .errors import Invalid
 
 R = TypeVar("R")
 
@@ -18,6 +21,27 @@ _DEFERRED_BODIES = (
     contextlib.AbstractContextManager,
     contextlib.AbstractAsyncContextManager,
 )
+
+#: The lease of the innermost decorated function that is running.
+decorated_lease: ContextVar[object] = ContextVar("redlockd.lease", default=None)
+
+
+def find_decorated_lease(kind: type[R]) -> R:
+    """Returns `decorated_lease`. Raises `Invalid` unless it is of the class `kind`."""
+    lease = decorated_lease.get()
+    if not isinstance(lease, kind):
+        raise Invalid("current_lease needs a running function that is decorated with `locked` from the same module")
+    return lease
+
+
+def call_with_lease(lease: object, function: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
+    """Calls a function while `decorated_lease` is `lease`."""
+    outer = decorated_lease.get()
+    try:
+        decorated_lease.set(lease)
+        return function(*args, **kwargs)
+    finally:
+        decorated_lease.set(outer)
 
 
 def resolve_name(name: Name, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import ipaddress
 import os
@@ -13,6 +12,7 @@ from typing import Any
 from . import clock
 from .config import Address
 from .coroutines import Wait, poll_until
+from .interrupts import reraise_interrupt
 
 #: An address family and a socket address.
 Endpoint = tuple[int, Any]
@@ -31,13 +31,16 @@ class Dialer:
         self._address = address
         self._endpoints: list[Endpoint] = []
         self._lookup_error = "the DNS lookup timed out"
-        self._is_looking_up = False
+        #: The thread of the latest DNS lookup.
+        self._lookup: threading.Thread | None = None
         if address.socket:
             self._endpoints = [(socket.AF_UNIX, address.socket)]
         elif "%" not in address.host:
-            with contextlib.suppress(ValueError):  # The host is a name.
+            try:
                 family = socket.AF_INET if ipaddress.ip_address(address.host).version == 4 else socket.AF_INET6
                 self._endpoints = [(family, (address.host, address.port))]
+            except ValueError as error:  # The host is a name.
+                reraise_interrupt(error)
         self._needs_dns = not self._endpoints
 
     async def connect(self, deadline: float) -> socket.socket:
@@ -61,9 +64,10 @@ class Dialer:
                         ready.close()
                         raise OSError(code, f"Connect call failed: {os.strerror(code)}")
                 except OSError as error:
+                    reraise_interrupt(error)
                     failure = error
                 if clock.now() >= deadline:
-                    raise TimeoutError("the connection attempt timed out")
+                    raise ConnectionError("the connection attempt timed out")
             raise failure
         finally:
             for unused in pending:
@@ -71,24 +75,26 @@ class Dialer:
 
     async def _resolve(self, deadline: float) -> None:
         """Refreshes the endpoints on a helper thread, because `getaddrinfo` has no timeout."""
-        if not self._is_looking_up:
-            self._is_looking_up = True
+        lookup = self._lookup
+        if lookup is None or not lookup.is_alive():
+            lookup = threading.Thread(target=self._look_up, name="redlockd-dns", daemon=True)
             try:
-                threading.Thread(target=self._look_up, name="redlockd-dns", daemon=True).start()
-            except RuntimeError:  # The interpreter is shutting down.
+                lookup.start()
+            except RuntimeError as error:  # The interpreter is shutting down.
+                reraise_interrupt(error)
                 self._look_up()
+            self._lookup = lookup
         if self._endpoints:
             deadline = min(clock.now() + _DNS_REFRESH_TIMEOUT, (clock.now() + deadline) / 2)
-        await poll_until(lambda: not self._is_looking_up, deadline)
+        await poll_until(lambda: not lookup.is_alive(), deadline)
 
     def _look_up(self) -> None:
         try:
             found = socket.getaddrinfo(self._address.host, self._address.port, type=socket.SOCK_STREAM)
             self._endpoints = [(entry[0], entry[4]) for entry in found]
         except (OSError, UnicodeError) as error:
+            reraise_interrupt(error)
             self._lookup_error = str(error)
-        finally:
-            self._is_looking_up = False
 
 
 def _start_connecting(endpoint: Endpoint) -> socket.socket:

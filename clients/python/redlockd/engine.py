@@ -14,8 +14,8 @@ from . import clock
 from .acquisition import Acquisition
 from .background import Scheduler, Task
 from .callbacks import OnRenewalError
-from .coroutines import Cancelled, poll_until, run_blocking
-from .errors import Error, Lost, Unavailable
+from .coroutines import poll_until, run_blocking
+from .errors import CLOSED, Error, Lost, Unavailable
 from .manager import RETRY_TIMEOUT, LeaseManager
 from .options import LockRequest
 from .proxy import Proxy
@@ -24,8 +24,6 @@ from .renewer import RenewalProcess
 from .state import LeaseState
 
 T = TypeVar("T")
-
-CLOSED = "the client was closed"
 
 # Seconds between wake-ups of the background thread with and without leases. The first bounds how
 # late timers fire after the host resumes from a suspend.
@@ -53,12 +51,12 @@ class Engine:
         self.manager = LeaseManager(create_proxies(self.scheduler), self.scheduler)
         #: The held leases, each with the fraction of its TTL after which this process renews it.
         self.leases: dict[LeaseState, float] = {}
-        #: Whether the client was garbage collected. The engine then closes after its last lease.
-        self.is_client_dropped = False
+        #: The functions that end the leases whose `with` statement ended without finishing its exit.
+        self.abandoned: dict[Callable[[], None], object] = {}
+        #: A weak reference to the client. Without a client, the engine closes after its last lease.
+        self.client: Callable[[], object] = lambda: True
         self._renewer = renewer
-        self._renewals = Renewals(
-            self.manager, self.leases, on_renewal_error, lambda state: self.release_in_background(state, failed=False)
-        )
+        self._renewals = Renewals(self.manager, self.leases, on_renewal_error, self.release_in_background)
         #: The background calls that closing cancels.
         self._requests: set[Task[Any]] = set()
         self._lifecycle_lock = threading.RLock()
@@ -84,34 +82,27 @@ class Engine:
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs a call on this thread. Raises `Unavailable` if the client is closed meanwhile."""
-        try:
-            return run_blocking(work, self.is_closed)
-        except Cancelled:
-            raise Unavailable(CLOSED) from None
+        return run_blocking(work, self.is_closed)
 
     def submit(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Starts a call on the background thread. Closing the client cancels it."""
         task = self.scheduler.spawn(work)
         self._requests.add(task)
-        task.future.add_done_callback(lambda _: self._requests.discard(task))
+        task.call_when_done(lambda: self._requests.discard(task))
         if self.is_closed():
             self.scheduler.cancel(task)
         return task
 
     # Starting and ending leases
 
-    async def acquire(self, request: LockRequest, holder: threading.Thread, lock_id: str | None = None) -> LeaseState:
-        """Acquires a lock, or attaches the lease `lock_id`, and arranges for its renewal."""
-        state = await (self.manager.attach(lock_id, request) if lock_id else Acquisition(self.manager, request).run())
-        state.holder = holder
-        try:
-            self.keep(state)
-            # Closing sets its flag before it reads the leases, so one of the two sees the other.
-            if self.is_closed():
-                raise Unavailable(CLOSED)
-        except BaseException:
-            self.release_in_background(state, failed=True)
-            raise
+    async def acquire(
+        self, request: LockRequest, on_grant: Callable[[LeaseState], None], lock_id: str | None = None
+    ) -> LeaseState:
+        """Acquires a lock, or attaches the lease `lock_id`. `on_grant` must call `keep`."""
+        if lock_id is None:
+            return await Acquisition(self.manager, request).run(on_grant)
+        state = await self.manager.attach(lock_id, request)
+        on_grant(state)
         return state
 
     def keep(self, state: LeaseState) -> None:
@@ -123,42 +114,74 @@ class Engine:
             self.scheduler.wake()
 
     def forget(self, state: LeaseState) -> bool:
-        """Stops renewing a lease. Returns false if that had already happened."""
-        if self.pid != os.getpid() or self.leases.pop(state, None) is None:
+        """Stops renewing a lease. Returns false if that had already begun. Idempotent."""
+        if self.pid != os.getpid():
             return False
+        was_kept = self.leases.pop(state, None) is not None
         if self._renewer:
             self._renewer.stop_renewing(state)
         self._renewals.remove(state)
-        return True
+        return was_kept
 
-    def release(self, state: LeaseState, failed: bool) -> Coroutine[Any, Any, None] | None:
-        """Ends a lease. Returns the coroutine that sends the release, unless none is needed.
-
-        This method or the coroutine raises `Lost` if the lease had been lost.
-        """
-        loss, expiry = state.loss, state.end
+    def _end(self, state: LeaseState) -> bool:
+        """Ends a lease in this process. Returns whether this call must send its release."""
+        # The lease is always in `leases` or `releases`, so a call after an interrupt finds it.
+        if state in self.leases and clock.now() < state.end:
+            self.manager.releases.add(state)
         state.listeners.clear()
         state.mark_lost("it was released")
-        if self.forget(state) and clock.now() < expiry:
-            hold_until = 0.0 if failed else state.min_hold_until
-            sending = self.manager.release(state.lock_id, self.manager.proxies[state.proxy], expiry, hold_until)
-            return _confirm_release(sending, state.name, loss)
+        return self.forget(state) and state in self.manager.releases
+
+    def release(self, state: LeaseState) -> Coroutine[Any, Any, None] | None:
+        """Ends a lease. Returns the coroutine that sends the release, unless none is needed.
+
+        This method or the coroutine raises `Lost` if the lease had been lost. If either is
+        interrupted, the caller must call `release_in_background`.
+        """
+        loss = state.loss
+        if self._end(state):
+            return self._confirm_release(state, loss)
         if loss:
             raise loss
         return None
 
-    def release_in_background(self, state: LeaseState, failed: bool) -> None:
-        """Releases a lease without reporting the result. The lease expires if that fails."""
+    async def _confirm_release(self, state: LeaseState, loss: Lost | None) -> None:
+        manager = self.manager
+        first, deadline = manager.proxies[state.proxy], clock.now() + manager.retry_timeout
         try:
-            sending = self.release(state, failed)
-        except Lost:
-            return
-        if sending:
-            self.scheduler.spawn(sending)
+            was_held = await manager.release(state.lock_id, first, state.end, state.min_hold_until, deadline)
+        except Unavailable as error:
+            if deadline < state.end:
+                self.release_in_background(state)
+            else:
+                manager.releases.discard(state)
+            detail = f"no proxy has confirmed the release; the lock is freed when its TTL expires: {error}"
+            raise loss or Unavailable(detail, error.retry_after) from None
+        except Error as error:
+            manager.releases.discard(state)
+            raise loss or error from None
+        manager.releases.discard(state)
+        if loss or not was_held:
+            raise loss or Lost(state.name, "the nodes no longer stored it at the time of the release")
+
+    def release_in_background(self, state: LeaseState) -> None:
+        """Starts or repeats the release of a lease, unless it is confirmed. Reports no result."""
+        state.detect_loss()
+        self._end(state)
+        if state in self.manager.releases and self.pid == os.getpid():
+            first = self.manager.proxies[state.proxy]
+            self.manager.release_in_background(state, state.lock_id, first, state.end, state.min_hold_until)
+
+    def end_abandoned(self) -> None:
+        """Ends the leases in `abandoned`."""
+        for abandon in list(self.abandoned):
+            abandon()
+            self.abandoned.pop(abandon, None)
 
     # Renewing
 
     def _on_tick(self) -> float | None:
+        self.end_abandoned()
         next_due = self._renewals.tick()
         for proxy in self.manager.proxies:
             proxy.close_idle()
@@ -168,7 +191,7 @@ class Engine:
                 self._renewals.signal_losses()
         if self.leases:
             return min(_TICK_INTERVAL, next_due - clock.now())
-        if self.is_client_dropped:
+        if self.client() is None:
             self.close()
         return None if self.is_closed() else _IDLE_TICK_INTERVAL
 
@@ -196,7 +219,8 @@ class Engine:
         for state in sorted(ending, key=lambda state: state.notice):
             if not is_exit:
                 await poll_until(lambda state=state: state not in self.leases, started + state.notice)  # type: ignore[misc]
-            self.release_in_background(state, failed=False)
+            if state in self.leases:
+                self.release_in_background(state)
         await poll_until(lambda: not self.manager.acquires, started + _ABANDON_TIMEOUT)
         await poll_until(lambda: not self.manager.releases, clock.now() + _RELEASE_TIMEOUT)
         for proxy in self.manager.proxies:
@@ -212,17 +236,6 @@ class Engine:
             proxy.close_inherited()
         if self._renewer:
             self._renewer.close_pipe()
-
-
-async def _confirm_release(sending: Coroutine[Any, Any, bool], name: str, loss: Lost | None) -> None:
-    try:
-        if not await sending and loss is None:
-            loss = Lost(name, "the nodes no longer stored it at the time of the release")
-    except Error:
-        if loss is None:
-            raise
-    if loss:
-        raise loss
 
 
 def _has_daemon_holder(state: LeaseState) -> bool:

@@ -7,6 +7,9 @@ import time
 # Text from a server is truncated to this many characters to keep errors readable.
 _MAX_MESSAGE_LENGTH = 2_000
 
+#: The message of the `Unavailable` error with which closing a client ends its calls.
+CLOSED = "the client was closed"
+
 
 class Error(Exception):
     """Base class of all redlockd errors."""

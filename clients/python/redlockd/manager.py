@@ -5,14 +5,16 @@ These coroutines run on the caller's thread or on the background thread. See `co
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Coroutine
-from typing import Any, Callable, TypeVar
+import math
+from collections.abc import Awaitable
+from typing import Callable, TypeVar
 
 from . import clock
 from .background import Scheduler
 from .coroutines import Wait
 from .errors import Error, Lost, Unavailable, sanitize
 from .failover import Failover
+from .interrupts import reraise_interrupt
 from .messages import CHECK, FIELD_ERRORS, GET, RELEASE, RENEW, Message, Renewal, format_duration, parse_renewal
 from .options import LockRequest
 from .proxy import CALL_TIMEOUT, Proxy
@@ -76,7 +78,8 @@ class LeaseManager:
         sent, response = await proxy.call(RENEW, message, timeout)
         try:
             return parse_renewal(response, sent)
-        except FIELD_ERRORS:
+        except FIELD_ERRORS as error:
+            reraise_interrupt(error)
             raise proxy.invalid_response() from None
 
     async def downgrade(self, state: LeaseState) -> None:
@@ -102,7 +105,8 @@ class LeaseManager:
                 raise Lost(request.name, "it expired or was released before it was attached")
             try:
                 name, token = str(response["held"]["name"]), int(response["held"].get("fencingToken", 0))
-            except FIELD_ERRORS:
+            except FIELD_ERRORS as error:
+                reraise_interrupt(error)
                 raise proxy.invalid_response() from None
             sent, end, reason = await self._send_renewal(proxy, lock_id, request.ttl, CALL_TIMEOUT)
             state = LeaseState(request, [end, sent, self.proxies.index(proxy), reason], granted=sent)
@@ -112,12 +116,13 @@ class LeaseManager:
 
         return await self._retry(attempt, clock.now() + self.retry_timeout)
 
-    def release(self, lock_id: str, first: Proxy, expiry: float, hold_until: float) -> Coroutine[Any, Any, bool]:
-        """Returns a coroutine that releases a lease and returns whether it was still held.
+    async def release(
+        self, lock_id: str, first: Proxy, expiry: float, hold_until: float, deadline: float = math.inf
+    ) -> bool:
+        """Releases a lease, with retries until `expiry` or `deadline`. Returns whether it was held.
 
-        The lock stays unavailable until `hold_until`. If the coroutine times out or is interrupted,
-        the release continues in the background until `expiry`. A lease that expires during the
-        release counts as held, so the caller must check for an earlier loss.
+        The lock stays unavailable until `hold_until`. A lease that expires during the release
+        counts as held, so the caller must check for an earlier loss.
         """
         attempts = 0
 
@@ -132,37 +137,26 @@ class LeaseManager:
             # also have expired during the release, after the work had finished.
             return response.get("outcome") == "RELEASE_OUTCOME_RELEASED" or attempts > 1 or clock.now() >= expiry
 
+        return await self._retry(attempt, min(deadline, expiry), first)
+
+    def release_in_background(self, key: object, lock_id: str, first: Proxy, expiry: float, hold_until: float) -> None:
+        """Runs `release` on the background thread. `key` stays in `releases` until that ends."""
+
         async def finish() -> None:
             try:
-                await self._retry(attempt, expiry, first)
+                await self.release(lock_id, first, expiry, hold_until)
             finally:
-                self.releases.discard(attempt)
+                self.releases.discard(key)
 
-        async def start() -> bool:
-            deadline = clock.now() + self.retry_timeout
-            try:
-                was_held = await self._retry(attempt, min(deadline, expiry), first)
-            except BaseException as error:
-                if not isinstance(error, Error) or (isinstance(error, Unavailable) and deadline < expiry):
-                    self.scheduler.spawn(finish())
-                else:
-                    self.releases.discard(attempt)
-                if isinstance(error, Unavailable):
-                    detail = f"no proxy has confirmed the release; the lock is freed when its TTL expires: {error}"
-                    raise Unavailable(detail, error.retry_after) from None
-                raise
-            self.releases.discard(attempt)
-            return was_held
-
-        self.releases.add(attempt)
-        return start()
+        self.releases.add(key)
+        self.scheduler.spawn(finish())
 
     def release_unwanted(self, proxy: Proxy, response: Message) -> None:
         """Releases, in the background, the lease in a response that no caller will receive."""
         granted = response.get("granted")
         lock_id = granted.get("lockId") if isinstance(granted, dict) else None
         if isinstance(lock_id, str):
-            self.scheduler.spawn(self.release(lock_id, proxy, clock.now() + RETRY_TIMEOUT, 0.0))
+            self.release_in_background(object(), lock_id, proxy, clock.now() + RETRY_TIMEOUT, 0.0)
 
     async def leader(self, name: str) -> str | None:
         """Returns the owner label of the lock's holder, or `None` if the lock is free."""

@@ -6,6 +6,7 @@ import json
 from typing import Any, NamedTuple
 
 from .errors import Error, Invalid, NotAllowed, Unavailable, sanitize
+from .interrupts import reraise_interrupt
 from .response import MalformedResponse, Response
 
 Message = dict[str, Any]
@@ -62,7 +63,8 @@ def decode(response: Response) -> Message:
         message, end = _DECODER.raw_decode(text)
         if end < len(text):
             message = None
-    except (ValueError, RecursionError):
+    except (ValueError, RecursionError) as error:
+        reraise_interrupt(error)
         message = None
     if not isinstance(message, dict) or (response.status != 200 and not isinstance(message.get("code"), str)):
         content_type = sanitize(response.content_type) or "no content type"
@@ -106,8 +108,8 @@ def _invalid_field(message: Message) -> str | None:
     for detail in _details(message):
         try:
             return str(detail["debug"]["fieldViolations"][0]["field"])
-        except FIELD_ERRORS:
-            continue
+        except FIELD_ERRORS as error:
+            reraise_interrupt(error)
     return None
 
 
@@ -115,8 +117,8 @@ def _retry_after(message: Message) -> float | None:
     for detail in _details(message):
         try:
             return parse_duration(detail["debug"]["retryDelay"])
-        except FIELD_ERRORS:
-            continue
+        except FIELD_ERRORS as error:
+            reraise_interrupt(error)
     return None
 
 

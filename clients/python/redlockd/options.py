@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import Any, TypedDict
 
 from .errors import Invalid
+from .interrupts import reraise_interrupt
 from .messages import Message, format_duration
 
 # Margin in seconds for corrections of the nodes' clocks.
@@ -37,6 +38,7 @@ class Options(TypedDict, total=False):
       passed since the grant, and is released when it has passed.
     - `reentrant`: Let the thread or task that holds this lock with `reentrant=True` acquire it
       again. The first acquire sets the lease's options, and the last release frees the lock.
+      `downgrade` and `detach` raise `Invalid` while it is held more than once.
     - `notice`: How long before expiry a lease that could not be renewed is reported as lost.
       Default: 5 % of the TTL, at most 0.5.
     - `reason`: A description of the work, shown to clients that inspect the lock.
@@ -81,13 +83,13 @@ class LockRequest:
             raise Invalid(f"and_ must be a list of names, got {self.and_!r}")
         if not isinstance(self.slots, int) or self.slots < 1:
             raise Invalid(f"slots must be an integer of at least 1, got {self.slots!r}")
-        self.ttl, self.wait = _to_seconds("ttl", self.ttl), _to_seconds("wait", self.wait)
+        self.ttl, self.wait = to_seconds("ttl", self.ttl), to_seconds("wait", self.wait)
         if self.at_most_every is not None:
-            self.at_most_every = _to_seconds("at_most_every", self.at_most_every)
+            self.at_most_every = to_seconds("at_most_every", self.at_most_every)
         if self.at_most_for is not None:
-            self.at_most_for = _to_seconds("at_most_for", self.at_most_for)
+            self.at_most_for = to_seconds("at_most_for", self.at_most_for)
         if self.notice is not None:
-            self.notice = _to_seconds("notice", self.notice)
+            self.notice = to_seconds("notice", self.notice)
         if self.at_most_for == 0:
             raise Invalid("at_most_for must be greater than 0; omit it to hold the lock without a limit")
         if self.at_most_every and (self.shared or self.and_ or self.subtree):
@@ -138,7 +140,7 @@ class LockRequest:
         return "LOCK_MODE_ALL" if self.and_ or self.subtree or self.at_most_every is not None else None
 
 
-def _to_seconds(field: str, value: object) -> float:
+def to_seconds(field: str, value: object) -> float:
     """Validates a duration option. Only `wait` may be infinite."""
     if isinstance(value, timedelta):
         value = value.total_seconds()
@@ -157,7 +159,8 @@ def _default_owner(pid: int) -> str:
     """Returns `user@host:pid`, cleaned and truncated to be a valid owner label."""
     try:
         user = getpass.getuser()
-    except (ImportError, KeyError, OSError):
+    except (ImportError, KeyError, OSError) as error:
+        reraise_interrupt(error)
         # Containers often run under a user ID that has no name.
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     label = f"{user}@{socket.gethostname()}:{pid}"

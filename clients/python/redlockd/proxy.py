@@ -8,11 +8,12 @@ from collections import deque
 from typing import Callable
 
 from . import clock
-from .background import Permits, Scheduler
+from .background import Permits, Scheduler, Task
 from .config import Address, Credentials
 from .connection import Connection
 from .dialer import Dialer
 from .errors import Error, Unavailable, sanitize
+from .interrupts import is_interrupt, reraise_interrupt
 from .messages import RELEASE, RENEW, RENEW_BATCH, SERVICE, Message, decode, encode, parse_batch_failure, parse_error
 from .response import MalformedResponse, Response
 
@@ -27,7 +28,7 @@ MAX_WAITERS = 256
 # Maximum number of background calls of one kind that are in flight without waiting for a lock.
 _MAX_CONCURRENT_CALLS = 32
 
-_MAX_IDLE_CONNECTIONS = MAX_WAITERS + 2 * _MAX_CONCURRENT_CALLS
+_MAX_IDLE_CONNECTIONS = MAX_WAITERS + 3 * _MAX_CONCURRENT_CALLS
 
 # Seconds for which an idle connection is kept. Some load balancers drop older ones silently.
 _IDLE_TIMEOUT = 30.0
@@ -74,12 +75,14 @@ class Proxy:
         self._credentials = credentials
         self._scheduler = scheduler
         self._dialer = Dialer(address)
-        # Separate limits, so that acquires cannot starve renewals and releases.
+        # Separate limits, so that no backlog delays a renewal, and acquires do not delay releases.
         self._request_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
-        self._lease_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
+        self._release_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
+        self._renewal_permits = Permits(scheduler, _MAX_CONCURRENT_CALLS)
         self._connections: set[Connection] = set()
         self._idle: deque[Connection] = deque()
-        self._is_closed = self._is_checking_health = False
+        self._is_closed = False
+        self._health_check: Task[None] | None = None
         self._last_response = self._last_success = self._last_failure = self._last_not_serving = -math.inf
         self._last_batch_rejection = -math.inf
 
@@ -126,7 +129,7 @@ class Proxy:
         token = self._credentials.token()
         permits = None
         if self._scheduler.is_current_thread and "wait" not in message and method != _HEALTH:
-            permits = self._lease_permits if method in (RENEW, RENEW_BATCH, RELEASE) else self._request_permits
+            permits = self._permits_for(method, message)
             if not await permits.acquire(deadline):
                 raise Unavailable(f"{self}: the request timed out behind other requests of this client")
         connection = None
@@ -142,7 +145,7 @@ class Proxy:
                 raise BatchRejected
             result = decode(response)
         except BaseException as error:
-            is_broken = isinstance(error, _CONNECTION_ERRORS)
+            is_broken = isinstance(error, _CONNECTION_ERRORS) and not is_interrupt(error)
             if connection is not None:
                 if is_broken or on_unknown_result is None:
                     self._discard(connection)
@@ -164,6 +167,11 @@ class Proxy:
             self._last_success, self._last_failure = self._last_response, -math.inf
         return sent, result
 
+    def _permits_for(self, method: str, message: Message) -> Permits:
+        if method in (RENEW, RENEW_BATCH) and "downgrade" not in message:
+            return self._renewal_permits
+        return self._release_permits if method == RELEASE else self._request_permits
+
     async def receive_late(self, connection: Connection, deadline: float) -> Message | None:
         """Reads the response to a cancelled request, if any, and closes its connection."""
         try:
@@ -181,8 +189,7 @@ class Proxy:
         while (started := clock.now()) < deadline:
             is_known_healthy = started - self._last_success < CALL_TIMEOUT / 2
             if not is_known_healthy and not self._is_checking_health:
-                self._is_checking_health = True
-                self._scheduler.spawn(self._check_health())
+                self._health_check = self._scheduler.spawn(self._check_health())
             next_check = min(started + CALL_TIMEOUT, deadline)
             while clock.now() < next_check:
                 until = clock.now() + _HEALTH_POLL_INTERVAL if self._is_checking_health else next_check
@@ -194,17 +201,18 @@ class Proxy:
                 break
         raise self._fail("the request timed out")
 
+    @property
+    def _is_checking_health(self) -> bool:
+        return self._health_check is not None and not self._health_check.is_done
+
     async def _check_health(self) -> None:
         """Sends the one health check that all waiting calls share."""
-        try:
-            with contextlib.suppress(Error):  # An error response also proves that the proxy is alive.
-                _, response = await self.call(_HEALTH, {"service": SERVICE}, CALL_TIMEOUT)
-                if response.get("status") == "NOT_SERVING":
-                    self._last_not_serving = self._last_failure = clock.now()
-                else:
-                    self._last_success = clock.now()
-        finally:
-            self._is_checking_health = False
+        with contextlib.suppress(Error):  # An error response also proves that the proxy is alive.
+            _, response = await self.call(_HEALTH, {"service": SERVICE}, CALL_TIMEOUT)
+            if response.get("status") == "NOT_SERVING":
+                self._last_not_serving = self._last_failure = clock.now()
+            else:
+                self._last_success = clock.now()
 
     def _fail(self, detail: str) -> Unavailable:
         self._last_failure = clock.now()
@@ -220,7 +228,8 @@ class Proxy:
         while True:
             try:
                 connection = self._idle.pop()
-            except IndexError:
+            except IndexError as error:
+                reraise_interrupt(error)
                 return None
             idle_time = clock.now() - connection.idle_since
             if idle_time < _PROBE_DELAY or (idle_time < _IDLE_TIMEOUT and connection.is_open()):
@@ -241,9 +250,11 @@ class Proxy:
 
     def close_idle(self) -> None:
         """Closes the connections that have been idle for too long, or all after `close`."""
-        with contextlib.suppress(IndexError):  # No idle connection is left.
-            while self._is_closed or clock.now() - self._idle[0].idle_since >= _IDLE_TIMEOUT:
+        try:
+            while self._idle and (self._is_closed or clock.now() - self._idle[0].idle_since >= _IDLE_TIMEOUT):
                 self._discard(self._idle.popleft())
+        except IndexError as error:  # Another thread took the last idle connection.
+            reraise_interrupt(error)
 
     def close(self) -> None:
         """Closes the idle connections, and each other connection when its call ends."""

@@ -66,7 +66,7 @@ class RenewalProcess:
 
     def start(self) -> None:
         """Starts the process and sends it the settings, unless that has already happened."""
-        if self._process is not None:
+        if self._pipe is not None:
             return
         reader, writer = os.pipe()
         try:
@@ -78,14 +78,15 @@ class RenewalProcess:
                 self._process = subprocess.Popen(
                     command, stdin=reader, stdout=subprocess.DEVNULL, pass_fds=[file.fileno()]
                 )
+            os.set_blocking(writer, False)
+            self._unsent[:] = json.dumps(self._settings).encode() + b"\n"
+            self._pipe = writer
         except BaseException:
             os.close(writer)
             raise
         finally:
             os.close(reader)
-        os.set_blocking(writer, False)
-        self._pipe = writer
-        self._send(self._settings)
+        self.flush()
 
     def start_renewing(self, state: LeaseState) -> bool:
         """Hands a lease to the process. Returns false if it is not running or no row is free."""
@@ -100,13 +101,13 @@ class RenewalProcess:
             return True
 
     def stop_renewing(self, state: LeaseState) -> None:
-        """Makes the process stop renewing a lease."""
+        """Makes the process stop renewing a lease. A second call completes an interrupted one."""
         with self._lock:
-            row = self._rows.pop(state, None)
+            row = self._rows.get(state)
             if row is not None:
                 state.move_to([0.0] * ROW_WIDTH)
-                self._free.append(row)
                 self._send({"row": row})
+                self._free.append(self._rows.pop(state))
 
     def has_new_losses(self) -> bool:
         """Returns whether the process has lost a lease since the last call."""
@@ -122,13 +123,14 @@ class RenewalProcess:
 
     def flush(self) -> None:
         """Writes as much of the queued messages as the pipe accepts without blocking."""
-        with self._lock:
-            try:
+        try:
+            with self._lock:
                 if self._unsent and self._pipe is not None:
                     del self._unsent[: os.write(self._pipe, bytes(self._unsent))]
-            except BlockingIOError:
-                pass
-            except OSError:  # The process has died, so the background thread renews instead.
+        except BlockingIOError:
+            pass
+        except BrokenPipeError:  # The process has died, so the background thread renews instead.
+            with self._lock:
                 self.close_pipe()
 
     def close_pipe(self) -> None:

@@ -27,7 +27,7 @@ def serve(memory: int) -> None:
     # Ignore Ctrl-C: the parent may still need its leases while it shuts down.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     table = memoryview(mmap.mmap(memory, SHARED_MEMORY_SIZE)).cast("d")
-    settings = json.loads(sys.stdin.readline())
+    settings = json.loads(sys.stdin.readline() or sys.exit())
     addresses = [Address(**address) for address in settings["addresses"]]
     credentials = Credentials(**settings["credentials"])
     engine = Engine(lambda scheduler: [Proxy(address, credentials, scheduler) for address in addresses])
@@ -41,17 +41,18 @@ def serve(memory: int) -> None:
     async def apply(message: Message) -> None:
         """Runs on the background thread, so that no renewal writes to a row after it is freed."""
         row = message["row"]
-        if "request" in message:
+        # An interrupt in the parent can repeat a message.
+        if "request" in message and row not in held:
             columns = table[row * ROW_WIDTH : (row + 1) * ROW_WIDTH]
             state = held[row] = LeaseState(LockRequest(**message["request"]), columns, granted=clock.now())
             state.lock_id = message["lock_id"]
             state.min_hold_until, state.max_hold_until = message["holds"]
             state.add_listener(None, count_loss)
             engine.keep(state)
-        else:
-            state = held.pop(row)
-            engine.forget(state)
-            state.move_to([0.0] * ROW_WIDTH)
+        elif "request" not in message:
+            if ended := held.pop(row, None):
+                engine.forget(ended)
+                ended.move_to([0.0] * ROW_WIDTH)
             table[row * ROW_WIDTH] = ROW_FREE
 
     for line in sys.stdin:

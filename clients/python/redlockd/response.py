@@ -5,6 +5,8 @@ from __future__ import annotations
 import functools
 from typing import NamedTuple
 
+from .interrupts import reraise_interrupt
+
 _MAX_BODY_SIZE = 4 << 20
 _MAX_HEAD_SIZE = 64 << 10
 _TOO_LONG = "the response is larger than 4 MiB"
@@ -42,6 +44,7 @@ def parse_response(data: bytearray, is_closed: bool) -> Response | None:
     try:
         return _parse(data, is_closed)
     except (ValueError, IndexError) as error:
+        reraise_interrupt(error)
         raise MalformedResponse("malformed HTTP response") from error
 
 

@@ -5,14 +5,26 @@ from __future__ import annotations
 import functools
 import logging
 from datetime import timedelta
-from typing import Any, Callable, TypeVar, cast
+from typing import TYPE_CHECKING, Callable, TypeVar
 
 from . import _client, clock
 from .client import Client
-from .decorators import Name, checked_result, reject_async_function, reject_generator_function, resolve_name
+from .decorators import (
+    Name,
+    call_with_lease,
+    checked_result,
+    reject_async_function,
+    reject_generator_function,
+    resolve_name,
+)
 from .errors import Contended, Unavailable
 
-F = TypeVar("F", bound=Callable[..., Any])
+if TYPE_CHECKING:
+    from typing_extensions import ParamSpec
+
+    P = ParamSpec("P")
+
+R = TypeVar("R")
 
 _log = logging.getLogger("redlockd")
 
@@ -25,7 +37,7 @@ _DEFAULT_DELAY_LIMIT = 5.0
 
 def scheduled_once(
     name: Name, *, at_most_every: float | timedelta, ttl: float | timedelta = 10.0, client: Client | None = None
-) -> Callable[[F], F]:
+) -> Callable[[Callable[P, R]], Callable[P, R | None]]:
     """Returns a decorator for a job that every host schedules but only one should run.
 
         @scheduled_once("report", at_most_every=60)
@@ -48,25 +60,26 @@ def scheduled_once(
     lock is not stopped, and raises `Lost` when it ends. Closing the client also ends the lease.
     """
 
-    def decorate(job: F) -> F:
+    def decorate(job: Callable[P, R]) -> Callable[P, R | None]:
         reject_async_function(job)
         reject_generator_function(job)
 
         @functools.wraps(job)
-        def run(*args: Any, **kwargs: Any) -> Any:
+        def run(*args: P.args, **kwargs: P.kwargs) -> R | None:
             lock = (client or _client).lock(resolve_name(name, args, kwargs), at_most_every=at_most_every, ttl=ttl)
-            fired_at = clock.now()
+            fired_at, lease = clock.now(), None
             try:
-                lease = lock.acquire()
+                with lock as lease:
+                    # An exception in this block frees the lock at once.
+                    _reject_late_grant(lease.name, clock.now() - fired_at, at_most_every)
+                    return checked_result(job, call_with_lease(lease, job, *args, **kwargs))
             except Contended as contended:
+                if lease is not None:
+                    raise
                 _log.info("skipping the scheduled job: %s", contended)
                 return None
-            with lease:
-                # An exception in this block frees the lock at once.
-                _reject_late_grant(lease.name, clock.now() - fired_at, at_most_every)
-                return checked_result(job, job(*args, **kwargs))
 
-        return cast(F, run)
+        return run
 
     return decorate
 

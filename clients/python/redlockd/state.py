@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import threading
@@ -10,6 +9,7 @@ from typing import TYPE_CHECKING, Callable, Union
 
 from . import clock
 from .errors import Lost
+from .interrupts import reraise_interrupt
 from .messages import NOT_HELD, REVOKED
 from .options import LockRequest
 
@@ -41,7 +41,7 @@ class LeaseState:
         #: The secret lock ID. Anyone who knows it can release the lock.
         self.lock_id = ""
         self.has_min_hold = bool(request.at_most_every)
-        #: The end of the `at_most_every` period, which applies if the work succeeds.
+        #: The end of the `at_most_every` period. It is set to 0 if the work fails.
         self.min_hold_until = granted + (request.at_most_every or 0.0)
         #: The time at which `at_most_for` ends the lease.
         self.max_hold_until = granted + (request.at_most_for or math.inf)
@@ -168,8 +168,12 @@ class LeaseState:
 
     def _notify(self) -> None:
         while self.listeners:
-            with contextlib.suppress(KeyError):  # Another thread took the last listener.
-                self.listeners.popitem()[1](self._losses[0])
+            try:
+                _, listener = self.listeners.popitem()
+            except KeyError as error:  # Another thread took the last listener.
+                reraise_interrupt(error)
+            else:
+                listener(self._losses[0])
 
     def disown(self) -> None:
         """Marks the lease as lost in a forked child, without calling the parent's listeners."""

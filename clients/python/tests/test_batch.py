@@ -226,7 +226,7 @@ class Results(BatchTestCase):
         *released, held = (self.hold() for _ in range(3))
         self.advance(1.1)
         for state in released:
-            self.engine.release_in_background(state, failed=False)
+            self.engine.release_in_background(state)
         self.advance(1.4)
         self.assertEqual(self.renewals(), [("first", 1, "0 1 2"), ("first", 2, "2")])
         self.assertEqual(([state.end for state in released], held.loss, self.errors), ([3, 3], None, []))
@@ -287,7 +287,7 @@ class Repetition(BatchTestCase):
         self.hold(), self.hold(), self.hold(at_most_for=1.95, notice=0.25)
         released = self.hold()
         self.advance(1.1)
-        self.engine.release_in_background(released, failed=False)
+        self.engine.release_in_background(released)
         self.advance(0.8)
         self.assertEqual(sorted(self.renewals()[1:]), [("second", 1.5, "0 1"), ("second", 1.5, "2")])
         self.assertEqual(self.loss_times, [1.7])

@@ -127,6 +127,54 @@ class Features:
         self.assertRaises(KeyError, self.client.lead, self.name, work, repeat=True)
         self.assertEqual(tokens, sorted(set(tokens)))
 
+    def test_shared_and_subtree_leases_cannot_be_downgraded(self):
+        for option in ("shared", "subtree"):
+            with self.client.lock(f"//{self.name}/{option}", **{option: True}) as lease:
+                self.assertRaises(redlockd.Invalid, lease.downgrade)
+
+    def test_requests_beyond_the_limits_are_invalid(self):
+        for name, options in (
+            *((name, {}) for name in ("", "x" * 513, "a\x85", "redlockd:a", "/" + "/a" * 200)),
+            *(("a", {"ttl": ttl}) for ttl in (0.009, 301)),
+            *(("a", {"owner": owner}) for owner in ("a;b", "a\n", "é" * 65)),
+            *(("a", {"reason": reason}) for reason in ("a\n", "x" * 257)),
+            *(("a", {"and_": names}) for names in (["a"], [""], list(map(str, range(64))))),
+            *((name, {"subtree": True}) for name in ("a", "//", "//a/", "//a//b")),
+            *(("//a", {"slots": 2, **other}) for other in ({"shared": True}, {"subtree": True}, {"and_": ["b"]})),
+            ("a", {"slots": 1_001}),
+            ("x" * 509, {"slots": 2}),
+            ("//a", {"subtree": True, "shared": True}),
+            ("//a", {"subtree": True, "and_": ["b"]}),
+            ("a", {"at_most_every": timedelta(days=36)}),
+        ):
+            with self.subTest(name=name, options=options):
+                self.assertRaises(redlockd.Invalid, self.client.try_lock, name, **options)
+        self.assertRaises(redlockd.Invalid, self.client.leader, "")
+        self.assertRaises(redlockd.Invalid, self.client.attach, "not an ID")
+
+    def test_subtree_conflicts_with_exclusive_ancestors_and_names_no_leader_below(self):
+        root = f"//{self.name}"
+        with self.client.lock(f"{root}/a", subtree=True, owner="me"):
+            self.assertEqual([self.other.leader(root + rest) for rest in ("", "/a", "/a/b")], ["me", "me", None])
+            self.assertIsNone(self.other.try_lock(root))
+            self.assertIsNone(self.other.try_lock(root, subtree=True))
+            self.other.lock(root, shared=True, wait=20).acquire().release()
+        with self.client.lock(root, wait=20):
+            self.assertIsNone(self.other.try_lock(f"{root}/c", subtree=True))
+            self.other.lock(f"{root}/d", wait=20).acquire().release()
+
+    def test_released_hold_on_a_path_does_not_block_the_subtree_above(self):
+        with self.client.lock(f"//{self.name}/a", at_most_every=60):
+            self.assertIsNone(self.other.leader(f"//{self.name}"))
+        self.other.lock(f"//{self.name}", subtree=True, wait=20).acquire().release()
+
+    def test_waiting_writer_precedes_later_readers(self):
+        with ThreadPoolExecutor(1) as pool:
+            with self.client.lock(self.name, shared=True):
+                writer = pool.submit(self.client.try_lock, self.name, wait=60)
+                until("readers to be refused", lambda: not self.is_free(shared=True))
+            writer.result().release()
+
     def test_asyncio_has_the_same_features(self):
         async def work(lease):
             terms.append(lease)
@@ -166,10 +214,6 @@ class OnACluster(Features, unittest.TestCase):
     def connect_aio(self):
         return redlockd.aio.Client(self.cluster.url)
 
-    def test_shared_lease_cannot_be_downgraded(self):
-        with self.client.lock(self.name, shared=True) as lease:
-            self.assertRaises(redlockd.Invalid, lease.downgrade)
-
     def test_invalid_arguments_are_named(self):
         for name, call in (
             ("at_most_for", lambda: self.client.lock("a", at_most_for=0)),
@@ -193,6 +237,19 @@ class OnTheFakeService(Features, unittest.TestCase):
         self.assertRaisesRegex(redlockd.Contended, "rival", self.client.lock("a", wait=0.05).acquire)
         threading.Timer(0.05, self.service.free, ["a"]).start()
         self.assertTrue(self.client.try_lock("a", wait=20).is_valid)
+
+    def test_limits_can_be_set(self):
+        with FakeService(max_ttl=timedelta(hours=1), max_hold=7_200).client() as client:
+            self.assertGreater(client.try_lock("a", ttl=3_600).valid_for, 3_000)
+            self.assertRaisesRegex(redlockd.Invalid, "max_hold", client.try_lock, "b", at_most_every=7_201)
+
+    def test_serves_waiters_in_arrival_order(self):
+        order = []
+        with ThreadPoolExecutor(5) as pool, self.client.lock("a"):
+            for number in range(5):
+                pool.submit(self.other.locked("a", wait=60)(order.append), number)
+                until("the waiter", lambda number=number: len(self.service._table._queue) > number)
+        self.assertEqual(order, list(range(5)))
 
     def test_simulates_loss(self):
         lock = self.client.lock("a", reentrant=True)

@@ -108,6 +108,24 @@ class Blocks(FakeServiceTestCase):
         finish()
         until("both releases", lambda: self.service.holder("a") is None)
 
+    def test_discarded_exit_stack_keeps_its_lease(self):
+        with contextlib.ExitStack() as stack:
+            lease = stack.enter_context(self.locks.lock("a"))
+            stack.pop_all()
+        gc.collect()
+        lease._engine.end_abandoned()
+        self.assertTrue(lease.is_valid)
+
+    def test_async_callback_runs(self):
+        async def on_lost(error):
+            await asyncio.sleep(0)
+            losses.append(error)
+
+        losses = []
+        self.locks.try_lock("a", on_lost=on_lost)
+        self.service.lose("a")
+        until("the callback", lambda: losses)
+
     def test_block_does_not_start_with_a_lost_lease(self):
         lease = self.locks.try_lock("a")
         self.service.lose("a")
@@ -159,6 +177,38 @@ class Generators(FakeServiceTestCase):
         closed.close()
         self.assertEqual((stop.exception.value, holders, self.service.holder("a")), (2, ["generator"] * 2, None))
 
+    def test_no_step_starts_after_a_loss(self):
+        @self.locks.locked("a")
+        def rows():
+            try:
+                yield
+                self.fail("a step must not start after the loss")
+            finally:
+                cleanups.append(redlockd.current_lease().name)
+
+        cleanups, generator = [], rows()
+        next(generator)
+        self.service.lose("a")
+        self.assertRaises(redlockd.Lost, next, generator)
+        with self.assertRaises(KeyError), contextlib.contextmanager(rows)():
+            self.service.lose("a")
+            raise KeyError
+        self.assertEqual(cleanups, ["a", "a"])
+
+    def test_current_lease_belongs_to_the_innermost_running_function(self):
+        @self.locks.locked("generator")
+        def names():
+            yield self.locks.locked("function")(redlockd.current_lease)().name
+            yield redlockd.current_lease().name
+
+        generator = names()
+        self.assertEqual(next(generator), "function")
+        self.assertRaisesRegex(redlockd.Invalid, "decorated", redlockd.current_lease)
+        self.assertEqual(list(generator), ["generator"])
+        self.assertEqual(
+            scheduled_once("job", at_most_every=1, client=self.locks)(redlockd.current_lease)().name, "job"
+        )
+
     def test_bodies_that_would_run_unlocked_are_rejected(self):
         def generator(*unused):
             yield
@@ -194,7 +244,7 @@ class Close(MockTestCase):
         closing.join(30)
         self.assertEqual((closing.is_alive(), len(server.messages("Release"))), (False, 1))
 
-    def test_ends_waits_and_leaders_and_rejects_later_calls(self):
+    def test_ends_waits_and_leaders_and_reopens_for_later_calls(self):
         def acquire(message):
             return CONTENDED if "abandon" in message else None
 
@@ -208,8 +258,8 @@ class Close(MockTestCase):
         client.close()
         for call in (leader, follower):
             self.assertRaisesRegex(redlockd.Unavailable, "closed", call.result, 20)
-        for call in (client.lock("a").acquire, lambda: client.lead("a", print), lambda: client.leader("a")):
-            self.assertRaisesRegex(redlockd.Invalid, "create a new Client", call)
+        server.handler = override()
+        self.assertEqual(client.lead("a", lambda lease: lease.token), 7)
 
 
 class Asyncio(unittest.IsolatedAsyncioTestCase):
@@ -264,6 +314,27 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
                 await asyncio.sleep(0.01)
             with self.assertRaises(redlockd.Lost):
                 await generator.asend(None)
+
+    async def test_loss_cancels_the_block_of_a_locked_context_manager(self):
+        @contextlib.asynccontextmanager
+        @self.locks.locked("a")
+        async def transaction():
+            yield redlockd.aio.current_lease()
+
+        with self.assertRaises(redlockd.Lost):
+            async with transaction() as lease:
+                self.service.lose(lease.name)
+                await asyncio.sleep(20)
+                self.fail("the block must be cancelled")
+
+    async def test_async_callback_runs_on_the_holders_loop(self):
+        async def on_lost(error):
+            called.set_result(asyncio.get_running_loop())
+
+        called = asyncio.get_running_loop().create_future()
+        await self.locks.try_lock("a", on_lost=on_lost)
+        self.service.lose("a")
+        self.assertIs(await asyncio.wait_for(called, 20), asyncio.get_running_loop())
 
     async def test_close_cancels_the_work_while_the_lock_is_held(self):
         started, holders = asyncio.Event(), []

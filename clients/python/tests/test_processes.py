@@ -103,6 +103,12 @@ class Fork(ProcessTest):
         until("the connection to close", lambda: self.server.open_connections() == 0)
 
 
+class Imports(ProcessTest):
+    def test_aio_is_imported_on_first_use(self):
+        prelude = "import sys, redlockd; print('asyncio' in sys.modules, redlockd.aio.Client.__module__)"
+        self.assertEqual(self.run_to_end("", prelude), ["False", "redlockd.aio"])
+
+
 class ProgramExit(ProcessTest):
     def test_releases_remaining_leases(self):
         self.run_to_end('lease = client.lock("a").acquire()')
@@ -231,6 +237,17 @@ class RenewalProcess(ProcessTest):
         """)
         self.assertEqual(printed, ["True"] * 3)
 
+    def test_accepts_paths(self):
+        program = """
+            import pathlib, tempfile
+            with tempfile.TemporaryDirectory() as folder:
+                file = pathlib.Path(folder, "token")
+                file.write_text("secret")
+                with redlockd.Client(os.environ["REDLOCKD_SERVER"], token_file=file, renew_in="process") as client:
+                    print(client.try_lock("a").token)
+        """
+        self.assertEqual(self.run_to_end(program), ["7"])
+
     def test_is_refused_in_a_frozen_program(self):
         program = self.start("""
             import sys
@@ -273,7 +290,7 @@ class ConformanceDriver(ProcessTest):
         self.assertEqual(send(do="attach", id=5, lock_id="rl1_secret", ttl=9_000)["token"], 7)
         self.assertLessEqual({("id", 5), ("is", "lost")}, send(do="close", id=6).items())
         self.assertEqual(json.loads(self.program.stdout.readline()), {"id": 6, "is": "closed"})
-        self.assertEqual(send(do="lock", id=7, name="a")["is"], "invalid")
+        self.assertEqual(send(do="lock", id=7, name="a")["is"], "held")
 
     def test_executes_each_command(self):
         program, send = self.program, self.send

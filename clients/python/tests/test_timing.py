@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import unittest
 from typing import Any
 from unittest.mock import patch
@@ -72,7 +71,7 @@ class TimingTestCase(unittest.TestCase):
         return [call[3] for call in self.calls if call[1] == method]
 
     def start_acquire(self, **options: Any) -> Task[LeaseState]:
-        return self.engine.submit(self.engine.acquire(LockRequest("a", ttl=3, **options), threading.current_thread()))
+        return self.engine.submit(self.engine.acquire(LockRequest("a", ttl=3, **options), self.engine.keep))
 
     def acquire(self, **options: Any) -> LeaseState:
         state = self.scheduler.finish(self.start_acquire(**options))
@@ -166,13 +165,13 @@ class Timing(TimingTestCase):
     def test_release_requests_the_remainder_of_at_most_every(self) -> None:
         state = self.acquire(at_most_every=20)
         self.advance(0.5)
-        self.engine.release_in_background(state, failed=False)
+        self.engine.release_in_background(state)
         self.advance(0.1)
         self.assertEqual(self.messages("Release")[0]["keepFor"], "19.500000s")
 
     def test_at_most_every_counts_from_the_arrival_of_the_grant(self) -> None:
         self.first["Acquire"] = 1.5, {"granted": {**GRANTED["granted"], "servedFor": "1s"}}
-        self.engine.release_in_background(self.acquire(at_most_every=20, wait=10), failed=False)
+        self.engine.release_in_background(self.acquire(at_most_every=20, wait=10))
         self.advance(0.1)
         self.assertEqual(self.messages("Release")[0]["keepFor"], "20.000000s")
 
@@ -198,7 +197,7 @@ class Timing(TimingTestCase):
         state = self.acquire(notice=1.5)
         closing = self.engine.close()
         self.advance(0.25)
-        self.engine.release_in_background(state, failed=False)
+        self.engine.release_in_background(state)
         self.scheduler.finish(closing)
         self.assertLess(clock.now(), 0.5)
         self.assertEqual(len(self.messages("Release")), 1)
@@ -211,7 +210,7 @@ class ExpiryDuringRelease(TimingTestCase):
         self.first["Release"] = delay, {"outcome": "RELEASE_OUTCOME_NOT_HELD"}
         state = self.acquire(notice=notice)
         self.advance(time)
-        sending = self.engine.release(state, failed=False)
+        sending = self.engine.release(state)
         assert sending is not None
         self.scheduler.finish(self.scheduler.spawn(sending))
 
@@ -261,7 +260,7 @@ class LongHolds(TimingTestCase):
             (hold["mode"], hold["holdFor"], hold["ttl"]), ("LOCK_MODE_HOLD", "3024000.000000s", "3.000000s")
         )
         self.advance(10)
-        self.engine.release_in_background(state, failed=False)
+        self.engine.release_in_background(state)
         self.advance(0.1)
         self.assertEqual(self.messages("Release")[0]["keepFor"], "3023990.000000s")
 
