@@ -80,7 +80,6 @@ func TestWaiterReceivesADetachedLeaseThatExpires(t *testing.T) {
 	if _, err := lease.Detach(); err != nil {
 		t.Fatal(err)
 	}
-	// The wait is a single request, so only the expiry can lead to the grant.
 	_, lease, err = client.Lock(background, "a", options{Wait: 15 * time.Second})
 	if err != nil || lease.Release() != nil {
 		t.Error(err)
