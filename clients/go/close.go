@@ -6,9 +6,9 @@ import "time"
 // canceled requests complete.
 //
 // Close first marks every held lease as lost, which cancels its context. It waits up to
-// [Options.Notice] for each holder to release its lease, and up to 10 s for those releases. Any other
-// lock stays held until its holder releases it or its TTL expires, because the work may still be
-// running. Running Lock and Lead calls end, and later ones fail with an *Unavailable.
+// [Options.Notice] for each holder to release its lease, and up to 10 s for those releases. Any
+// other lock stays held until its holder releases it or its TTL expires, because the work may still
+// be running. Running Lock and Lead calls end, and later ones fail with an *Unavailable.
 func (c *Client) Close() { c.closeOnce.Do(c.shutDown) }
 
 func (c *Client) shutDown() {
