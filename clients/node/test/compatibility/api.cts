@@ -48,3 +48,15 @@ export type Accepted = [
   Assignable<OldApi.ClientOptions, Api.ClientOptions>, None<Removed<OldApi.ClientOptions, Api.ClientOptions>>,
   Assignable<OldCron.CoordinatorOptions, Cron.CoordinatorOptions>, None<Removed<OldCron.CoordinatorOptions, Cron.CoordinatorOptions>>,
 ];
+
+/** A subclass that overrides only the recorded signatures must still compile. */
+export declare class Subclass extends Api.Client {
+  using<R>(name: string, options: Api.UsingOptions, work: (lock: Api.Lease) => R | Promise<R>): Promise<R>;
+  lead(name: string, options: Api.LeadOptions, work: (lock: Api.Lease) => unknown): Promise<void>;
+  wrap<A extends unknown[], R>(
+    name: string | ((...args: A) => string), options: Api.UsingOptions, work: (lock: Api.Lease, ...args: A) => R | Promise<R>,
+  ): (...args: A) => Promise<R>;
+}
+
+/** So must a stub. */
+export const stub = (lease: Api.Lease): Pick<Api.Client, "using"> => ({ using: async (_name, _options, work) => work(lease) });

@@ -34,6 +34,8 @@ program().catch((error: unknown) => {
   return detail;
 });
 
+// @ts-expect-error the work is missing
+redlockd.using("a", {});
 // @ts-expect-error a duration must be a number
 redlockd.lock("a", { ttl: "10s" });
 // @ts-expect-error unknown option
