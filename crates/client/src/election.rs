@@ -33,14 +33,8 @@ impl Client {
         let request = request.wait(Duration::MAX);
         loop {
             let lease = request.clone().acquire().await?;
-            let done = tokio::select! {
-                biased;
-                _ = lease.lost() => None,
-                done = work(lease.clone_guard()) => Some(done),
-            };
-            // If the release fails, the lease expires after its TTL.
-            let _ = lease.release().await;
-            if let Some(done) = done.filter(|_| !request.repeats) {
+            let done = lease.run_until_lost(work(lease.clone_guard())).await;
+            if let Some(done) = lease.release_after(done).await.ok().filter(|_| !request.repeats) {
                 return Ok(done);
             }
         }

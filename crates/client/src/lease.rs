@@ -9,10 +9,11 @@ use tokio::time::Instant;
 use crate::Token;
 use crate::clock;
 
+use super::CommandSender;
 use super::command::Command;
 use super::lease_state::LeaseState;
 use super::outcome::{DetachError, LockId, LossReason, Lost, ReleaseError, Released};
-use super::{CommandSender, LeaseRegistry};
+use super::reentry::LeaseRegistry;
 
 /// Delay between attempts to downgrade or detach a lease.
 ///
@@ -26,15 +27,14 @@ pub(super) struct LeaseHandle {
     pub(super) state: Arc<LeaseState>,
     pub(super) commands: CommandSender,
     pub(super) registry: LeaseRegistry,
-    /// Key under which this lease is registered, so that a reentrant acquire of the same lock can
-    /// reuse it.
-    pub(super) reentrancy_key: String,
+    /// Key of the lease in `registry`, or `None` if it cannot be re-entered.
+    pub(super) reentry_key: Option<String>,
     pub(super) has_min_hold: bool,
 }
 
 impl LeaseHandle {
     fn send_release(&self, skip_min_hold: bool, reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>) {
-        self.registry.remove(&self.reentrancy_key, self.id);
+        self.registry.remove(self);
         // Sending fails if the client has shut down. The lease then expires after its TTL.
         let _ = self.commands.send(Command::Release { id: self.id, skip_min_hold, reply });
     }
@@ -57,17 +57,39 @@ impl Drop for LeaseHandle {
 #[derive(Debug)]
 #[must_use = "the lock is released when its lease is dropped"]
 pub struct Lease {
-    handle: Arc<LeaseHandle>,
+    /// The outer count is of this guard's clones, and the inner count of the acquires that share the
+    /// lease.
+    handle: Arc<Arc<LeaseHandle>>,
 }
 
 impl Lease {
-    pub(super) fn new(hold: Arc<LeaseHandle>) -> Self {
-        Self { handle: hold }
+    pub(super) fn new(handle: Arc<LeaseHandle>) -> Self {
+        Self { handle: Arc::new(handle) }
     }
 
-    /// Returns another guard for this lease. The lock is released when the last guard is dropped.
+    /// Returns another guard for the same acquire. The lock is released when the last guard is
+    /// dropped.
     pub(super) fn clone_guard(&self) -> Self {
-        Self::new(self.handle.clone())
+        Self { handle: self.handle.clone() }
+    }
+
+    /// Runs `work` until it completes or the lease is lost. Work that completes after the loss does
+    /// not count, because the loss may be what ended it.
+    pub(super) async fn run_until_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Lost> {
+        tokio::select! {
+            biased;
+            lost = self.lost() => Err(lost),
+            done = work => if self.is_valid() { Ok(done) } else { Err(self.lost().await) },
+        }
+    }
+
+    /// Releases the lock after its work, and returns `done` unless the release finds the lock gone.
+    pub(super) async fn release_after<T>(self, done: Result<T, Lost>) -> Result<T, Lost> {
+        // If the release fails, the lease expires after its TTL.
+        if self.release().await == Ok(Released::NotHeld) && done.is_ok() {
+            return Err(Lost { reason: LossReason::NotHeld, detail: "the release found that the lease had ended".to_owned() });
+        }
+        done
     }
 
     fn state(&self) -> &Arc<LeaseState> {
@@ -151,9 +173,13 @@ impl Lease {
     /// The lease keeps its fencing token. Retries until the downgrade succeeds, and returns `Err`
     /// if the lease is lost first.
     ///
-    /// Version 0.1.0 proxies do not support downgrades: they renew the lease and leave it
-    /// exclusive.
+    /// The lock stays exclusive if a [reentrant](super::LockRequest::reentrant) acquire has created
+    /// another guard, because that guard's holder may still write. It also stays exclusive with
+    /// version 0.1.0 proxies, which do not support downgrades.
     pub async fn downgrade(&self) -> Result<(), Lost> {
+        if !self.handle.registry.begin_downgrade(&self.handle) {
+            return self.run_until_lost(async {}).await;
+        }
         self.repeat_command(|id, reply| Command::Downgrade { id, reply }).await
     }
 
@@ -166,11 +192,13 @@ impl Lease {
     /// Stops renewing the lease without releasing it, and returns the secret ID with which another
     /// process can [attach](super::Client::attach) it. That must happen before the lease expires.
     ///
-    /// Every other guard of the lease sees it as lost. The client opens a new session for its
-    /// remaining leases, which changes their lock IDs.
+    /// The client opens a new session for its remaining leases, which changes their lock IDs.
     pub async fn detach(self) -> Result<LockId, DetachError> {
         if self.handle.has_min_hold {
             return Err(DetachError::MinimumHold(self));
+        }
+        if !self.handle.registry.begin_detach(&self.handle) {
+            return Err(DetachError::Reentered(self));
         }
         self.repeat_command(|id, reply| Command::Detach { id, reply }).await.map_err(DetachError::Lost)?;
         self.state().mark_lost(Lost { reason: LossReason::Detached, detail: "the lease was detached".to_owned() });
@@ -213,7 +241,7 @@ impl Lease {
     }
 
     async fn release_inner(self, skip_min_hold: bool) -> Result<Released, ReleaseError> {
-        let Some(hold) = Arc::into_inner(self.handle) else { return Ok(Released::Shared) };
+        let Some(hold) = Arc::into_inner(self.handle).and_then(Arc::into_inner) else { return Ok(Released::Shared) };
         let (reply, reply_rx) = oneshot::channel();
         hold.send_release(skip_min_hold, Some(reply));
         drop(hold);

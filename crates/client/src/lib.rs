@@ -55,10 +55,9 @@
 #![warn(unreachable_pub)]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
 
-use std::collections::HashMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -74,6 +73,7 @@ mod lease;
 mod lease_state;
 mod outcome;
 mod queries;
+mod reentry;
 mod request;
 mod send_times;
 mod session;
@@ -82,10 +82,11 @@ pub mod testing;
 mod transfer;
 
 use address::{Credentials, Proxy};
-use command::{Command, PendingCaller};
+use command::{Command, LockOptions, PendingCaller};
 use driver::{BackgroundTask, ProxyRotation};
 use lease::LeaseHandle;
 use lease_state::LeaseState;
+use reentry::LeaseRegistry;
 use session::Session;
 use state_machine::{LockStateMachine, StateMachineConfig};
 
@@ -302,35 +303,6 @@ impl ClientBuilder {
 
 type CommandSender = mpsc::UnboundedSender<Command>;
 
-/// Leases held by this client, indexed by lock name for reentrant acquires.
-#[derive(Clone, Debug, Default)]
-struct LeaseRegistry(Arc<Mutex<LeasesByName>>);
-
-type LeasesByName = HashMap<String, (u64, Weak<LeaseHandle>)>;
-
-impl LeaseRegistry {
-    fn map(&self) -> MutexGuard<'_, LeasesByName> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn find(&self, name: &str, now: Instant) -> Option<Arc<LeaseHandle>> {
-        // Unlock the mutex before the handle can be dropped, because its `Drop` locks it too.
-        let hold = self.map().get(name)?.1.upgrade()?;
-        (!hold.state.is_lost(now)).then_some(hold)
-    }
-
-    fn insert(&self, name: &str, hold: &Arc<LeaseHandle>) {
-        self.map().insert(name.to_owned(), (hold.id, Arc::downgrade(hold)));
-    }
-
-    fn remove(&self, name: &str, id: u64) {
-        let mut map = self.map();
-        if map.get(name).is_some_and(|(present, _)| *present == id) {
-            map.remove(name);
-        }
-    }
-}
-
 /// State shared by all clones of a [`Client`].
 #[derive(Debug)]
 struct ClientInner {
@@ -393,17 +365,12 @@ impl Client {
     /// Acquires a lock, runs `work` and releases the lock.
     ///
     /// If the lease is lost, the `work` future is dropped before another caller can acquire the
-    /// lock, and the result is [`WithLockError::Lost`].
+    /// lock, and the result is [`WithLockError::Lost`]. So is the result if the release finds that
+    /// the lease ended during the work.
     pub async fn with_lock<T>(&self, request: LockRequest, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T, WithLockError> {
         let lease = request.acquire().await.map_err(WithLockError::Acquire)?;
-        let done = tokio::select! {
-            biased;
-            lost = lease.lost() => Err(WithLockError::Lost(lost)),
-            done = work(&lease) => Ok(done),
-        };
-        // If the release fails, the lease expires after its TTL.
-        let _ = lease.release().await;
-        done
+        let done = lease.run_until_lost(work(&lease)).await;
+        lease.release_after(done).await.map_err(WithLockError::Lost)
     }
 
     /// Shuts the client down: waits for pending releases and closes the session.
@@ -422,9 +389,9 @@ impl Client {
     async fn acquire(self, request: LockRequest) -> Result<Lease, AcquireError> {
         let (shared, now) = (&self.0, clock::now());
         if request.is_reentrant
-            && let Some(hold) = shared.leases.find(&request.reentrancy_key(), now)
+            && let Some(handle) = shared.leases.find(&request.lock, now)
         {
-            return Ok(Lease::new(hold));
+            return Ok(Lease::new(handle));
         }
         request.validate()?;
         let options = request.to_options(now, &shared.owner);
@@ -439,21 +406,25 @@ impl Client {
         shared.commands.send(command).map_err(|_| AcquireError::Closed)?;
         let reply = reply_rx.await.unwrap_or(Err(AcquireError::Closed));
         pending.is_done = true;
-        Ok(self.register(pending.id, request.reentrancy_key(), reply?, request.lock.min_hold.is_some()))
+        Ok(self.register(pending.id, Some(&request.lock), reply?))
     }
 
     fn next_id(&self) -> u64 {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Creates the guard for a lease that the background task holds under `id`.
-    fn register(&self, id: u64, reentrancy_key: String, state: Arc<LeaseState>, has_min_hold: bool) -> Lease {
+    /// Creates the guard for a lease that the background task holds under `id`. `lock` is `None` for
+    /// an attached lease, which cannot be re-entered because its mode is unknown.
+    fn register(&self, id: u64, lock: Option<&LockOptions>, state: Arc<LeaseState>) -> Lease {
         if let Some(RenewalHook(hook)) = self.0.renewal_hook.clone() {
             tokio::spawn(state.report_risks(move |name, reason| hook(name, reason)));
         }
         let (commands, registry) = (self.0.commands.clone(), self.0.leases.clone());
-        let handle = Arc::new(LeaseHandle { id, state, commands, registry, reentrancy_key, has_min_hold });
-        self.0.leases.insert(&handle.reentrancy_key, &handle);
+        let (reentry_key, has_min_hold) = (lock.map(reentry::key), lock.is_some_and(|lock| lock.min_hold.is_some()));
+        let handle = Arc::new(LeaseHandle { id, state, commands, registry, reentry_key, has_min_hold });
+        if let Some(lock) = lock {
+            self.0.leases.insert(lock, &handle);
+        }
         Lease::new(handle)
     }
 }

@@ -207,6 +207,9 @@ pub enum DetachError {
     /// The lease has an `at_most_every` period, which the other process could not honor. The lease
     /// is returned and is still held.
     MinimumHold(crate::Lease),
+    /// A [reentrant](crate::LockRequest::reentrant) acquire has created another guard of the lease.
+    /// The lease is returned and is still held.
+    Reentered(crate::Lease),
 }
 
 impl fmt::Display for DetachError {
@@ -214,6 +217,7 @@ impl fmt::Display for DetachError {
         match self {
             Self::Lost(lost) => lost.fmt(f),
             Self::MinimumHold(_) => f.write_str("a lease with `at_most_every` cannot be detached"),
+            Self::Reentered(_) => f.write_str("the lease has another guard; drop that guard before detaching the lease"),
         }
     }
 }
@@ -221,12 +225,13 @@ impl fmt::Display for DetachError {
 impl std::error::Error for DetachError {}
 
 /// Error returned by [`Client::with_lock`](crate::Client::with_lock) when the work did not run to
-/// completion.
+/// completion under the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WithLockError {
     /// The lock could not be acquired, so the work never started.
     Acquire(AcquireError),
-    /// The lease was lost, and the work was cancelled before another caller could acquire the lock.
+    /// The lease was lost. Either the work was cancelled, or it completed and the release found that
+    /// the lease had ended.
     Lost(Lost),
 }
 

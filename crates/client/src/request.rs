@@ -186,8 +186,11 @@ impl LockRequest {
         self
     }
 
-    /// Reuses the existing lease if this client, or a clone of it, already holds the lock. The
+    /// Reuses the existing lease if this client, or a clone of it, already holds the same names. The
     /// request's other options are then ignored.
+    ///
+    /// A shared lease serves only shared requests, and a semaphore lease only requests with at least
+    /// as many [`slots`](Self::slots). Any other request is an ordinary acquire.
     ///
     /// The new guard has the same fencing token and TTL, and the lock is released when the last
     /// guard is dropped. Tasks that share a client and must exclude each other must not use this
@@ -222,17 +225,6 @@ impl LockRequest {
     /// it.
     pub async fn acquire(self) -> Result<Lease, AcquireError> {
         self.client.clone().acquire(self).await
-    }
-
-    /// Returns the key that a reentrant request uses to find a lease that this client already
-    /// holds.
-    ///
-    /// The key is built from the request's lock names and its `subtree` option.
-    pub(super) fn reentrancy_key(&self) -> String {
-        // Names cannot contain a newline, so it is a safe separator.
-        let more = self.lock.more_names.iter().map(|name| format!("\n{name}"));
-        let tree = if self.lock.is_subtree { "\n" } else { "" };
-        format!("{}{}{tree}", self.lock.name, more.collect::<String>())
     }
 
     pub(super) fn validate(&self) -> Result<(), AcquireError> {

@@ -36,7 +36,7 @@ impl Client {
         let Some(state) = state.filter(|state| !state.is_lost(clock::now())) else { return Ok(None) };
         let command = Command::Attach { id, options: Box::new(options), state: state.clone(), lease_permit };
         self.0.commands.send(command).map_err(|_| AcquireError::Closed)?;
-        Ok(Some(self.register(id, state.name().to_owned(), state, false)))
+        Ok(Some(self.register(id, None, state)))
     }
 
     /// Reads the name, token and remaining validity of a lease.

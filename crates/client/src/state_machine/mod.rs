@@ -422,7 +422,8 @@ impl LockStateMachine {
         let held = self.entries.get_mut(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }));
         match held {
             Some(entry) => {
-                entry.downgrade = Some((None, reply));
+                // A shared lease has no minimum hold, and a proxy rejects a release that requests one.
+                (entry.downgrade, entry.min_hold_until) = (Some((None, reply)), None);
                 self.enqueue(QueuedMessage::Downgrade(id));
             }
             None => drop(reply.send(Err(()))),

@@ -1,0 +1,81 @@
+//! Finds the lease that a reentrant request can reuse.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::time::Instant;
+
+use crate::command::LockOptions;
+use crate::lease::LeaseHandle;
+
+/// The leases of one client, by their [`key`].
+#[derive(Clone, Debug, Default)]
+pub(super) struct LeaseRegistry(Arc<Mutex<HashMap<String, Entry>>>);
+
+#[derive(Debug)]
+struct Entry {
+    id: u64,
+    handle: Weak<LeaseHandle>,
+    is_shared: bool,
+    slots: u32,
+}
+
+/// Returns a key that is equal for requests with the same names and the same `subtree` option.
+pub(super) fn key(lock: &LockOptions) -> String {
+    // Names cannot contain a newline, so it is a safe separator.
+    let more = lock.more_names.iter().map(|name| format!("\n{name}"));
+    format!("{}{}{}", lock.name, more.collect::<String>(), if lock.is_subtree { "\n" } else { "" })
+}
+
+impl LeaseRegistry {
+    fn map(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns a valid lease that excludes every holder that `request` would exclude.
+    pub(super) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
+        let covers = |entry: &&Entry| (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1);
+        // Unlock the mutex before the handle can be dropped, because its `Drop` locks it too.
+        let handle = self.map().get(&key(request)).filter(covers)?.handle.upgrade()?;
+        (!handle.state.is_lost(now)).then_some(handle)
+    }
+
+    pub(super) fn insert(&self, lock: &LockOptions, handle: &Arc<LeaseHandle>) {
+        let entry = Entry { id: handle.id, handle: Arc::downgrade(handle), is_shared: lock.is_shared, slots: lock.slots };
+        self.map().extend(handle.reentry_key.clone().map(|key| (key, entry)));
+    }
+
+    pub(super) fn remove(&self, handle: &LeaseHandle) {
+        remove(&mut self.map(), handle);
+    }
+
+    /// Keeps exclusive requests from reusing the lease. Returns `false`, and changes nothing, if
+    /// another acquire shares the lease.
+    pub(super) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
+        let mut map = self.map();
+        let is_only_acquire = Arc::strong_count(handle) == 1;
+        if let Some(entry) = handle.reentry_key.as_ref().and_then(|key| map.get_mut(key)) {
+            entry.is_shared |= is_only_acquire && entry.id == handle.id;
+        }
+        is_only_acquire
+    }
+
+    /// Keeps all requests from reusing the lease. Returns `false`, and changes nothing, if another
+    /// acquire shares the lease.
+    pub(super) fn begin_detach(&self, handle: &Arc<LeaseHandle>) -> bool {
+        let mut map = self.map();
+        let is_only_acquire = Arc::strong_count(handle) == 1;
+        if is_only_acquire {
+            remove(&mut map, handle);
+        }
+        is_only_acquire
+    }
+}
+
+fn remove(map: &mut HashMap<String, Entry>, handle: &LeaseHandle) {
+    if let Some(key) = &handle.reentry_key
+        && map.get(key).is_some_and(|entry| entry.id == handle.id)
+    {
+        map.remove(key);
+    }
+}

@@ -1,0 +1,265 @@
+//! The leases, holds and wait queue of a `FakeService`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redlock_proto::{Holder, proto_duration};
+use tokio::time::Instant;
+
+use super::validation::is_path;
+use crate::command::{AcquireOptions, AcquireResult, LockOptions, PendingCaller};
+use crate::lease_state::LeaseState;
+use crate::outcome::{AcquireError, Contended, LockId, LossReason, Lost, Released};
+use crate::{Token, clock};
+
+/// The validity of a lease that never needs a renewal.
+const UNLIMITED: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+/// A client's number and its ID for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LeaseKey {
+    pub(super) client: u64,
+    pub(super) id: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Shared,
+    Exclusive,
+    Subtree,
+}
+
+/// The names that a lease locks, and their mode.
+#[derive(Debug)]
+struct Scope {
+    names: Vec<String>,
+    mode: Mode,
+}
+
+fn is_below(name: &str, top: &str) -> bool {
+    is_path(name) && is_path(top) && name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
+}
+
+impl Scope {
+    fn new(lock: &LockOptions, slot: u32) -> Self {
+        let first = if slot == 0 { lock.name.clone() } else { format!("{}#{slot}", lock.name) };
+        let mode = match (lock.is_shared, lock.is_subtree) {
+            (true, _) => Mode::Shared,
+            (_, true) => Mode::Subtree,
+            _ => Mode::Exclusive,
+        };
+        Self { names: std::iter::once(first).chain(lock.more_names.clone()).collect(), mode }
+    }
+
+    fn conflicts_with(&self, other: &Self) -> bool {
+        let blocks_below = |top: Mode, below: Mode| top == Mode::Subtree || (top == Mode::Exclusive && below == Mode::Subtree);
+        self.names.iter().flat_map(|ours| other.names.iter().map(move |theirs| (ours, theirs))).any(|(ours, theirs)| {
+            (ours == theirs && (self.mode, other.mode) != (Mode::Shared, Mode::Shared))
+                || (is_below(theirs, ours) && blocks_below(self.mode, other.mode))
+                || (is_below(ours, theirs) && blocks_below(other.mode, self.mode))
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Held(LeaseKey),
+    /// No client renews the lease, so it expires at this time.
+    Unrenewed(Instant),
+    /// Only the hold remains.
+    Released,
+}
+
+#[derive(Debug)]
+struct FakeLease {
+    phase: Phase,
+    scope: Scope,
+    options: AcquireOptions,
+    state: Arc<LeaseState>,
+    hold_until: Option<Instant>,
+}
+
+impl FakeLease {
+    fn is_live(&self, now: Instant) -> bool {
+        match self.phase {
+            Phase::Held(_) => self.state.valid_until() > now,
+            Phase::Unrenewed(expiry) => expiry.min(self.state.valid_until()) > now,
+            Phase::Released => false,
+        }
+    }
+
+    fn blocks(&self, wanted: &Scope) -> bool {
+        match self.phase {
+            Phase::Released => wanted.names.contains(&self.scope.names[0]),
+            _ => self.scope.conflicts_with(wanted),
+        }
+    }
+
+    fn stop_renewing(&mut self) {
+        self.phase = Phase::Unrenewed(clock::now() + self.options.lock.ttl.min(UNLIMITED));
+    }
+}
+
+#[derive(Debug)]
+struct Waiter {
+    key: LeaseKey,
+    options: AcquireOptions,
+    caller: PendingCaller,
+}
+
+impl Waiter {
+    /// Returns whether a later request must wait for this one, although it may not conflict with the
+    /// holders. Otherwise readers could starve a writer, and single names a subtree.
+    fn has_priority_over(&self, later: &LockOptions) -> bool {
+        let lock = &self.options.lock;
+        (later.is_shared || lock.is_subtree)
+            && lock.more_names.is_empty()
+            && later.while_holding.is_empty()
+            && Scope::new(lock, 0).conflicts_with(&Scope::new(later, 0))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct LockTable {
+    pub(super) is_unavailable: bool,
+    leases: Vec<FakeLease>,
+    /// The requests of all clients, in the order of their arrival.
+    waiters: Vec<Waiter>,
+    last_token: u64,
+}
+
+fn new_state(options: &AcquireOptions, name: String, token: Option<Token>, slot: u32, lock_id: &str) -> Arc<LeaseState> {
+    let hold_ends = options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
+    Arc::new(LeaseState::new(name, (token, slot), options.notice, hold_ends, LockId::new(lock_id), clock::now() + UNLIMITED))
+}
+
+fn lost(reason: LossReason, detail: &str) -> Lost {
+    Lost { reason, detail: detail.to_owned() }
+}
+
+impl LockTable {
+    pub(super) fn remove_expired(&mut self) {
+        let now = clock::now();
+        self.leases.retain(|lease| lease.hold_until > Some(now) || lease.is_live(now));
+    }
+
+    fn check_available(&self) -> Result<(), AcquireError> {
+        if self.is_unavailable {
+            return Err(AcquireError::unavailable("the test has made the service unavailable".to_owned(), None));
+        }
+        Ok(())
+    }
+
+    pub(super) fn lose(&mut self, name: &str) {
+        let has_name =
+            |lease: &mut FakeLease| lease.options.lock.name == name || lease.scope.names.iter().any(|own| own == name);
+        for lease in self.leases.extract_if(.., has_name) {
+            lease.state.mark_lost(lost(LossReason::NotHeld, "the test has ended the lease"));
+        }
+    }
+
+    pub(super) fn holder(&self, name: &str) -> Result<Option<Holder>, AcquireError> {
+        self.check_available()?;
+        // A subtree lock is also a shared holder of each ancestor.
+        let holds = |lease: &&FakeLease| {
+            lease.scope.names.iter().any(|own| own == name || (lease.scope.mode == Mode::Subtree && is_below(own, name)))
+        };
+        Ok(self.leases.iter().find(holds).map(|lease| Holder {
+            owner: lease.options.owner.clone(),
+            reason: lease.options.lock.reason.clone(),
+            hold_left: lease.hold_until.and_then(|until| until.checked_duration_since(clock::now())).map(proto_duration),
+            ..Holder::default()
+        }))
+    }
+
+    pub(super) fn enqueue(&mut self, key: LeaseKey, options: AcquireOptions, caller: PendingCaller) {
+        self.waiters.push(Waiter { key, options, caller });
+    }
+
+    /// Responds to every request that can be granted or whose wait has ended. Returns whether
+    /// `client` still has a waiting request.
+    pub(super) fn serve_waiters(&mut self, client: u64) -> bool {
+        for waiter in std::mem::take(&mut self.waiters) {
+            match self.try_acquire(waiter.key, &waiter.options) {
+                Err(_) if waiter.options.wait_deadline.is_none_or(|ends| clock::now() < ends) => self.waiters.push(waiter),
+                // If the caller has gone, its drop guard releases the lease.
+                result => drop(waiter.caller.reply.send(result)),
+            }
+        }
+        self.waiters.iter().any(|waiter| waiter.key.client == client)
+    }
+
+    fn try_acquire(&mut self, key: LeaseKey, options: &AcquireOptions) -> AcquireResult {
+        self.check_available()?;
+        let lock = &options.lock;
+        let blocker = |slot: u32| {
+            let wanted = Scope::new(lock, slot);
+            self.leases.iter().find(|lease| lease.blocks(&wanted))
+        };
+        let must_wait = self.waiters.iter().any(|waiter| waiter.has_priority_over(lock));
+        let Some(slot) = (0..lock.slots.max(1)).find(|slot| !must_wait && blocker(*slot).is_none()) else {
+            let owner = blocker(0).map(|lease| lease.options.owner.clone()).filter(|owner| !owner.is_empty());
+            return Err(AcquireError::Contended(Contended { owner, retry_after: lock.ttl, ..Contended::default() }));
+        };
+        self.last_token += 1;
+        let state =
+            new_state(options, lock.name.clone(), Token::new(self.last_token), slot, &format!("fake-{}", self.last_token));
+        let hold_until = lock.min_hold.and_then(|period| clock::now().checked_add(period));
+        let (phase, scope, options) = (Phase::Held(key), Scope::new(lock, slot), options.clone());
+        self.leases.push(FakeLease { phase, scope, options, state: state.clone(), hold_until });
+        Ok(state)
+    }
+
+    fn held(&mut self, key: LeaseKey) -> Result<&mut FakeLease, ()> {
+        self.leases.iter_mut().find(|lease| lease.phase == Phase::Held(key)).ok_or(())
+    }
+
+    /// Releases a lease, or cancels its request.
+    pub(super) fn release(&mut self, key: LeaseKey, skip_min_hold: bool) -> Released {
+        self.waiters.retain(|waiter| waiter.key != key);
+        let Ok(lease) = self.held(key) else { return Released::NotHeld };
+        lease.phase = Phase::Released;
+        lease.hold_until.take_if(|_| skip_min_hold);
+        Released::Freed
+    }
+
+    /// Makes an exclusive lease shared, which also ends its hold. Other leases do not change.
+    pub(super) fn downgrade(&mut self, key: LeaseKey) -> Result<(), ()> {
+        let lease = self.held(key)?;
+        if lease.scope.mode == Mode::Exclusive {
+            (lease.scope.mode, lease.hold_until) = (Mode::Shared, None);
+        }
+        Ok(())
+    }
+
+    pub(super) fn detach(&mut self, key: LeaseKey) -> Result<(), ()> {
+        self.held(key).map(FakeLease::stop_renewing)
+    }
+
+    pub(super) fn attach(
+        &mut self,
+        lock_id: &str,
+        key: LeaseKey,
+        options: &AcquireOptions,
+    ) -> Result<Option<Arc<LeaseState>>, AcquireError> {
+        self.check_available()?;
+        let found =
+            self.leases.iter_mut().find(|lease| lease.is_live(clock::now()) && lease.state.lock_id().as_str() == lock_id);
+        Ok(found.map(|lease| {
+            let old = &lease.state;
+            old.mark_lost(lost(LossReason::NotHeld, "another client has attached the lease"));
+            lease.state = new_state(options, old.name().to_owned(), old.token(), old.slot(), lock_id);
+            (lease.phase, lease.options.lock.ttl) = (Phase::Held(key), options.lock.ttl);
+            lease.state.clone()
+        }))
+    }
+
+    /// Ends a client's requests, signals its holders and leaves their leases to expire.
+    pub(super) fn close(&mut self, client: u64) {
+        self.waiters.retain(|waiter| waiter.key.client != client);
+        for lease in self.leases.iter_mut().filter(|lease| matches!(lease.phase, Phase::Held(key) if key.client == client)) {
+            lease.state.mark_lost(lost(LossReason::Closed, "the client was shut down"));
+            lease.stop_renewing();
+        }
+    }
+}
