@@ -113,7 +113,7 @@ test-clients: $(VENV)/ready
 prove-balancers:
 	@$(NEED_CLIENTS) redis-server=redis-server
 	@for balancer in nginx haproxy; do \
-	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO) test --locked --workspace --test servers clients:: || exit 1; \
+	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO) test --locked --workspace --test clients -- --skip double:: || exit 1; \
 	done
 
 prove-frameworks: $(VENV)/ready

@@ -12,7 +12,6 @@ mod access;
 mod check;
 mod cli;
 mod client;
-mod clients;
 mod cluster;
 mod contract;
 mod examples;

@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::time::Duration;
 
-use redlockd::client::{AcquireError, Client, Lease, LockRequest, Released};
+use redlockd::client::testing::FakeService;
+use redlockd::client::{AcquireError, Client, DetachError, Lease, LockRequest, Released, WithLockError};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
@@ -24,18 +25,38 @@ fn program() {
 async fn run_commands() {
     // The variable is unset if this runs through a plain `cargo test -- --ignored`.
     let Ok(servers) = std::env::var("REDLOCKD_SERVER") else { return };
-    let client = Client::builder(servers.split(',')).wait_for_proxy(Duration::from_secs(10)).connect().await.unwrap();
+    let double = std::env::var_os("CONFORMANCE_DOUBLE").map(|_| FakeService::default());
+    let connect = async || match &double {
+        Some(double) => double.client(),
+        None => Client::builder(servers.split(',')).wait_for_proxy(Duration::from_secs(10)).connect().await.unwrap(),
+    };
+    let (first, mut rival) = (connect().await, None);
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let (mut tasks, mut locks) = (JoinSet::new(), HashMap::new());
     while let Some(line) = lines.next_line().await.unwrap() {
         let command: Value = serde_json::from_str(&line).unwrap();
-        let (id, client) = (command["id"].as_u64(), client.clone());
+        if command["rival"] == true && rival.is_none() {
+            rival = Some(connect().await);
+        }
+        let (id, client) =
+            (command["id"].as_u64(), rival.as_ref().filter(|_| command["rival"] == true).unwrap_or(&first).clone());
         let mut begin = || {
             let (orders, ordered) = mpsc::unbounded_channel();
             locks.insert(id, orders);
             ordered
         };
         match command["do"].as_str().unwrap() {
+            "lose" | "outage" => {
+                match (double.as_ref().unwrap(), command["name"].as_str()) {
+                    (double, Some(name)) => double.lose(name),
+                    (double, None) => double.set_unavailable(command["on"] == true),
+                }
+                emit(&command, "done", json!({}));
+            }
+            // Re-entry needs no enclosing block in Rust, so it uses plain guards.
+            "lock" if command["block"] == true && command["reentrant"] != true => {
+                drop(tasks.spawn(run_block(client, begin(), command)))
+            }
             "lock" => drop(tasks.spawn(lock(client, begin(), command))),
             "attach" => drop(tasks.spawn(attach(client, begin(), command))),
             "close" => drop(tasks.spawn(close(client, command))),
@@ -48,7 +69,9 @@ async fn run_commands() {
     }
     locks.clear();
     tasks.join_all().await;
-    client.shutdown().await;
+    for client in rival.into_iter().chain([first]) {
+        client.shutdown().await;
+    }
 }
 
 fn emit(command: &Value, is: &str, more: Value) {
@@ -57,6 +80,10 @@ fn emit(command: &Value, is: &str, more: Value) {
     // Avoid `println!`, which the test harness may capture. A write error means that the driver has
     // gone.
     let _ = writeln!(std::io::stdout(), "{line}");
+}
+
+fn emit_grant(command: &Value, is: &str, lease: &Lease) {
+    emit(command, is, json!({"token": lease.token().map(|token| token.get()), "slot": lease.slot()}));
 }
 
 fn emit_error(command: &Value, error: &AcquireError) {
@@ -95,6 +122,9 @@ fn request(client: &Client, command: &Value) -> LockRequest {
     if command["subtree"] == true {
         request = request.subtree();
     }
+    if command["reentrant"] == true {
+        request = request.reentrant();
+    }
     let more_names = command["and"].as_array().into_iter().flatten();
     request = more_names.fold(request, |request, name| request.and(name.as_str().unwrap()));
     request = request.reason(command["reason"].as_str().unwrap_or_default());
@@ -122,6 +152,18 @@ async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
     }
 }
 
+async fn run_block(client: Client, mut orders: FollowUpCommands, command: Value) {
+    let work = async |lease: &Lease| {
+        emit_grant(&command, "held", lease);
+        orders.recv().await;
+    };
+    match client.with_lock(request(&client, &command), work).await {
+        Ok(()) => emit(&command, "released", json!({})),
+        Err(WithLockError::Lost(_)) => emit(&command, "not_held", json!({})),
+        Err(WithLockError::Acquire(error)) => emit_error(&command, &error),
+    }
+}
+
 async fn attach(client: Client, orders: FollowUpCommands, command: Value) {
     match client.attach(command["lock_id"].as_str().unwrap(), request(&client, &command)).await {
         Ok(Some(lease)) => hold(lease, orders, &command).await,
@@ -135,8 +177,8 @@ async fn close(client: Client, command: Value) {
     emit(&command, "closed", json!({}));
 }
 
-async fn hold(lease: Lease, mut orders: FollowUpCommands, command: &Value) {
-    emit(command, "held", json!({"token": lease.token().map(|token| token.get()), "slot": lease.slot()}));
+async fn hold(mut lease: Lease, mut orders: FollowUpCommands, command: &Value) {
+    emit_grant(command, "held", &lease);
     let mut is_lost = false;
     loop {
         let order = tokio::select! {
@@ -159,10 +201,13 @@ async fn hold(lease: Lease, mut orders: FollowUpCommands, command: &Value) {
             continue;
         }
         if order["do"] == "detach" {
-            return match lease.detach().await {
-                Ok(lock_id) => emit(command, "detached", json!({"lock_id": lock_id.as_str()})),
-                Err(error) => emit(command, "invalid", json!({"detail": error.to_string()})),
+            lease = match lease.detach().await {
+                Ok(lock_id) => return emit(command, "detached", json!({"lock_id": lock_id.as_str()})),
+                Err(DetachError::MinimumHold(lease) | DetachError::Reentered(lease)) => lease,
+                Err(_) => return emit(command, "not_held", json!({})),
             };
+            emit(command, "invalid", json!({}));
+            continue;
         }
         let released = if order["failed"] == true { lease.release_at_once().await } else { lease.release().await };
         return match released {
@@ -184,18 +229,33 @@ impl Drop for LeadershipGuard<'_> {
 
 async fn lead(client: Client, mut orders: FollowUpCommands, command: Value) {
     let leading = client.lead(request(&client, &command), async |lease: Lease| {
-        emit(&command, "leads", json!({"token": lease.token().map(|token| token.get())}));
-        let _work = LeadershipGuard(&command);
-        std::future::pending::<()>().await;
+        let work = async {
+            emit_grant(&command, "leads", &lease);
+            let _work = LeadershipGuard(&command);
+            if command["on_loss"].is_null() {
+                std::future::pending::<()>().await;
+            }
+            lease.lost().await;
+        };
+        match command["inner"].as_str() {
+            Some(inner) => {
+                let request = client.lock(inner).ttl(duration_field(&command, "ttl").unwrap());
+                client.with_lock(request, async |_| work.await).await.is_ok()
+            }
+            None => {
+                work.await;
+                command["on_loss"] != "error"
+            }
+        }
     });
-    let ended = tokio::select! {
-        ended = leading => ended,
-        _ = orders.recv() => Ok(()),
-    };
-    match ended {
-        Ok(()) => emit(&command, "cancelled", json!({})),
-        Err(error) => emit_error(&command, &error),
+    tokio::select! {
+        ended = leading => return match ended {
+            Ok(has_succeeded) => emit(&command, if has_succeeded { "done" } else { "failed" }, json!({})),
+            Err(error) => emit_error(&command, &error),
+        },
+        _ = orders.recv() => {}
     }
+    emit(&command, "cancelled", json!({}));
 }
 
 async fn leader(client: Client, command: Value) {

@@ -55,7 +55,8 @@ impl ConformanceDriver {
         writeln!(self.input.as_ref().unwrap(), "{command}").unwrap();
     }
 
-    fn next(&self, id: u64) -> Option<Value> {
+    /// Returns the next event of command `id` without consuming it, if the program has printed one.
+    pub fn pending_event(&self, id: u64) -> Option<Value> {
         let lines = self.lines.lock().unwrap();
         lines.iter().filter(|line| line["id"] == id).nth(self.seen.get(&id).copied().unwrap_or_default()).cloned()
     }
@@ -68,7 +69,7 @@ impl ConformanceDriver {
 
     /// Waits for the next event of command `id`.
     pub async fn next_event(&mut self, id: u64) -> Value {
-        let line = until(&format!("a word about command {id}"), || async { self.next(id) }).await;
+        let line = until(&format!("an event of command {id}"), || async { self.pending_event(id) }).await;
         *self.seen.entry(id).or_default() += 1;
         line
     }
@@ -98,6 +99,31 @@ impl ConformanceDriver {
 
     pub async fn release(&mut self, id: u64, is: &str) {
         self.send_and_expect(json!({"do": "release", "id": id}), is).await;
+    }
+
+    /// Releases a lease whose lock is gone, and asserts that the program reports this. The loss
+    /// signal may come first.
+    pub async fn release_lost(&mut self, id: u64) {
+        self.send(&json!({"do": "release", "id": id}));
+        let mut event = self.next_event(id).await;
+        if event["is"] == "lost" {
+            event = self.next_event(id).await;
+        }
+        assert_eq!(event["is"], "not_held", "{event}");
+    }
+
+    /// Asserts that the next event reports lease `id` as lost and that the lease is then invalid.
+    /// Returns the milliseconds that were left at the loss.
+    pub async fn expect_loss(&mut self, id: u64) -> u64 {
+        let lost = self.expect_event(id, "lost").await;
+        assert!(!lost["detail"].as_str().unwrap().is_empty(), "{lost}");
+        assert_eq!(self.valid_for(id).await, 0);
+        lost["valid_for"].as_u64().unwrap_or_else(|| panic!("{lost}"))
+    }
+
+    /// Cancels a pending acquire or resigns leadership.
+    pub fn cancel(&mut self, id: u64) {
+        self.send(&json!({"do": "cancel", "id": id}));
     }
 
     /// Closes the program's stdin and asserts that it exits with code 0.

@@ -4,12 +4,12 @@
 use std::time::{Duration, Instant};
 
 use redlockd::proto::{AcquireRequest, Granted, get_response::State};
-use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::balancer::Balancer;
 use super::driver::ConformanceDriver;
 use super::languages::Program;
+use crate::support::fault_gate::FaultGate;
 use crate::support::*;
 
 /// Lease TTL for the scenarios. Renewal starts with two thirds of it left, which is the longest
@@ -25,56 +25,84 @@ pub fn setup_request(name: &str) -> AcquireRequest {
     AcquireRequest { ttl: millis(LONG_MS), wait: millis(LONG_MS), ..request_for(name) }
 }
 
-/// The cluster, proxies and client program of one conformance scenario.
-pub struct ScenarioFixture {
+/// The servers of one conformance scenario.
+pub struct Servers {
     pub cluster: Cluster,
     /// The proxy that the program connects to first.
     pub first: Proxy,
     /// The program's fallback proxy, which competing clients also use.
     pub second: Proxy,
-    pub program: ConformanceDriver,
-    _balancer: Option<Balancer>,
+    pub balancer: Option<Balancer>,
 }
 
-impl ScenarioFixture {
-    pub async fn start(program: Program) -> Self {
+impl Servers {
+    pub async fn start(program: &Program) -> Self {
         let cluster = Cluster::start(3);
         let first = Proxy::start_all_voting(&cluster, &[]).await;
         Self::with_first_proxy(program, cluster, first).await
     }
 
-    /// Adds the second proxy and starts the program. A load balancer gets one address per proxy, so
-    /// that the scenario still knows which proxy serves the program.
-    pub async fn with_first_proxy(program: Program, cluster: Cluster, first: Proxy) -> Self {
+    /// Adds the second proxy. A load balancer gets one address per proxy, so that the scenario still
+    /// knows which proxy serves the program.
+    pub async fn with_first_proxy(program: &Program, cluster: Cluster, first: Proxy) -> Self {
         let second = Proxy::start_all_voting(&cluster, &[]).await;
         let balancer = match program.balancer {
             Some(kind) => Some(Balancer::start(kind, program.uses_grpc, &[&[&first], &[&second]]).await),
             None => None,
         };
-        Self::behind(balancer, program, cluster, [first, second])
+        Self { cluster, first, second, balancer }
     }
 
-    /// Starts the program with the addresses of `balancer`, or else with those of the proxies.
-    pub fn behind(balancer: Option<Balancer>, program: Program, cluster: Cluster, [first, second]: [Proxy; 2]) -> Self {
-        let urls = balancer.as_ref().map_or_else(|| vec![first.url(), second.url()], |balancer| balancer.urls.clone());
-        Self { cluster, first, second, program: ConformanceDriver::start(program.command, &urls), _balancer: balancer }
-    }
-
-    /// Queues a competing client for the lock at the second proxy.
-    pub async fn rival(&self, name: &str) -> RivalWaiter {
-        let (mut client, request) = (self.second.client().await, AcquireRequest { wait: millis(LONG_MS), ..request_for(name) });
-        let taking = tokio::spawn(async move { granted(&mut client, request).await });
-        until("the rival to join the wait queue", || async {
-            (self.second.metric("redlock_waiters").await == 1.0).then_some(())
-        })
-        .await;
-        RivalWaiter(taking)
+    /// Returns the addresses of the load balancer, or else those of the proxies.
+    pub fn urls(&self) -> Vec<String> {
+        self.balancer.as_ref().map_or_else(|| vec![self.first.url(), self.second.url()], |balancer| balancer.urls.clone())
     }
 
     /// Waits until the first proxy has exactly `waiters` waiting clients.
     pub async fn wait_for_waiters(&self, waiters: u32) {
         let waits = async || self.first.metric("redlock_waiters").await == f64::from(waiters);
-        until("the line", || async { waits().await.then_some(()) }).await;
+        until(&format!("{waiters} waiters"), || async { waits().await.then_some(()) }).await;
+    }
+
+    /// Deletes the lock's key on every node, simulating data loss.
+    pub fn delete_keys(&self, name: &str) {
+        self.cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
+    }
+}
+
+/// The servers and the client program of a scenario that needs a network.
+pub struct ScenarioFixture {
+    pub servers: Servers,
+    pub program: ConformanceDriver,
+}
+
+impl ScenarioFixture {
+    pub async fn start(program: Program) -> Self {
+        Self::with_servers(Servers::start(&program).await, program)
+    }
+
+    pub fn with_servers(servers: Servers, program: Program) -> Self {
+        Self { program: ConformanceDriver::start(program.command, &servers.urls()), servers }
+    }
+
+    /// Starts a program that reaches only the first proxy, through the returned gate.
+    pub async fn behind_gate(program: Program) -> (Self, FaultGate) {
+        let servers = Servers::start(&program).await;
+        let gate = FaultGate::in_front_of(servers.urls()[0].rsplit_once(':').unwrap().1.parse().unwrap()).await;
+        let program = ConformanceDriver::start(program.command, &[format!("http://{}", gate.address)]);
+        (Self { servers, program }, gate)
+    }
+
+    /// Queues a competing client for the lock at the second proxy.
+    pub async fn rival(&self, name: &str) -> RivalWaiter {
+        let (mut client, request) =
+            (self.servers.second.client().await, AcquireRequest { wait: millis(LONG_MS), ..request_for(name) });
+        let taking = tokio::spawn(async move { granted(&mut client, request).await });
+        until("the rival to join the wait queue", || async {
+            (self.servers.second.metric("redlock_waiters").await == 1.0).then_some(())
+        })
+        .await;
+        RivalWaiter(taking)
     }
 
     /// Asserts repeatedly, for the duration `time`, that lease `id` is valid and the rival is still
@@ -94,37 +122,18 @@ impl ScenarioFixture {
     pub async fn release_and_finish(mut self, id: u64, token: u64, rival: RivalWaiter) {
         rival.assert_still_waiting();
         self.program.release(id, "released").await;
-        rival.assert_acquires(&self.second, token).await;
+        rival.assert_acquires(&self.servers.second, token).await;
         self.program.end().await;
-        self.cluster.wait_for_no_keys().await;
+        self.servers.cluster.wait_for_no_keys().await;
     }
 
     /// Returns the owner label and, if the first proxy knows it, the fencing token of the lock's
     /// holder.
     pub async fn holder(&self, name: &str) -> Option<(String, Option<u64>)> {
-        match get(&mut self.first.client().await, name).await.state {
+        match get(&mut self.servers.first.client().await, name).await.state {
             Some(State::Held(held)) => Some((held.owner, held.fencing_token)),
             _ => None,
         }
-    }
-
-    /// Deletes the lock's key on every node, simulating data loss.
-    pub fn delete_keys(&self, name: &str) {
-        self.cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
-    }
-
-    /// Asserts that the next event reports lease `id` as lost and that the lease is then invalid.
-    /// Returns the milliseconds that were left at the loss.
-    pub async fn expect_loss(&mut self, id: u64) -> u64 {
-        let lost = self.program.expect_event(id, "lost").await;
-        assert!(!lost["detail"].as_str().unwrap().is_empty(), "{lost}");
-        assert_eq!(self.program.valid_for(id).await, 0);
-        lost["valid_for"].as_u64().unwrap_or_else(|| panic!("{lost}"))
-    }
-
-    /// Cancels a pending acquire or resigns leadership.
-    pub fn cancel(&mut self, id: u64) {
-        self.program.send(&json!({"do": "cancel", "id": id}));
     }
 }
 

@@ -105,6 +105,6 @@ fn build_java() -> String {
 /// `conformance.rs`).
 pub async fn rust() -> Option<Program> {
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--quiet", "--nocapture", "--ignored", "--exact", "clients::conformance::program"]);
+    command.args(["--quiet", "--nocapture", "--ignored", "--exact", "conformance::program"]);
     Some(Program::grpc(command))
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::balancer::{Balancer, BalancerKind};
 use super::driver::lock_command;
-use super::fixture::{LONG_MS, ScenarioFixture, TTL, setup_request};
+use super::fixture::{LONG_MS, ScenarioFixture, Servers, TTL, setup_request};
 use super::languages::Program;
 use crate::support::fault_gate::{FaultGate, in_front_of_all};
 use crate::support::*;
@@ -19,13 +19,13 @@ pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
     let first = Proxy::start_unready(&Vec::from_iter(gates.iter().map(FaultGate::url)), &cluster.fence.url(), &[]).await;
     until("every node to vote", || async { (first.nodes().await.voting == 3).then_some(()) }).await;
     first.ready().await;
-    let mut stage = ScenarioFixture::with_first_proxy(program, cluster, first).await;
-    let mut other = stage.second.client().await;
+    let mut stage = ScenarioFixture::with_servers(Servers::with_first_proxy(&program, cluster, first).await, program);
+    let mut other = stage.servers.second.client().await;
     let busy = granted(&mut other, setup_request("busy")).await;
     let token = stage.program.lock(1, "a", json!({"ttl": TTL.as_millis() as u64})).await;
     let rival = stage.rival("a").await;
     stage.program.send(&lock_command(2, "busy", json!({"wait": LONG_MS})));
-    stage.wait_for_waiters(1).await;
+    stage.servers.wait_for_waiters(1).await;
 
     gates.iter().for_each(FaultGate::refuse);
     stage.assert_held_for(1, &rival, 2 * TTL).await;
@@ -42,17 +42,17 @@ pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
 pub async fn a_long_wait_keeps_its_place(program: Program) {
     let wait = Duration::from_secs(if program.balancer.is_some() { 70 } else { 30 });
     let mut stage = ScenarioFixture::start(program).await;
-    let mut other = stage.first.client().await;
+    let mut other = stage.servers.first.client().await;
     let held = granted(&mut other, setup_request("a")).await;
     stage.program.send(&lock_command(1, "a", json!({"wait": LONG_MS})));
-    stage.wait_for_waiters(1).await;
+    stage.servers.wait_for_waiters(1).await;
     // A client may start with a short request, to find a proxy that has a quorum.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let (mut client, request) = (other.clone(), AcquireRequest { wait: millis(LONG_MS), ..request_for("a") });
     let later = tokio::spawn(async move { granted(&mut client, request).await });
-    stage.wait_for_waiters(2).await;
+    stage.servers.wait_for_waiters(2).await;
     tokio::time::sleep(wait - Duration::from_secs(3)).await;
-    stage.wait_for_waiters(2).await;
+    stage.servers.wait_for_waiters(2).await;
     release(&mut other, &held.lock_id).await;
     let first = stage.program.expect_event(1, "held").await["token"].as_u64().unwrap();
     stage.program.release(1, "released").await;
@@ -65,27 +65,29 @@ async fn works_behind(kind: BalancerKind, program: Program) {
     let (cluster, uses_grpc) = (Cluster::start(3), program.uses_grpc);
     let (first, second) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
     let balancer = Balancer::start(kind, uses_grpc, &[&[&first, &second]]).await;
-    let mut stage = ScenarioFixture::behind(Some(balancer), program, cluster, [first, second]);
-    let mut other = stage.second.client().await;
+    let mut stage = ScenarioFixture::with_servers(Servers { cluster, first, second, balancer: Some(balancer) }, program);
+    let mut other = stage.servers.second.client().await;
     let held = granted(&mut other, setup_request("a")).await;
     stage.program.send(&lock_command(1, "a", json!({"ttl": LONG_MS, "wait": LONG_MS})));
-    let waiters = async || stage.first.metric("redlock_waiters").await + stage.second.metric("redlock_waiters").await;
+    let waiters =
+        async || stage.servers.first.metric("redlock_waiters").await + stage.servers.second.metric("redlock_waiters").await;
     until("the waiter", || async { (waiters().await > 0.0).then_some(()) }).await;
-    stage.cancel(1);
+    stage.program.cancel(1);
     stage.program.expect_event(1, "cancelled").await;
     release(&mut other, &held.lock_id).await;
-    stage.cluster.wait_for_no_keys().await;
+    stage.servers.cluster.wait_for_no_keys().await;
 
     let token = stage.program.lock(2, "a", json!({"ttl": TTL.as_millis() as u64, "wait": LONG_MS})).await;
     let rival = stage.rival("a").await;
     stage.assert_held_for(2, &rival, TTL).await;
     stage.program.release(2, "released").await;
-    rival.assert_acquires(&stage.second, token).await;
+    rival.assert_acquires(&stage.servers.second, token).await;
 
     // The load balancer must not turn a lost connection into a release.
     stage.program.lock(3, "b", json!({"ttl": LONG_MS, "wait": LONG_MS})).await;
     stage.program.kill();
-    let sessions = async || stage.first.metric("redlock_sessions").await + stage.second.metric("redlock_sessions").await;
+    let sessions =
+        async || stage.servers.first.metric("redlock_sessions").await + stage.servers.second.metric("redlock_sessions").await;
     until("the sessions to end", || async { (sessions().await == 0.0).then_some(()) }).await;
     contended(&mut other, AcquireRequest { wait: seconds(1), ..request_for("b") }).await;
 }

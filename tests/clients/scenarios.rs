@@ -1,19 +1,19 @@
-//! Conformance scenarios that every client must pass. Each receives the command that starts the
-//! client's `conformance` program.
+//! Conformance scenarios that need a network: renewal, failures of proxies and nodes, and crashes of
+//! the client. Each receives the command that starts the client's `conformance` program.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use redlockd::proto::AcquireRequest;
 use redlockd::proto::acquire_response::Outcome;
+use redlockd::proto::get_response::State;
 use serde_json::json;
 
+use super::driver::lock_command;
 use super::fixture::{LONG_MS, ScenarioFixture, TTL, setup_request};
 use super::languages::Program;
-pub use super::lock_types::*;
-pub use super::ownership::*;
 pub use super::routing::*;
+use crate::support::fault_gate::GateFaults;
 use crate::support::*;
 
 fn ttl_ms() -> u64 {
@@ -33,12 +33,12 @@ pub async fn held_for_five_ttls(program: Program) {
 async fn assert_lease_survives_signal(program: Program, signal: Signal) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
-    assert_eq!(stage.first.metric("redlock_fencing_tokens_total").await, 1.0, "the first proxy is asked first");
+    assert_eq!(stage.servers.first.metric("redlock_fencing_tokens_total").await, 1.0, "the first proxy is asked first");
     let rival = stage.rival("a").await;
-    stage.first.process.signal(signal);
+    stage.servers.first.process.signal(signal);
     stage.assert_held_for(1, &rival, 2 * TTL).await;
     if signal == Signal::SIGTERM {
-        assert_eq!(stage.first.process.wait_for_exit().await.code(), Some(0));
+        assert_eq!(stage.servers.first.process.wait_for_exit().await.code(), Some(0));
     }
     stage.release_and_finish(1, token, rival).await;
 }
@@ -62,21 +62,9 @@ pub async fn quorum_loss_is_reported_before_expiry(program: Program) {
     let notice = ttl_ms() / 2;
     stage.program.lock(1, "a", json!({"ttl": ttl_ms(), "notice": notice})).await;
     let renewed = Instant::now();
-    stage.cluster.nodes[1..].iter_mut().for_each(Redis::kill);
-    let left = stage.expect_loss(1).await;
+    stage.servers.cluster.nodes[1..].iter_mut().for_each(Redis::kill);
+    let left = stage.program.expect_loss(1).await;
     assert!(left > 0 && left <= notice && renewed.elapsed() < TTL, "{left}, after {:?}", renewed.elapsed());
-    stage.program.end().await;
-}
-
-/// Checks that the next renewal detects deleted keys, well before the lease would have expired.
-pub async fn deleted_lease_is_reported_lost(program: Program) {
-    let mut stage = ScenarioFixture::start(program).await;
-    let before = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
-    stage.delete_keys("a");
-    stage.expect_loss(1).await;
-    stage.program.release(1, "not_held").await;
-    let next = granted(&mut stage.second.client().await, request_for("a")).await;
-    assert!(token(&next) > before);
     stage.program.end().await;
 }
 
@@ -87,12 +75,12 @@ pub async fn delayed_release_is_not_reported_as_not_held(program: Program) {
     for id in 1.. {
         let name = format!("a{id}");
         stage.program.lock(id, &name, json!({"ttl": ttl_ms(), "notice": 1})).await;
-        [&stage.first, &stage.second].iter().for_each(|proxy| proxy.process.signal(Signal::SIGSTOP));
-        let key = || stage.cluster.nodes.iter().filter_map(|node| node.pttl(&name)).max().unwrap_or_default();
+        [&stage.servers.first, &stage.servers.second].iter().for_each(|proxy| proxy.process.signal(Signal::SIGSTOP));
+        let key = || stage.servers.cluster.nodes.iter().filter_map(|node| node.pttl(&name)).max().unwrap_or_default();
         until("its last second", || async { (key() < 1_000).then_some(()) }).await;
         stage.program.send(&json!({"do": "release", "id": id}));
         until("its end", || async { (key() == 0).then_some(()) }).await;
-        [&stage.first, &stage.second].iter().for_each(|proxy| proxy.process.signal(Signal::SIGCONT));
+        [&stage.servers.first, &stage.servers.second].iter().for_each(|proxy| proxy.process.signal(Signal::SIGCONT));
         let event = stage.program.next_event(id).await;
         // On a busy machine the lease can be lost before the release is sent. Retry in that case.
         if event["is"] != "lost" {
@@ -100,41 +88,6 @@ pub async fn delayed_release_is_not_reported_as_not_held(program: Program) {
             return stage.program.end().await;
         }
     }
-}
-
-pub async fn contended_without_a_wait_and_with_one(program: Program) {
-    let mut stage = ScenarioFixture::start(program).await;
-    let mut other = stage.second.client().await;
-    let held = granted(&mut other, AcquireRequest { owner: "ann".to_owned(), ..setup_request("a") }).await;
-    for (id, wait) in [(1, 0), (2, 1_500)] {
-        let began = Instant::now();
-        let event =
-            stage.program.send_and_expect(json!({"do": "lock", "id": id, "name": "a", "wait": wait}), "contended").await;
-        assert!(began.elapsed() >= Duration::from_millis(wait), "{event}");
-        assert_eq!(event["owner"], "ann");
-    }
-    stage.program.send(&json!({"do": "lock", "id": 3, "name": "a", "wait": LONG_MS}));
-    stage.wait_for_waiters(1).await;
-    release(&mut other, &held.lock_id).await;
-    let next = stage.program.expect_event(3, "held").await["token"].as_u64().unwrap();
-    assert!(next > token(&held));
-    stage.program.end().await;
-    stage.cluster.wait_for_no_keys().await;
-}
-
-/// Checks that a cancelled request leaves the wait queue, so that it cannot delay later waiters.
-pub async fn cancelled_waiter_leaves_the_queue(program: Program) {
-    let mut stage = ScenarioFixture::start(program).await;
-    let mut other = stage.second.client().await;
-    let held = granted(&mut other, setup_request("a")).await;
-    stage.program.send(&json!({"do": "lock", "id": 1, "name": "a", "ttl": LONG_MS, "wait": LONG_MS}));
-    stage.wait_for_waiters(1).await;
-    stage.cancel(1);
-    stage.program.expect_event(1, "cancelled").await;
-    stage.wait_for_waiters(0).await;
-    release(&mut other, &held.lock_id).await;
-    stage.cluster.wait_for_no_keys().await;
-    stage.program.end().await;
 }
 
 pub async fn lease_is_renewed_while_the_program_blocks(program: Program) {
@@ -153,7 +106,7 @@ pub async fn a_thousand_leases(program: Program) {
     for (round, ttl) in [2 * TTL, 6 * TTL, 18 * TTL].into_iter().enumerate() {
         let first = 1_000 * round as u64;
         if holds_all_leases(&mut stage, first..first + 1_000, ttl).await {
-            stage.cluster.wait_for_no_keys().await;
+            stage.servers.cluster.wait_for_no_keys().await;
             return stage.program.end().await;
         }
     }
@@ -175,7 +128,7 @@ async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Dur
     while held.elapsed() < 2 * ttl && !stage.program.has_lost(&all) {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let mut other = stage.second.client().await;
+    let mut other = stage.servers.second.client().await;
     let mut are_alone = true;
     for id in all.clone().step_by(50) {
         are_alone &= matches!(acquire(&mut other, request_for(&format!("a{id}"))).await, Outcome::Contended(_));
@@ -199,7 +152,7 @@ async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Dur
 /// failed. After the period, a crashed holder blocks them for at most one TTL.
 pub async fn at_most_every_enforces_a_minimum_hold(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
-    let mut other = stage.second.client().await;
+    let mut other = stage.servers.second.client().await;
     let period = 3 * ttl_ms();
     for (id, name) in [(1, "done"), (2, "failed"), (3, "dies")] {
         stage.program.lock(id, name, json!({"ttl": ttl_ms(), "at_most_every": period})).await;
@@ -208,36 +161,91 @@ pub async fn at_most_every_enforces_a_minimum_hold(program: Program) {
     stage.program.send_and_expect(json!({"do": "release", "id": 2, "failed": true}), "released").await;
     contended(&mut other, request_for("done")).await;
     granted(&mut other, request_for("failed")).await;
-    let longest = |name: &str| stage.cluster.nodes.iter().filter_map(|node| node.pttl(name)).max().unwrap();
+    let longest = |name: &str| stage.servers.cluster.nodes.iter().filter_map(|node| node.pttl(name)).max().unwrap();
     assert!(longest("dies") > 2 * ttl_ms() as i64, "others would get it within the period");
     until("a lease of one TTL", || async { (longest("dies") <= ttl_ms() as i64).then_some(()) }).await;
     assert!(stage.program.valid_for(3).await > 0);
     stage.program.kill();
 }
 
-pub async fn one_leader_at_a_time(program: Program) {
+/// Checks that a second proxy can renew and release shared, multi-key and subtree leases.
+pub async fn leases_of_every_lock_type_survive_a_proxy_failure(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
-    let lead = |id: u64| json!({"do": "lead", "id": id, "name": "a", "ttl": ttl_ms()});
-    let first = stage.program.send_and_expect(lead(1), "leads").await["token"].as_u64();
-    stage.program.send(&lead(2));
-    stage.wait_for_waiters(1).await;
-    let leader = json!({"do": "leader", "id": 3, "name": "a"});
-    let event = stage.program.send_and_expect(leader.clone(), "leader").await;
-    assert_eq!(event["owner"].as_str(), stage.holder("a").await.as_ref().map(|(owner, _)| owner.as_str()));
-    resign(&mut stage, 1).await;
-    let second = stage.program.expect_event(2, "leads").await["token"].as_u64();
-    stage.delete_keys("a");
-    stage.program.expect_event(2, "follows").await;
-    let third = stage.program.expect_event(2, "leads").await["token"].as_u64();
-    assert!(first.is_some() && first < second && second < third, "{first:?}, {second:?}, {third:?}");
-    resign(&mut stage, 2).await;
-    stage.cluster.wait_for_no_keys().await;
-    assert!(stage.program.send_and_expect(leader, "leader").await["owner"].is_null());
+    let mut other = stage.servers.second.client().await;
+    let kinds = [("read", json!({"shared": true})), ("a", json!({"and": ["b"]})), ("//w", json!({"subtree": true}))];
+    for (id, (name, mut kind)) in (0..).zip(kinds) {
+        kind["ttl"] = (TTL.as_millis() as u64).into();
+        stage.program.lock(id, name, kind).await;
+    }
+    stage.servers.first.process.signal(Signal::SIGKILL);
+    let killed = Instant::now();
+    while killed.elapsed() < 2 * TTL {
+        for name in ["read", "a", "b", "//w/7"] {
+            contended(&mut other, request_for(name)).await;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    for id in 0..3 {
+        assert!(stage.program.valid_for(id).await > 0);
+        stage.program.release(id, "released").await;
+    }
+    stage.servers.cluster.wait_for_no_keys().await;
     stage.program.end().await;
 }
 
-async fn resign(stage: &mut ScenarioFixture, id: u64) {
-    stage.cancel(id);
-    stage.program.expect_event(id, "follows").await;
-    stage.program.expect_event(id, "cancelled").await;
+pub async fn reason_is_visible_to_other_clients(program: Program) {
+    let mut stage = ScenarioFixture::start(program).await;
+    stage.program.lock(1, "a", json!({"reason": "stocktaking"})).await;
+    let mut other = stage.servers.first.client().await;
+    let Some(State::Held(held)) = get(&mut other, "a").await.state else { panic!("nobody has it") };
+    assert_eq!(held.reason, "stocktaking");
+    stage.program.end().await;
+}
+
+/// Checks that a period far above `limits.max_ttl` blocks the lock after the holder has crashed.
+pub async fn a_long_hold_outlasts_its_holder(program: Program) {
+    let mut stage = ScenarioFixture::start(program).await;
+    stage.program.lock(1, "a", json!({"ttl": ttl_ms(), "at_most_every": 23 * 3_600_000})).await;
+    tokio::time::sleep(TTL).await;
+    assert!((1..=ttl_ms()).contains(&stage.program.valid_for(1).await));
+    stage.program.kill();
+    let refusal = contended(&mut stage.servers.second.client().await, request_for("a")).await;
+    assert!(std_duration(refusal.hold_left) > Duration::from_secs(22 * 3_600));
+}
+
+/// Checks that a release reports a loss that no renewal has found yet. A test double signals every
+/// loss at once, so only a proxy has this case.
+pub async fn a_release_that_finds_the_lock_gone_reports_the_loss(program: Program) {
+    let mut stage = ScenarioFixture::start(program).await;
+    for (id, name, is_block) in [(1, "plain", false), (2, "block", true)] {
+        stage.program.lock(id, name, json!({"ttl": LONG_MS, "block": is_block})).await;
+        stage.servers.delete_keys(name);
+        granted(&mut stage.servers.second.client().await, setup_request(name)).await;
+        stage.program.release_lost(id).await;
+    }
+    stage.program.end().await;
+}
+
+/// Queues more acquires than a client with a few dozen connections can send within one TTL.
+pub async fn a_backlog_of_acquires_does_not_delay_a_renewal(program: Program) {
+    let (mut stage, gate) = ScenarioFixture::behind_gate(program).await;
+    stage.program.lock(1, "a", json!({"ttl": 2 * ttl_ms()})).await;
+    gate.set(GateFaults { delay: Duration::from_millis(250), ..GateFaults::default() });
+    for id in 1_000..2_000 {
+        stage.program.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS, "wait": LONG_MS})));
+    }
+    tokio::time::sleep(3 * TTL).await;
+    assert!(stage.program.valid_for(1).await > 0);
+    stage.program.kill();
+}
+
+pub async fn a_leader_stops_before_its_successor_starts(program: Program) {
+    let (mut stage, gate) = ScenarioFixture::behind_gate(program).await;
+    let lead = json!({"do": "lead", "id": 1, "name": "a", "ttl": ttl_ms(), "notice": ttl_ms() / 2});
+    let token = stage.program.send_and_expect(lead, "leads").await["token"].as_u64().unwrap();
+    let rival = stage.rival("a").await;
+    gate.hold_requests();
+    rival.assert_acquires(&stage.servers.second, token).await;
+    assert_eq!(stage.program.pending_event(1).expect("two leaders work at once")["is"], "follows");
+    stage.program.kill();
 }
