@@ -37,6 +37,8 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("hold replaces a cancelled one", 3, true, |stage| boxed(hold_replaces_a_cancelled_one(stage))),
         scenario("hold on removed nodes", 5, false, |stage| boxed(hold_on_removed_nodes(stage))),
         scenario("hold moves and is cancelled", 3, true, |stage| boxed(hold_moves_and_is_cancelled(stage))),
+        scenario("stale hold in a destination", 3, true, |stage| boxed(stale_hold_in_a_destination(stage))),
+        scenario("stale hold in a destination of five", 5, true, |stage| boxed(stale_hold_in_a_destination(stage))),
         scenario("hold after the last copy", 3, true, |stage| boxed(hold_after_the_last_copy(stage))),
     ]
 }
@@ -183,18 +185,19 @@ async fn shortened_hold(stage: ScenarioDriver) {
 
 /// Moves a new hold to a group that still stores a cancelled one under the same name.
 async fn hold_replaces_a_cancelled_one(stage: ScenarioDriver) {
-    move_and_cancel(&stage).await;
+    move_and_cancel(&stage, &[0, 1, 2]).await;
     stage.long_hold(0, &[], HOLD).await;
     stage.migrate(DEFAULT_GROUP).await;
     stage.require_hold(1).await;
     stage.require_equal_copies(0, true);
 }
 
-/// Moves a hold to the other group and cancels it there. The old group keeps its copies.
-async fn move_and_cancel(stage: &ScenarioDriver) {
-    stage.wait_for_voters(0, 3).await;
+/// Moves a hold to the other group and cancels it there. The old group's nodes `stale` keep their
+/// copies.
+async fn move_and_cancel(stage: &ScenarioDriver, stale: &[usize]) {
+    stage.wait_for_voters(0, stage.world.size.nodes).await;
     let drops_moved_hold = |op: &Op| matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:moved"));
-    (0..2).for_each(|proxy| stage.drop_requests(proxy, &[0, 1, 2], Some(drops_moved_hold)));
+    (0..2).for_each(|proxy| stage.drop_requests(proxy, stale, Some(drops_moved_hold)));
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
     stage.migrate(EU).await;
     stage.require_hold(1).await;
@@ -211,9 +214,22 @@ async fn hold_on_removed_nodes(stage: ScenarioDriver) {
 
 /// Moves a hold to the other group, cancels it there, and moves its prefix back.
 async fn hold_moves_and_is_cancelled(stage: ScenarioDriver) {
-    move_and_cancel(&stage).await;
+    move_and_cancel(&stage, &[0, 1, 2]).await;
     stage.migrate(DEFAULT_GROUP).await;
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
+}
+
+/// Starts to move a prefix back to a group in which one node stores a cancelled hold. The migration
+/// cannot read its source. Meanwhile, the destination's repair must not spread the copy.
+async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
+    move_and_cancel(&stage, &[0]).await;
+    let nodes = stage.world.size.nodes;
+    let reads_holds = |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
+    (0..2).for_each(|proxy| stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds)));
+    stage.require("the migration", stage.start_migration(0, PREFIX, DEFAULT_GROUP).await);
+    stage.wait(10_000).await;
+    let has_copy = Vec::from_iter(stage.copies(0).iter().map(Option::is_some));
+    stage.require("only the stale copy", has_copy[0] && !has_copy[1..].contains(&true));
 }
 
 /// Grants a hold after the migration has copied the holds, but before the prefix is frozen.

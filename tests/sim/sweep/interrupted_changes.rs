@@ -13,7 +13,7 @@ use super::cluster::{Cluster, LATENCY, Vacuous};
 use super::holder::Holder;
 use super::probes::Report;
 use super::requests::{exclusive, ttl};
-use super::{SLICE_DIVISOR, run_cases, seed_of};
+use super::{SLICE_DIVISOR, run_selected, seed_of};
 use crate::oracle::{Assumptions, Violation};
 use crate::run::simulate;
 use crate::scripted::SIZE;
@@ -140,14 +140,7 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
 
 #[test]
 fn guarantees_hold_after_a_crash_at_every_step() {
-    let filter = std::env::var("SWEEP").unwrap_or_default();
-    let mut cases = matching_cases(if filter == "all" { "" } else { &filter });
-    cases.retain(|case| !filter.is_empty() || seed_of(case).is_multiple_of(SLICE_DIVISOR));
-    let reports = run_cases(&cases, execute, |_| false);
-    let interrupted = reports.iter().filter(|(_, report)| report.responses.contains(&("Change", "interrupted"))).count();
-    let failed = Vec::from_iter(reports.iter().filter_map(|(case, report)| Some((case, report.violations.first()?))));
-    failed.iter().for_each(|(case, violation)| println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}"));
-    println!("sweep: {} changes, {interrupted} interrupted, {} failed", cases.len(), failed.len());
-    assert!(failed.is_empty(), "each FAILED line has the command that reruns its case");
-    assert!(!matches!(filter.as_str(), "" | "all") || interrupted * 3 > cases.len(), "too few changes were interrupted");
+    let (interrupted, cases) = run_selected(matching_cases, execute, SLICE_DIVISOR, ("Change", "interrupted"));
+    let is_filtered = std::env::var("SWEEP").is_ok_and(|filter| !matches!(filter.as_str(), "" | "all"));
+    assert!(is_filtered || interrupted * 3 > cases, "too few changes were interrupted");
 }

@@ -84,6 +84,26 @@ fn run_cases<C: Copy + Send + Sync + RefUnwindSafe>(
     reports.into_inner().unwrap().into_values().collect()
 }
 
+/// Runs the cases that `SWEEP` selects, or one in `slice_divisor`, and asserts that none fails.
+/// Returns the number of cases that reported `response`, and the number of all cases.
+fn run_selected<C: Copy + Display + Send + Sync + RefUnwindSafe>(
+    matching_cases: fn(&str) -> Vec<C>,
+    execute: fn(C, bool) -> Report,
+    slice_divisor: u64,
+    response: (&'static str, &'static str),
+) -> (usize, usize) {
+    let filter = std::env::var("SWEEP").unwrap_or_default();
+    let mut cases = matching_cases(if filter == "all" { "" } else { &filter });
+    cases.retain(|case| !filter.is_empty() || seed_of(case).is_multiple_of(slice_divisor));
+    let reports = run_cases(&cases, execute, |_| false);
+    let count = reports.iter().filter(|(_, report)| report.responses.contains(&response)).count();
+    let failed = Vec::from_iter(reports.iter().filter_map(|(case, report)| Some((case, report.violations.first()?))));
+    failed.iter().for_each(|(case, violation)| println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}"));
+    println!("sweep: {} cases, {count} with {} {}, {} failed", cases.len(), response.0, response.1, failed.len());
+    assert!(failed.is_empty(), "each FAILED line has the command that reruns its case");
+    (count, cases.len())
+}
+
 #[test]
 fn guarantees_hold_in_every_case() {
     let (filter, mut cases) = (std::env::var("SWEEP").unwrap_or_default(), all_cases());

@@ -12,7 +12,7 @@ use super::cluster::{Cluster, LATENCY, Vacuous};
 use super::holder::Holder;
 use super::probes::Report;
 use super::requests::{exclusive, ttl};
-use super::{run_cases, seed_of};
+use super::{run_selected, seed_of};
 use crate::oracle::{Assumptions, Violation};
 use crate::run::simulate;
 use crate::scripted::SIZE;
@@ -163,14 +163,6 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
 
 #[test]
 fn one_of_them_wins_or_gets_an_error() {
-    let filter = std::env::var("SWEEP").unwrap_or_default();
-    let mut cases = matching_cases(if filter == "all" { "" } else { &filter });
-    cases.retain(|case| !filter.is_empty() || seed_of(case).is_multiple_of(SLICE_DIVISOR));
-    let reports = run_cases(&cases, execute, |_| false);
-    let granted = reports.iter().filter(|(_, report)| report.responses.contains(&("Callers", "granted"))).count();
-    let failed = Vec::from_iter(reports.iter().filter_map(|(case, report)| Some((case, report.violations.first()?))));
-    failed.iter().for_each(|(case, violation)| println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}"));
-    println!("sweep: {} groups of callers, {granted} with a winner, {} failed", cases.len(), failed.len());
-    assert!(failed.is_empty(), "each FAILED line has the command that reruns its case");
-    assert!(granted * 100 >= cases.len() * 99, "a proxy that always returns an error would satisfy the invariant");
+    let (granted, cases) = run_selected(matching_cases, execute, SLICE_DIVISOR, ("Callers", "granted"));
+    assert!(granted * 100 >= cases * 99, "a proxy that always returns an error would satisfy the invariant");
 }
