@@ -303,7 +303,7 @@ async def _await_with_lease(lease: Lease, function: Callable[[], Any]) -> Any:
 
 
 def _locked_generator(function: Callable[..., Any], create_lock: Callable[..., Lock]) -> Callable[..., Any]:
-    """Wraps an async generator function. A loss never cancels an iterating consumer between steps."""
+    """Wraps an async generator function. A loss never cancels a loop's body between steps."""
 
     async def generate(*args: Any, **kwargs: Any) -> AsyncGenerator[Any, Any]:
         # Under `asynccontextmanager`, the time between the two steps is the caller's block.

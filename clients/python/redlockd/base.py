@@ -89,7 +89,7 @@ class BaseClient:
         )
 
     def _ensure_engine(self) -> Engine:
-        """Returns this process's engine. Starts one on first use, after `close` and after a fork."""
+        """Returns this process's engine. Starts one on first use, and after `close` or a fork."""
         pid = os.getpid()
         engine = self._engines.get(pid)
         if engine is None or engine.manager.is_closing:

@@ -57,7 +57,7 @@ class Lease(BaseLease):
             if sending is None:
                 return
             if self._engine.scheduler.is_current_thread:
-                # The garbage collector is closing a generator on the thread that must keep renewing.
+                # The garbage collector is closing a generator on the thread that renews leases.
                 self._engine.scheduler.spawn(sending)
             else:
                 run_blocking(sending)
@@ -278,7 +278,10 @@ class Client(BaseClient):
 
 
 def current_lease() -> Lease:
-    """Returns the lease of the running `locked` or `scheduled_once` function, or raises `Invalid`."""
+    """Returns the lease of the running `locked` or `scheduled_once` function.
+
+    Raises `Invalid` outside such a function.
+    """
     return find_decorated_lease(Lease)
 
 

@@ -57,8 +57,8 @@ class Dialer:
                         pending.append(_start_connecting(untried.pop(0)))
                     until = min(deadline, clock.now() + _HAPPY_EYEBALLS_DELAY) if untried else deadline
                     for ready in await Wait(until, tuple(pending), is_write=True):
-                        pending.remove(ready)
                         code = ready.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                        pending.remove(ready)
                         if not code:
                             return ready
                         ready.close()

@@ -51,7 +51,7 @@ class Engine:
         self.manager = LeaseManager(create_proxies(self.scheduler), self.scheduler)
         #: The held leases, each with the fraction of its TTL after which this process renews it.
         self.leases: dict[LeaseState, float] = {}
-        #: The functions that end the leases whose `with` statement ended without finishing its exit.
+        #: The `_abandon` method of each lease whose `with` statement has not completed its exit.
         self.abandoned: dict[Callable[[], None], object] = {}
         #: A weak reference to the client. Without a client, the engine closes after its last lease.
         self.client: Callable[[], object] = lambda: True

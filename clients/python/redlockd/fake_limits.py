@@ -40,18 +40,18 @@ def check_acquire(request: Message, max_ttl: float, max_hold: float) -> None:
     if "holdFor" in request:
         check_duration("hold_for", request["holdFor"], max_hold, "limits.max_hold")
     _require(len(names) <= _MAX_NAMES, "more_names", f"the request has {len(names)} names; the limit is {_MAX_NAMES}")
-    _require(len(set(names)) == len(names), "more_names", "a name is repeated; list each name once")
+    _require(len(set(names)) == len(names), "more_names", "a name is listed twice; list each name once")
     keys = {key for name in names for key in (name, *ancestors(name))}
     is_small = len(keys) <= _MAX_KEYS and len("".join(keys).encode()) <= _MAX_KEY_BYTES
     _require(is_small, "name", f"with parent paths, the request exceeds {_MAX_KEYS} locks or {_MAX_KEY_BYTES} bytes")
     is_shared, slots = request.get("mode") == "LOCK_MODE_SHARED", request.get("slots", 1)
     if request.get("subtree"):
         _require(not is_shared, "subtree", "a subtree lock is always exclusive; omit shared")
-        _require(all(map(_PATH.fullmatch, names)), "subtree", "each name must be a path such as //a/b")
+        _require(all(map(_PATH.fullmatch, names)), "name", "a subtree lock needs a path such as //a/b")
     if slots > 1:
         _require(slots <= _MAX_SLOTS, "slots", f"the number of slots is {slots}; the limit is {_MAX_SLOTS}")
         is_plain = not is_shared and len(names) == 1 and not request.get("subtree")
-        _require(is_plain, "slots", "a semaphore is exclusive and has one name; omit shared, and_ and subtree")
+        _require(is_plain, "slots", "a semaphore cannot be shared, have more names or lock a subtree; omit slots")
         _check_text("name", names[0], _MAX_SEMAPHORE_NAME_BYTES)
 
 

@@ -11,7 +11,8 @@ caller's thread, but never on the background thread. Four rules cover it:
 4. An interrupt can also prevent `__exit__` from starting. `blocks.Block` detects that.
 
 The client has no finalizers or weak reference callbacks written in Python, because the interpreter
-discards an interrupt that arrives in one.
+discards an interrupt that arrives in one. It can still do so while it finalizes a socket or a
+coroutine that an earlier interrupt has dropped between its creation and its first use.
 """
 
 from __future__ import annotations

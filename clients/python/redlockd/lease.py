@@ -23,7 +23,7 @@ class BaseLease:
     _state: LeaseState
 
     def __init__(self, engine: Engine, state: LeaseState | None, on_lost: OnLost | None) -> None:
-        """Creates a handle. This precedes the acquire, so that `_abandon` can undo any part of it."""
+        """Creates a handle. This precedes the acquire, so `_abandon` can undo any part of it."""
         self._engine = engine
         self._on_lost = on_lost
         self._holder = threading.current_thread()

@@ -47,7 +47,7 @@ class FakeService:
     def __init__(
         self, *, max_ttl: float | timedelta = DEFAULT_MAX_TTL, max_hold: float | timedelta = DEFAULT_MAX_HOLD
     ) -> None:
-        """Creates a service. The arguments are the proxy's `limits.max_ttl` and `limits.max_hold`."""
+        """Creates a service. The arguments match `limits.max_ttl` and `limits.max_hold`."""
         #: Set this to false to simulate an outage. Calls then raise `Unavailable` as soon as their
         #: `wait` ends, and held leases are lost when they expire.
         self.is_available = True

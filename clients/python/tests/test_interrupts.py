@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import gc
 import signal
 import threading
@@ -86,7 +87,7 @@ class InjectionTestCase(MockTestCase):
         action()
         for positions, injection in enumerate(each_injection(error_class)):  # noqa: B007
             with self.expect(injection):
-                action()
+                contextvars.copy_context().run(action)
             self.assert_nothing_is_held(client, injection)
         self.assertGreater(positions, MIN_POSITIONS)
 
