@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import sys
 import threading
 from collections.abc import Coroutine
 from typing import Any
@@ -184,7 +185,8 @@ class BaseLease:
         if not isinstance(error, Lost):
             # Only log the error: the work either completed under the lock or raised its own.
             _log.warning("%s: failed to release the lock: %s", self.name, error)
-        elif pending is None:
+        elif pending is None or (isinstance(pending, GeneratorExit) and not sys.is_finalizing()):
+            # A generator that the program closes early has no error of its own.
             raise error
         elif not is_failure(pending):
             _log.warning("the program exits with status 0 after a loss: %s", error)

@@ -315,6 +315,25 @@ class Asyncio(unittest.IsolatedAsyncioTestCase):
             with self.assertRaises(redlockd.Lost):
                 await generator.asend(None)
 
+    async def test_closing_a_generator_early_reports_a_loss(self):
+        @self.service.client().locked("a")
+        def rows():
+            yield
+
+        @self.locks.locked("b")
+        async def async_rows():
+            yield
+
+        generator, async_generator = rows(), async_rows()
+        next(generator)
+        await async_generator.asend(None)
+        self.service.lose("a")
+        self.service.lose("b")
+        with self.assertRaises(redlockd.Lost):
+            generator.close()
+        with self.assertRaises(redlockd.Lost):
+            await async_generator.aclose()
+
     async def test_loss_cancels_the_block_of_a_locked_context_manager(self):
         @contextlib.asynccontextmanager
         @self.locks.locked("a")
