@@ -41,6 +41,7 @@ public final class Main {
 
   /** Runs commands until standard input closes. */
   public static void main(String[] arguments) throws IOException, InterruptedException {
+    loadClasses();
     Main driver = new Main();
     BufferedReader input =
         new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
@@ -48,6 +49,21 @@ public final class Main {
       driver.start(new Command(JsonParser.parseString(line).getAsJsonObject()));
     }
     driver.finish();
+  }
+
+  /**
+   * Makes one call with a temporary client. On a busy machine, loading gRPC can take longer than a
+   * call's timeout, and the first command would then fail or move to the second proxy.
+   */
+  private static void loadClasses() throws InterruptedException {
+    if (System.getenv("CONFORMANCE_DOUBLE") != null) {
+      return;
+    }
+    try (LockClient temporary = LockClient.fromEnv()) {
+      temporary.leader("first call");
+    } catch (RedlockdException e) {
+      // A call that timed out has loaded the classes too.
+    }
   }
 
   private LockClient newClient() {
