@@ -33,7 +33,7 @@ Develop
   lint             Run rustfmt, clippy, rustdoc and lint-tools
   lint-tools       Lint and type-check the Python code in tools/
   proto            Regenerate crates/proto after a change in proto/
-  record-api       Record the public Rust API of COMMIT=.. in tests/promise/api
+  record-api       Record the public Rust API of COMMIT=.. in tests/compatibility/api
   mutants          Check that the simulation detects each deliberate protocol bug
   micro            Compare the acquire path's instruction counts with the stored ones
   micro-renew      Store the current instruction counts
@@ -119,7 +119,7 @@ prove-balancers:
 prove-frameworks: $(VENV)/ready
 	@$(NEED_CLIENTS) redis-server=redis-server
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	@for run in tests/frameworks/*/run; do \
+	@for run in tests/external/frameworks/*/run; do \
 	  echo "$$run"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(BUILT))/redlockd $$run || exit 1; \
 	done
 
@@ -132,8 +132,8 @@ test-alerts:
 # Fails if a server version is missing. The first test prints the versions that it used.
 test-matrix: $(VENV)/ready target/servers/ready
 	@tools/need redis-server=redis-server
-	CONTRACT=all $(CARGO) test --locked --workspace --test servers contract::calls::the_servers_have -- --nocapture
-	CONTRACT=all $(CARGO) test --locked --workspace --test servers contract::
+	CONTRACT=all $(CARGO) test --locked --workspace --test servers node_operations::calls::the_servers_have -- --nocapture
+	CONTRACT=all $(CARGO) test --locked --workspace --test servers node_operations::
 
 # Installs the oldest and newest supported servers, and two versions in between, from conda-forge.
 target/servers/ready: Makefile
@@ -154,17 +154,17 @@ $(VENV)/ready: tests/requirements.txt
 
 test-compose:
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	tests/compose/run $(BUILT)/redlockd
+	tests/deployment/compose/run $(BUILT)/redlockd
 
 test-unit:
 	@tools/need openssl=openssl redis-server=redis-server scmp_sys_resolver=seccomp systemd-analyze=systemd
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	tests/systemd/run $(BUILT)/redlockd
+	tests/deployment/systemd/run $(BUILT)/redlockd
 
 test-kubernetes: $(VENV)/ready target/kustomize/ready
 	@tools/need openssl=openssl redis-server=redis-server
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	PATH="$$PATH:$(CURDIR)/target/kustomize/bin" $(VENV)/bin/python tests/kubernetes/run $(BUILT)/redlockd
+	PATH="$$PATH:$(CURDIR)/target/kustomize/bin" $(VENV)/bin/python tests/deployment/kubernetes/run $(BUILT)/redlockd
 
 # Debian does not package kustomize.
 target/kustomize/ready:
@@ -177,12 +177,12 @@ target/kustomize/ready:
 test-connect:
 	@tools/need go=golang-go node=nodejs npm=npm redis-server=redis-server
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	tests/connect/run $(BUILT)/redlockd
+	tests/external/connect/run $(BUILT)/redlockd
 
 test-page:
 	@tools/need chromium=chromium nginx=nginx redis-server=redis-server
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	$(PYTHON) tests/page/run $(BUILT)/redlockd
+	$(PYTHON) tests/external/browser/run $(BUILT)/redlockd
 
 # Builds the package as `make deb` does, from a binary that is faster to compile.
 test-packages:
@@ -190,7 +190,7 @@ test-packages:
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd --bin redlockd-bench
 	rm -rf target/deb/test
 	tools/deb $(BUILT)/redlockd target/deb/test
-	tests/packages/run target/deb/test/redlockd_*.deb
+	tests/deployment/packages/run target/deb/test/redlockd_*.deb
 
 # Regenerates `crates/proto` from the protobuf schema.
 proto:
@@ -313,7 +313,7 @@ contended: bench-build
 
 prove-tokens:
 	@tools/need redis-server=redis-server
-	GRANTS=50000 $(CARGO) test --locked --workspace --test servers cluster::tokens -- --nocapture
+	GRANTS=50000 $(CARGO) test --locked --workspace --test servers node_failures::tokens -- --nocapture
 
 # Restarts one node at a time with 10,000 locks held, then with a million. Then erases majorities,
 # and repeats that run with the quarantine disabled to show that the check can fail.
@@ -341,7 +341,7 @@ prove-jobs:
 
 prove-failover:
 	@tools/need redis-server=redis-server
-	LEASES=$(or $(LEASES),1000) $(CARGO) test --locked --workspace --test servers client::failover -- --nocapture --test-threads 1
+	LEASES=$(or $(LEASES),1000) $(CARGO) test --locked --workspace --test servers rust_client::failover -- --nocapture --test-threads 1
 
 # Runs once for each counter kind.
 prove-rolling:
@@ -358,7 +358,7 @@ prove-upgrade:
 	  echo "== upgrade from $$commit"; \
 	  $(MAKE) --no-print-directory target/upgrade/$$commit/redlockd; \
 	  ROLLS=1 OLD_COMMIT=$$commit OLD=$(CURDIR)/target/upgrade/$$commit/redlockd \
-	    $(CARGO) test --locked --workspace --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility client::lock_types; \
+	    $(CARGO) test --locked --workspace --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types; \
 	done
 
 # Builds each commit once. The profile settings and the example select the same options and
@@ -387,12 +387,12 @@ prove-page:
 	@tools/need redis-server=redis-server
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
 	PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd \
-	  $(CARGO) test --locked --workspace --test servers ops::status_page_load -- --nocapture
+	  $(CARGO) test --locked --workspace --test servers monitoring::status_page_load -- --nocapture
 
 # Tests a git dependency on the last commit, and crates packaged from the working tree.
 prove-client:
 	@tools/need redis-server=redis-server
-	$(CARGO) test --locked --workspace --test servers promise::dependent -- --ignored --nocapture
+	$(CARGO) test --locked --workspace --test servers compatibility::dependent -- --ignored --nocapture
 
 prove-groups:
 	@tools/need redis-server=redis-server
@@ -456,7 +456,7 @@ micro-bench:
 
 soak:
 	@tools/need redis-server=redis-server
-	DURATION=$(DURATION) $(CARGO) test --locked --workspace --test servers faults::run:: -- --nocapture --test-threads 1
+	DURATION=$(DURATION) $(CARGO) test --locked --workspace --test servers faults::random::run:: -- --nocapture --test-threads 1
 
 clean:
 	$(CARGO) clean

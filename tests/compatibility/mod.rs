@@ -19,7 +19,7 @@ mod paths;
 mod program;
 
 fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promise/v0_1").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/v0_1").join(name)
 }
 
 fn promised(name: &str) -> Vec<String> {

@@ -1,9 +1,10 @@
 //! Tests of the coordinator and of a single node link, on a paused clock and without real servers.
 #![allow(clippy::unwrap_used)]
 
-mod memory;
+#[path = "../support/fake_redis/mod.rs"]
+mod fake_redis;
 
-mod attempt;
+mod coordinator;
 mod link;
 
 use std::time::SystemTime;

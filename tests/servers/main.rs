@@ -1,33 +1,24 @@
 //! Integration tests that use real servers and the real `redlockd` binary.
 //!
 //! All of them form one test binary, because each binary would link the whole library again.
-//! `cargo test --test servers grpc::` runs one directory.
+//! `cargo test --test servers api::grpc::` runs one directory.
 #![allow(clippy::unwrap_used)]
 
-mod memory;
+#[path = "../support/fake_redis/mod.rs"]
+mod fake_redis;
+#[path = "../support/oracle/mod.rs"]
 mod oracle;
+#[path = "../support/mod.rs"]
 mod support;
 
-mod access;
-mod check;
+mod api;
 mod cli;
-mod client;
 mod cluster;
-mod contract;
+#[path = "../compatibility/mod.rs"]
+mod compatibility;
 mod examples;
 mod faults;
-mod fencing;
-mod groups;
-mod grpc;
-mod interop;
-mod jobs;
-mod json;
-mod membership;
-mod ops;
-mod promise;
-mod restarts;
-mod rolling;
-mod session;
-mod tidy;
-mod waiting;
-mod wire;
+mod monitoring;
+mod node_operations;
+mod repository;
+mod rust_client;

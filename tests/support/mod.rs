@@ -1,6 +1,7 @@
 //! Test fixtures that run real Redis servers and redlockd proxies on free loopback ports.
 //!
 //! Every process is killed when its handle is dropped, including when a test panics.
+//! The test binaries include `fake_redis` and `oracle` directly, because not all need real servers.
 #![allow(clippy::unwrap_used, dead_code, missing_docs, unsafe_code)]
 
 use std::future::Future;

@@ -1,4 +1,4 @@
-"""Writes tests/promise/api/commit_COMMIT.rs from rustdoc's JSON output for that commit."""
+"""Writes tests/compatibility/api/commit_COMMIT.rs from rustdoc's JSON output for that commit."""
 
 import argparse
 import json
@@ -15,7 +15,7 @@ from .syntax import Printer
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parent.parent
-TESTS = ROOT / "tests/promise/api"
+TESTS = ROOT / "tests/compatibility/api"
 # The version of rustdoc's unstable JSON format that Rust 1.95 writes.
 FORMAT_VERSION = 57
 

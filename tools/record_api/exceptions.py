@@ -1,6 +1,6 @@
 """Reads the list of items that a commit had and that the libraries can no longer provide.
 
-The list for a commit is tests/promise/api/commit_COMMIT.exceptions. Lines that start with `#` are
+The list for a commit is tests/compatibility/api/commit_COMMIT.exceptions. Lines that start with `#` are
 comments. A `reason:` line, which may continue on indented lines, applies to the entries after it:
 
     reason: 04e3ea4 released another signature under this path.

@@ -23,7 +23,7 @@ PUBLIC_MODULES = (
     "tonic::client", "tonic::codec", "tonic::codegen", "tonic::metadata", "tonic::server",
     "tonic::service::interceptor", "tonic::service", "tonic::transport",
 )  # fmt: skip
-# Names that need no path: from the prelude, or imported by tests/promise/api/main.rs.
+# Names that need no path: from the prelude, or imported by tests/compatibility/api/main.rs.
 IN_SCOPE = {
     "std::boxed::Box", "std::clone::Clone", "std::cmp::Eq", "std::cmp::Ord", "std::cmp::PartialEq",
     "std::cmp::PartialOrd", "std::convert::From", "std::convert::Into", "std::default::Default", "std::fmt::Debug",

@@ -16,7 +16,7 @@ from pathlib import Path
 
 START_TIMEOUT_SECONDS = 120
 CLONE_NEWNET = 0x40000000
-NEED = Path(__file__).resolve().parents[2] / "tools/need"
+NEED = Path(__file__).resolve().parents[3] / "tools/need"
 
 # An empty /run hides the host's containerd. The shell is PID 1 of the namespace and exits when its
 # standard input closes, so the daemon stops even if the test is killed.

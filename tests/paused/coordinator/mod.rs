@@ -41,7 +41,7 @@ use redlockd_engine::wait_queue::QueueFull;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::memory::Server;
+use crate::fake_redis::Server;
 
 /// A simulated node that executes each operation immediately and replies after a delay.
 #[derive(Clone)]
@@ -114,7 +114,7 @@ impl FakeNode {
 
 impl Node for FakeNode {
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
-        let line = FakeConnection { node: self.clone(), planner: PipelinePlanner::new(crate::memory::scripts(), true) };
+        let line = FakeConnection { node: self.clone(), planner: PipelinePlanner::new(crate::fake_redis::scripts(), true) };
         Box::pin(async { Ok(Box::new(line) as Box<dyn Connection>) })
     }
 

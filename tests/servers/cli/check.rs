@@ -296,7 +296,7 @@ fn every_required_command_is_checked() {
     // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID` and
     // `CONFIG GET`. `EVAL` is needed only until the server has cached the scripts.
     const NOT_A_PERMISSION_FINDING: [&str; 4] = ["info", "client|id", "config|get", "eval"];
-    let rule = include_str!("../../docs/operations.md").lines().find(|line| line.contains("~lock:* ~redlockd:*")).unwrap();
+    let rule = include_str!("../../../docs/operations.md").lines().find(|line| line.contains("~lock:* ~redlockd:*")).unwrap();
     let documented = rule.split(' ').filter_map(|word| word.strip_prefix('+'));
     let node = Redis::start(&[]);
     let args = ["check", "-o", "json", "--nodes-urls", &node.url(), "--nodes-timeout", "1s", "--fencing-counter", "quorum"];

@@ -6,7 +6,7 @@ use redlockd::proto::get_response::State;
 use redlockd::proto::{AcquireRequest, LockMode};
 
 use super::{CONFLICT, DONE, assert_failed, objects};
-use crate::access::permissions::AccessFixture;
+use crate::api::access::permissions::AccessFixture;
 use crate::support::*;
 
 fn job(name: &str) -> AcquireRequest {

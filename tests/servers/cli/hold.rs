@@ -6,7 +6,7 @@ use redlockd::proto::{AcquireRequest, LockMode, ReleaseRequest};
 use tonic::Code;
 
 use super::{CONFLICT, DONE, USAGE, assert_failed};
-use crate::access::permissions::AccessFixture;
+use crate::api::access::permissions::AccessFixture;
 use crate::support::*;
 
 #[tokio::test]

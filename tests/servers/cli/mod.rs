@@ -2,6 +2,7 @@
 //! `redlockd dev`.
 mod at_most_every;
 mod bootstrap;
+mod check;
 mod client;
 mod config;
 mod dev;

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use super::run::wait_for_line;
 use super::{CONFLICT, DONE, USAGE, assert_failed, objects};
-use crate::access::permissions::AccessFixture;
+use crate::api::access::permissions::AccessFixture;
 use crate::support::clock::FakeWallClock;
 use crate::support::*;
 

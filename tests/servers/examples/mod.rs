@@ -1,4 +1,7 @@
 //! Runs each example program and checks the events that it prints.
+
+mod fencing;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;

@@ -10,7 +10,7 @@ use redlockd::proto;
 use serde_json::Value;
 use url::form_urlencoded::Serializer;
 
-use crate::access::permissions::AccessFixture;
+use crate::api::access::permissions::AccessFixture;
 use crate::support::*;
 
 /// An HTTP response from the status page. `head` holds the status line and headers in lower case.

@@ -18,7 +18,7 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-use crate::session::client::RawSession;
+use crate::api::session::client::RawSession;
 use crate::support::*;
 
 /// An OTLP trace service that stores each export request with its `authorization` header.

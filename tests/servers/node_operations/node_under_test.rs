@@ -15,7 +15,7 @@ use redlockd_engine::reply::Reply;
 use tokio::sync::mpsc;
 
 use super::real_servers::{RunningServer, ServerVersion};
-use crate::memory::{self, Published, Server};
+use crate::fake_redis::{self, Published, Server};
 use crate::support::TEST_TIMEOUT;
 
 /// A key's name, value (`None` for non-string types) and TTL in milliseconds (`None` for no
@@ -142,7 +142,7 @@ impl SimulatedNode {
 
 impl Node for SimulatedNode {
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
-        let connection = SimulatedConnection { node: self.clone(), planner: PipelinePlanner::new(memory::scripts(), true) };
+        let connection = SimulatedConnection { node: self.clone(), planner: PipelinePlanner::new(fake_redis::scripts(), true) };
         Box::pin(async { Ok(Box::new(connection) as Box<dyn Connection>) })
     }
 

@@ -5,7 +5,7 @@ use redlockd_cluster::node::{BatchRoundTripLimit, NodeTimestamp, Op};
 use redlockd_engine::lease::{AcquireAttemptId, LockValue, Ttl};
 use redlockd_engine::reply::Reply;
 
-use crate::memory::{KeyChange, Server, scripts};
+use crate::fake_redis::{KeyChange, Server, scripts};
 
 const START: NodeTimestamp = NodeTimestamp { micros: 1_700_000_000_000_000 };
 

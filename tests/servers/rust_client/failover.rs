@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::recording::{RecordedLease, RivalClient, assert_no_violations};
 use super::{LONG, client_of};
-use crate::faults::recorder::HistoryRecorder;
+use crate::faults::random::recorder::HistoryRecorder;
 use crate::support::*;
 
 /// Returns the number of leases to fail over: the `LEASES` environment variable, or 100.

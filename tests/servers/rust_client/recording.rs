@@ -9,7 +9,7 @@ use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::{self, AcquireRequest};
 use tonic::transport::Channel;
 
-use crate::faults::recorder::HistoryRecorder;
+use crate::faults::random::recorder::HistoryRecorder;
 use crate::oracle::history::{HeldInterval, History, LeaseDenial, LeaseId};
 use crate::oracle::{Assumptions, check_history};
 use crate::support::*;

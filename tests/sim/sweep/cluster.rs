@@ -10,7 +10,7 @@ use redlockd_engine::membership::{FencingCounterKind, VoteStatus};
 use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
 
 use super::case::{Fault, NodeSet};
-use crate::memory::Snapshot;
+use crate::fake_redis::Snapshot;
 use crate::oracle::history::RunTime;
 use crate::world::World;
 use crate::world::net::{NetworkRoute, OpFilter};

@@ -30,7 +30,7 @@ use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, NodeGroupCo
 use redlockd_engine::validity::DriftFactor;
 use tokio::sync::mpsc;
 
-use crate::memory::Snapshot;
+use crate::fake_redis::Snapshot;
 use crate::oracle::history::{Fault, History, LeaseId, RunTime};
 use crate::oracle::resource::FencedRegisters;
 

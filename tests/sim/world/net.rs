@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::SharedWorld;
 use super::clock::ProcessState;
 use super::redis_host::{self, RedisHost, Subscription};
-use crate::memory::{self, Server};
+use crate::fake_redis::{self, Server};
 use crate::oracle::history::RunTime;
 
 /// The latency and active faults of the route from one proxy to one server.
@@ -300,7 +300,8 @@ impl SimNode {
             // The last server of each group is its counter, which does not vote.
             !(self.site + 1).is_multiple_of(state.sites.len() / 2)
         };
-        let (shared, gate, planner) = (self.shared.clone(), self.gate.clone(), PipelinePlanner::new(memory::scripts(), votes));
+        let (shared, gate, planner) =
+            (self.shared.clone(), self.gate.clone(), PipelinePlanner::new(fake_redis::scripts(), votes));
         Some(SimConnection { shared, gate, wire, requests, closed: Mutex::new(Some(closed)), planner })
     }
 }
@@ -358,7 +359,7 @@ async fn serve(
                 let split_at = if line.interrupts_pipelines || is_lost {
                     command_ends(&request)
                         .into_iter()
-                        .find(|end| memory::commands(&request[..*end]).iter().any(|words| words[0] == b"SET"))
+                        .find(|end| fake_redis::commands(&request[..*end]).iter().any(|words| words[0] == b"SET"))
                 } else if !line.is_fixed && shared.one_in(4) {
                     shared.with_rng(|rng| command_ends(&request).choose(rng).copied())
                 } else {

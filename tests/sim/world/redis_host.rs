@@ -17,7 +17,7 @@ use super::clock::{DriftingClock, MAX_RATE_PPM};
 use super::env::EPOCH;
 use super::net::ConnectionState;
 use super::{SharedWorld, WorldConfig, WorldState, lease_of};
-use crate::memory::{KeyChange, Published, Server, Snapshot, commands};
+use crate::fake_redis::{KeyChange, Published, Server, Snapshot, commands};
 use crate::oracle::history::{KeyRemoval, RunTime};
 
 /// A simulated Redis server together with its process state, connections and wall clock.

@@ -1,7 +1,7 @@
 //! An in-memory Redis server that runs the production Lua scripts, used to simulate nodes.
 //!
 //! The server is a pure state machine with no clock, randomness or tasks. The caller passes in the
-//! wall-clock time. `tests/contract` verifies that it behaves like real servers.
+//! wall-clock time. `tests/servers/node_operations` verifies that it behaves like real servers.
 #![allow(clippy::unwrap_used, dead_code, missing_docs)]
 
 mod glob;

@@ -1,4 +1,4 @@
-module redlockd/tests/frameworks/go
+module redlockd/tests/external/frameworks/go
 
 go 1.22
 
@@ -13,4 +13,4 @@ require (
 	github.com/robfig/cron/v3 v3.0.1 // indirect
 )
 
-replace redlockd/clients/go => ../../../clients/go
+replace redlockd/clients/go => ../../../../clients/go

@@ -7,8 +7,8 @@ import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { cluster } from "../../../clients/node/test/cluster.js";
-import { Program, folder } from "../../../clients/node/test/support.js";
+import { cluster } from "../../../../clients/node/test/cluster.js";
+import { Program, folder } from "../../../../clients/node/test/support.js";
 
 const { PROJECT } = process.env;
 const require = createRequire(path.join(PROJECT, "package.json"));

@@ -11,7 +11,7 @@ from google.protobuf import message_factory
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
 
-DESCRIPTORS = Path(__file__).parent / "../../crates/proto/src/redlock.descriptors"
+DESCRIPTORS = Path(__file__).parent / "../../../../crates/proto/src/redlock.descriptors"
 
 
 def main() -> None:

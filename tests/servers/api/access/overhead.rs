@@ -8,8 +8,8 @@ use futures::StreamExt;
 use futures::future::join_all;
 use redlockd::client::Client;
 
-use crate::ops::traces::TraceCollector;
-use crate::session::client::RawSession;
+use crate::api::session::client::RawSession;
+use crate::monitoring::traces::TraceCollector;
 use crate::support::certificates::Certificates;
 use crate::support::*;
 

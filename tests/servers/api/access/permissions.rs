@@ -538,7 +538,7 @@ async fn python_client_authenticates_with_a_certificate_or_a_token() {
             .map(str::to_owned);
     let proxy = access.proxy(&cluster, &tls.each_ref().map(String::as_str)).await;
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/venv/bin/python");
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/access/caller.py");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/api/access/caller.py");
     let acquire = |name: &str, args: &[String]| -> CommandOutput {
         let always = [proxy.grpc.to_string(), path(&files.ca), name.to_owned()];
         Command::new(&python).arg(&script).args(always).args(args).output().unwrap().into()

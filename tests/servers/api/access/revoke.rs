@@ -5,7 +5,7 @@ use std::time::Duration;
 use redlockd::client::{Client, LossReason, Released};
 use redlockd::proto;
 
-use crate::session::client::RawSession;
+use crate::api::session::client::RawSession;
 use crate::support::*;
 
 fn revoke(proxy: &Proxy, name: &str, args: &[&str]) -> CommandOutput {

@@ -3,7 +3,7 @@
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use super::*;
-use crate::wire::StartTlsServer;
+use crate::cluster::node_connections::StartTlsServer;
 
 #[track_caller]
 fn assert_explained(text: &str, fragments: &[&str]) {

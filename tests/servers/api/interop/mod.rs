@@ -33,7 +33,7 @@ impl PythonScript {
         let (root, python) = python();
         let errors = tempfile::NamedTempFile::new().unwrap();
         let mut command = Command::new(python);
-        command.arg(root.join("tests/interop").join(name)).args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.arg(root.join("tests/servers/api/interop").join(name)).args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = Process::spawn(command.stderr(errors.reopen().unwrap()));
         let lines = BufReader::new(process.stdout()).lines();
         let (send, answers) = mpsc::channel();

@@ -62,7 +62,7 @@ async fn disconnected_waiter_leaves_the_queue() {
 async fn undelivered_grant_is_released() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let requests = crate::grpc::resource_limits::connect(proxy.grpc, "127.0.0.1", 0).await;
+    let requests = crate::api::grpc::resource_limits::connect(proxy.grpc, "127.0.0.1", 0).await;
     let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire").header("content-type", "application/json");
     let (response, mut body) = requests.clone().ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
     body.send_data(Bytes::from_static(br#"{"name": "a", "ttl": "280s"}"#), true).unwrap();

@@ -7,7 +7,7 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::{AcquireRequest, HistoryEvent, HistoryEventKind as Kind, HistoryRequest, HistoryResponse};
 use serde_json::Value;
 
-use crate::session::client::RawSession;
+use crate::api::session::client::RawSession;
 use crate::support::*;
 
 async fn history(proxy: &Proxy, scope: Option<Scope>) -> HistoryResponse {

@@ -66,7 +66,7 @@ async fn a_renewal_that_outlasts_its_ttl_is_unavailable_and_keeps_the_lease() {
     let proxy = proxy_behind(&gates, &cluster.fence.url(), &NO_TIMEOUTS).await;
     let mut client = proxy.client().await;
     let lock_id = granted(&mut client, long_lease_request("a")).await.lock_id;
-    let mut session = crate::session::client::RawSession::open(&proxy).await;
+    let mut session = crate::api::session::client::RawSession::open(&proxy).await;
     gates[0].set(fault_gate::GateFaults { delay: Duration::from_millis(100), ..Default::default() });
     for downgrade in [false, true] {
         let status =

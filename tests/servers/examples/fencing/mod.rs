@@ -2,7 +2,7 @@
 //!
 //! Each must reject a holder that was paused beyond the end of its lease.
 /// The HTTP example, whose routes the tests serve unchanged.
-#[path = "../../examples/fencing/fenced_http.rs"]
+#[path = "../../../../examples/fencing/fenced_http.rs"]
 #[allow(dead_code)]
 mod fenced_http;
 

@@ -30,7 +30,7 @@ struct HolderProcess {
 impl HolderProcess {
     fn start(proxy: &Proxy, resources: &RunningResources, guard: WriteCheck) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
-        command.args(["--exact", "fencing::paused::holder", "--ignored", "--nocapture"]);
+        command.args(["--exact", "examples::fencing::paused::holder", "--ignored", "--nocapture"]);
         command.env("HOLDER_SERVER", proxy.url()).env("HOLDER_CHECKS", (guard == WriteCheck::Token).to_string());
         command.env("HOLDER_RESOURCES", resources.all().map(|resource| resource.to_string()).join("\n"));
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));

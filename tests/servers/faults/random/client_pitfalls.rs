@@ -1,8 +1,8 @@
 //! Tests that redlockd avoids the typical mistakes of Redis client libraries under faults.
 //!
-//! `tests/cluster` covers the remaining ones: commands that are queued for a restarted node,
-//! missing scripts, and cancelled calls that still execute. No test may pass because a key expired,
-//! so all leases last longer than any test waits.
+//! `tests/servers/cluster/node_failures` covers the remaining ones: commands that are queued for a
+//! restarted node, missing scripts, and cancelled calls that still execute. No test may pass
+//! because a key expired, so all leases last longer than any test waits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 
 use super::clients::LONGEST_TTL_MS;
 use super::plan::{FaultAction, GROUPS, NODES, PROXIES, PlannedFault, Target};
-use crate::groups::group_file;
+use crate::cluster::groups::group_file;
 use crate::support::clock::FakeWallClock;
 use crate::support::fault_gate::{self, FaultGate, GateFaults};
 use crate::support::{DURABLE, Proxy, Redis, until};

@@ -10,7 +10,7 @@ use redlockd::proto::MoveNamesRequest;
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 
 use super::*;
-use crate::groups::group_file;
+use crate::cluster::groups::group_file;
 use crate::support::SHORT_TTL_FLAGS;
 use crate::support::fault_gate::{self, FaultGate};
 

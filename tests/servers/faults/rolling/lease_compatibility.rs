@@ -9,7 +9,7 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::renew_response::Outcome as Renewed;
 use redlockd::proto::{AcquireRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest, RevokeRequest, revoke_response};
 
-use crate::session::client::RawSession;
+use crate::api::session::client::RawSession;
 use crate::support::*;
 
 /// The TTL of a new lease in seconds. It outlasts every wait, so that no lock is freed by expiry.

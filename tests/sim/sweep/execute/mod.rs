@@ -16,7 +16,7 @@ use super::cluster::{Cluster, Endpoint, LATENCY, Vacuous, is_lock_traffic};
 use super::holder::Holder;
 use super::probes::{Probes, Report};
 use super::requests::{NAMES, exclusive, ttl};
-use crate::memory::Snapshot;
+use crate::fake_redis::Snapshot;
 use crate::oracle::{Assumptions, Violation};
 use crate::run::simulate;
 use crate::scripted::SIZE;

@@ -1,7 +1,7 @@
 //! Tests that each check rejects a violation, and that each excuse applies only where it should.
 
 use super::*;
-use crate::faults::lease_history::{EndKind, MigrationWait};
+use crate::faults::random::lease_history::{EndKind, MigrationWait};
 use FaultAction::{ClockForward, Emptied, Killed, Paused, Refused};
 
 const NAMING_THE_LEASE: [Operation; 4] = [Operation::Renew, Operation::SessionRenew, Operation::Adopt, Operation::Check];

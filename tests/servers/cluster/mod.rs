@@ -1,0 +1,6 @@
+//! Tests how a proxy connects to its nodes, which of them may vote, and how it handles failures.
+
+pub mod groups;
+mod membership;
+pub mod node_connections;
+mod node_failures;
