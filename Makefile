@@ -13,17 +13,18 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-alerts test-clients test-compose test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-all test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
   run              Start five Redis nodes, a counter and a proxy (ARGS='--nodes 3')
-  test             Install the test dependencies and run the test suite
+  test             Test the server and the Rust client; installs only Redis and curl
+  test-all         Also test the other clients, and everything that needs more programs
   test-alerts      Test the Prometheus alert rules
   test-clients     Lint, type-check and test each client in clients/
   test-matrix      Compare the simulated node with Redis 6.2 to 8.8 and Valkey 9.1
   test-compose     Start docker-compose.yml and take a lock through it
-  test-unit        Run a proxy under the system call filter of the systemd unit
+  test-systemd     Run a proxy under the system call filter of the systemd unit
   test-kubernetes  Check the Kubernetes manifests against the binary
   test-page        Test the status page in a browser; screenshots go to target/page
   test-connect     Call a proxy with the official Connect libraries
@@ -90,8 +91,22 @@ run:
 	$(CARGO) build --release --locked
 	$(TARGET)/release/redlockd dev $(ARGS)
 
+# The tests that only `test-all` runs, because they need etcd, PostgreSQL, Prometheus, a load balancer
+# or packages from PyPI.
+NEED_MORE_PROGRAMS := default_targets_are_compared examples::fencing:: monitoring::dashboard:: works_behind_ \
+  api::interop:: python_client_authenticates
+SKIP := $(addprefix --skip ,$(NEED_MORE_PROGRAMS))
+
+# Names each test binary, because `clients` needs a filter of its own.
+test: export RUST_TEST_THREADS = $(TEST_THREADS)
+test: target/servers/default
+	@tools/need curl=curl redis-server=redis-server
+	$(CARGO) test --locked --workspace --lib --bins --test api --test generated --test load --test paused --test sim --test servers -- $(SKIP)
+	$(CARGO) test --locked --workspace --test clients -- rust:: $(SKIP)
+	$(CARGO) test --locked --workspace --doc
+
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
-test: $(VENV)/ready target/servers/ready test-alerts
+test-all: $(VENV)/ready target/servers/default test-alerts
 	@tools/need curl=curl etcd=etcd-server redis-server=redis-server
 	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
 	@$(NEED_CLIENTS)
@@ -135,11 +150,14 @@ test-matrix: $(VENV)/ready target/servers/ready
 	CONTRACT=all $(CARGO) test --locked --workspace --test servers node_operations::calls::the_servers_have -- --nocapture
 	CONTRACT=all $(CARGO) test --locked --workspace --test servers node_operations::
 
-# Installs the oldest and newest supported servers, and two versions in between, from conda-forge.
-target/servers/ready: Makefile
+# Installs the oldest and newest supported servers from conda-forge. `ready` adds two in between.
+target/servers/default: SERVERS := redis-server=6.2 valkey-server=9.1
+target/servers/ready: SERVERS := redis-server=7.2 redis-server=8.8
+target/servers/ready: target/servers/default
+target/servers/default target/servers/ready: Makefile
 	@mkdir -p $(@D)
 	@if command -v micromamba > /dev/null; then \
-	  for server in redis-server=6.2 redis-server=7.2 redis-server=8.8 valkey-server=9.1; do \
+	  for server in $(SERVERS); do \
 	    folder=$(@D)/$${server%-server=*}-$${server#*=}; \
 	    [ -x $$folder/bin/$${server%=*} ] || micromamba create --quiet --yes --prefix $$folder --channel conda-forge $$server > /dev/null || exit 1; \
 	  done; touch $@; \
@@ -156,7 +174,10 @@ test-compose:
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
 	tests/deployment/compose/run $(BUILT)/redlockd
 
-test-unit:
+# The earlier name of `test-systemd`.
+test-unit: test-systemd
+
+test-systemd:
 	@tools/need openssl=openssl redis-server=redis-server scmp_sys_resolver=seccomp systemd-analyze=systemd
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
 	tests/deployment/systemd/run $(BUILT)/redlockd

@@ -15,7 +15,7 @@ fn python() -> (&'static Path, PathBuf) {
     let python = root.join("target/venv/bin/python");
     assert!(
         root.join("target/venv/ready").exists() && python.exists(),
-        "target/venv is missing: this test takes libraries from PyPI. `make test` makes it, and so does `make target/venv/ready`"
+        "target/venv is missing: this test takes libraries from PyPI. `make test-all` makes it, and so does `make target/venv/ready`"
     );
     (root, python)
 }

@@ -124,5 +124,5 @@ fn programs() -> PathBuf {
     };
     // Resolve symlinks, because the other programs are next to the real `initdb`.
     let beside = |initdb: PathBuf| fs::canonicalize(initdb).unwrap().parent().unwrap().to_owned();
-    on_path.map(beside).or_else(debian).expect("PostgreSQL's initdb, of Debian's package postgresql: make test installs it")
+    on_path.map(beside).or_else(debian).expect("PostgreSQL's initdb, of Debian's package postgresql: make test-all installs it")
 }
