@@ -2,6 +2,8 @@
 # help` lists all targets.
 
 CARGO ?= cargo
+# --workspace selects the same dependency features for every target, so cargo reuses their builds.
+CARGO_TEST = $(CARGO) test --locked --workspace
 PYTHON ?= python3
 VENV := target/venv
 # Cargo's output directory.
@@ -86,8 +88,11 @@ help: export HELP_TEXT = $(HELP)
 help:
 	@printf '%s\n' "$$HELP_TEXT"
 
-run:
+.PHONY: need-redis
+need-redis:
 	@tools/need redis-server=redis-server
+
+run: need-redis
 	$(CARGO) build --release --locked
 	$(TARGET)/release/redlockd dev $(ARGS)
 
@@ -101,16 +106,16 @@ SKIP := $(addprefix --skip ,$(NEED_MORE_PROGRAMS))
 test: export RUST_TEST_THREADS = $(TEST_THREADS)
 test: target/servers/default
 	@tools/need curl=curl redis-server=redis-server
-	$(CARGO) test --locked --workspace --lib --bins --test api --test generated --test load --test paused --test sim --test servers -- $(SKIP)
-	$(CARGO) test --locked --workspace --test clients -- rust:: $(SKIP)
-	$(CARGO) test --locked --workspace --doc
+	$(CARGO_TEST) --lib --bins --test api --test generated --test load --test paused --test sim --test servers -- $(SKIP)
+	$(CARGO_TEST) --test clients -- rust:: $(SKIP)
+	$(CARGO_TEST) --doc
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
 test-all: $(VENV)/ready target/servers/default test-alerts
 	@tools/need curl=curl etcd=etcd-server redis-server=redis-server
 	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
 	@$(NEED_CLIENTS)
-	RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO) test --locked --workspace
+	RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO_TEST)
 	$(MAKE) test-clients
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
@@ -120,7 +125,7 @@ NEED_CLIENTS := PATH="$$PATH:/usr/sbin" tools/need go=golang-go haproxy=haproxy 
 # Reuses the proxy binary that the tests have built.
 test-clients: $(VENV)/ready
 	@$(NEED_CLIENTS) redis-server=redis-server
-	$(CARGO) test --locked --workspace --test servers --no-run
+	$(CARGO_TEST) --test servers --no-run
 	@for check in clients/*/check bench/clients/check; do \
 	  echo "$$check"; PYTHON=$(PYTHON) REDLOCKD=$(abspath $(TARGET))/debug/redlockd $$check || exit 1; \
 	done
@@ -128,7 +133,7 @@ test-clients: $(VENV)/ready
 prove-balancers:
 	@$(NEED_CLIENTS) redis-server=redis-server
 	@for balancer in nginx haproxy; do \
-	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO) test --locked --workspace --test clients -- --skip double:: || exit 1; \
+	  BALANCER=$$balancer RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO_TEST) --test clients -- --skip double:: || exit 1; \
 	done
 
 prove-frameworks: $(VENV)/ready
@@ -145,10 +150,9 @@ test-alerts:
 	promtool test rules deploy/prometheus/alerts_test.yml
 
 # Fails if a server version is missing. The first test prints the versions that it used.
-test-matrix: $(VENV)/ready target/servers/ready
-	@tools/need redis-server=redis-server
-	CONTRACT=all $(CARGO) test --locked --workspace --test servers node_operations::calls::the_servers_have -- --nocapture
-	CONTRACT=all $(CARGO) test --locked --workspace --test servers node_operations::
+test-matrix: $(VENV)/ready target/servers/ready need-redis
+	CONTRACT=all $(CARGO_TEST) --test servers node_operations::calls::the_servers_have -- --nocapture
+	CONTRACT=all $(CARGO_TEST) --test servers node_operations::
 
 # Installs the oldest and newest supported servers from conda-forge. `ready` adds two in between.
 target/servers/default: SERVERS := redis-server=6.2 valkey-server=9.1
@@ -215,7 +219,7 @@ test-packages:
 
 # Regenerates `crates/proto` from the protobuf schema.
 proto:
-	WRITE=1 $(CARGO) test --locked --workspace --test generated
+	WRITE=1 $(CARGO_TEST) --test generated
 
 record-api:
 	$(PYTHON) -B -m tools.record_api $(or $(COMMIT),$(error name a commit: make record-api COMMIT=04e3ea4))
@@ -332,54 +336,46 @@ stream: bench-build
 contended: bench-build
 	$(BENCH) contended $(ARGS)
 
-prove-tokens:
-	@tools/need redis-server=redis-server
-	GRANTS=50000 $(CARGO) test --locked --workspace --test servers node_failures::tokens -- --nocapture
+prove-tokens: need-redis
+	GRANTS=50000 $(CARGO_TEST) --test servers node_failures::tokens -- --nocapture
 
 # Restarts one node at a time with 10,000 locks held, then with a million. Then erases majorities,
 # and repeats that run with the quarantine disabled to show that the check can fail.
 prove-restarts: export RESTARTS_SEED := $(or $(RESTARTS_SEED),1)
-prove-restarts:
-	@tools/need redis-server=redis-server
-	RESTARTS=$(or $(RESTARTS),500) LOCKS=10000 $(CARGO) test --locked --workspace --test servers restarts::resync -- --nocapture
-	RESTARTS=5 LOCKS=1000000 $(CARGO) test --locked --workspace --test servers restarts::resync -- --nocapture
-	RESTARTS=100 $(CARGO) test --locked --workspace --test servers restarts::a_majority -- --nocapture
-	RESTARTS=100 MUTANT=quarantine-ignored $(CARGO) test --locked --workspace --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
+prove-restarts: need-redis
+	RESTARTS=$(or $(RESTARTS),500) LOCKS=10000 $(CARGO_TEST) --test servers restarts::resync -- --nocapture
+	RESTARTS=5 LOCKS=1000000 $(CARGO_TEST) --test servers restarts::resync -- --nocapture
+	RESTARTS=100 $(CARGO_TEST) --test servers restarts::a_majority -- --nocapture
+	RESTARTS=100 MUTANT=quarantine-ignored $(CARGO_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
 
 # Replaces all five nodes, one at a time, at 500 acquire/release cycles per second.
-prove-replace:
-	@tools/need redis-server=redis-server
-	ROLLS=$(or $(ROLLS),3) $(CARGO) test --locked --workspace --test servers rolling::replace -- --nocapture
+prove-replace: need-redis
+	ROLLS=$(or $(ROLLS),3) $(CARGO_TEST) --test servers rolling::replace -- --nocapture
 
 # Suspends the proxy while `redlockd run` holds a lock.
-prove-run:
-	@tools/need redis-server=redis-server
-	TRIALS=$(or $(TRIALS),100) $(CARGO) test --locked --workspace --test servers cli::run::a_proxy_that_stops -- --nocapture
+prove-run: need-redis
+	TRIALS=$(or $(TRIALS),100) $(CARGO_TEST) --test servers cli::run::a_proxy_that_stops -- --nocapture
 
-prove-jobs:
-	@tools/need redis-server=redis-server
-	PERIODS=$(or $(PERIODS),1000) $(CARGO) test --locked --workspace --test servers jobs::a_job_runs_once -- --nocapture
+prove-jobs: need-redis
+	PERIODS=$(or $(PERIODS),1000) $(CARGO_TEST) --test servers jobs::a_job_runs_once -- --nocapture
 
-prove-failover:
-	@tools/need redis-server=redis-server
-	LEASES=$(or $(LEASES),1000) $(CARGO) test --locked --workspace --test servers rust_client::failover -- --nocapture --test-threads 1
+prove-failover: need-redis
+	LEASES=$(or $(LEASES),1000) $(CARGO_TEST) --test servers rust_client::failover -- --nocapture --test-threads 1
 
 # Runs once for each counter kind.
-prove-rolling:
-	@tools/need redis-server=redis-server
-	ROLLS=$(or $(ROLLS),5) $(CARGO) test --locked --workspace --test servers rolling::rolling_restarts -- --nocapture --test-threads 1
+prove-rolling: need-redis
+	ROLLS=$(or $(ROLLS),5) $(CARGO_TEST) --test servers rolling::rolling_restarts -- --nocapture --test-threads 1
 
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
 # checks that both versions serve each other's leases, and compares their Redis command counts.
 prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d)
-prove-upgrade:
-	@tools/need redis-server=redis-server
+prove-upgrade: need-redis
 	@set -e; for from in $(FROM); do \
 	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \
 	  echo "== upgrade from $$commit"; \
 	  $(MAKE) --no-print-directory target/upgrade/$$commit/redlockd; \
 	  ROLLS=1 OLD_COMMIT=$$commit OLD=$(CURDIR)/target/upgrade/$$commit/redlockd \
-	    $(CARGO) test --locked --workspace --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types; \
+	    $(CARGO_TEST) --test servers -- --ignored --nocapture --test-threads 1 rolling::upgrade rolling::lease_compatibility rust_client::lock_types; \
 	done
 
 # Builds each commit once. The profile settings and the example select the same options and
@@ -391,52 +387,44 @@ target/upgrade/%/redlockd:
 	cp $(@D)/output/debug/redlockd $@
 
 # Runs each kind of greedy client against the same proxy and against another one.
-prove-greed:
-	@tools/need redis-server=redis-server
+prove-greed: need-redis
 	$(CARGO) build --release --locked --workspace --bin redlockd
 	GREED_MS=$(or $(GREED_MS),5000) GREED_AT=$(abspath $(TARGET))/release/redlockd \
-	  $(CARGO) test --locked --workspace --test servers neighbour -- --nocapture
+	  $(CARGO_TEST) --test servers neighbour -- --nocapture
 
-prove-access:
-	@tools/need redis-server=redis-server
+prove-access: need-redis
 	$(CARGO) build --release --locked --workspace --bin redlockd
 	ACCESS_MS=$(or $(ACCESS_MS),3000) ACCESS_AT=$(abspath $(TARGET))/release/redlockd \
-	  $(CARGO) test --locked --workspace --test servers access::overhead -- --nocapture
+	  $(CARGO_TEST) --test servers access::overhead -- --nocapture
 
 # Measures a release build. PROFILE=dist selects the packaged build.
-prove-page:
-	@tools/need redis-server=redis-server
+prove-page: need-redis
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
 	PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd \
-	  $(CARGO) test --locked --workspace --test servers monitoring::status_page_load -- --nocapture
+	  $(CARGO_TEST) --test servers monitoring::status_page_load -- --nocapture
 
 # Tests a git dependency on the last commit, and crates packaged from the working tree.
-prove-client:
-	@tools/need redis-server=redis-server
-	$(CARGO) test --locked --workspace --test servers compatibility::dependent -- --ignored --nocapture
+prove-client: need-redis
+	$(CARGO_TEST) --test servers compatibility::dependent -- --ignored --nocapture
 
-prove-groups:
-	@tools/need redis-server=redis-server
-	DURATION=$(DURATION) $(CARGO) test --locked --workspace --test servers rolling::groups -- --nocapture
+prove-groups: need-redis
+	DURATION=$(DURATION) $(CARGO_TEST) --test servers rolling::groups -- --nocapture
 
-prove-regions:
-	@tools/need redis-server=redis-server
-	$(CARGO) test --locked --workspace --test servers groups::regions -- --ignored --nocapture
+prove-regions: need-redis
+	$(CARGO_TEST) --test servers groups::regions -- --ignored --nocapture
 
-prove-counter:
-	@tools/need redis-server=redis-server
-	TOKENS=100000 $(CARGO) test --locked --workspace --test servers membership::counter::no_loss -- --nocapture
+prove-counter: need-redis
+	TOKENS=100000 $(CARGO_TEST) --test servers membership::counter::no_loss -- --nocapture
 
 prove-sim:
-	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO) test --locked --workspace --test sim -- --nocapture
+	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO_TEST) --test sim -- --nocapture
 
 prove-sweep:
-	SWEEP="$(or $(SWEEP),all)" $(CARGO) test --locked --workspace --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
+	SWEEP="$(or $(SWEEP),all)" $(CARGO_TEST) --test sim -- sweep::guarantees sweep::interrupted_changes sweep::simultaneous --nocapture
 
-# Prints only the results. --workspace selects the same dependency features as the other targets, so
-# cargo reuses their builds.
+# Prints only the results.
 mutants:
-	@$(CARGO) test --locked --workspace --features redlockd/mutants --test sim mutants -- --ignored --nocapture \
+	@$(CARGO_TEST) --features redlockd/mutants --test sim mutants -- --ignored --nocapture \
 	  | grep --line-buffered -E '^(caught|SURVIVED|[0-9]+/[0-9]+ caught)'
 
 FUZZ ?= $(basename $(notdir $(wildcard tests/fuzz/targets/*.rs)))
@@ -475,9 +463,8 @@ micro micro-renew:
 micro-bench:
 	$(CARGO) bench --locked --package redlockd-micro -- $(ARGS)
 
-soak:
-	@tools/need redis-server=redis-server
-	DURATION=$(DURATION) $(CARGO) test --locked --workspace --test servers faults::random::run:: -- --nocapture --test-threads 1
+soak: need-redis
+	DURATION=$(DURATION) $(CARGO_TEST) --test servers faults::random::run:: -- --nocapture --test-threads 1
 
 clean:
 	$(CARGO) clean
