@@ -1,7 +1,7 @@
 //! A minimal in-memory Redis node for benchmarks.
 //!
 //! The node replies immediately and supports only uncontended locks, so measurements reflect the
-//! proxy's own cost. `tests/memory` has a complete model of a node.
+//! proxy's own cost. `tests/support/fake_redis` has a complete model of a node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
