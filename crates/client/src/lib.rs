@@ -73,7 +73,6 @@ mod lease;
 mod lease_state;
 mod outcome;
 mod queries;
-mod reentry;
 mod request;
 mod send_times;
 mod session;
@@ -85,8 +84,8 @@ use address::{Credentials, Proxy};
 use command::{Command, LockOptions, PendingCaller};
 use driver::{BackgroundTask, ProxyRotation};
 use lease::LeaseHandle;
+use lease::reentry::{self, LeaseRegistry};
 use lease_state::LeaseState;
-use reentry::LeaseRegistry;
 use session::Session;
 use state_machine::{LockStateMachine, StateMachineConfig};
 

@@ -1,5 +1,7 @@
 //! The [`Lease`] guard, which represents a held lock and releases it on drop.
 
+pub(super) mod reentry;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use super::CommandSender;
 use super::command::Command;
 use super::lease_state::LeaseState;
 use super::outcome::{DetachError, LockId, LossReason, Lost, ReleaseError, Released};
-use super::reentry::LeaseRegistry;
+use reentry::LeaseRegistry;
 
 /// Delay between attempts to downgrade or detach a lease.
 ///
@@ -59,6 +61,7 @@ impl Drop for LeaseHandle {
 pub struct Lease {
     /// The outer count is of this guard's clones, and the inner count of the acquires that share the
     /// lease.
+    #[expect(clippy::redundant_allocation, reason = "both reference counts are used")]
     handle: Arc<Arc<LeaseHandle>>,
 }
 

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::time::Instant;
 
+use super::LeaseHandle;
 use crate::command::LockOptions;
-use crate::lease::LeaseHandle;
 
 /// The leases of one client, by their [`key`].
 #[derive(Clone, Debug, Default)]
-pub(super) struct LeaseRegistry(Arc<Mutex<HashMap<String, Entry>>>);
+pub(crate) struct LeaseRegistry(Arc<Mutex<HashMap<String, Entry>>>);
 
 #[derive(Debug)]
 struct Entry {
@@ -21,7 +21,7 @@ struct Entry {
 }
 
 /// Returns a key that is equal for requests with the same names and the same `subtree` option.
-pub(super) fn key(lock: &LockOptions) -> String {
+pub(crate) fn key(lock: &LockOptions) -> String {
     // Names cannot contain a newline, so it is a safe separator.
     let more = lock.more_names.iter().map(|name| format!("\n{name}"));
     format!("{}{}{}", lock.name, more.collect::<String>(), if lock.is_subtree { "\n" } else { "" })
@@ -33,25 +33,25 @@ impl LeaseRegistry {
     }
 
     /// Returns a valid lease that excludes every holder that `request` would exclude.
-    pub(super) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
+    pub(crate) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
         let covers = |entry: &&Entry| (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1);
         // Unlock the mutex before the handle can be dropped, because its `Drop` locks it too.
         let handle = self.map().get(&key(request)).filter(covers)?.handle.upgrade()?;
         (!handle.state.is_lost(now)).then_some(handle)
     }
 
-    pub(super) fn insert(&self, lock: &LockOptions, handle: &Arc<LeaseHandle>) {
+    pub(crate) fn insert(&self, lock: &LockOptions, handle: &Arc<LeaseHandle>) {
         let entry = Entry { id: handle.id, handle: Arc::downgrade(handle), is_shared: lock.is_shared, slots: lock.slots };
         self.map().extend(handle.reentry_key.clone().map(|key| (key, entry)));
     }
 
-    pub(super) fn remove(&self, handle: &LeaseHandle) {
+    pub(crate) fn remove(&self, handle: &LeaseHandle) {
         remove(&mut self.map(), handle);
     }
 
     /// Keeps exclusive requests from reusing the lease. Returns `false`, and changes nothing, if
     /// another acquire shares the lease.
-    pub(super) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
+    pub(crate) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();
         let is_only_acquire = Arc::strong_count(handle) == 1;
         if let Some(entry) = handle.reentry_key.as_ref().and_then(|key| map.get_mut(key)) {
@@ -62,7 +62,7 @@ impl LeaseRegistry {
 
     /// Keeps all requests from reusing the lease. Returns `false`, and changes nothing, if another
     /// acquire shares the lease.
-    pub(super) fn begin_detach(&self, handle: &Arc<LeaseHandle>) -> bool {
+    pub(crate) fn begin_detach(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();
         let is_only_acquire = Arc::strong_count(handle) == 1;
         if is_only_acquire {
