@@ -102,20 +102,21 @@ NEED_MORE_PROGRAMS := default_targets_are_compared examples::fencing:: monitorin
   api::interop:: python_client_authenticates
 SKIP := $(addprefix --skip ,$(NEED_MORE_PROGRAMS))
 
-# Names each test binary, because `clients` needs a filter of its own.
-test: export RUST_TEST_THREADS = $(TEST_THREADS)
+test test-all: export RUST_TEST_THREADS = $(TEST_THREADS)
+
+# A plain `cargo test` omits the `clients` binary.
 test: target/servers/default
 	@tools/need curl=curl redis-server=redis-server
-	$(CARGO_TEST) --lib --bins --test api --test generated --test load --test paused --test sim --test servers -- $(SKIP)
+	$(CARGO_TEST) -- $(SKIP)
 	$(CARGO_TEST) --test clients -- rust:: $(SKIP)
-	$(CARGO_TEST) --doc
 
 # Debian installs PostgreSQL's programs in a versioned directory that is not on PATH.
-test-all: $(VENV)/ready target/servers/default test-alerts
-	@tools/need curl=curl etcd=etcd-server redis-server=redis-server
+test-all: test $(VENV)/ready test-alerts
+	@tools/need etcd=etcd-server
 	@ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || tools/need initdb=postgresql
 	@$(NEED_CLIENTS)
-	RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO_TEST)
+	$(CARGO_TEST) --tests -- $(NEED_MORE_PROGRAMS)
+	$(CARGO_TEST) --test clients -- python:: node:: go:: java:: $(NEED_MORE_PROGRAMS)
 	$(MAKE) test-clients
 
 # The toolchains of the clients. Each check prints the steps that it has to skip.
@@ -231,7 +232,7 @@ lint-tools: $(VENV)/ready
 
 lint: lint-tools
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --locked --workspace --all-targets --test clients -- -D warnings
 	$(CARGO) clippy --locked --package redlock-client --package redlockd --no-default-features --lib -- -D warnings
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps
 
