@@ -8,7 +8,7 @@
 //! - `config` reads the configuration, and `proxy` runs a proxy inside your process.
 //! - `dev` starts local Redis servers for development and tests.
 //!
-//! `docs/architecture.md` describes the internal modules and crates.
+//! `docs/design/architecture.md` describes the internal modules and crates.
 //!
 //! # Features
 //!

@@ -1,7 +1,7 @@
 //! Aliases that keep the public Rust paths and names of earlier releases compiling.
 //!
 //! Everything here is hidden from rustdoc, and the proxy itself uses only `log_targets`.
-//! `tests/promise/api` fails to compile if a released item disappears. Forwarders for renamed
+//! `tests/compatibility/api` fails to compile if a released item disappears. Forwarders for renamed
 //! methods must be in the crate that defines the type, so each internal crate has its own `compat`
 //! module.
 #![allow(missing_docs)]

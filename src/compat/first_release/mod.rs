@@ -5,7 +5,7 @@
 //! top of its subject: `node::root::node_connection` is public as
 //! `redlockd::node::node_connection`.
 //!
-//! The proxy does not use these items. `tests/promise/api/commit_362faa5.exceptions` lists the
+//! The proxy does not use these items. `tests/compatibility/api/commit_362faa5.exceptions` lists the
 //! items that could not be restored.
 #![allow(deprecated, reason = "the deprecated compatibility items in this module use each other")]
 
