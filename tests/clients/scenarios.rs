@@ -232,12 +232,12 @@ pub async fn a_backlog_of_acquires_does_not_delay_a_renewal(program: Program) {
     let (mut stage, gate) = ScenarioFixture::behind_gate(program).await;
     for round in 1..=3 {
         gate.open();
-        stage.program.lock(round, &format!("a{round}"), json!({"ttl": 2 * ttl_ms(), "wait": LONG_MS})).await;
+        stage.program.lock(round, &format!("a{round}"), json!({"ttl": ttl_ms(), "wait": LONG_MS})).await;
         gate.set(GateFaults { delay: Duration::from_millis(250), ..GateFaults::default() });
         for id in 1_000 * round..1_000 * (round + 1) {
-            stage.program.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS, "wait": LONG_MS})));
+            stage.program.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS})));
         }
-        tokio::time::sleep(3 * TTL).await;
+        tokio::time::sleep(2 * TTL).await;
         if !stage.program.has_lost(&(round..round + 1)) {
             return stage.program.kill();
         }

@@ -219,17 +219,18 @@ async fn hold_moves_and_is_cancelled(stage: ScenarioDriver) {
     stage.require("a lock for bob", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
 }
 
-/// Starts to move a prefix back to a group in which one node stores a cancelled hold. The migration
-/// cannot read its source. Meanwhile, the destination's repair must not spread the copy.
+/// Starts to move a prefix back to a group in which a bare quorum stores a cancelled hold. The
+/// migration cannot read its source. Meanwhile, the destination's repair must not spread the hold.
 async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
-    move_and_cancel(&stage, &[0]).await;
     let nodes = stage.world.size.nodes;
+    let stale = Vec::from_iter(0..=nodes / 2);
+    move_and_cancel(&stage, &stale).await;
     let reads_holds = |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
     (0..2).for_each(|proxy| stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds)));
     stage.require("the migration", stage.start_migration(0, PREFIX, DEFAULT_GROUP).await);
     stage.wait(10_000).await;
-    let has_copy = Vec::from_iter(stage.copies(0).iter().map(Option::is_some));
-    stage.require("only the stale copy", has_copy[0] && !has_copy[1..].contains(&true));
+    let copies = stage.copies(0);
+    stage.require("only the stale copies", (0..nodes).filter(|node| copies[*node].is_some()).eq(stale));
 }
 
 /// Grants a hold after the migration has copied the holds, but before the prefix is frozen.
