@@ -41,8 +41,9 @@ impl RetryFixture {
     }
 
     /// Stalls and cancels the first attempt, acquires the lock with a retry, then lets the first
-    /// attempt and its cleanup reach the nodes.
-    async fn run_scenario(&self, held_up: StallPoint, name: &str, request_id: &[u8]) {
+    /// attempt and its cleanup reach the nodes. Returns `false` if the attempt did not reach its stall
+    /// point, because it had ended or a gate had stalled one of the proxy's background commands.
+    async fn run_scenario(&self, held_up: StallPoint, name: &str, request_id: &[u8]) -> bool {
         let try_number =
             |attempt| proto::AcquireRequest { request_id: request_id.to_owned().into(), attempt, ..long_lease_request(name) };
         let key = format!("lock:{name}");
@@ -58,16 +59,27 @@ impl RetryFixture {
         let mut client = self.first.client().await;
         let request = try_number(1);
         let attempt = tokio::spawn(async move { client.acquire(request).await });
-        until("the first try to be where it shall be held up", || async {
+        let is_stalled = until("the first attempt to reach its stall point", || async {
             let requests = self.first.metric("redlock_tasks").await;
             let arrived =
                 self.sets().iter().zip(&before).enumerate().all(|(node, (now, then))| holds_request(node) || now > then);
             // The attempt has started, and none of its SETs is still queued, where cancellation
             // would withdraw it.
-            let queued: u32 = self.first.nodes().await.nodes.iter().map(|node| node.queued).sum();
-            (requests > 0.0 && arrived && queued == 0).then_some(())
+            let nodes = self.first.nodes().await.nodes;
+            let is_stalled = requests > 0.0 && arrived && nodes.iter().all(|node| node.queued == 0);
+            let is_blocked = nodes.iter().any(|node| node.queued > 0 && node.in_flight > 0);
+            (is_stalled || is_blocked || attempt.is_finished()).then_some(is_stalled)
         })
         .await;
+        if !is_stalled {
+            eprintln!("repeating {name}");
+            attempt.abort();
+            until("the attempt to end", || async { (self.first.metric("redlock_tasks").await == 0.0).then_some(()) }).await;
+            self.gates.iter().for_each(FaultGate::open);
+            self.first.idle().await;
+            self.cluster.wait_for_no_keys().await;
+            return false;
+        }
         let abandoned = self.first.metric("redlock_attempts_total{outcome=\"abandoned\"}").await;
         attempt.abort();
         until("the first try to be abandoned", || async {
@@ -116,15 +128,20 @@ impl RetryFixture {
         assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
         self.cluster.wait_for_no_keys().await;
+        true
     }
 }
 
 #[tokio::test]
 async fn late_first_attempt_does_not_affect_a_retry_at_another_proxy() {
     let scene = RetryFixture::set_up().await;
-    for round in 0..4_u8 {
-        for held_up in [StallPoint::BeforeAll, StallPoint::AfterAll, StallPoint::BetweenTwoAndThree] {
-            scene.run_scenario(held_up, &format!("orders/{held_up:?}/{round}"), &[round; 16]).await;
+    let mut rounds = 0..40_u8;
+    for held_up in [StallPoint::BeforeAll, StallPoint::AfterAll, StallPoint::BetweenTwoAndThree].repeat(4) {
+        loop {
+            let round = rounds.next().expect("too few attempts reached their stall point");
+            if scene.run_scenario(held_up, &format!("orders/{held_up:?}/{round}"), &[round; 16]).await {
+                break;
+            }
         }
     }
 }
