@@ -20,6 +20,9 @@ impl Client {
     /// on. Returns `None` if the lease has ended.
     ///
     /// `options` supplies the TTL, the notice period and the maximum hold. Its name is ignored.
+    ///
+    /// A [reentrant](LockRequest::reentrant) request does not reuse an attached lease, because the
+    /// client does not know whether that lease is exclusive.
     pub async fn attach(&self, lock_id: &str, options: LockRequest) -> Result<Option<Lease>, AcquireError> {
         options.validate()?;
         if options.lock.min_hold.is_some() {

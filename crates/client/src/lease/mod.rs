@@ -59,8 +59,8 @@ impl Drop for LeaseHandle {
 #[derive(Debug)]
 #[must_use = "the lock is released when its lease is dropped"]
 pub struct Lease {
-    /// The outer count is of this guard's clones, and the inner count of the acquires that share the
-    /// lease.
+    /// The lease. The outer `Arc` counts the guards of one acquire, and the inner `Arc` counts the
+    /// reentrant acquires that share the lease.
     #[expect(clippy::redundant_allocation, reason = "both reference counts are used")]
     handle: Arc<Arc<LeaseHandle>>,
 }

@@ -72,7 +72,6 @@ impl RetryFixture {
         })
         .await;
         if !is_stalled {
-            eprintln!("repeating {name}");
             attempt.abort();
             until("the attempt to end", || async { (self.first.metric("redlock_tasks").await == 0.0).then_some(()) }).await;
             self.gates.iter().for_each(FaultGate::open);
