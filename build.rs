@@ -13,7 +13,8 @@ fn main() {
     // Builds without a repository, such as in a container, can set `SOURCE_COMMIT`. In a
     // `git archive`, the commit is substituted into `tools/commit`.
     let from_env = env::var("SOURCE_COMMIT").ok().filter(|commit| !commit.is_empty());
-    let archived = || fs::read_to_string("tools/commit").ok().filter(|commit| !commit.starts_with('$'));
+    let archived =
+        || fs::read_to_string("tools/commit").ok().filter(|commit| !commit.starts_with('$'));
     let log = match from_env.or_else(archived) {
         Some(commit) => write_reflog(&commit),
         None => find_reflog().unwrap_or_else(|| write_reflog("")),
@@ -31,7 +32,8 @@ fn watch(file: &Path) {
 
 /// Writes a one-line file in reflog format for `commit` and returns its path.
 fn write_reflog(commit: &str) -> PathBuf {
-    let log = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR for build scripts")).join("commit");
+    let log = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR for build scripts"))
+        .join("commit");
     fs::write(&log, format!("- {commit}")).expect("OUT_DIR should be writable");
     log
 }

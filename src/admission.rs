@@ -132,7 +132,9 @@ impl CallerResourceUsage {
     fn check_limit(&self, pool: LimitedResource, own: usize) -> Result<(), LimitExceeded> {
         let Some(limits) = &self.limits else { return Ok(()) };
         match limits.bound(pool) {
-            Some(bound) if own >= bound => Err(LimitExceeded { pool, bound, of: Some(limits.clone()) }),
+            Some(bound) if own >= bound => {
+                Err(LimitExceeded { pool, bound, of: Some(limits.clone()) })
+            }
             _ => Ok(()),
         }
     }
@@ -141,12 +143,19 @@ impl CallerResourceUsage {
     ///
     /// `now` is in nanoseconds since a fixed instant.
     fn check_rate(&self, now: u64) -> Result<(), LimitExceeded> {
-        let Some((limits, rate)) = self.limits.as_ref().and_then(|own| Some((own, own.rate?))) else { return Ok(()) };
+        let Some((limits, rate)) = self.limits.as_ref().and_then(|own| Some((own, own.rate?)))
+        else {
+            return Ok(());
+        };
         let used = &self.in_use[LimitedResource::Calls as usize];
         let next = |used: usize| rate_limit::take(rate, used as u64, now).map(|next| next as usize);
         match used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next) {
             Ok(_) => Ok(()),
-            Err(_) => Err(LimitExceeded { pool: LimitedResource::Calls, bound: rate as usize, of: Some(limits.clone()) }),
+            Err(_) => Err(LimitExceeded {
+                pool: LimitedResource::Calls,
+                bound: rate as usize,
+                of: Some(limits.clone()),
+            }),
         }
     }
 }
@@ -183,7 +192,10 @@ pub struct AdmissionControl {
 /// The last quarter is for the reserve that admits light users above the limit.
 fn max_connections() -> usize {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
-    usize::try_from(files.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(16)).unwrap_or(usize::MAX / 4) / 4 * 3
+    usize::try_from(files.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(16))
+        .unwrap_or(usize::MAX / 4)
+        / 4
+        * 3
 }
 
 /// Returns whether a caller may use one more unit of a limited resource.
@@ -193,7 +205,9 @@ fn max_connections() -> usize {
 /// Above `bound`, a reserve of one third more is open to callers that hold less than 1/64 of
 /// `bound`.
 fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
-    in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1)) || mutant!("no-admission")
+    in_use < bound
+        || (in_use < bound + bound / 3 && own < (bound / 64).max(1))
+        || mutant!("no-admission")
 }
 
 /// Returns whether a caller has few requests in flight: at most a quarter of the average per
@@ -215,7 +229,9 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let pool = self.pool as usize;
         self.admission.in_use[pool].fetch_sub(1, Ordering::Relaxed);
-        if self.caller.in_use[pool].fetch_sub(1, Ordering::Relaxed) == 1 && self.pool == LimitedResource::Requests {
+        if self.caller.in_use[pool].fetch_sub(1, Ordering::Relaxed) == 1
+            && self.pool == LimitedResource::Requests
+        {
             self.admission.active_callers.fetch_sub(1, Ordering::Relaxed);
         }
     }
@@ -240,7 +256,8 @@ impl RequestGuard {
         if matches!(self.rpc, Rpc::Release | Rpc::Renew) {
             return Ok(());
         }
-        let since_start = self.received.saturating_duration_since(self.admission.started).as_nanos();
+        let since_start =
+            self.received.saturating_duration_since(self.admission.started).as_nanos();
         caller.check_rate(u64::try_from(since_start).unwrap_or(u64::MAX / 2))
     }
 
@@ -248,8 +265,15 @@ impl RequestGuard {
     /// is free.
     ///
     /// On failure, sets the request's outcome to resource exhausted.
-    pub fn admit(&mut self, pool: LimitedResource, caller: &CallerResourceUsage) -> Result<(), LimitExceeded> {
-        match self.check_rate_limit(caller).and_then(|()| self.admission.acquire_permit(pool, caller)) {
+    pub fn admit(
+        &mut self,
+        pool: LimitedResource,
+        caller: &CallerResourceUsage,
+    ) -> Result<(), LimitExceeded> {
+        match self
+            .check_rate_limit(caller)
+            .and_then(|()| self.admission.acquire_permit(pool, caller))
+        {
             Ok(permit) => {
                 self.admission.metrics.request_begins();
                 self.admission.in_flight.fetch_add(1, Ordering::Relaxed);
@@ -266,11 +290,17 @@ impl RequestGuard {
     /// Returns whether this request's caller has far fewer requests in flight than the average
     /// caller.
     pub fn is_low_volume(&self) -> bool {
-        let Some(permit) = self.permit.as_ref().filter(|permit| permit.pool == LimitedResource::Requests) else { return false };
+        let Some(permit) =
+            self.permit.as_ref().filter(|permit| permit.pool == LimitedResource::Requests)
+        else {
+            return false;
+        };
         let requests = LimitedResource::Requests as usize;
         let own = permit.caller.in_use[requests].load(Ordering::Relaxed);
-        let (all, callers) =
-            (self.admission.in_use[requests].load(Ordering::Relaxed), self.admission.active_callers.load(Ordering::Relaxed));
+        let (all, callers) = (
+            self.admission.in_use[requests].load(Ordering::Relaxed),
+            self.admission.active_callers.load(Ordering::Relaxed),
+        );
         is_low_volume(own, all, callers)
     }
 
@@ -292,7 +322,11 @@ impl Drop for RequestGuard {
         let now = self.admission.env.now();
         self.admission.metrics.request(self.rpc, self.outcome, now - self.received);
         if let Some(recorder) = self.trace.recorder() {
-            recorder.ended(TraceSpan::Call { rpc: self.rpc, outcome: self.outcome }, self.received, now);
+            recorder.ended(
+                TraceSpan::Call { rpc: self.rpc, outcome: self.outcome },
+                self.received,
+                now,
+            );
         }
         if self.permit.is_some() {
             self.admission.in_flight.fetch_sub(1, Ordering::Relaxed);
@@ -304,9 +338,24 @@ impl Drop for RequestGuard {
 impl AdmissionControl {
     /// Creates the admission controller. `requests` limits the requests in flight, and `waiters`
     /// limits the acquire requests that wait for a lock.
-    pub fn new(requests: usize, waiters: usize, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Arc<Self> {
-        let bounds = [requests, waiters, MAX_WATCHES, MAX_SESSIONS, MAX_LISTS, MAX_OTHERS, max_connections(), 0];
-        let (in_flight, active_callers, started) = (AtomicUsize::new(0), AtomicUsize::new(0), env.now());
+    pub fn new(
+        requests: usize,
+        waiters: usize,
+        env: Arc<dyn Env>,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        let bounds = [
+            requests,
+            waiters,
+            MAX_WATCHES,
+            MAX_SESSIONS,
+            MAX_LISTS,
+            MAX_OTHERS,
+            max_connections(),
+            0,
+        ];
+        let (in_flight, active_callers, started) =
+            (AtomicUsize::new(0), AtomicUsize::new(0), env.now());
         Arc::new(Self {
             bounds,
             in_use: PoolCounters::default(),
@@ -351,7 +400,11 @@ impl AdmissionControl {
         }
         let permit = Permit { admission: self.clone(), caller: caller.clone(), pool };
         caller.check_limit(pool, own)?;
-        if has_capacity(bound, in_use, own) { Ok(permit) } else { Err(LimitExceeded { pool, bound, of: None }) }
+        if has_capacity(bound, in_use, own) {
+            Ok(permit)
+        } else {
+            Err(LimitExceeded { pool, bound, of: None })
+        }
     }
 
     /// Starts tracking a request that arrived at `received`, without admitting it yet.
@@ -379,7 +432,8 @@ mod tests {
     /// Returns how many permits a first and then a second greedy caller get under the limit
     /// `bound`.
     fn two_greedy(bound: usize) -> (usize, usize) {
-        let take = |before: usize| (0..).take_while(|own| has_capacity(bound, before + own, *own)).count();
+        let take =
+            |before: usize| (0..).take_while(|own| has_capacity(bound, before + own, *own)).count();
         let first = take(0);
         (first, take(first))
     }
@@ -387,16 +441,28 @@ mod tests {
     #[test]
     fn identity_limits_apply_and_usage_survives_a_limit_change() {
         let env: Arc<dyn Env> = Arc::new(crate::test_env::TokioClockEnv);
-        let metrics = Arc::new(redlockd_cluster::metrics::Registry::new().unwrap().metrics(&[], None));
+        let metrics =
+            Arc::new(redlockd_cluster::metrics::Registry::new().unwrap().metrics(&[], None));
         let admission = AdmissionControl::new(100, 100, env.clone(), metrics);
-        let allowed = |waiters, rate| IdentityLimits { identity: "ci".to_owned(), waiters, rate, ..IdentityLimits::default() };
+        let allowed = |waiters, rate| IdentityLimits {
+            identity: "ci".to_owned(),
+            waiters,
+            rate,
+            ..IdentityLimits::default()
+        };
         let caller = CallerResourceUsage::default().with_limits(allowed(Some(2), None));
-        let permits = [0, 1].map(|_| admission.acquire_permit(LimitedResource::Waiters, &caller).ok().unwrap());
+        let permits = [0, 1]
+            .map(|_| admission.acquire_permit(LimitedResource::Waiters, &caller).ok().unwrap());
         let full = admission.acquire_permit(LimitedResource::Waiters, &caller).err().unwrap();
-        assert_eq!((full.pool, full.bound, &*full.of.unwrap().identity), (LimitedResource::Waiters, 2, "ci"));
+        assert_eq!(
+            (full.pool, full.bound, &*full.of.unwrap().identity),
+            (LimitedResource::Waiters, 2, "ci")
+        );
         assert!(
             admission.acquire_permit(LimitedResource::Requests, &caller).is_ok()
-                && admission.acquire_permit(LimitedResource::Waiters, &CallerResourceUsage::default()).is_ok()
+                && admission
+                    .acquire_permit(LimitedResource::Waiters, &CallerResourceUsage::default())
+                    .is_ok()
         );
         let more = caller.with_limits(allowed(Some(3), None));
         assert!(
@@ -408,15 +474,25 @@ mod tests {
 
         let caller = caller.with_limits(allowed(None, Some(2)));
         let received = env.now();
-        let admitted = |rpc| admission.begin_request(rpc, received).admit(LimitedResource::Requests, &caller).is_ok();
+        let admitted = |rpc| {
+            admission.begin_request(rpc, received).admit(LimitedResource::Requests, &caller).is_ok()
+        };
         assert_eq!([0; 3].map(|_| admitted(Rpc::Acquire)), [true, true, false]);
-        assert!(admitted(Rpc::Release) && admitted(Rpc::Renew), "releases and renewals are not rate-limited");
+        assert!(
+            admitted(Rpc::Release) && admitted(Rpc::Renew),
+            "releases and renewals are not rate-limited"
+        );
     }
 
     #[test]
     fn only_callers_far_below_average_are_low_volume() {
         assert!(is_low_volume(1, 101, 2) && is_low_volume(2, 1_000, 10));
-        assert!(!is_low_volume(1, 1, 1) && !is_low_volume(1, 64, 64) && !is_low_volume(100, 101, 2) && !is_low_volume(1, 4, 2));
+        assert!(
+            !is_low_volume(1, 1, 1)
+                && !is_low_volume(1, 64, 64)
+                && !is_low_volume(100, 101, 2)
+                && !is_low_volume(1, 4, 2)
+        );
     }
 
     #[test]

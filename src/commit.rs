@@ -32,5 +32,9 @@ const fn latest_commit() -> [u8; 12] {
 /// cut the second field from every line still get only the version number.
 pub fn version() -> String {
     let commit = str::from_utf8(&COMMIT).unwrap_or_default().trim();
-    format!("{}\n  commit:{}", env!("CARGO_PKG_VERSION"), if commit.is_empty() { "unknown" } else { commit })
+    format!(
+        "{}\n  commit:{}",
+        env!("CARGO_PKG_VERSION"),
+        if commit.is_empty() { "unknown" } else { commit }
+    )
 }

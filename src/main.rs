@@ -17,10 +17,14 @@ mod commit;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let parsed = ignore_empty_variables(command_line()).long_version(commit::version()).try_get_matches();
-    let ran = parsed.and_then(|matches| match matches.subcommand_name().is_some_and(AddedCommand::has_subcommand) {
-        true => AddedCommand::from_arg_matches(&matches).map(|command| run_client_command(command.run())),
-        false => Cli::from_arg_matches(&matches).map(|cli| run(cli.command)),
+    let parsed =
+        ignore_empty_variables(command_line()).long_version(commit::version()).try_get_matches();
+    let ran = parsed.and_then(|matches| {
+        match matches.subcommand_name().is_some_and(AddedCommand::has_subcommand) {
+            true => AddedCommand::from_arg_matches(&matches)
+                .map(|command| run_client_command(command.run())),
+            false => Cli::from_arg_matches(&matches).map(|cli| run(cli.command)),
+        }
     });
     ran.unwrap_or_else(|error| report_parse_error(&error))
 }
@@ -57,7 +61,8 @@ fn run(command: Command) -> ExitCode {
 
 /// Prints a clap error and returns the usage exit code. Help and version go to stdout with code 0.
 fn report_parse_error(error: &clap::Error) -> ExitCode {
-    let is_help_or_version = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+    let is_help_or_version =
+        matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
     let message = error.to_string();
     // Clap echoes the offending argument, which may be a URL with a password.
     match !is_help_or_version && message.contains("://") && message.contains('@') {
@@ -67,7 +72,9 @@ fn report_parse_error(error: &clap::Error) -> ExitCode {
     ExitCode::from(if is_help_or_version { 0 } else { USAGE })
 }
 
-fn run_client_command(command: impl Future<Output = Result<redlockd_cli::ExitCode, CliError>>) -> ExitCode {
+fn run_client_command(
+    command: impl Future<Output = Result<redlockd_cli::ExitCode, CliError>>,
+) -> ExitCode {
     match commands::runtime(1).block_on(command) {
         Ok(code) => ExitCode::from(code.0),
         Err(error) => {

@@ -78,9 +78,23 @@ struct ScheduleState {
 
 impl ArrivalSchedule {
     /// Creates the schedule for a window that begins at `started` and lasts for `length`.
-    pub fn new(rate: RateRamp, process: ArrivalProcess, seed: u64, started: Instant, length: Duration) -> Self {
+    pub fn new(
+        rate: RateRamp,
+        process: ArrivalProcess,
+        seed: u64,
+        started: Instant,
+        length: Duration,
+    ) -> Self {
         let random = SmallRng::seed_from_u64(seed);
-        Self(Mutex::new(ScheduleState { rate, process, random, started, length, position: 0.0, taken: 0 }))
+        Self(Mutex::new(ScheduleState {
+            rate,
+            process,
+            random,
+            started,
+            length,
+            position: 0.0,
+            taken: 0,
+        }))
     }
 
     /// Takes the next scheduled start time. Returns `None` if the window has ended or has no more
@@ -115,7 +129,8 @@ impl ScheduleState {
             ArrivalProcess::Poisson => exponential(&mut self.random),
         };
         let length_s = self.length.as_secs_f64();
-        let due_s = self.rate.time_of_arrival(self.position, length_s).filter(|due_s| *due_s < length_s)?;
+        let due_s =
+            self.rate.time_of_arrival(self.position, length_s).filter(|due_s| *due_s < length_s)?;
         Some(self.started + Duration::from_secs_f64(due_s))
     }
 }
@@ -133,7 +148,9 @@ mod tests {
     fn due(rate: RateRamp, process: ArrivalProcess, length: Duration) -> Vec<f64> {
         let started = Instant::now();
         let arrivals = ArrivalSchedule::new(rate, process, 7, started, length);
-        std::iter::from_fn(|| arrivals.next(started)).map(|due| (due - started).as_secs_f64()).collect()
+        std::iter::from_fn(|| arrivals.next(started))
+            .map(|due| (due - started).as_secs_f64())
+            .collect()
     }
 
     #[test]
@@ -152,9 +169,20 @@ mod tests {
         assert!((998..=1000).contains(&due.len()), "{}", due.len());
         // 500 * t^2 / 2 reaches 500 at t = sqrt(2).
         assert!((due[499] - 2_f64.sqrt()).abs() < 0.001, "{}", due[499]);
-        let down = super::tests::due(RateRamp { from: 1000.0, to: 0.0 }, ArrivalProcess::Steady, 2 * SECOND);
-        assert!((998..=1000).contains(&down.len()) && (down[499] - (2.0 - 2_f64.sqrt())).abs() < 0.001, "{}", down[499]);
-        assert_eq!(super::tests::due(RateRamp::constant(0.0), ArrivalProcess::Steady, SECOND), [] as [f64; 0]);
+        let down = super::tests::due(
+            RateRamp { from: 1000.0, to: 0.0 },
+            ArrivalProcess::Steady,
+            2 * SECOND,
+        );
+        assert!(
+            (998..=1000).contains(&down.len()) && (down[499] - (2.0 - 2_f64.sqrt())).abs() < 0.001,
+            "{}",
+            down[499]
+        );
+        assert_eq!(
+            super::tests::due(RateRamp::constant(0.0), ArrivalProcess::Steady, SECOND),
+            [] as [f64; 0]
+        );
     }
 
     #[test]
@@ -171,7 +199,13 @@ mod tests {
     #[test]
     fn late_clients_get_the_original_start_times() {
         let started = Instant::now();
-        let arrivals = ArrivalSchedule::new(RateRamp::constant(10.0), ArrivalProcess::Steady, 1, started, SECOND);
+        let arrivals = ArrivalSchedule::new(
+            RateRamp::constant(10.0),
+            ArrivalProcess::Steady,
+            1,
+            started,
+            SECOND,
+        );
         // Simulate all clients being busy for half a second.
         let late = started + SECOND / 2;
         assert_eq!(
@@ -182,7 +216,11 @@ mod tests {
         assert_eq!(arrivals.next(late), Some(started + SECOND / 5));
         assert_eq!(arrivals.next(started + SECOND), None, "the window is over");
         let drain_unstarted = arrivals.drain_unstarted();
-        assert_eq!((arrivals.taken(), drain_unstarted.len()), (2, 7), "the cycles scheduled from 0.3 s to 0.9 s never started");
+        assert_eq!(
+            (arrivals.taken(), drain_unstarted.len()),
+            (2, 7),
+            "the cycles scheduled from 0.3 s to 0.9 s never started"
+        );
         assert_eq!(drain_unstarted[0], started + 3 * SECOND / 10);
     }
 }

@@ -64,13 +64,22 @@ impl fmt::Display for SafetyViolation {
 impl SafetyChecker {
     /// Records a grant that `client` received at `now`. Fails if it overlaps a valid lease or its
     /// token does not increase.
-    pub fn record_grant(&self, client: usize, now: Instant, lease: ObservedLease) -> Result<(), SafetyViolation> {
+    pub fn record_grant(
+        &self,
+        client: usize,
+        now: Instant,
+        lease: ObservedLease,
+    ) -> Result<(), SafetyViolation> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.grants += 1;
         let before = state.holder.replace(CurrentHolder { client, expires_at: lease.expires_at });
         let increases = state.check_token(lease.token);
         if let Some(before) = before.filter(|before| before.expires_at > now) {
-            return Err(SafetyViolation::Overlap { client, holder: before.client, left: before.expires_at - now });
+            return Err(SafetyViolation::Overlap {
+                client,
+                holder: before.client,
+                left: before.expires_at - now,
+            });
         }
         increases
     }
@@ -131,7 +140,8 @@ mod tests {
     fn detects_overlapping_leases() {
         let (checker, now) = (SafetyChecker::default(), Instant::now());
         assert_eq!(checker.record_grant(1, now, lease(now + SECOND, 1)), Ok(()));
-        let violation = checker.record_grant(2, now + SECOND / 2, lease(now + 2 * SECOND, 2)).unwrap_err();
+        let violation =
+            checker.record_grant(2, now + SECOND / 2, lease(now + 2 * SECOND, 2)).unwrap_err();
         assert_eq!(violation, SafetyViolation::Overlap { client: 2, holder: 1, left: SECOND / 2 });
         assert!(violation.to_string().starts_with("TWO HOLDERS"));
         checker.record_release(1);
@@ -157,7 +167,8 @@ mod tests {
         assert_eq!(checker.record_grant(1, now, lease(now + SECOND, 1)), Ok(()));
         checker.record_renewal(1, now + 3 * SECOND);
         checker.record_renewal(2, now + 9 * SECOND);
-        let violation = checker.record_grant(2, now + 2 * SECOND, lease(now + 4 * SECOND, 2)).unwrap_err();
+        let violation =
+            checker.record_grant(2, now + 2 * SECOND, lease(now + 4 * SECOND, 2)).unwrap_err();
         assert_eq!(violation, SafetyViolation::Overlap { client: 2, holder: 1, left: SECOND });
     }
 
@@ -165,9 +176,16 @@ mod tests {
     fn detects_tokens_that_do_not_increase() {
         let (checker, now) = (SafetyChecker::default(), Instant::now());
         for (token, increases) in [(5, true), (5, false), (4, false), (6, true)] {
-            assert_eq!(checker.record_grant(1, now, lease(now, token)).is_ok(), increases, "{token}");
+            assert_eq!(
+                checker.record_grant(1, now, lease(now, token)).is_ok(),
+                increases,
+                "{token}"
+            );
         }
-        assert_eq!(checker.record_grant(1, now, ObservedLease { expires_at: now, token: None }), Ok(()));
+        assert_eq!(
+            checker.record_grant(1, now, ObservedLease { expires_at: now, token: None }),
+            Ok(())
+        );
         assert_eq!(
             checker.record_grant(1, now, lease(now, 6)),
             Err(SafetyViolation::TokenNotIncreasing { token: 6, last: 6 }),
@@ -187,6 +205,9 @@ mod tests {
         let (checker, now) = (SafetyChecker::default(), Instant::now());
         assert_eq!(checker.record_grant(1, now, lease(now + SECOND, 7)), Ok(()));
         assert!(checker.record_grant(2, now, lease(now, 9)).is_err());
-        assert_eq!(checker.record_grant(3, now, lease(now, 8)), Err(SafetyViolation::TokenNotIncreasing { token: 8, last: 9 }));
+        assert_eq!(
+            checker.record_grant(3, now, lease(now, 8)),
+            Err(SafetyViolation::TokenNotIncreasing { token: 8, last: 9 })
+        );
     }
 }

@@ -23,7 +23,10 @@ pub trait LockClient: Send + Sync + 'static {
     type Held: Send + Sync;
 
     /// Acquires the lock and validates the response.
-    fn acquire(&mut self, name: &str) -> impl Future<Output = Result<(Self::Held, ObservedLease), OperationError>> + Send;
+    fn acquire(
+        &mut self,
+        name: &str,
+    ) -> impl Future<Output = Result<(Self::Held, ObservedLease), OperationError>> + Send;
 
     /// Returns the lease's current expiry if it has been renewed since it was acquired.
     fn renewed_expiry(&self, _held: &Self::Held) -> Option<Instant> {
@@ -31,7 +34,10 @@ pub trait LockClient: Send + Sync + 'static {
     }
 
     /// Releases the lock. Fails if this client no longer holds it.
-    fn release(&mut self, held: Self::Held) -> impl Future<Output = Result<(), OperationError>> + Send;
+    fn release(
+        &mut self,
+        held: Self::Held,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
 }
 
 /// An error from an acquire or release operation.
@@ -63,7 +69,10 @@ impl OperationError {
 
     /// Creates an error from a gRPC status code and message.
     pub fn from_code(operation: &'static str, code: Code, message: &str) -> Self {
-        Self::new(format!("{operation}: {}", code_name(code)), format!("{operation}: {}: {message}", code_name(code)))
+        Self::new(
+            format!("{operation}: {}", code_name(code)),
+            format!("{operation}: {}: {message}", code_name(code)),
+        )
     }
 }
 

@@ -63,7 +63,9 @@ pub async fn run_until_stopped<T>(
 
 /// Returns on SIGINT or SIGTERM.
 async fn shutdown_signal() {
-    let (Ok(mut interrupt), Ok(mut terminate)) = (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) else {
+    let (Ok(mut interrupt), Ok(mut terminate)) =
+        (signal(SignalKind::interrupt()), signal(SignalKind::terminate()))
+    else {
         // Without handlers, a signal terminates this process and the kernel kills the servers.
         return std::future::pending().await;
     };
@@ -75,7 +77,12 @@ async fn shutdown_signal() {
 
 /// Prints the results, writes them to `json` if set, and returns the number of problems found. If
 /// the run ended early, returns the reason as an error after reporting partial results.
-pub fn finish(bench: BenchRunner, ended: Result<(), EarlyExit>, json: Option<&Path>, strict: bool) -> Result<u64, EarlyExit> {
+pub fn finish(
+    bench: BenchRunner,
+    ended: Result<(), EarlyExit>,
+    json: Option<&Path>,
+    strict: bool,
+) -> Result<u64, EarlyExit> {
     let results = bench.finish(ended.as_ref().err().map(ToString::to_string));
     // Do not overwrite an earlier results file with an empty one.
     if ended.is_ok() || results.has_measurements() {
@@ -106,14 +113,19 @@ pub fn check_output_file(json: Option<&Path>) -> Result<(), Error> {
 /// Writes the results to `file` as JSON.
 fn write(results: &BenchResults, file: &Path) -> Result<(), Error> {
     let text = serde_json::to_string_pretty(results)? + "\n";
-    Ok(std::fs::write(file, text).map_err(|error| format!("cannot write the results to {}: {error}", file.display()))?)
+    Ok(std::fs::write(file, text)
+        .map_err(|error| format!("cannot write the results to {}: {error}", file.display()))?)
 }
 
 /// Counts safety violations and measurements that completed no cycle. With `strict`, also counts
 /// closed-loop errors and errors before a fault.
 fn count_problems(results: &BenchResults, strict: bool) -> u64 {
     let idle = results.rows.iter().filter(|row| row.pairs == 0).count()
-        + results.open_loop.iter().filter(|open| open.steps.iter().all(|step| step.latency.count == 0)).count()
+        + results
+            .open_loop
+            .iter()
+            .filter(|open| open.steps.iter().all(|step| step.latency.count == 0))
+            .count()
         + results.faults.iter().filter(|fault| fault.before.pairs == 0).count();
     let rows = results.rows.iter().flat_map(|row| &row.errors);
     let before = results.faults.iter().flat_map(|fault| &fault.before.errors);
@@ -124,33 +136,54 @@ fn count_problems(results: &BenchResults, strict: bool) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::{ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, SafetyChecks};
+    use crate::results::{
+        ClosedLoopResult, ErrorCount, FaultPhaseResult, FaultResult, SafetyChecks,
+    };
 
     #[test]
     fn counts_violations_idle_targets_and_strict_mode_errors() {
         let worked = ClosedLoopResult { pairs: 7, ..ClosedLoopResult::default() };
-        let failed = ClosedLoopResult { errors: vec![ErrorCount { count: 2, ..ErrorCount::default() }], ..worked.clone() };
-        let fault =
-            FaultResult { before: FaultPhaseResult { pairs: 1, ..FaultPhaseResult::default() }, ..FaultResult::default() };
-        let good = BenchResults { rows: vec![worked, failed], faults: vec![fault], ..BenchResults::default() };
+        let failed = ClosedLoopResult {
+            errors: vec![ErrorCount { count: 2, ..ErrorCount::default() }],
+            ..worked.clone()
+        };
+        let fault = FaultResult {
+            before: FaultPhaseResult { pairs: 1, ..FaultPhaseResult::default() },
+            ..FaultResult::default()
+        };
+        let good = BenchResults {
+            rows: vec![worked, failed],
+            faults: vec![fault],
+            ..BenchResults::default()
+        };
         assert_eq!((count_problems(&good, false), count_problems(&good, true)), (0, 2));
         let idle = BenchResults { rows: vec![ClosedLoopResult::default()], ..good.clone() };
         assert_eq!(count_problems(&idle, false), 1);
-        let violation = BenchResults { checks: SafetyChecks { overlaps: 1, ..SafetyChecks::default() }, ..good };
+        let violation = BenchResults {
+            checks: SafetyChecks { overlaps: 1, ..SafetyChecks::default() },
+            ..good
+        };
         assert_eq!(count_problems(&violation, false), 1);
     }
 
     #[test]
     fn output_file_check_preserves_existing_content() {
         let folder = tempfile::tempdir().unwrap();
-        let (old, new) = (folder.path().join("old.json"), folder.path().join("new").join("new.json"));
+        let (old, new) =
+            (folder.path().join("old.json"), folder.path().join("new").join("new.json"));
         std::fs::write(&old, "good").unwrap();
         for file in [&old, &new] {
             check_output_file(Some(file)).unwrap();
         }
-        assert_eq!((std::fs::read_to_string(&old).unwrap().as_str(), new.exists()), ("good", false));
+        assert_eq!(
+            (std::fs::read_to_string(&old).unwrap().as_str(), new.exists()),
+            ("good", false)
+        );
         for file in [folder.path().to_owned(), old.join("below-a-file.json")] {
-            assert!(check_output_file(Some(&file)).unwrap_err().to_string().contains("--json"), "{file:?}");
+            assert!(
+                check_output_file(Some(&file)).unwrap_err().to_string().contains("--json"),
+                "{file:?}"
+            );
         }
     }
 

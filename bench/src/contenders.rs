@@ -169,7 +169,10 @@ mod tests {
     impl LockClient for FairLockClient {
         type Held = OwnedMutexGuard<()>;
 
-        async fn acquire(&mut self, _: &str) -> Result<(Self::Held, ObservedLease), OperationError> {
+        async fn acquire(
+            &mut self,
+            _: &str,
+        ) -> Result<(Self::Held, ObservedLease), OperationError> {
             let held = self.lock.clone().lock_owned().await;
             let token = Some(self.token.fetch_add(1, Ordering::SeqCst));
             Ok((held, ObservedLease { expires_at: Instant::now() + WAIT_TIMEOUT, token }))
@@ -197,7 +200,11 @@ mod tests {
         // Clients that were still waiting when the window ended got the lock afterwards.
         assert!(grants > 4 && stats.waits_us.len() as u64 > grants, "{stats:?}");
         assert_eq!(contenders.checker().grants(), stats.waits_us.len() as u64);
-        assert_eq!(contenders.clients.len(), 4, "the clients should be available for the next window");
+        assert_eq!(
+            contenders.clients.len(),
+            4,
+            "the clients should be available for the next window"
+        );
     }
 
     #[tokio::test]
@@ -206,8 +213,12 @@ mod tests {
         let mut contenders = fair(1, u64::MAX);
         let mut failures = Vec::new();
         while contenders.checker().grants() < 2 {
-            failures.extend(contenders.run(Duration::from_millis(20)).await.unwrap().failure_examples);
+            failures
+                .extend(contenders.run(Duration::from_millis(20)).await.unwrap().failure_examples);
         }
-        assert_eq!(failures[0], format!("fencing token 0 is NOT GREATER than the previous token {}", u64::MAX));
+        assert_eq!(
+            failures[0],
+            format!("fencing token 0 is NOT GREATER than the previous token {}", u64::MAX)
+        );
     }
 }

@@ -40,14 +40,18 @@ impl FromStr for FaultTiming {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = || format!("invalid fault timing {text:?}: expected AT+LENGTH, such as 15s+60s");
+        let expected =
+            || format!("invalid fault timing {text:?}: expected AT+LENGTH, such as 15s+60s");
         let (at, lasts) = text.split_once('+').ok_or_else(expected)?;
-        let [at, lasts] = [at, lasts].map(|time| humantime::parse_duration(time).map_err(|_| expected()));
+        let [at, lasts] =
+            [at, lasts].map(|time| humantime::parse_duration(time).map_err(|_| expected()));
         let when = Self { at: at?, lasts: lasts? };
         let bounds = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
         match bounds.contains(&when.at) && bounds.contains(&when.lasts) {
             true => Ok(when),
-            false => Err(format!("invalid fault timing {text:?}: the start and the length must each be between 100ms and 24h")),
+            false => Err(format!(
+                "invalid fault timing {text:?}: the start and the length must each be between 100ms and 24h"
+            )),
         }
     }
 }
@@ -55,13 +59,19 @@ impl FromStr for FaultTiming {
 impl FaultPlan {
     /// Returns a human-readable description of the fault for a cluster of `total_nodes` nodes.
     pub fn describe(&self, total_nodes: usize) -> String {
-        let nodes =
-            if self.nodes == 1 { format!("1 node of {total_nodes}") } else { format!("{} nodes of {total_nodes}", self.nodes) };
+        let nodes = if self.nodes == 1 {
+            format!("1 node of {total_nodes}")
+        } else {
+            format!("{} nodes of {total_nodes}", self.nodes)
+        };
         match self.kind {
             FaultKind::Stop => format!("{nodes} hung (stopped by SIGSTOP)"),
             FaultKind::Kill => format!("{nodes} dead (SIGKILL)"),
             FaultKind::Slow => {
-                format!("{nodes} slow (paused for {:?} after every {SLOW_NODE_RUN_TIME:?} of running)", self.delay)
+                format!(
+                    "{nodes} slow (paused for {:?} after every {SLOW_NODE_RUN_TIME:?} of running)",
+                    self.delay
+                )
             }
         }
     }

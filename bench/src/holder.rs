@@ -23,19 +23,24 @@ enum Command {
 
 /// Runs the commands on standard input against the proxies in `REDLOCKD_SERVER`.
 pub async fn run() -> Result<(), Error> {
-    let servers = std::env::var("REDLOCKD_SERVER").map_err(|_| "set REDLOCKD_SERVER to the address of a proxy")?;
+    let servers = std::env::var("REDLOCKD_SERVER")
+        .map_err(|_| "set REDLOCKD_SERVER to the address of a proxy")?;
     let client = Client::connect(servers.split(',')).await?;
-    let (mut lines, mut releases, mut holders) = (BufReader::new(tokio::io::stdin()).lines(), HashMap::new(), Vec::new());
+    let (mut lines, mut releases, mut holders) =
+        (BufReader::new(tokio::io::stdin()).lines(), HashMap::new(), Vec::new());
     while let Some(line) = lines.next_line().await? {
         match serde_json::from_str(&line)? {
             Command::Lock { id, name, ttl } => {
                 let (release, is_released) = oneshot::channel::<()>();
                 releases.insert(id, release);
-                let holding = hold(client.clone(), id, name, Duration::from_millis(ttl), is_released);
+                let holding =
+                    hold(client.clone(), id, name, Duration::from_millis(ttl), is_released);
                 holders.push(tokio::spawn(async move {
                     let event = match holding.await {
                         Ok(outcome) => json!({ "id": id, "is": outcome }),
-                        Err(error) => json!({ "id": id, "is": "unavailable", "detail": error.to_string() }),
+                        Err(error) => {
+                            json!({ "id": id, "is": "unavailable", "detail": error.to_string() })
+                        }
                     };
                     println!("{event}");
                 }));
@@ -58,7 +63,10 @@ async fn hold(
     release: oneshot::Receiver<()>,
 ) -> Result<&'static str, Error> {
     let lease = client.lock(name).ttl(ttl).acquire().await?;
-    println!("{}", json!({ "id": id, "is": "held", "token": lease.token().map(|token| token.get()), "slot": lease.slot() }));
+    println!(
+        "{}",
+        json!({ "id": id, "is": "held", "token": lease.token().map(|token| token.get()), "slot": lease.slot() })
+    );
     tokio::select! {
         _ = lease.lost() => Ok("lost"),
         _ = release => Ok(if matches!(lease.release().await?, Released::Freed) { "released" } else { "not_held" }),

@@ -15,8 +15,10 @@ const MAX_LATENCY: Duration = Duration::from_secs(120);
 const SIGNIFICANT_DIGITS: u8 = 3;
 
 /// The percentiles stored in the results for plotting the latency curve.
-const CURVE_PERCENTILES: [f64; 16] =
-    [0.0, 10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 97.5, 99.0, 99.5, 99.75, 99.9, 99.95, 99.99, 99.999, 100.0];
+const CURVE_PERCENTILES: [f64; 16] = [
+    0.0, 10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 97.5, 99.0, 99.5, 99.75, 99.9, 99.95, 99.99, 99.999,
+    100.0,
+];
 
 /// A fixed-size histogram of latencies with microsecond resolution.
 #[derive(Clone, Debug)]
@@ -65,7 +67,9 @@ impl LatencyHistogram {
     /// Returns the count, mean and percentiles in the form stored in `results.json`.
     pub fn summary(&self) -> LatencySummary {
         let at = |percent| self.percentile_ms(percent).unwrap_or_default();
-        let point = |percentile: &f64| Some(PercentilePoint { percentile: *percentile, ms: self.percentile_ms(*percentile)? });
+        let point = |percentile: &f64| {
+            Some(PercentilePoint { percentile: *percentile, ms: self.percentile_ms(*percentile)? })
+        };
         LatencySummary {
             count: self.count(),
             mean_ms: self.0.mean() / 1000.0,
@@ -102,8 +106,17 @@ mod tests {
     #[test]
     fn summary_reports_percentiles() {
         let summary = histogram(1..=10_000).summary();
-        let of_percents = [summary.p50_ms, summary.p90_ms, summary.p99_ms, summary.p999_ms, summary.p9999_ms, summary.max_ms];
-        for (measured, expected) in of_percents.into_iter().zip([5000.0, 9000.0, 9900.0, 9990.0, 9999.0, 10_000.0]) {
+        let of_percents = [
+            summary.p50_ms,
+            summary.p90_ms,
+            summary.p99_ms,
+            summary.p999_ms,
+            summary.p9999_ms,
+            summary.max_ms,
+        ];
+        for (measured, expected) in
+            of_percents.into_iter().zip([5000.0, 9000.0, 9900.0, 9990.0, 9999.0, 10_000.0])
+        {
             assert_close(measured, expected);
         }
         assert_close(summary.mean_ms, 5000.5);

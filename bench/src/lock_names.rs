@@ -43,7 +43,8 @@ impl NameDistribution {
     pub fn sampler(self) -> NameSampler {
         match self {
             Self::Zipf(count, exponent) => NameSampler::Zipf(
-                Zipf::new(count.into(), exponent).expect("the Zipf count and exponent were validated during parsing"),
+                Zipf::new(count.into(), exponent)
+                    .expect("the Zipf count and exponent were validated during parsing"),
             ),
             other => NameSampler::Plain(other),
         }
@@ -60,14 +61,17 @@ impl FromStr for NameDistribution {
              zipf:COUNT:EXPONENT, with a COUNT from 1 to 1000000"
             )
         };
-        let count = |count: &str| count.parse().ok().filter(|count| (1..=MAX_NAMES).contains(count)).ok_or_else(&expected);
+        let count = |count: &str| {
+            count.parse().ok().filter(|count| (1..=MAX_NAMES).contains(count)).ok_or_else(&expected)
+        };
         match text.split(':').collect::<Vec<_>>()[..] {
             ["distinct"] => Ok(Self::Distinct),
             ["one"] => Ok(Self::One),
             ["uniform", of] => Ok(Self::Uniform(count(of)?)),
             ["zipf", of] => Ok(Self::Zipf(count(of)?, 1.0)),
             ["zipf", of, exponent] => {
-                let exponent = exponent.parse().ok().filter(|exponent| (0.0..=10.0).contains(exponent));
+                let exponent =
+                    exponent.parse().ok().filter(|exponent| (0.0..=10.0).contains(exponent));
                 Ok(Self::Zipf(
                     count(of)?,
                     exponent.ok_or_else(|| {
@@ -103,7 +107,9 @@ impl NameSampler {
     pub fn choose(&self, client: usize, random: &mut impl Rng) -> usize {
         match self {
             Self::Plain(NameDistribution::Distinct) => client,
-            Self::Plain(NameDistribution::Uniform(count)) => random.random_range(0..*count) as usize,
+            Self::Plain(NameDistribution::Uniform(count)) => {
+                random.random_range(0..*count) as usize
+            }
             Self::Plain(_) => 0,
             // Zipf samples start at 1.
             Self::Zipf(zipf) => zipf.sample(random) as usize - 1,
@@ -140,18 +146,34 @@ mod tests {
         let sum: f64 = (1..=100).map(|n| 1.0 / f64::from(n)).sum();
         for n in [1, 2, 10, 50] {
             let expected = 1.0 / n as f64 / sum;
-            assert!((zipf[n - 1] / expected - 1.0).abs() < 0.1, "{n}: {} for {expected}", zipf[n - 1]);
+            assert!(
+                (zipf[n - 1] / expected - 1.0).abs() < 0.1,
+                "{n}: {} for {expected}",
+                zipf[n - 1]
+            );
         }
         assert!(zipf[99] > 0.0, "the last name should also be sampled");
-        assert!(shares("zipf:100:0", 100_000).iter().all(|share| (share - 0.01).abs() < 0.005), "exponent 0 is uniform");
+        assert!(
+            shares("zipf:100:0", 100_000).iter().all(|share| (share - 0.01).abs() < 0.005),
+            "exponent 0 is uniform"
+        );
         assert!(shares("zipf:100:3", 100_000)[0] > 0.8);
     }
 
     #[test]
     fn invalid_distributions_are_rejected() {
-        for text in
-            ["", "two", "zipf", "zipf:0", "zipf:x", "zipf:9:-1", "zipf:9:nan", "uniform:0", "uniform:99999999999", "one:2"]
-        {
+        for text in [
+            "",
+            "two",
+            "zipf",
+            "zipf:0",
+            "zipf:x",
+            "zipf:9:-1",
+            "zipf:9:nan",
+            "uniform:0",
+            "uniform:99999999999",
+            "one:2",
+        ] {
             assert!(text.parse::<NameDistribution>().is_err(), "{text}");
         }
     }

@@ -9,20 +9,32 @@ use crate::results::MachineInfo;
 /// Returns the CPU, memory, kernel and load average of the local machine.
 pub fn describe_host() -> MachineInfo {
     let read = |path: &str| read_to_string(path).unwrap_or_default();
-    let kernel = uname().map(|name| format!("{} {}", name.sysname().display(), name.release().display())).unwrap_or_default();
+    let kernel = uname()
+        .map(|name| format!("{} {}", name.sysname().display(), name.release().display()))
+        .unwrap_or_default();
     MachineInfo {
         cores: std::thread::available_parallelism().map_or(0, |count| count.get() as u32),
         cpu_model: field(&read("/proc/cpuinfo"), "model name").unwrap_or_default(),
-        memory_mib: field(&read("/proc/meminfo"), "MemTotal").and_then(|total| kib(&total)).unwrap_or_default() / 1024,
+        memory_mib: field(&read("/proc/meminfo"), "MemTotal")
+            .and_then(|total| kib(&total))
+            .unwrap_or_default()
+            / 1024,
         kernel,
-        load_average: read("/proc/loadavg").split(' ').next().and_then(|load| load.parse().ok()).unwrap_or_default(),
+        load_average: read("/proc/loadavg")
+            .split(' ')
+            .next()
+            .and_then(|load| load.parse().ok())
+            .unwrap_or_default(),
     }
 }
 
 /// Returns the value of the first `name: value` line with the given name.
 fn field(text: &str, name: &str) -> Option<String> {
     let fields = text.lines().filter_map(|line| line.split_once(':'));
-    fields.into_iter().find(|(field, _)| field.trim() == name).map(|(_, value)| value.trim().to_owned())
+    fields
+        .into_iter()
+        .find(|(field, _)| field.trim() == name)
+        .map(|(_, value)| value.trim().to_owned())
 }
 
 fn kib(text: &str) -> Option<u64> {
@@ -50,7 +62,10 @@ mod tests {
         assert_eq!(field(text, "MemTotal").and_then(|total| kib(&total)), Some(2048));
         assert_eq!(field(text, "flags"), None);
         let machine = describe_host();
-        assert!(machine.cores > 0 && machine.memory_mib > 0 && machine.kernel.starts_with("Linux"), "{machine:?}");
+        assert!(
+            machine.cores > 0 && machine.memory_mib > 0 && machine.kernel.starts_with("Linux"),
+            "{machine:?}"
+        );
     }
 
     #[test]

@@ -98,7 +98,8 @@ fn main() -> ExitCode {
         Err(error) => {
             // `--help` and `--version` print to stdout and exit with code 0.
             let _ = error.print();
-            let is_help_or_version = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
+            let is_help_or_version =
+                matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
             return ExitCode::from(if is_help_or_version { 0 } else { EXIT_USAGE });
         }
     };
@@ -111,20 +112,29 @@ fn main() -> ExitCode {
         return exit_with_error(&error, EXIT_USAGE);
     }
     match cli.command {
-        Command::Load(args) => measure(args.threads, || args.start(), async |servers| load::run(&args, servers).await),
+        Command::Load(args) => {
+            measure(args.threads, || args.start(), async |servers| load::run(&args, servers).await)
+        }
         // The suite starts its own servers, because its benchmarks need different setups.
-        Command::Suite(args) => measure(args.threads, || args.start(), async |()| suite::run(&args).await),
+        Command::Suite(args) => {
+            measure(args.threads, || args.start(), async |()| suite::run(&args).await)
+        }
         Command::Contended(args) => {
             let start = || BenchServers::start(&args.servers, ClusterSize::default());
             measure(args.threads, start, async |servers| {
                 completion::run_until_stopped(contended::run(&args, servers), None).await
             })
         }
-        Command::Holder => match runtime(1).map_err(Error::from).and_then(|runtime| runtime.block_on(holder::run())) {
+        Command::Holder => match runtime(1)
+            .map_err(Error::from)
+            .and_then(|runtime| runtime.block_on(holder::run()))
+        {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => exit_with_error(&error, EXIT_FAILED),
         },
-        Command::Report(args) => args.run().map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS),
+        Command::Report(args) => args
+            .run()
+            .map_or_else(|error| exit_with_error(&error, EXIT_FAILED), |()| ExitCode::SUCCESS),
     }
 }
 
@@ -150,7 +160,9 @@ fn measure<S>(
     match outcome {
         Ok(0) => ExitCode::SUCCESS,
         Ok(problems) => exit_with_error(
-            &format!("the benchmark found {problems} safety violation(s) or other failure(s); see the output above"),
+            &format!(
+                "the benchmark found {problems} safety violation(s) or other failure(s); see the output above"
+            ),
             EXIT_FAILED,
         ),
         Err(early @ EarlyExit::Interrupted) => exit_with_error(&early, EXIT_INTERRUPTED),
@@ -164,6 +176,7 @@ fn exit_with_error(error: &dyn Display, code: u8) -> ExitCode {
 }
 
 fn runtime(threads: u8) -> std::io::Result<Runtime> {
-    let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let mut builder =
+        if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     builder.worker_threads(threads.into()).enable_all().build()
 }

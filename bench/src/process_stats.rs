@@ -45,7 +45,9 @@ impl CpuTime {
 
     /// Returns the CPU time used between the `earlier` snapshot and this one.
     pub fn since(&self, earlier: &Self) -> Self {
-        let difference = |(now, then): (&Option<Duration>, &Option<Duration>)| Some(now.as_ref()?.saturating_sub((*then)?));
+        let difference = |(now, then): (&Option<Duration>, &Option<Duration>)| {
+            Some(now.as_ref()?.saturating_sub((*then)?))
+        };
         Self {
             client: self.client.saturating_sub(earlier.client),
             servers: self.servers.iter().zip(&earlier.servers).map(difference).collect(),
@@ -54,8 +56,13 @@ impl CpuTime {
 
     /// Returns the total CPU time of all servers of `kind`. Returns `None` if there are no such
     /// servers or one has exited.
-    pub fn total_for_kind(&self, kind: ServerKind, processes: &[ServerProcess]) -> Option<Duration> {
-        let of_kind = processes.iter().zip(&self.servers).filter(|(process, _)| process.kind == kind);
+    pub fn total_for_kind(
+        &self,
+        kind: ServerKind,
+        processes: &[ServerProcess],
+    ) -> Option<Duration> {
+        let of_kind =
+            processes.iter().zip(&self.servers).filter(|(process, _)| process.kind == kind);
         let times: Vec<Duration> = of_kind.map(|(_, time)| *time).collect::<Option<_>>()?;
         (!times.is_empty()).then(|| times.iter().sum())
     }
@@ -79,7 +86,8 @@ fn read_resident_kib(pid: u32) -> io::Result<u64> {
 fn read_cpu_time(pid: u32) -> io::Result<Duration> {
     let path = format!("/proc/{pid}/stat");
     let ticks = ticks(&std::fs::read_to_string(&path)?).ok_or_else(|| unreadable(&path))?;
-    let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.and_then(|ticks| u32::try_from(ticks).ok()).unwrap_or(100);
+    let ticks_per_second =
+        sysconf(SysconfVar::CLK_TCK)?.and_then(|ticks| u32::try_from(ticks).ok()).unwrap_or(100);
     Ok(Duration::from_secs(ticks) / ticks_per_second)
 }
 
@@ -125,7 +133,10 @@ mod tests {
 
     #[test]
     fn resident_memory_is_in_kib() {
-        assert_eq!(resident_kib("Name:\tx\nVmHWM:\t   999 kB\nVmRSS:\t   12345 kB\nThreads:\t1\n"), Some(12345));
+        assert_eq!(
+            resident_kib("Name:\tx\nVmHWM:\t   999 kB\nVmRSS:\t   12345 kB\nThreads:\t1\n"),
+            Some(12345)
+        );
         assert_eq!(resident_kib("Name:\tx\n"), None);
         let ourselves = process(ServerKind::Proxy, std::process::id());
         assert!(proxy_resident_kib(&[ourselves]).unwrap() > 100);
@@ -134,7 +145,8 @@ mod tests {
 
     #[test]
     fn cpu_time_is_attributed_to_the_busy_process() {
-        let processes = [process(ServerKind::Proxy, std::process::id()), process(ServerKind::Redis, 1)];
+        let processes =
+            [process(ServerKind::Proxy, std::process::id()), process(ServerKind::Redis, 1)];
         let before = CpuTime::read(&processes).unwrap();
         let started = std::time::Instant::now();
         // Spin until this process has used 50 ms of CPU, regardless of other load on the machine.
@@ -142,7 +154,11 @@ mod tests {
             assert!(started.elapsed() < Duration::from_secs(60));
         }
         let used = CpuTime::read(&processes).unwrap().since(&before);
-        assert!(used.total_for_kind(ServerKind::Proxy, &processes).unwrap() >= Duration::from_millis(50), "{used:?}");
+        assert!(
+            used.total_for_kind(ServerKind::Proxy, &processes).unwrap()
+                >= Duration::from_millis(50),
+            "{used:?}"
+        );
     }
 
     #[test]
@@ -152,9 +168,10 @@ mod tests {
             client: ms(client),
             servers: servers.map(|time| time.map(ms)).into(),
         };
-        let processes =
-            [ServerKind::Proxy, ServerKind::Redis, ServerKind::Redis, ServerKind::Etcd].map(|kind| process(kind, 1));
-        let used = time(11, [Some(22), Some(33), Some(44), None]).since(&time(1, [Some(2), Some(3), Some(4), Some(5)]));
+        let processes = [ServerKind::Proxy, ServerKind::Redis, ServerKind::Redis, ServerKind::Etcd]
+            .map(|kind| process(kind, 1));
+        let used = time(11, [Some(22), Some(33), Some(44), None])
+            .since(&time(1, [Some(2), Some(3), Some(4), Some(5)]));
         assert_eq!(used, time(10, [Some(20), Some(30), Some(40), None]));
         assert_eq!(used.total_for_kind(ServerKind::Redis, &processes), Some(ms(70)));
         assert_eq!(used.total_for_kind(ServerKind::Etcd, &processes), None);

@@ -36,10 +36,17 @@ impl ProgressReporter {
         let bar = std::io::stderr().is_terminal().then(|| {
             let bar = ProgressBar::with_draw_target(Some(1), ProgressDrawTarget::stderr());
             // Parsing fails only if the constant template is invalid.
-            let style = ProgressStyle::with_template("{bar:8} {wide_msg}").unwrap_or_else(|_| ProgressStyle::default_bar());
+            let style = ProgressStyle::with_template("{bar:8} {wide_msg}")
+                .unwrap_or_else(|_| ProgressStyle::default_bar());
             bar.with_style(style)
         });
-        Self { bar, step: Mutex::new(ProgressStep { description: String::new(), last_logged: Instant::now() }) }
+        Self {
+            bar,
+            step: Mutex::new(ProgressStep {
+                description: String::new(),
+                last_logged: Instant::now(),
+            }),
+        }
     }
 
     /// Starts a new step with the given description and resets the progress bar.
@@ -61,13 +68,25 @@ impl ProgressReporter {
     }
 
     /// Updates the progress display with the latest sample and the error count.
-    pub async fn tick(&self, servers: &BenchServers, elapsed: Duration, total: Duration, sample: &TimelineSample, errors: u64) {
+    pub async fn tick(
+        &self,
+        servers: &BenchServers,
+        elapsed: Duration,
+        total: Duration,
+        sample: &TimelineSample,
+        errors: u64,
+    ) {
         let Some(bar) = &self.bar else {
             return self.log_status(sample, errors);
         };
-        let nodes = tokio::time::timeout(NODE_STATUS_TIMEOUT, proxy::nodes_up(&servers.proxy())).await.ok().flatten();
-        let nodes = nodes.map_or_else(|| "servers ?".to_owned(), |(up, all)| format!("servers {up}/{all}"));
-        let description = self.step.lock().unwrap_or_else(PoisonError::into_inner).description.clone();
+        let nodes = tokio::time::timeout(NODE_STATUS_TIMEOUT, proxy::nodes_up(&servers.proxy()))
+            .await
+            .ok()
+            .flatten();
+        let nodes =
+            nodes.map_or_else(|| "servers ?".to_owned(), |(up, all)| format!("servers {up}/{all}"));
+        let description =
+            self.step.lock().unwrap_or_else(PoisonError::into_inner).description.clone();
         bar.set_length(total.as_millis() as u64);
         bar.set_position(elapsed.min(total).as_millis() as u64);
         // Put the live values first, because a narrow terminal truncates the line.
@@ -92,7 +111,8 @@ impl Drop for ProgressReporter {
 }
 
 fn format_sample(sample: &TimelineSample, errors: u64) -> String {
-    let [p50, p99] = [sample.p50_ms, sample.p99_ms].map(|ms| ms.map_or_else(|| "-".to_owned(), number));
+    let [p50, p99] =
+        [sample.p50_ms, sample.p99_ms].map(|ms| ms.map_or_else(|| "-".to_owned(), number));
     format!("{:.0}/s, p50 {p50} p99 {p99} ms, {errors} errors", sample.pairs_per_s)
 }
 
@@ -102,7 +122,11 @@ mod tests {
 
     #[test]
     fn sample_is_formatted_compactly() {
-        let sample = TimelineSample { pairs_per_s: 1234.5, p50_ms: Some(1.234), ..TimelineSample::default() };
+        let sample = TimelineSample {
+            pairs_per_s: 1234.5,
+            p50_ms: Some(1.234),
+            ..TimelineSample::default()
+        };
         assert_eq!(format_sample(&sample, 2), "1234/s, p50 1.23 p99 - ms, 2 errors");
     }
 }

@@ -144,12 +144,24 @@ mod tests {
         recorder.record_error(3, &OperationError::new("acquire: unavailable", "the second"));
         recorder.record_error(4, &OperationError::new("release: not held", "another"));
         let mut stats = recorder.drain();
-        assert_eq!((stats.completed_cycles(), stats.acquire.count(), stats.errors.count()), (20, 20, 3));
+        assert_eq!(
+            (stats.completed_cycles(), stats.acquire.count(), stats.errors.count()),
+            (20, 20, 3)
+        );
         assert_eq!(recorder.drain().completed_cycles(), 0);
         recorder.record_error(5, &OperationError::new("release: not held", "again"));
         stats.add(&recorder.drain());
-        let errors: Vec<_> = stats.errors.by_kind().into_iter().map(|error| (error.kind, error.count, error.example)).collect();
-        let expected = [("acquire: unavailable", 2, "the first"), ("release: not held", 2, "another")];
-        assert_eq!(errors, expected.map(|(kind, count, example)| (kind.to_owned(), count, example.to_owned())));
+        let errors: Vec<_> = stats
+            .errors
+            .by_kind()
+            .into_iter()
+            .map(|error| (error.kind, error.count, error.example))
+            .collect();
+        let expected =
+            [("acquire: unavailable", 2, "the first"), ("release: not held", 2, "another")];
+        assert_eq!(
+            errors,
+            expected.map(|(kind, count, example)| (kind.to_owned(), count, example.to_owned()))
+        );
     }
 }

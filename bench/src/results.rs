@@ -150,7 +150,9 @@ pub enum GoalStatus {
 impl PerformanceGoal {
     /// Returns the strictest threshold that the measured value meets.
     pub fn verdict(&self) -> GoalStatus {
-        let Some(measured) = self.measured.filter(|measured| !measured.is_nan()) else { return GoalStatus::NotMeasured };
+        let Some(measured) = self.measured.filter(|measured| !measured.is_nan()) else {
+            return GoalStatus::NotMeasured;
+        };
         let met = |bound: Option<f64>| {
             bound.is_some_and(|bound| match self.better {
                 GoalDirection::Higher => measured >= bound,
@@ -536,7 +538,9 @@ mod tests {
             ..ClosedLoopResult::default()
         };
         let value = serde_json::to_value(&row).unwrap();
-        for figure in ["pairs_per_s", "cpu_us_per_pair", "p50_ms", "p99_ms", "p99.99_ms", "ratio_to_rslock"] {
+        for figure in
+            ["pairs_per_s", "cpu_us_per_pair", "p50_ms", "p99_ms", "p99.99_ms", "ratio_to_rslock"]
+        {
             assert!(value[figure].is_number(), "{figure}: {value}");
         }
         assert_eq!(serde_json::from_value::<ClosedLoopResult>(value).unwrap(), row);
@@ -544,8 +548,13 @@ mod tests {
 
     #[test]
     fn non_finite_ratios_deserialize_as_nan() {
-        let fault = FaultResult { throughput_ratio: f64::NAN, p99_ratio: f64::INFINITY, ..FaultResult::default() };
-        let read: FaultResult = serde_json::from_value(serde_json::to_value(&fault).unwrap()).unwrap();
+        let fault = FaultResult {
+            throughput_ratio: f64::NAN,
+            p99_ratio: f64::INFINITY,
+            ..FaultResult::default()
+        };
+        let read: FaultResult =
+            serde_json::from_value(serde_json::to_value(&fault).unwrap()).unwrap();
         assert!(read.throughput_ratio.is_nan() && read.p99_ratio.is_nan());
     }
 
@@ -558,10 +567,18 @@ mod tests {
             measured,
             ..PerformanceGoal::default()
         };
-        let verdicts =
-            |better| [Some(0.9), Some(2.0), Some(3.1), Some(f64::NAN), None].map(|measured| aim(better, measured).verdict());
+        let verdicts = |better| {
+            [Some(0.9), Some(2.0), Some(3.1), Some(f64::NAN), None]
+                .map(|measured| aim(better, measured).verdict())
+        };
         use GoalStatus::{GoalMet, Missed, NotMeasured, RequiredMet};
-        assert_eq!(verdicts(GoalDirection::Higher), [Missed, RequiredMet, GoalMet, NotMeasured, NotMeasured]);
-        assert_eq!(verdicts(GoalDirection::Lower), [GoalMet, RequiredMet, Missed, NotMeasured, NotMeasured]);
+        assert_eq!(
+            verdicts(GoalDirection::Higher),
+            [Missed, RequiredMet, GoalMet, NotMeasured, NotMeasured]
+        );
+        assert_eq!(
+            verdicts(GoalDirection::Lower),
+            [GoalMet, RequiredMet, Missed, NotMeasured, NotMeasured]
+        );
     }
 }

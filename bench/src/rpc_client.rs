@@ -41,7 +41,11 @@ pub trait RpcClient: Clone + Send + Sync + 'static {
     fn connect(url: &str) -> impl Future<Output = Result<Self, Error>> + Send;
 
     /// Calls `method`, given as `/package.Service/Method`, and returns the response.
-    fn call<Q, A>(&mut self, method: &'static str, message: Q) -> impl Future<Output = Result<A, Status>> + Send
+    fn call<Q, A>(
+        &mut self,
+        method: &'static str,
+        message: Q,
+    ) -> impl Future<Output = Result<A, Status>> + Send
     where
         Q: Message + 'static,
         A: Message + Default + 'static;
@@ -62,14 +66,21 @@ impl RpcClient for TonicClient {
     {
         self.ready().await.map_err(|error| Status::unavailable(error_chain(&error)))?;
         let codec = ProstCodec::<Q, A>::default();
-        Ok(self.unary(tonic::Request::new(message), PathAndQuery::from_static(method), codec).await?.into_inner())
+        Ok(self
+            .unary(tonic::Request::new(message), PathAndQuery::from_static(method), codec)
+            .await?
+            .into_inner())
     }
 }
 
 /// Connects a tonic channel to `url`.
 pub async fn channel(url: &str) -> Result<Channel, Error> {
-    let endpoint = Endpoint::from_shared(url.to_owned()).map_err(|error| format!("invalid server URL {url}: {error}"))?;
-    endpoint.connect().await.map_err(|error| format!("{url}: cannot connect: {}", error_chain(&error)).into())
+    let endpoint = Endpoint::from_shared(url.to_owned())
+        .map_err(|error| format!("invalid server URL {url}: {error}"))?;
+    endpoint
+        .connect()
+        .await
+        .map_err(|error| format!("{url}: cannot connect: {}", error_chain(&error)).into())
 }
 
 /// Formats an error with all its sources. tonic's top-level message is only "transport error".
@@ -109,7 +120,8 @@ impl RpcClient for H2Client {
         Q: Message + 'static,
         A: Message + Default + 'static,
     {
-        let (head, data, trailers) = self.exchange(method, "application/grpc", encode_frame(&message)).await?;
+        let (head, data, trailers) =
+            self.exchange(method, "application/grpc", encode_frame(&message)).await?;
         if head.status != StatusCode::OK {
             return Err(status_from_http(head.status, &head.headers));
         }
@@ -154,7 +166,8 @@ impl H2Client {
     ) -> Result<(response::Parts, BytesMut, Option<HeaderMap>), Status> {
         self.ready().await?;
         let lost = |error| self.server.status_from_h2_error(&error);
-        let (response, mut body) = self.requests.send_request(self.server.request(method, kind), false).map_err(lost)?;
+        let (response, mut body) =
+            self.requests.send_request(self.server.request(method, kind), false).map_err(lost)?;
         body.send_data(message, true).map_err(lost)?;
         let (head, mut body) = response.await.map_err(lost)?.into_parts();
         let mut data = BytesMut::new();
@@ -175,7 +188,9 @@ impl H2Client {
         let mut newest = self.server.newest.lock().await;
         // Another clone may have reconnected already.
         if is_ready(&mut newest).await.is_err() {
-            let unreachable = |error| Status::unavailable(format!("{}: cannot connect: {error}", self.server.authority));
+            let unreachable = |error| {
+                Status::unavailable(format!("{}: cannot connect: {error}", self.server.authority))
+            };
             *newest = open(&self.server.authority).await.map_err(unreachable)?;
         }
         self.requests = newest.clone();
@@ -192,7 +207,8 @@ impl SharedConnection {
         uri.scheme = Some(Scheme::HTTP);
         uri.authority = Some(self.authority.clone());
         uri.path_and_query = Some(PathAndQuery::from_static(method));
-        *request.uri_mut() = Uri::from_parts(uri).expect("the URI has a scheme, an authority and a path");
+        *request.uri_mut() =
+            Uri::from_parts(uri).expect("the URI has a scheme, an authority and a path");
         request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
         request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
         request
@@ -226,7 +242,8 @@ async fn open(authority: &Authority) -> Result<SendRequest<Bytes>, Error> {
         Ok::<_, Error>(h2::client::handshake(socket).await?)
     };
     let opened = tokio::time::timeout(CONNECT_TIMEOUT, opening).await;
-    let (requests, connection) = opened.map_err(|_| format!("timed out after {CONNECT_TIMEOUT:?}"))??;
+    let (requests, connection) =
+        opened.map_err(|_| format!("timed out after {CONNECT_TIMEOUT:?}"))??;
     tokio::spawn(drive(connection));
     Ok(requests)
 }
@@ -258,7 +275,11 @@ fn encode_frame(message: &impl Message) -> Bytes {
 
 fn decode_frame<A: Message + Default>(data: &[u8]) -> Result<A, Status> {
     let message = match data.split_first_chunk::<FRAME_HEADER_LEN>() {
-        Some(([0, length @ ..], message)) if u32::from_be_bytes(*length) as usize == message.len() => message,
+        Some(([0, length @ ..], message))
+            if u32::from_be_bytes(*length) as usize == message.len() =>
+        {
+            message
+        }
         _ => {
             return Err(Status::internal(format!(
                 "the {}-byte response body is not a single uncompressed gRPC message",
@@ -266,7 +287,8 @@ fn decode_frame<A: Message + Default>(data: &[u8]) -> Result<A, Status> {
             )));
         }
     };
-    A::decode(message).map_err(|error| Status::internal(format!("cannot decode the gRPC response: {error}")))
+    A::decode(message)
+        .map_err(|error| Status::internal(format!("cannot decode the gRPC response: {error}")))
 }
 
 fn check_grpc_status(trailers: &HeaderMap) -> Result<(), Status> {
@@ -287,7 +309,8 @@ fn status_from_http(status: StatusCode, headers: &HeaderMap) -> Status {
         | StatusCode::GATEWAY_TIMEOUT => Code::Unavailable,
         _ => Code::Unknown,
     };
-    Status::from_header_map(headers).unwrap_or_else(|| Status::new(code, format!("HTTP status {status}")))
+    Status::from_header_map(headers)
+        .unwrap_or_else(|| Status::new(code, format!("HTTP status {status}")))
 }
 
 #[cfg(test)]
@@ -328,7 +351,10 @@ mod tests {
     }
 
     fn status(code: &'static str) -> HeaderMap {
-        HeaderMap::from_iter([(http::HeaderName::from_static("grpc-status"), HeaderValue::from_static(code))])
+        HeaderMap::from_iter([(
+            http::HeaderName::from_static("grpc-status"),
+            HeaderValue::from_static(code),
+        )])
     }
 
     async fn server(trailers: HeaderMap) -> String {
@@ -345,8 +371,14 @@ mod tests {
         let mut other = caller.clone();
         for seconds in 1..5 {
             let message = ProtoDuration { seconds, nanos: 7 };
-            assert_eq!(caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(), message);
-            assert_eq!(other.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(), message);
+            assert_eq!(
+                caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(),
+                message
+            );
+            assert_eq!(
+                other.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(),
+                message
+            );
         }
     }
 
@@ -354,10 +386,19 @@ mod tests {
     async fn failures_have_grpc_status_codes() {
         let mut caller = H2Client::connect(&server(status("14")).await).await.unwrap();
         let message = ProtoDuration { seconds: 1, nanos: 0 };
-        assert_eq!(caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err().code(), Code::Unavailable);
+        assert_eq!(
+            caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err().code(),
+            Code::Unavailable
+        );
         let mut caller = H2Client::connect(&server(HeaderMap::new()).await).await.unwrap();
-        assert_eq!(caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err().code(), Code::Cancelled);
-        assert_eq!(check_grpc_status(&HeaderMap::new()).unwrap_err().message(), "the response has no grpc-status");
+        assert_eq!(
+            caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err().code(),
+            Code::Cancelled
+        );
+        assert_eq!(
+            check_grpc_status(&HeaderMap::new()).unwrap_err().message(),
+            "the response has no grpc-status"
+        );
         for bad in ["127.0.0.1", "https://127.0.0.1:1", "http://127.0.0.1:1", "http://"] {
             let failure = H2Client::connect(bad).await.err().unwrap().to_string();
             assert!(failure.starts_with(&format!("{bad}: cannot connect: ")), "{failure}");
@@ -371,20 +412,33 @@ mod tests {
         let serving = tokio::spawn(serve(listener, status("0")));
         let mut caller = H2Client::connect(&format!("http://{address}")).await.unwrap();
         let message = ProtoDuration { seconds: 1, nanos: 0 };
-        assert_eq!(caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(), message);
+        assert_eq!(
+            caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap(),
+            message
+        );
         serving.abort();
         drop(serving.await);
-        let failure = caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err();
+        let failure =
+            caller.call::<ProtoDuration, ProtoDuration>(METHOD, message).await.unwrap_err();
         assert_eq!(failure.code(), Code::Unavailable);
-        assert!(failure.message().starts_with(&format!("{address}: cannot connect: ")), "{failure}");
+        assert!(
+            failure.message().starts_with(&format!("{address}: cannot connect: ")),
+            "{failure}"
+        );
     }
 
     #[test]
     fn http_errors_map_to_grpc_codes() {
         let none = HeaderMap::new();
-        assert_eq!(status_from_http(StatusCode::SERVICE_UNAVAILABLE, &none).code(), Code::Unavailable);
+        assert_eq!(
+            status_from_http(StatusCode::SERVICE_UNAVAILABLE, &none).code(),
+            Code::Unavailable
+        );
         assert_eq!(status_from_http(StatusCode::NOT_FOUND, &none).code(), Code::Unknown);
-        assert_eq!(status_from_http(StatusCode::NOT_FOUND, &status("12")).code(), Code::Unimplemented);
+        assert_eq!(
+            status_from_http(StatusCode::NOT_FOUND, &status("12")).code(),
+            Code::Unimplemented
+        );
     }
 
     #[test]
@@ -392,11 +446,18 @@ mod tests {
         let message = ProtoDuration { seconds: 300, nanos: 1 };
         let frame = encode_frame(&message);
         assert_eq!(decode_frame::<ProtoDuration>(&frame).unwrap(), message);
-        assert_eq!(decode_frame::<ProtoDuration>(&encode_frame(&ProtoDuration::default())).unwrap(), ProtoDuration::default());
+        assert_eq!(
+            decode_frame::<ProtoDuration>(&encode_frame(&ProtoDuration::default())).unwrap(),
+            ProtoDuration::default()
+        );
         let compressed = [&[1], &frame[1..]].concat();
         let two = [&frame[..], &frame[..]].concat();
         for bad in [&frame[..frame.len() - 1], &frame[..3], &[], &compressed, &two] {
-            assert_eq!(decode_frame::<ProtoDuration>(bad).unwrap_err().code(), Code::Internal, "{bad:?}");
+            assert_eq!(
+                decode_frame::<ProtoDuration>(bad).unwrap_err().code(),
+                Code::Internal,
+                "{bad:?}"
+            );
         }
     }
 }

@@ -12,8 +12,8 @@ use crate::lock_names::NameDistribution;
 use crate::process_stats::{ServerKind, ServerProcess, proxy_resident_kib};
 use crate::progress::ProgressReporter;
 use crate::results::{
-    self, BenchResults, ClosedLoopResult, FaultResult, OpenLoopResult, RateStepResult, SaturationPoint, ServerSetup,
-    SoftwareVersion, Timeline,
+    self, BenchResults, ClosedLoopResult, FaultResult, OpenLoopResult, RateStepResult,
+    SaturationPoint, ServerSetup, SoftwareVersion, Timeline,
 };
 use crate::rpc_client::{H2Client, JsonClient, TonicClient};
 use crate::saturation::{SaturationCriteria, SaturationSearch};
@@ -98,7 +98,10 @@ impl BenchRunner {
             warm_up_s: settings.warm_up.as_secs_f64(),
         };
         let run = results::RunInfo {
-            command: std::env::args().map(|word| mask_passwords(&word)).collect::<Vec<_>>().join(" "),
+            command: std::env::args()
+                .map(|word| mask_passwords(&word))
+                .collect::<Vec<_>>()
+                .join(" "),
             started: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
             optimized: !cfg!(debug_assertions),
             threads: threads.into(),
@@ -124,10 +127,16 @@ impl BenchRunner {
     }
 
     /// Records the versions of redlockd, Redis, rslock and etcd in the results.
-    pub async fn record_versions(&mut self, args: &ServersArgs, etcd: &EtcdArgs, servers: &BenchServers) -> Result<(), Error> {
+    pub async fn record_versions(
+        &mut self,
+        args: &ServersArgs,
+        etcd: &EtcdArgs,
+        servers: &BenchServers,
+    ) -> Result<(), Error> {
         let mut versions = Vec::new();
         let mut note = |name: &str, version: Option<String>| {
-            versions.extend(version.map(|version| SoftwareVersion { name: name.to_owned(), version }));
+            versions
+                .extend(version.map(|version| SoftwareVersion { name: name.to_owned(), version }));
         };
         note("redlockd", args.program().ok().and_then(|program| version(&program)));
         if let Some(link) = servers.connect_to_nodes().await?.first_mut() {
@@ -144,8 +153,11 @@ impl BenchRunner {
 
     /// Returns the local server processes whose CPU time can be measured.
     pub fn processes(&self, servers: &BenchServers) -> Vec<ServerProcess> {
-        let etcd =
-            self.etcd.iter().map(|etcd| ServerProcess { name: "etcd".to_owned(), kind: ServerKind::Etcd, pid: etcd.pid() });
+        let etcd = self.etcd.iter().map(|etcd| ServerProcess {
+            name: "etcd".to_owned(),
+            kind: ServerKind::Etcd,
+            pid: etcd.pid(),
+        });
         servers.processes().into_iter().chain(etcd).collect()
     }
 
@@ -169,26 +181,42 @@ impl BenchRunner {
     ) -> Result<TargetRun<'a>, Error> {
         self.pools_created += 1;
         let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
-        let workload = ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
+        let workload =
+            ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
         let terms = self.settings.terms;
         let work: Box<dyn LoadDriver> = match target {
-            BenchTarget::Unary => {
-                Box::new(WorkerPool::new(unary::clients::<H2Client>(proxies, clients, terms).await?, &workload))
+            BenchTarget::Unary => Box::new(WorkerPool::new(
+                unary::clients::<H2Client>(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Json => Box::new(WorkerPool::new(
+                unary::clients::<JsonClient>(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Tonic => Box::new(WorkerPool::new(
+                unary::clients::<TonicClient>(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Stream => Box::new(WorkerPool::new(
+                stream::clients(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Direct => Box::new(WorkerPool::new(
+                direct::clients(&servers.serve_arguments(), clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Bare => {
+                Box::new(WorkerPool::new(bare::clients(servers, clients, terms).await?, &workload))
             }
-            BenchTarget::Json => {
-                Box::new(WorkerPool::new(unary::clients::<JsonClient>(proxies, clients, terms).await?, &workload))
-            }
-            BenchTarget::Tonic => {
-                Box::new(WorkerPool::new(unary::clients::<TonicClient>(proxies, clients, terms).await?, &workload))
-            }
-            BenchTarget::Stream => Box::new(WorkerPool::new(stream::clients(proxies, clients, terms).await?, &workload)),
-            BenchTarget::Direct => {
-                Box::new(WorkerPool::new(direct::clients(&servers.serve_arguments(), clients, terms).await?, &workload))
-            }
-            BenchTarget::Bare => Box::new(WorkerPool::new(bare::clients(servers, clients, terms).await?, &workload)),
-            BenchTarget::Rslock => Box::new(WorkerPool::new(rslock::clients(&servers.urls(), clients, terms)?, &workload)),
+            BenchTarget::Rslock => Box::new(WorkerPool::new(
+                rslock::clients(&servers.urls(), clients, terms)?,
+                &workload,
+            )),
             BenchTarget::Etcd => {
-                let etcd = self.etcd.as_ref().ok_or("cannot run the etcd target: no etcd server was started")?;
+                let etcd = self
+                    .etcd
+                    .as_ref()
+                    .ok_or("cannot run the etcd target: no etcd server was started")?;
                 Box::new(WorkerPool::new(targets::etcd::clients(etcd, clients).await?, &workload))
             }
         };
@@ -217,9 +245,18 @@ impl BenchRunner {
         }
     }
 
-    async fn window(&self, side: &mut TargetRun<'_>, order: &WindowSpec) -> Result<WindowResult, Error> {
+    async fn window(
+        &self,
+        side: &mut TargetRun<'_>,
+        order: &WindowSpec,
+    ) -> Result<WindowResult, Error> {
         let processes = self.processes(side.servers);
-        let stage = WindowRunner { servers: side.servers, processes: &processes, progress: &self.progress, began: self.began };
+        let stage = WindowRunner {
+            servers: side.servers,
+            processes: &processes,
+            progress: &self.progress,
+            began: self.began,
+        };
         stage.run(side.work.as_mut(), order).await
     }
 
@@ -248,29 +285,48 @@ impl BenchRunner {
         let rounds = self.settings.rounds;
         for round in 1..=rounds {
             for side in &mut sides {
-                self.progress.step(format!("{clients} clients, round {round} of {rounds}: {}", side.label()));
+                self.progress.step(format!(
+                    "{clients} clients, round {round} of {rounds}: {}",
+                    side.label()
+                ));
                 let window = self.window(side, &self.window_spec(self.settings.window)).await?;
                 side.windows.push(window);
             }
-            let rate = |side: &TargetRun| side.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
+            let rate =
+                |side: &TargetRun| side.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
             let rates = sides.iter().map(|side| format!("{} {:.0}", side.label(), rate(side)));
             self.log(&format!(
                 "{clients} clients, round {round} of {rounds}, cycles/s: {}",
                 rates.collect::<Vec<_>>().join(", ")
             ));
-            self.partial_results = BenchResults { rows: self.rows(&sides, clients), ..BenchResults::default() };
-            sides.iter().for_each(|side| self.partial_results.checks.add(&side.work.monitor().checks()));
+            self.partial_results =
+                BenchResults { rows: self.rows(&sides, clients), ..BenchResults::default() };
+            sides
+                .iter()
+                .for_each(|side| self.partial_results.checks.add(&side.work.monitor().checks()));
         }
         Ok(sides)
     }
 
     fn rows(&self, sides: &[TargetRun<'_>], clients: usize) -> Vec<ClosedLoopResult> {
-        let rslock = sides.iter().find(|side| side.target == BenchTarget::Rslock).map_or(&[][..], |side| &side.windows);
+        let rslock = sides
+            .iter()
+            .find(|side| side.target == BenchTarget::Rslock)
+            .map_or(&[][..], |side| &side.windows);
         let row = |side: &TargetRun<'_>| {
             let processes = self.processes(side.servers);
             let proxy_rss_kib = proxy_resident_kib(&processes);
             let (target, setup) = (side.target, &side.setup);
-            RowBuilder { target, clients, setup, windows: &side.windows, rslock, processes: &processes, proxy_rss_kib }.build()
+            RowBuilder {
+                target,
+                clients,
+                setup,
+                windows: &side.windows,
+                rslock,
+                processes: &processes,
+                proxy_rss_kib,
+            }
+            .build()
         };
         sides.iter().map(row).collect()
     }
@@ -280,7 +336,8 @@ impl BenchRunner {
         let rows = self.rows(&sides, clients);
         self.results.rows.extend(rows);
         for side in sides {
-            let samples = side.windows.iter().flat_map(|window| window.samples.iter().cloned()).collect();
+            let samples =
+                side.windows.iter().flat_map(|window| window.samples.iter().cloned()).collect();
             self.add_timeline(title, side.target, clients, samples, vec![]);
             self.finish_target(side);
         }
@@ -312,7 +369,12 @@ impl BenchRunner {
     }
 
     /// Compares `targets` with the given number of clients and records the results.
-    pub async fn compare(&mut self, targets: &[BenchTarget], servers: &BenchServers, clients: usize) -> Result<(), Error> {
+    pub async fn compare(
+        &mut self,
+        targets: &[BenchTarget],
+        servers: &BenchServers,
+        clients: usize,
+    ) -> Result<(), Error> {
         let mut sides = Vec::new();
         for target in targets {
             sides.push(self.prepare_target(*target, servers, clients).await?);
@@ -330,9 +392,15 @@ impl BenchRunner {
         open: &OpenLoopSettings,
     ) -> Result<(), Error> {
         let mut side = self.prepare_target(target, servers, open.clients).await?;
-        let (arrivals, setup, clients) = (open.rhythm.name().to_owned(), side.setup.clone(), open.clients as u32);
-        let mut result =
-            OpenLoopResult { target: target.name().to_owned(), setup, arrivals, clients, ..OpenLoopResult::default() };
+        let (arrivals, setup, clients) =
+            (open.rhythm.name().to_owned(), side.setup.clone(), open.clients as u32);
+        let mut result = OpenLoopResult {
+            target: target.name().to_owned(),
+            setup,
+            arrivals,
+            clients,
+            ..OpenLoopResult::default()
+        };
         let mut samples = Vec::new();
         let mut search = match &open.rates {
             RatePlan::Search(first) => Some(SaturationSearch::new(*first)),
@@ -364,7 +432,11 @@ impl BenchRunner {
     }
 
     /// Warms up an open-loop test by raising the rate from zero to the first measured rate.
-    async fn warm_up_to(&self, side: &mut TargetRun<'_>, open: &OpenLoopSettings) -> Result<(), Error> {
+    async fn warm_up_to(
+        &self,
+        side: &mut TargetRun<'_>,
+        open: &OpenLoopSettings,
+    ) -> Result<(), Error> {
         let length = self.settings.warm_up.max(self.settings.ramp);
         if length.is_zero() {
             return Ok(());
@@ -374,7 +446,10 @@ impl BenchRunner {
             RatePlan::Search(first) => *first,
         };
         self.progress.step(format!("{}, warming up to {to:.0} cycles/s", side.target.name()));
-        let order = WindowSpec { rate: Some((RateRamp { from: 0.0, to }, open.rhythm)), ..self.window_spec(length) };
+        let order = WindowSpec {
+            rate: Some((RateRamp { from: 0.0, to }, open.rhythm)),
+            ..self.window_spec(length)
+        };
         self.window(side, &order).await.map(drop)
     }
 
@@ -385,13 +460,17 @@ impl BenchRunner {
         rate: f64,
     ) -> Result<(RateStepResult, Vec<results::TimelineSample>), Error> {
         self.progress.step(format!("{} at {rate:.0} cycles/s", side.target.name()));
-        let order =
-            WindowSpec { rate: Some((RateRamp::constant(rate), open.rhythm)), ..self.window_spec(self.settings.window) };
+        let order = WindowSpec {
+            rate: Some((RateRamp::constant(rate), open.rhythm)),
+            ..self.window_spec(self.settings.window)
+        };
         let window = self.window(side, &order).await?;
         let cpu = cpu_us_per_pair(&window, side.target, &self.processes(side.servers));
         let mut step = step(rate, self.settings.window.as_secs_f64(), &window, cpu);
         let errors = window.stats.errors.count();
-        step.saturated = open.rule.saturation_reason(&step, window.stats.completed_cycles() + errors + window.backlog);
+        step.saturated = open
+            .rule
+            .saturation_reason(&step, window.stats.completed_cycles() + errors + window.backlog);
         let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
         let (target, p99) = (side.target.name(), step.acquire.p99_ms);
         self.log(&format!(
@@ -416,7 +495,8 @@ impl BenchRunner {
         self.warm_up(&mut side, target.name()).await?;
         self.progress.step(format!("{} with {clients} clients, {what}", target.name()));
         let open = rate.map(|(rate, rhythm)| (RateRamp::constant(rate), rhythm));
-        let order = WindowSpec { rate: open, fault: Some(*plan), ..self.window_spec(plan.length()) };
+        let order =
+            WindowSpec { rate: open, fault: Some(*plan), ..self.window_spec(plan.length()) };
         let window = self.window(&mut side, &order).await?;
         let mut fault = FaultResult {
             kind: plan.kind,
@@ -429,7 +509,10 @@ impl BenchRunner {
             ..FaultResult::default()
         };
         if !fault.fill_from_window(&window) {
-            return Err(format!("cannot measure the fault ({what}): the load ended before the fault began").into());
+            return Err(format!(
+                "cannot measure the fault ({what}): the load ended before the fault began"
+            )
+            .into());
         }
         self.log(&format!(
             "{}: {what}: throughput {:.2}x and acquire p99 {:.2}x the healthy baseline",
@@ -455,7 +538,9 @@ impl BenchRunner {
         (checks.sweeps, checks.keys_left) = (checks.sweeps + 1, checks.keys_left + left);
         checks.servers_swept += servers.nodes_alive() as u64;
         if left > 0 {
-            checks.lies.push(format!("{left} lock keys remained on the Redis nodes after all locks were released"));
+            checks.lies.push(format!(
+                "{left} lock keys remained on the Redis nodes after all locks were released"
+            ));
         }
         Ok(())
     }
@@ -467,7 +552,8 @@ impl BenchRunner {
         results.rows.extend(rest.rows);
         results.open_loop.extend(rest.open_loop);
         results.checks.add(&rest.checks);
-        (results.run.took_s, results.run.ended_early) = (self.began.elapsed().as_secs_f64(), ended_early);
+        (results.run.took_s, results.run.ended_early) =
+            (self.began.elapsed().as_secs_f64(), ended_early);
         results
     }
 }
@@ -479,11 +565,20 @@ impl TargetRun<'_> {
     }
 }
 
-fn saturation_point(search: &SaturationSearch, steps: &[RateStepResult], rule: SaturationCriteria) -> Option<SaturationPoint> {
+fn saturation_point(
+    search: &SaturationSearch,
+    steps: &[RateStepResult],
+    rule: SaturationCriteria,
+) -> Option<SaturationPoint> {
     let (carried, not_carried_per_s) = search.bounds();
     let pairs_per_s = carried?;
     // Use the last measurement of this rate, because an earlier one may have failed and been
     // retried.
     let step = steps.iter().rev().find(|step| step.offered_per_s == pairs_per_s)?;
-    Some(SaturationPoint { pairs_per_s, not_carried_per_s, p99_ms: step.acquire.p99_ms, rule: rule.describe() })
+    Some(SaturationPoint {
+        pairs_per_s,
+        not_carried_per_s,
+        p99_ms: step.acquire.p99_ms,
+        rule: rule.describe(),
+    })
 }

@@ -49,7 +49,8 @@ impl SaturationCriteria {
             return Some(format!("{failed} of {due} cycles failed"));
         }
         let bound_ms = self.p99.as_secs_f64() * 1000.0;
-        (step.acquire.p99_ms > bound_ms).then(|| format!("acquire p99 of {:.1} ms exceeds the limit", step.acquire.p99_ms))
+        (step.acquire.p99_ms > bound_ms)
+            .then(|| format!("acquire p99 of {:.1} ms exceeds the limit", step.acquire.p99_ms))
     }
 }
 
@@ -79,9 +80,8 @@ impl SaturationSearch {
             (None, None) => Some(self.first),
             (Some(sustained), None) => Some(sustained * GROWTH_FACTOR),
             (None, Some(saturated)) => Some(saturated / GROWTH_FACTOR).filter(|rate| *rate >= 1.0),
-            (Some(sustained), Some(saturated)) => {
-                (saturated / sustained > CONVERGENCE_RATIO).then(|| ((sustained * saturated).sqrt() / 10.0).round() * 10.0)
-            }
+            (Some(sustained), Some(saturated)) => (saturated / sustained > CONVERGENCE_RATIO)
+                .then(|| ((sustained * saturated).sqrt() / 10.0).round() * 10.0),
         }
         .filter(|rate| Some(*rate) != self.sustained && Some(*rate) != self.saturated)
     }
@@ -121,7 +121,9 @@ mod tests {
 
     #[test]
     fn finds_the_saturation_rate_from_below_and_above() {
-        for (first, limit) in [(1000.0, 15_200.0), (1000.0, 1000.0), (64_000.0, 900.0), (500.0, 501.0), (10.0, 25.0)] {
+        for (first, limit) in
+            [(1000.0, 15_200.0), (1000.0, 1000.0), (64_000.0, 900.0), (500.0, 501.0), (10.0, 25.0)]
+        {
             let (search, tried) = search(first, limit);
             let (Some(sustained), Some(saturated)) = search.bounds() else { panic!("{tried:?}") };
             assert!(sustained <= limit && limit < saturated, "{sustained} {saturated}");
@@ -169,9 +171,14 @@ mod tests {
         assert!(rule.saturation_reason(&late, 1000).unwrap().contains("did not start"));
         let failed = ErrorCount { count: 11, ..ErrorCount::default() };
         assert!(
-            rule.saturation_reason(&RateStepResult { errors: vec![failed], ..good.clone() }, 1000).unwrap().contains("failed")
+            rule.saturation_reason(&RateStepResult { errors: vec![failed], ..good.clone() }, 1000)
+                .unwrap()
+                .contains("failed")
         );
-        let slow = RateStepResult { acquire: LatencySummary { p99_ms: 100.1, ..LatencySummary::default() }, ..good };
+        let slow = RateStepResult {
+            acquire: LatencySummary { p99_ms: 100.1, ..LatencySummary::default() },
+            ..good
+        };
         assert!(rule.saturation_reason(&slow, 1000).unwrap().contains("p99"));
     }
 }

@@ -111,9 +111,16 @@ mod tests {
         assert_eq!(hundred.percentile_ms(100), 100.0);
         let few = LatencySamples::new(vec![3000, 1000, 2000]);
         assert_eq!(few.percentile_ms(50), 2.0);
-        assert_eq!(few.percentile_ms(99), 3.0, "the rank is rounded up, so the percentile is never too low");
+        assert_eq!(
+            few.percentile_ms(99),
+            3.0,
+            "the rank is rounded up, so the percentile is never too low"
+        );
         assert_eq!(few.percentile_ms(0), 1.0);
         assert_eq!(few.mean_ms(), 2.0);
-        assert!(LatencySamples::default().percentile_ms(50).is_nan() && LatencySamples::default().mean_ms().is_nan());
+        assert!(
+            LatencySamples::default().percentile_ms(50).is_nan()
+                && LatencySamples::default().mean_ms().is_nan()
+        );
     }
 }

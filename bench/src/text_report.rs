@@ -1,8 +1,8 @@
 //! Formats benchmark results as Markdown tables that are also readable in a terminal.
 
 use crate::results::{
-    BenchResults, ClosedLoopResult, ErrorCount, FaultResult, GoalDirection, GoalStatus, OpenLoopResult, PerformanceGoal,
-    RedisUsage, SafetyChecks, ServerSetup,
+    BenchResults, ClosedLoopResult, ErrorCount, FaultResult, GoalDirection, GoalStatus,
+    OpenLoopResult, PerformanceGoal, RedisUsage, SafetyChecks, ServerSetup,
 };
 
 /// Formats a number with fewer decimal places the larger it is.
@@ -19,13 +19,17 @@ pub fn number(value: f64) -> String {
 /// are right-aligned.
 pub fn markdown(head: &[&str], rows: &[Vec<String>]) -> String {
     let head: Vec<String> = head.iter().map(ToString::to_string).collect();
-    let width = |column: usize| rows.iter().chain([&head]).filter_map(|row| row.get(column)).map(String::len).max();
-    let widths: Vec<usize> = (0..head.len()).map(|column| width(column).unwrap_or_default().max(3)).collect();
+    let width = |column: usize| {
+        rows.iter().chain([&head]).filter_map(|row| row.get(column)).map(String::len).max()
+    };
+    let widths: Vec<usize> =
+        (0..head.len()).map(|column| width(column).unwrap_or_default().max(3)).collect();
     let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| match column {
-            0 => format!("{cell:<width$}"),
-            _ => format!("{cell:>width$}"),
-        });
+        let cells =
+            row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| match column {
+                0 => format!("{cell:<width$}"),
+                _ => format!("{cell:>width$}"),
+            });
         format!("| {} |\n", cells.collect::<Vec<_>>().join(" | "))
     };
     let rule = widths.iter().enumerate().map(|(column, width)| match column {
@@ -35,14 +39,17 @@ pub fn markdown(head: &[&str], rows: &[Vec<String>]) -> String {
     line(&head) + &line(&rule.collect()) + &rows.iter().map(line).collect::<String>()
 }
 
-const DEBUG_BUILD_WARNING: &str =
-    "These results are not meaningful, because the load generator is a debug build; rebuild it with --profile dist\n";
+const DEBUG_BUILD_WARNING: &str = "These results are not meaningful, because the load generator is a debug build; rebuild it with --profile dist\n";
 
 /// Formats all results of a run as text, starting with the performance goals.
 pub fn text(results: &BenchResults) -> String {
     let parts = [
         if results.run.optimized { String::new() } else { DEBUG_BUILD_WARNING.to_owned() },
-        results.run.ended_early.as_ref().map_or_else(String::new, |reason| format!("INCOMPLETE RESULTS: {reason}\n")),
+        results
+            .run
+            .ended_early
+            .as_ref()
+            .map_or_else(String::new, |reason| format!("INCOMPLETE RESULTS: {reason}\n")),
         goals_table(&results.aims),
         rows(&results.rows),
         results.open_loop.iter().map(open_loop).collect::<Vec<_>>().join("\n"),
@@ -73,8 +80,19 @@ fn goals_table(goals: &[PerformanceGoal]) -> String {
             GoalStatus::Missed => "MISSED",
             GoalStatus::NotMeasured => "not measured",
         };
-        let what = if aim.unit.is_empty() { aim.what.clone() } else { format!("{}, {}", aim.what, aim.unit) };
-        vec![what, bound(aim.floor), bound(aim.aim), aim.measured.map_or("-".to_owned(), number), spread, verdict.to_owned()]
+        let what = if aim.unit.is_empty() {
+            aim.what.clone()
+        } else {
+            format!("{}, {}", aim.what, aim.unit)
+        };
+        vec![
+            what,
+            bound(aim.floor),
+            bound(aim.aim),
+            aim.measured.map_or("-".to_owned(), number),
+            spread,
+            verdict.to_owned(),
+        ]
     };
     let rows: Vec<Vec<String>> = goals.iter().map(cells).collect();
     format!(
@@ -105,14 +123,18 @@ fn rows(rows: &[ClosedLoopResult]) -> String {
         return String::new();
     }
     let cells: Vec<Vec<String>> = rows.iter().map(row).collect();
-    format!("Closed-loop load: each client repeats an acquire/release cycle\n\n{}", markdown(&ROW_COLUMNS, &cells))
+    format!(
+        "Closed-loop load: each client repeats an acquire/release cycle\n\n{}",
+        markdown(&ROW_COLUMNS, &cells)
+    )
 }
 
 fn row(row: &ClosedLoopResult) -> Vec<String> {
     let format_optional = |value: Option<f64>| value.map_or("-".to_owned(), number);
     let whole = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.0}"));
     let servers = row.cpu.redis_us_per_pair.or(row.cpu.etcd_us_per_pair);
-    let split = [row.cpu.client_us_per_pair, row.cpu.proxy_us_per_pair, servers].map(whole).join(" + ");
+    let split =
+        [row.cpu.client_us_per_pair, row.cpu.proxy_us_per_pair, servers].map(whole).join(" + ");
     let shared = row.fairness.filter(|fairness| fairness.most_pairs > 0);
     let fairness = shared.map(|fairness| fairness.least_pairs as f64 / fairness.most_pairs as f64);
     let errors: u64 = row.errors.iter().map(|error| error.count).sum();
@@ -177,23 +199,39 @@ fn errors(results: &BenchResults) -> String {
     let line = |(place, error): &(String, &ErrorCount)| {
         format!("- {place}: {} times {}: {}\n", error.count, error.kind, error.example)
     };
-    format!("Errors, with the first message of each category\n\n{}", errors.iter().map(line).collect::<String>())
+    format!(
+        "Errors, with the first message of each category\n\n{}",
+        errors.iter().map(line).collect::<String>()
+    )
 }
 
 /// Returns all error counts in the results, each with a label for the measurement in which it
 /// occurred.
 pub fn failures(results: &BenchResults) -> Vec<(String, &ErrorCount)> {
-    let of_row = |row: &ClosedLoopResult| format!("{}{}, {}", row.target, setup(&row.setup), clients(row.clients));
+    let of_row = |row: &ClosedLoopResult| {
+        format!("{}{}, {}", row.target, setup(&row.setup), clients(row.clients))
+    };
     let rows = results.rows.iter().map(|row| (of_row(row), &row.errors));
-    let steps = results.open_loop.iter().flat_map(|open| open.steps.iter().map(move |step| (open, step)));
-    let steps = steps.map(|(open, step)| (format!("{} at {:.0} cycles/s", open.target, step.offered_per_s), &step.errors));
+    let steps =
+        results.open_loop.iter().flat_map(|open| open.steps.iter().map(move |step| (open, step)));
+    let steps = steps.map(|(open, step)| {
+        (format!("{} at {:.0} cycles/s", open.target, step.offered_per_s), &step.errors)
+    });
     let phases = results.faults.iter().flat_map(|fault| {
-        let phases = [("before", Some(&fault.before)), ("during", Some(&fault.during)), ("after", fault.after.as_ref())];
-        let place = move |when| format!("{}, {}, {when}: {}", fault.target, clients(fault.clients), fault.what);
+        let phases = [
+            ("before", Some(&fault.before)),
+            ("during", Some(&fault.during)),
+            ("after", fault.after.as_ref()),
+        ];
+        let place = move |when| {
+            format!("{}, {}, {when}: {}", fault.target, clients(fault.clients), fault.what)
+        };
         phases.into_iter().filter_map(move |(when, phase)| Some((place(when), &phase?.errors)))
     });
     let places = rows.chain(steps).chain(phases);
-    places.flat_map(|(place, errors)| errors.iter().map(move |error| (place.clone(), error))).collect()
+    places
+        .flat_map(|(place, errors)| errors.iter().map(move |error| (place.clone(), error)))
+        .collect()
 }
 
 fn open_loop(open: &OpenLoopResult) -> String {
@@ -201,13 +239,24 @@ fn open_loop(open: &OpenLoopResult) -> String {
         let errors: u64 = step.errors.iter().map(|error| error.count).sum();
         let cpu = step.cpu_us_per_pair.map_or("-".to_owned(), |cpu| format!("{cpu:.0}"));
         let [p50, p99, p999, max] =
-            [step.acquire.p50_ms, step.acquire.p99_ms, step.acquire.p999_ms, step.acquire.max_ms].map(number);
+            [step.acquire.p50_ms, step.acquire.p99_ms, step.acquire.p999_ms, step.acquire.max_ms]
+                .map(number);
         let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
         let rates = [step.offered_per_s, step.achieved_per_s].map(|rate| format!("{rate:.0}"));
         rates.into_iter().chain([p50, p99, p999, max, cpu, errors.to_string(), verdict]).collect()
     };
     let steps: Vec<Vec<String>> = open.steps.iter().map(cells).collect();
-    let head = ["offered cycles/s", "achieved", "acquire p50 ms", "p99 ms", "p99.9 ms", "max ms", "CPU us/cycle", "errors", ""];
+    let head = [
+        "offered cycles/s",
+        "achieved",
+        "acquire p50 ms",
+        "p99 ms",
+        "p99.9 ms",
+        "max ms",
+        "CPU us/cycle",
+        "errors",
+        "",
+    ];
     let mut text = format!(
         "Open-loop load on {}{} ({} arrivals), up to {} cycles in flight; latency is measured from the scheduled \
          start\n\n{}",
@@ -218,7 +267,9 @@ fn open_loop(open: &OpenLoopResult) -> String {
         markdown(&head, &steps)
     );
     if let Some(knee) = &open.knee {
-        let beyond = knee.not_carried_per_s.map_or(String::new(), |rate| format!(", but not {rate:.0} cycles/s"));
+        let beyond = knee
+            .not_carried_per_s
+            .map_or(String::new(), |rate| format!(", but not {rate:.0} cycles/s"));
         text += &format!(
             "\nSaturation point: the target sustained {:.0} cycles/s{beyond}. A rate is sustained if {}.\n",
             knee.pairs_per_s, knee.rule
@@ -235,21 +286,59 @@ fn faults(faults: &[FaultResult]) -> String {
     for fault in faults {
         let load = fault.offered_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
         let load_label = format!("{}, {} clients{load}", fault.target, fault.clients);
-        let phases = [("before", Some(&fault.before)), (&fault.what, Some(&fault.during)), ("after", fault.after.as_ref())];
+        let phases = [
+            ("before", Some(&fault.before)),
+            (&fault.what, Some(&fault.during)),
+            ("after", fault.after.as_ref()),
+        ];
         for (when, phase) in phases {
             let Some(phase) = phase else { continue };
             let errors: u64 = phase.errors.iter().map(|error| error.count).sum();
-            let rss = phase.proxy_rss_kib.map_or("-".to_owned(), |kib| format!("{:.1}", kib as f64 / 1024.0));
-            let [p50, p99, max] = [phase.acquire.p50_ms, phase.acquire.p99_ms, phase.acquire.max_ms].map(number);
-            let (seconds, rate) = (format!("{:.0}", phase.seconds), format!("{:.0}", phase.pairs_per_s));
-            rows.push(vec![load_label.clone(), when.to_owned(), seconds, rate, p50, p99, max, errors.to_string(), rss]);
+            let rss = phase
+                .proxy_rss_kib
+                .map_or("-".to_owned(), |kib| format!("{:.1}", kib as f64 / 1024.0));
+            let [p50, p99, max] =
+                [phase.acquire.p50_ms, phase.acquire.p99_ms, phase.acquire.max_ms].map(number);
+            let (seconds, rate) =
+                (format!("{:.0}", phase.seconds), format!("{:.0}", phase.pairs_per_s));
+            rows.push(vec![
+                load_label.clone(),
+                when.to_owned(),
+                seconds,
+                rate,
+                p50,
+                p99,
+                max,
+                errors.to_string(),
+                rss,
+            ]);
         }
         let ratios = [number(fault.throughput_ratio), String::new(), number(fault.p99_ratio)];
         let [rate, p50, p99] = ratios;
         let none = String::new;
-        rows.push(vec![load_label, "during fault vs. healthy".to_owned(), none(), rate, p50, p99, none(), none(), none()]);
+        rows.push(vec![
+            load_label,
+            "during fault vs. healthy".to_owned(),
+            none(),
+            rate,
+            p50,
+            p99,
+            none(),
+            none(),
+            none(),
+        ]);
     }
-    let head = ["load", "phase", "s", "cycles/s", "acquire p50 ms", "p99 ms", "max ms", "errors", "proxy MiB"];
+    let head = [
+        "load",
+        "phase",
+        "s",
+        "cycles/s",
+        "acquire p50 ms",
+        "p99 ms",
+        "max ms",
+        "errors",
+        "proxy MiB",
+    ];
     format!("Faults under load\n\n{}", markdown(&head, &rows))
 }
 
@@ -281,7 +370,8 @@ mod tests {
 
     #[test]
     fn report_has_all_sections_and_starts_with_goals() {
-        let results: BenchResults = serde_json::from_str(include_str!("../tests/sample-results.json")).unwrap();
+        let results: BenchResults =
+            serde_json::from_str(include_str!("../tests/sample-results.json")).unwrap();
         let text = text(&results);
         assert!(text.starts_with("Performance goals"), "{text}");
         for part in [
@@ -300,15 +390,39 @@ mod tests {
 
     #[test]
     fn errors_from_every_test_type_are_listed() {
-        let errors = |kind: &str| vec![ErrorCount { kind: kind.to_owned(), count: 2, example: "this".to_owned() }];
-        let row =
-            ClosedLoopResult { target: "unary".to_owned(), clients: 1, errors: errors("a"), ..ClosedLoopResult::default() };
-        let step = RateStepResult { offered_per_s: 50.0, errors: errors("b"), ..RateStepResult::default() };
-        let open = OpenLoopResult { target: "tonic".to_owned(), steps: vec![step], ..OpenLoopResult::default() };
+        let errors = |kind: &str| {
+            vec![ErrorCount { kind: kind.to_owned(), count: 2, example: "this".to_owned() }]
+        };
+        let row = ClosedLoopResult {
+            target: "unary".to_owned(),
+            clients: 1,
+            errors: errors("a"),
+            ..ClosedLoopResult::default()
+        };
+        let step = RateStepResult {
+            offered_per_s: 50.0,
+            errors: errors("b"),
+            ..RateStepResult::default()
+        };
+        let open = OpenLoopResult {
+            target: "tonic".to_owned(),
+            steps: vec![step],
+            ..OpenLoopResult::default()
+        };
         let during = FaultPhaseResult { errors: errors("c"), ..FaultPhaseResult::default() };
-        let fault =
-            FaultResult { target: "stream".to_owned(), clients: 8, what: "hung".to_owned(), during, ..FaultResult::default() };
-        let results = BenchResults { rows: vec![row], open_loop: vec![open], faults: vec![fault], ..BenchResults::default() };
+        let fault = FaultResult {
+            target: "stream".to_owned(),
+            clients: 8,
+            what: "hung".to_owned(),
+            during,
+            ..FaultResult::default()
+        };
+        let results = BenchResults {
+            rows: vec![row],
+            open_loop: vec![open],
+            faults: vec![fault],
+            ..BenchResults::default()
+        };
         let text = text(&results);
         for line in [
             "- unary, 1 client: 2 times a: this",
@@ -321,8 +435,15 @@ mod tests {
 
     #[test]
     fn safety_violations_are_prominent() {
-        let broken = SafetyChecks { keys_left: 2, lies: vec!["2 keys".to_owned()], ..SafetyChecks::default() };
-        assert!(checks(&broken).contains("2 SAFETY VIOLATIONS") && checks(&broken).ends_with("  2 keys\n"));
+        let broken = SafetyChecks {
+            keys_left: 2,
+            lies: vec!["2 keys".to_owned()],
+            ..SafetyChecks::default()
+        };
+        assert!(
+            checks(&broken).contains("2 SAFETY VIOLATIONS")
+                && checks(&broken).ends_with("  2 keys\n")
+        );
     }
 
     #[test]
@@ -336,13 +457,17 @@ mod tests {
         };
         let table = goals_table(&[aim(Some(1.9)), aim(None), aim(Some(1.0))]);
         let lines: Vec<&str> = table.lines().collect();
-        assert!(lines[4].contains(">= 1.3 | >= 2 |     1.90 |          | requirement met"), "{table}");
+        assert!(
+            lines[4].contains(">= 1.3 | >= 2 |     1.90 |          | requirement met"),
+            "{table}"
+        );
         assert!(lines[5].contains("not measured") && lines[6].contains("MISSED"), "{table}");
     }
 
     #[test]
     fn numbers_have_about_three_digits() {
-        let numbers = [12345.6, 123.45, 12.345, 1.2345, 0.12345, 0.012345, f64::INFINITY].map(number);
+        let numbers =
+            [12345.6, 123.45, 12.345, 1.2345, 0.12345, 0.012345, f64::INFINITY].map(number);
         assert_eq!(numbers, ["12346", "123.5", "12.3", "1.23", "0.12", "0.012", "inf"]);
     }
 }

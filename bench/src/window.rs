@@ -88,7 +88,11 @@ pub struct WindowRunner<'a> {
 
 impl WindowRunner<'_> {
     /// Runs the clients for one window and returns the measurements.
-    pub async fn run(&self, driver: &mut dyn LoadDriver, spec: &WindowSpec) -> Result<WindowResult, Error> {
+    pub async fn run(
+        &self,
+        driver: &mut dyn LoadDriver,
+        spec: &WindowSpec,
+    ) -> Result<WindowResult, Error> {
         let fault_pids = match &spec.fault {
             Some(fault) => self.servers.node_pids(fault.nodes)?,
             None => vec![],
@@ -96,8 +100,9 @@ impl WindowRunner<'_> {
         let redis = self.servers.counters().await;
         let cpu = CpuTime::read(self.processes)?;
         let started = Instant::now();
-        let arrivals =
-            spec.rate.map(|(rate, rhythm)| Arc::new(ArrivalSchedule::new(rate, rhythm, spec.seed, started, spec.length)));
+        let arrivals = spec.rate.map(|(rate, rhythm)| {
+            Arc::new(ArrivalSchedule::new(rate, rhythm, spec.seed, started, spec.length))
+        });
         let pace = arrivals.clone().map_or(LoadMode::Closed, LoadMode::Open);
         driver.start(&WorkerSchedule { mode: pace, end: started + spec.length, ramp: spec.ramp });
         let mut state = WindowProgress::new(self, started, spec.fault, fault_pids);
@@ -109,7 +114,8 @@ impl WindowRunner<'_> {
             Some(before) => self.servers.counters().await.map(|after| after.since(before)),
             None => None,
         };
-        let backlog = arrivals.map_or(0, |arrivals| state.record_unstarted(&arrivals, started + spec.length));
+        let backlog =
+            arrivals.map_or(0, |arrivals| state.record_unstarted(&arrivals, started + spec.length));
         let mut stats = CycleStats::default();
         state.phases.iter().for_each(|phase| stats.add(&phase.stats));
         Ok(WindowResult {
@@ -144,8 +150,16 @@ struct WindowProgress<'a> {
 }
 
 impl<'a> WindowProgress<'a> {
-    fn new(runner: &'a WindowRunner<'a>, started: Instant, fault: Option<FaultPlan>, fault_pids: Vec<Pid>) -> Self {
-        let first = WindowPhase { began_s: (started - runner.began).as_secs_f64(), ..WindowPhase::default() };
+    fn new(
+        runner: &'a WindowRunner<'a>,
+        started: Instant,
+        fault: Option<FaultPlan>,
+        fault_pids: Vec<Pid>,
+    ) -> Self {
+        let first = WindowPhase {
+            began_s: (started - runner.began).as_secs_f64(),
+            ..WindowPhase::default()
+        };
         Self {
             runner,
             started,
@@ -161,7 +175,11 @@ impl<'a> WindowProgress<'a> {
         }
     }
 
-    async fn run_to_completion(&mut self, driver: &mut dyn LoadDriver, spec: &WindowSpec) -> Result<(), Error> {
+    async fn run_to_completion(
+        &mut self,
+        driver: &mut dyn LoadDriver,
+        spec: &WindowSpec,
+    ) -> Result<(), Error> {
         let deadline = self.started + spec.length + spec.wait_and_hold + COMPLETION_GRACE_PERIOD;
         let mut ticks = interval_at((self.started + spec.interval).into(), spec.interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -202,7 +220,11 @@ impl<'a> WindowProgress<'a> {
     fn toggle_fault(&mut self, driver: &dyn LoadDriver) -> Result<(), Error> {
         self.close_phase(driver);
         let Some(fault) = self.fault else { return Ok(()) };
-        let kind = if self.active.is_none() { TimelineEventKind::FaultBegins } else { TimelineEventKind::FaultEnds };
+        let kind = if self.active.is_none() {
+            TimelineEventKind::FaultBegins
+        } else {
+            TimelineEventKind::FaultEnds
+        };
         self.active = match self.active.take() {
             None => Some(fault.begin(self.fault_pids.clone())?),
             Some(_over) => None,
@@ -253,7 +275,10 @@ impl<'a> WindowProgress<'a> {
             proxy_rss_kib: proxy_resident_kib(self.runner.processes),
         };
         self.since = now;
-        self.runner.progress.tick(self.runner.servers, now - self.started, spec.length, &sample, self.errors).await;
+        self.runner
+            .progress
+            .tick(self.runner.servers, now - self.started, spec.length, &sample, self.errors)
+            .await;
         self.samples.push(sample);
     }
 

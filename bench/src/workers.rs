@@ -111,7 +111,12 @@ impl<C: LockClient> WorkerPool<C> {
             recorder: ShardedRecorder::default(),
             monitor: SafetyMonitor::new(count),
         };
-        let worker = |(number, client)| Worker { number, client, random: SmallRng::seed_from_u64(number as u64), cycles: 0 };
+        let worker = |(number, client)| Worker {
+            number,
+            client,
+            random: SmallRng::seed_from_u64(number as u64),
+            cycles: 0,
+        };
         let workers = clients.into_iter().enumerate().map(worker).collect();
         Self { workers, running: JoinSet::new(), shared: Arc::new(shared) }
     }
@@ -151,7 +156,12 @@ impl<C: LockClient> LoadDriver for WorkerPool<C> {
 }
 
 impl<C: LockClient> Worker<C> {
-    async fn run(mut self, shared: Arc<PoolState>, schedule: WorkerSchedule, from: Instant) -> Self {
+    async fn run(
+        mut self,
+        shared: Arc<PoolState>,
+        schedule: WorkerSchedule,
+        from: Instant,
+    ) -> Self {
         if from > Instant::now() {
             tokio::time::sleep_until(from.into()).await;
         }
@@ -193,7 +203,8 @@ impl<C: LockClient> Worker<C> {
         recorder.record_acquire(number, granted.saturating_duration_since(due));
         monitor.record_grant(number, name, granted, lease);
         if !shared.hold.is_zero() {
-            self.hold(shared, name, &held, lease.expires_at.saturating_duration_since(granted)).await;
+            self.hold(shared, name, &held, lease.expires_at.saturating_duration_since(granted))
+                .await;
         }
         monitor.record_release(number, name);
         if let Err(failure) = self.client.release(held).await {
@@ -207,7 +218,8 @@ impl<C: LockClient> Worker<C> {
     /// Holds the lock for the configured time. Polls for renewals often enough to update the safety
     /// checker before the lease would expire.
     async fn hold(&self, shared: &PoolState, name: usize, held: &C::Held, granted_for: Duration) {
-        let (release_at, poll_interval) = (Instant::now() + shared.hold, (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL));
+        let (release_at, poll_interval) =
+            (Instant::now() + shared.hold, (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL));
         loop {
             let now = Instant::now();
             tokio::time::sleep_until(release_at.min(now + poll_interval).into()).await;
@@ -307,7 +319,10 @@ mod tests {
             let pause = if self.slow.load(Ordering::Relaxed) { 50 } else { 1 };
             tokio::time::sleep(Duration::from_millis(pause)).await;
             if self.every_third_fails && self.calls.is_multiple_of(3) {
-                return Err(OperationError::new("acquire: unavailable", format!("injected failure on call {}", self.calls)));
+                return Err(OperationError::new(
+                    "acquire: unavailable",
+                    format!("injected failure on call {}", self.calls),
+                ));
             }
             let token = self.tokens.fetch_add(u64::from(self.increments_tokens), Ordering::Relaxed);
             Ok(((), ObservedLease { expires_at: Instant::now() + SECOND, token: Some(token) }))
@@ -349,13 +364,23 @@ mod tests {
         let mut crew = pool(3, NameDistribution::Distinct, Duration::ZERO, true, true);
         let tally = work(&mut crew, LoadMode::Closed, Duration::from_millis(100)).await;
         let calls: u64 = crew.workers.iter().map(|worker| worker.client.calls).sum();
-        assert_eq!((tally.completed_cycles() + tally.errors.count(), tally.acquire.count()), (calls, tally.completed_cycles()));
+        assert_eq!(
+            (tally.completed_cycles() + tally.errors.count(), tally.acquire.count()),
+            (calls, tally.completed_cycles())
+        );
         assert!(tally.errors.count() > 0 && tally.completed_cycles() > 3, "{tally:?}");
         assert_eq!(crew.take_cycle_counts().iter().sum::<u64>(), tally.completed_cycles());
         assert_eq!(crew.take_cycle_counts(), [0, 0, 0]);
         let checks = crew.monitor().checks();
-        assert_eq!((checks.violation_count(), checks.grants, checks.names), (0, tally.completed_cycles(), 3));
-        assert_eq!(checks.tokens, checks.grants - 3, "the first token of each lock has no predecessor to compare with");
+        assert_eq!(
+            (checks.violation_count(), checks.grants, checks.names),
+            (0, tally.completed_cycles(), 3)
+        );
+        assert_eq!(
+            checks.tokens,
+            checks.grants - 3,
+            "the first token of each lock has no predecessor to compare with"
+        );
     }
 
     #[tokio::test]
@@ -394,7 +419,11 @@ mod tests {
 
         let tokens = Arc::new(AtomicU64::new(0));
         let clients = vec![RenewingClient(tokens.clone()), RenewingClient(tokens)];
-        let workload = ClientWorkload { names: NameDistribution::One, prefix: "test".to_owned(), hold: 5 * SECOND };
+        let workload = ClientWorkload {
+            names: NameDistribution::One,
+            prefix: "test".to_owned(),
+            hold: 5 * SECOND,
+        };
         let mut pool = WorkerPool::new(clients, &workload);
         work(&mut pool, LoadMode::Closed, Duration::from_millis(1)).await;
         assert_eq!(pool.monitor().checks().overlaps, 1);
@@ -414,12 +443,22 @@ mod tests {
         let mut crew = pool(1, NameDistribution::Distinct, Duration::ZERO, true, false);
         crew.workers[0].client.slow.store(true, Ordering::Relaxed);
         let (started, length) = (Instant::now(), Duration::from_millis(400));
-        let arrivals = Arc::new(ArrivalSchedule::new(RateRamp::constant(100.0), ArrivalProcess::Steady, 1, started, length));
+        let arrivals = Arc::new(ArrivalSchedule::new(
+            RateRamp::constant(100.0),
+            ArrivalProcess::Steady,
+            1,
+            started,
+            length,
+        ));
         let tally = work(&mut crew, LoadMode::Open(arrivals.clone()), length).await;
         // A cycle takes 50 ms but one is scheduled every 10 ms, so each waits 40 ms longer than the
         // previous one.
         assert_eq!(tally.completed_cycles(), arrivals.taken());
-        assert!(tally.completed_cycles() >= 2 && tally.completed_cycles() <= 8, "{}", tally.completed_cycles());
+        assert!(
+            tally.completed_cycles() >= 2 && tally.completed_cycles() <= 8,
+            "{}",
+            tally.completed_cycles()
+        );
         let longest = tally.cycle.percentile_ms(100.0).unwrap();
         assert!(
             longest >= 50.0 + 40.0 * (tally.completed_cycles() - 1) as f64 - 11.0,

@@ -29,7 +29,16 @@ fn redlockd() -> PathBuf {
     let program = bench().with_file_name("redlockd");
     if !program.exists() {
         let profile = if cfg!(debug_assertions) { "dev" } else { "release" };
-        let arguments = ["build", "--locked", "--package", "redlockd", "--bin", "redlockd", "--profile", profile];
+        let arguments = [
+            "build",
+            "--locked",
+            "--package",
+            "redlockd",
+            "--bin",
+            "redlockd",
+            "--profile",
+            profile,
+        ];
         assert!(Command::new(env!("CARGO")).args(arguments).status().unwrap().success());
     }
     program
@@ -62,22 +71,28 @@ fn run_until(command: &str, args: &[&str], interrupt_at: Option<&str>) -> Comman
     command_line.arg(command).args(args).arg("--json").arg(&file).arg("--redlockd").arg(redlockd());
     command_line.args(LONG_TIMEOUT_ARGS);
     // This variable affects only redlockd's client commands, so the load generator must ignore it.
-    command_line.env("REDLOCKD_SERVER", "http://127.0.0.1:1").stdout(Stdio::piped()).stderr(Stdio::piped());
+    command_line
+        .env("REDLOCKD_SERVER", "http://127.0.0.1:1")
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut process = command_line.spawn().unwrap();
     if let Some(trigger) = interrupt_at {
-        let matching_line =
-            BufReader::new(process.stderr.as_mut().unwrap()).lines().find(|line| line.as_ref().unwrap().contains(trigger));
+        let matching_line = BufReader::new(process.stderr.as_mut().unwrap())
+            .lines()
+            .find(|line| line.as_ref().unwrap().contains(trigger));
         assert!(matching_line.is_some(), "the load generator never printed {trigger}");
         kill(Pid::from_raw(process.id() as i32), Signal::SIGINT).unwrap();
     }
     let output = process.wait_with_output().unwrap();
-    let results = std::fs::read_to_string(&file).ok().map(|text| serde_json::from_str(&text).unwrap());
+    let results =
+        std::fs::read_to_string(&file).ok().map(|text| serde_json::from_str(&text).unwrap());
     CommandOutcome { output, results }
 }
 
 impl CommandOutcome {
     fn combined_output(&self) -> String {
-        let [out, err] = [&self.output.stdout, &self.output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+        let [out, err] = [&self.output.stdout, &self.output.stderr]
+            .map(|bytes| String::from_utf8_lossy(bytes).into_owned());
         format!("{out}\n{err}")
     }
 
@@ -85,13 +100,22 @@ impl CommandOutcome {
     fn expect_success(self) -> BenchResults {
         assert!(self.output.status.success(), "{}", self.combined_output());
         let results = self.results.unwrap();
-        assert_eq!((results.version, results.checks.violation_count()), (results::VERSION, 0), "{results:?}");
+        assert_eq!(
+            (results.version, results.checks.violation_count()),
+            (results::VERSION, 0),
+            "{results:?}"
+        );
         results
     }
 
     /// Asserts that the run failed with a usage error and wrote no results, and returns its output.
     fn expect_usage_error(self) -> String {
-        assert_eq!((self.output.status.code(), self.results.is_none()), (Some(64), true), "{}", self.combined_output());
+        assert_eq!(
+            (self.output.status.code(), self.results.is_none()),
+            (Some(64), true),
+            "{}",
+            self.combined_output()
+        );
         self.combined_output()
     }
 
@@ -102,23 +126,43 @@ impl CommandOutcome {
         assert_eq!(self.output.status.code(), Some(code), "{output_text}");
         let results = self.results.unwrap();
         let reason = results.run.ended_early.as_ref().unwrap();
-        assert!(output_text.matches(reason.as_str()).count() == 2 && output_text.contains("| unary "), "{output_text}");
+        assert!(
+            output_text.matches(reason.as_str()).count() == 2 && output_text.contains("| unary "),
+            "{output_text}"
+        );
         results
     }
 }
 
 #[test]
 fn default_targets_are_compared() {
-    let run = load(&["--clients", "2,4", "--window", "400ms", "--rounds", "2", "--interval", "200ms", "--strict"]);
+    let run = load(&[
+        "--clients",
+        "2,4",
+        "--window",
+        "400ms",
+        "--rounds",
+        "2",
+        "--interval",
+        "200ms",
+        "--strict",
+    ]);
     let output_text = run.combined_output();
     let results = run.expect_success();
-    let rows: Vec<(&str, u32)> = results.rows.iter().map(|row| (row.target.as_str(), row.clients)).collect();
+    let rows: Vec<(&str, u32)> =
+        results.rows.iter().map(|row| (row.target.as_str(), row.clients)).collect();
     let targets = ["unary", "tonic", "stream", "direct", "rslock", "etcd"];
-    let expected: Vec<(&str, u32)> = [2, 4].into_iter().flat_map(|clients| targets.map(|target| (target, clients))).collect();
+    let expected: Vec<(&str, u32)> =
+        [2, 4].into_iter().flat_map(|clients| targets.map(|target| (target, clients))).collect();
     assert_eq!(rows, expected);
     for row in &results.rows {
         assert!(row.pairs > 0 && row.windows == 2 && row.latency.count == row.pairs, "{row:?}");
-        assert!(row.ratio_to_rslock.is_some() && row.cpu_us_per_pair.is_some() && row.fairness.is_some(), "{row:?}");
+        assert!(
+            row.ratio_to_rslock.is_some()
+                && row.cpu_us_per_pair.is_some()
+                && row.fairness.is_some(),
+            "{row:?}"
+        );
         let through_a_proxy = ["unary", "tonic", "stream"].contains(&row.target.as_str());
         assert_eq!(row.cpu.proxy_us_per_pair.is_some(), through_a_proxy, "{row:?}");
         assert_eq!(row.redis.is_none(), row.target == "etcd", "{row:?}");
@@ -129,15 +173,31 @@ fn default_targets_are_compared() {
     let checks = &results.checks;
     assert!(checks.grants > pairs && checks.tokens > 0, "{checks:?}");
     assert_eq!((checks.names, checks.sweeps, checks.servers_swept), (6 * (2 + 4), 2, 10));
-    assert!(results.timelines.len() == 12 && results.timelines.iter().all(|timeline| timeline.samples.len() >= 2));
-    let versions: Vec<&str> = results.run.versions.iter().map(|version| version.name.as_str()).collect();
-    assert!(["redlockd", "rslock", "etcd"].iter().all(|name| versions.contains(name)), "{versions:?}");
+    assert!(
+        results.timelines.len() == 12
+            && results.timelines.iter().all(|timeline| timeline.samples.len() >= 2)
+    );
+    let versions: Vec<&str> =
+        results.run.versions.iter().map(|version| version.name.as_str()).collect();
+    assert!(
+        ["redlockd", "rslock", "etcd"].iter().all(|name| versions.contains(name)),
+        "{versions:?}"
+    );
 }
 
 #[test]
 fn fault_results_cover_each_phase() {
-    let results =
-        load(&["--targets", "unary", "--clients", "4", "--stop-node", "1s+2s", "--interval", "250ms"]).expect_success();
+    let results = load(&[
+        "--targets",
+        "unary",
+        "--clients",
+        "4",
+        "--stop-node",
+        "1s+2s",
+        "--interval",
+        "250ms",
+    ])
+    .expect_success();
     let [fault] = &results.faults[..] else { panic!("{results:?}") };
     assert_eq!((fault.kind, fault.nodes, fault.target.as_str()), (FaultKind::Stop, 1, "unary"));
     let after = fault.after.as_ref().unwrap();
@@ -152,9 +212,14 @@ fn fault_results_cover_each_phase() {
     );
     assert!(timeline.samples.iter().any(|sample| sample.at_s > timeline.marks[1].at_s));
 
-    let results = load(&["--targets", "stream,json", "--clients", "4", "--kill-node", "500ms+500ms"]).expect_success();
+    let results =
+        load(&["--targets", "stream,json", "--clients", "4", "--kill-node", "500ms+500ms"])
+            .expect_success();
     for fault in &results.faults {
-        assert!(fault.kind == FaultKind::Kill && fault.before.pairs > 0 && fault.during.pairs > 0, "{fault:?}");
+        assert!(
+            fault.kind == FaultKind::Kill && fault.before.pairs > 0 && fault.during.pairs > 0,
+            "{fault:?}"
+        );
         assert_eq!(fault.ended_s, None);
     }
     assert_eq!(
@@ -168,16 +233,33 @@ fn fault_results_cover_each_phase() {
 fn interrupted_run_reports_partial_results() {
     let args = ["--targets", "unary", "--clients", "2", "--window", "200ms", "--rounds", "1000"];
     let results = run_until("load", &args, Some("round 2 of")).expect_early_exit(130);
-    assert!(results.rows[0].windows >= 2 && results.checks.grants > results.rows[0].pairs, "{results:?}");
+    assert!(
+        results.rows[0].windows >= 2 && results.checks.grants > results.rows[0].pairs,
+        "{results:?}"
+    );
 }
 
 #[test]
 fn open_loop_accounts_for_every_scheduled_cycle() {
-    let args = ["--targets", "stream", "--rate", "20,40", "--window", "1s", "--arrivals", "steady", "--p99", "60s"];
+    let args = [
+        "--targets",
+        "stream",
+        "--rate",
+        "20,40",
+        "--window",
+        "1s",
+        "--arrivals",
+        "steady",
+        "--p99",
+        "60s",
+    ];
     let results = load(&args).expect_success();
     let [open] = &results.open_loop[..] else { panic!("{results:?}") };
     let offered: Vec<f64> = open.steps.iter().map(|step| step.offered_per_s).collect();
-    assert_eq!((offered, open.arrivals.as_str(), open.knee.is_none()), (vec![20.0, 40.0], "steady", true));
+    assert_eq!(
+        (offered, open.arrivals.as_str(), open.knee.is_none()),
+        (vec![20.0, 40.0], "steady", true)
+    );
     for step in &open.steps {
         // Every scheduled cycle is counted as completed, failed or never started.
         let failed: u64 = step.errors.iter().map(|error| error.count).sum();
@@ -187,13 +269,35 @@ fn open_loop_accounts_for_every_scheduled_cycle() {
 
 #[test]
 fn suite_reports_goals_first_and_marks_unmeasured_ones() {
-    let args = ["--parts", "hung,held", "--hung", "1s", "--held", "20", "--window", "200ms", "--rounds", "1"];
+    let args = [
+        "--parts",
+        "hung,held",
+        "--hung",
+        "1s",
+        "--held",
+        "20",
+        "--window",
+        "200ms",
+        "--rounds",
+        "1",
+    ];
     let run = run("suite", &args);
     let output_text = run.combined_output();
     let results = run.expect_success();
-    assert!(output_text.find("| metric ").unwrap() < output_text.find("| target ").unwrap(), "{output_text}");
-    let measured: Vec<&str> = results.aims.iter().filter(|aim| aim.measured.is_some()).map(|aim| aim.what.as_str()).collect();
-    assert!(measured.iter().filter(|what| what.starts_with("one hung node")).count() == 4, "{measured:?}");
+    assert!(
+        output_text.find("| metric ").unwrap() < output_text.find("| target ").unwrap(),
+        "{output_text}"
+    );
+    let measured: Vec<&str> = results
+        .aims
+        .iter()
+        .filter(|aim| aim.measured.is_some())
+        .map(|aim| aim.what.as_str())
+        .collect();
+    assert!(
+        measured.iter().filter(|what| what.starts_with("one hung node")).count() == 4,
+        "{measured:?}"
+    );
     assert!(
         !measured.iter().any(|what| what.contains("million")),
         "20 held locks must not count toward the million-lock goals: {measured:?}"
@@ -205,10 +309,23 @@ fn suite_reports_goals_first_and_marks_unmeasured_ones() {
 
 #[test]
 fn suite_times_another_client_while_sessions_close() {
-    let run = run("suite", &["--parts", "leases,sessions", "--session-leases", "100", "--sessions", "50", "--window", "200ms"]);
+    let run = run(
+        "suite",
+        &[
+            "--parts",
+            "leases,sessions",
+            "--session-leases",
+            "100",
+            "--sessions",
+            "50",
+            "--window",
+            "200ms",
+        ],
+    );
     let output_text = run.combined_output();
     assert!(
-        output_text.contains("200 leases were released") && output_text.contains("50 leases were released"),
+        output_text.contains("200 leases were released")
+            && output_text.contains("50 leases were released"),
         "{output_text}"
     );
 }
@@ -234,12 +351,34 @@ fn external_servers_require_confirmation_and_have_a_time_limit() {
     let short = ["--clients", "2", "--window", "300ms", "--rounds", "1"];
     assert!(external.load(&short).expect_usage_error().contains("--yes-load 127.0.0.1"));
     let allowed = [&short[..], &["--yes-load", "127.0.0.1"]].concat();
-    assert!(external.load(&[&allowed[..], &["--at-most", "1s"]].concat()).expect_usage_error().contains("--at-most"));
-    assert!(external.load(&["--yes-load", "127.0.0.1", "--stop-node", "1s+1s"]).expect_usage_error().contains("faults"));
+    assert!(
+        external
+            .load(&[&allowed[..], &["--at-most", "1s"]].concat())
+            .expect_usage_error()
+            .contains("--at-most")
+    );
+    assert!(
+        external
+            .load(&["--yes-load", "127.0.0.1", "--stop-node", "1s+1s"])
+            .expect_usage_error()
+            .contains("faults")
+    );
 
     // The windows alone use up the time limit, so any overhead makes the run exceed it.
-    let endless = ["--targets", "unary", "--warm-up", "0s", "--window", "200ms", "--rounds", "20", "--at-most", "4s"];
-    let cut_short = external.load(&[&endless[..], &["--yes-load", "127.0.0.1"]].concat()).expect_early_exit(1);
+    let endless = [
+        "--targets",
+        "unary",
+        "--warm-up",
+        "0s",
+        "--window",
+        "200ms",
+        "--rounds",
+        "20",
+        "--at-most",
+        "4s",
+    ];
+    let cut_short =
+        external.load(&[&endless[..], &["--yes-load", "127.0.0.1"]].concat()).expect_early_exit(1);
     assert!((1..20).contains(&cut_short.rows[0].windows), "{cut_short:?}");
 
     let results = external.load(&allowed).expect_success();
@@ -247,7 +386,11 @@ fn external_servers_require_confirmation_and_have_a_time_limit() {
     assert_eq!(targets, ["unary", "tonic", "stream", "direct", "rslock"]);
     for row in &results.rows {
         assert!(row.pairs > 0 && row.redis.is_some(), "{row:?}");
-        assert_eq!((row.setup.nodes, row.cpu_us_per_pair), (3, None), "the CPU time of external servers cannot be measured");
+        assert_eq!(
+            (row.setup.nodes, row.cpu_us_per_pair),
+            (3, None),
+            "the CPU time of external servers cannot be measured"
+        );
     }
 }
 
@@ -264,15 +407,30 @@ fn overlapping_leases_fail_the_run() {
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
-        let args =
-            ["--targets", "unary", "--names", "one", "--hold", "6s", "--wait", "60s", "--clients", "2", "--window", "7s"];
-        let run = external.load(&[&args[..], &["--rounds", "1", "--warm-up", "0s", "--yes-load", "127.0.0.1"]].concat());
+        let args = [
+            "--targets",
+            "unary",
+            "--names",
+            "one",
+            "--hold",
+            "6s",
+            "--wait",
+            "60s",
+            "--clients",
+            "2",
+            "--window",
+            "7s",
+        ];
+        let run = external.load(
+            &[&args[..], &["--rounds", "1", "--warm-up", "0s", "--yes-load", "127.0.0.1"]].concat(),
+        );
         stop.store(true, Ordering::Relaxed);
         run
     });
     assert_eq!(run.output.status.code(), Some(1), "{}", run.combined_output());
     assert!(
-        run.combined_output().contains("SAFETY VIOLATIONS") && run.combined_output().contains("TWO HOLDERS"),
+        run.combined_output().contains("SAFETY VIOLATIONS")
+            && run.combined_output().contains("TWO HOLDERS"),
         "{}",
         run.combined_output()
     );

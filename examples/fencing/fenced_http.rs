@@ -41,13 +41,20 @@ pub fn app() -> Router {
     Router::new().route("/document", get(read).put(write)).with_state(document)
 }
 
-async fn write(State(document): State<Document>, headers: HeaderMap, body: String) -> Result<StatusCode, ErrorResponse> {
+async fn write(
+    State(document): State<Document>,
+    headers: HeaderMap,
+    body: String,
+) -> Result<StatusCode, ErrorResponse> {
     let token = token_of(&headers)?.ok_or(ErrorResponse::missing_token())?;
     document.write(token, body)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn read(State(document): State<Document>, headers: HeaderMap) -> Result<String, ErrorResponse> {
+async fn read(
+    State(document): State<Document>,
+    headers: HeaderMap,
+) -> Result<String, ErrorResponse> {
     Ok(match token_of(&headers)? {
         Some(token) => document.read(token)?,
         None => document.peek(),
@@ -59,7 +66,9 @@ fn token_of(headers: &HeaderMap) -> Result<Option<Token>, ErrorResponse> {
     let mut values = headers.get_all(FENCING_TOKEN).iter();
     match (values.next(), values.next()) {
         (None, _) => Ok(None),
-        (Some(value), None) => value.to_str().ok().and_then(parse).map(Some).ok_or(ErrorResponse::bad_token()),
+        (Some(value), None) => {
+            value.to_str().ok().and_then(parse).map(Some).ok_or(ErrorResponse::bad_token())
+        }
         (Some(_), Some(_)) => Err(ErrorResponse::bad_token()),
     }
 }
@@ -79,12 +88,19 @@ pub struct ErrorResponse {
 impl ErrorResponse {
     fn missing_token() -> Self {
         let message = "a write requires the lock's fencing token in the Fencing-Token header";
-        Self { status: StatusCode::BAD_REQUEST, body: json!({"error": "missing_token", "message": message}) }
+        Self {
+            status: StatusCode::BAD_REQUEST,
+            body: json!({"error": "missing_token", "message": message}),
+        }
     }
 
     fn bad_token() -> Self {
-        let message = "the Fencing-Token header must appear once and contain an integer from 1 to 2^53 - 1";
-        Self { status: StatusCode::BAD_REQUEST, body: json!({"error": "bad_token", "message": message}) }
+        let message =
+            "the Fencing-Token header must appear once and contain an integer from 1 to 2^53 - 1";
+        Self {
+            status: StatusCode::BAD_REQUEST,
+            body: json!({"error": "bad_token", "message": message}),
+        }
     }
 }
 
@@ -99,13 +115,15 @@ impl From<StaleToken> for ErrorResponse {
 
 impl IntoResponse for ErrorResponse {
     fn into_response(self) -> Response {
-        (self.status, [(header::CONTENT_TYPE, "application/json")], format!("{}\n", self.body)).into_response()
+        (self.status, [(header::CONTENT_TYPE, "application/json")], format!("{}\n", self.body))
+            .into_response()
     }
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let Some(address) = std::env::args().nth(1).and_then(|text| text.parse::<SocketAddr>().ok()) else {
+    let Some(address) = std::env::args().nth(1).and_then(|text| text.parse::<SocketAddr>().ok())
+    else {
         eprintln!("usage: fenced_http ADDRESS:PORT");
         return ExitCode::from(64);
     };

@@ -34,7 +34,10 @@ async fn main() -> Result<(), Error> {
     let (one, other) = (one?, other?);
     let is_disjoint = one.from >= other.to || other.from >= one.to;
     ensure(is_disjoint, "ann and bob worked at the same time")?;
-    ensure((one.from < other.from) == (one.token < other.token), "the later holder got a lower token")?;
+    ensure(
+        (one.from < other.from) == (one.token < other.token),
+        "the later holder got a lower token",
+    )?;
     println!("they worked one after the other, and the later holder had the higher token");
 
     ann.shutdown().await;
@@ -56,7 +59,10 @@ async fn race_for_lock(ann: &Client, bob: &Client) -> Result<Lease, Error> {
         };
         let AcquireError::Contended(by) = error else { return Err(error.into()) };
         println!("  {winner} acquired the lock with token {}", token(&lease)?);
-        println!("  {loser} is refused: the lock is held by {}", by.owner.as_deref().unwrap_or("an unknown owner"));
+        println!(
+            "  {loser} is refused: the lock is held by {}",
+            by.owner.as_deref().unwrap_or("an unknown owner")
+        );
         return Ok(lease);
     }
     Err("neither worker acquired the lock in any attempt".into())

@@ -39,15 +39,26 @@ async fn run_holder(proxy: String) -> Result<(), Error> {
 async fn run_demo() -> Result<(), Error> {
     let stage = LocalCluster::start(1).await?;
     let program = std::env::current_exe()?;
-    let mut holder = Command::new(program).args(&stage.proxies).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-    let mut lines = BufReader::new(holder.stdout.take().ok_or("the holder's stdout is not piped")?).lines();
-    let first_token: u64 = lines.next_line().await?.ok_or("the holder exited before acquiring the lock")?.parse()?;
-    println!("the holder acquired the lock with token {first_token}; the TTL is {TTL:?} and the lease is being renewed");
+    let mut holder = Command::new(program)
+        .args(&stage.proxies)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut lines =
+        BufReader::new(holder.stdout.take().ok_or("the holder's stdout is not piped")?).lines();
+    let first_token: u64 =
+        lines.next_line().await?.ok_or("the holder exited before acquiring the lock")?.parse()?;
+    println!(
+        "the holder acquired the lock with token {first_token}; the TTL is {TTL:?} and the lease is being renewed"
+    );
 
     let client = Client::connect(stage.proxies.clone()).await?;
     match client.lock(JOB).acquire().await {
         Err(AcquireError::Contended(by)) => {
-            println!("a second client is refused: the lock is held by {}", by.owner.as_deref().unwrap_or("an unknown owner"));
+            println!(
+                "a second client is refused: the lock is held by {}",
+                by.owner.as_deref().unwrap_or("an unknown owner")
+            );
         }
         Err(error) => return Err(error.into()),
         Ok(_) => return Err("two clients hold the lock at once".into()),
@@ -58,7 +69,10 @@ async fn run_demo() -> Result<(), Error> {
     println!("the holder is killed: its lease is neither released nor renewed");
     let lease = client.lock(JOB).wait(Duration::from_secs(60)).acquire().await?;
     let token = lease.token().ok_or("the lease has no fencing token")?.get();
-    println!("the second client acquired the lock {:.1?} after the crash, with token {token}", crashed.elapsed());
+    println!(
+        "the second client acquired the lock {:.1?} after the crash, with token {token}",
+        crashed.elapsed()
+    );
     ensure(token > first_token, "the fencing token did not increase")?;
     lease.release().await?;
     client.shutdown().await;

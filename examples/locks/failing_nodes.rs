@@ -78,9 +78,16 @@ async fn main() -> Result<(), Error> {
     let client = Client::connect(stage.proxies.clone()).await?;
     match client.lock(SERVICE).acquire().await {
         Err(AcquireError::Unavailable { .. }) => {
-            println!("after a third node has been killed, no lock is granted: two of five nodes are not a quorum")
+            println!(
+                "after a third node has been killed, no lock is granted: two of five nodes are not a quorum"
+            )
         }
-        other => return Err(format!("expected UNAVAILABLE with only two of five nodes, but got {other:?}").into()),
+        other => {
+            return Err(format!(
+                "expected UNAVAILABLE with only two of five nodes, but got {other:?}"
+            )
+            .into());
+        }
     }
     Ok(())
 }
@@ -157,22 +164,30 @@ impl ServiceState {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(PROGRESS_TIMEOUT, more).await.map_err(|_| format!("the replicas made no progress {when}"))?;
+        tokio::time::timeout(PROGRESS_TIMEOUT, more)
+            .await
+            .map_err(|_| format!("the replicas made no progress {when}"))?;
         println!("work continues {when}: {} steps so far", self.steps.load(Ordering::SeqCst));
         Ok(())
     }
 
     fn verify(&self) -> Result<(), Error> {
-        let (steps, faults, number) =
-            (self.steps.load(Ordering::SeqCst), self.faults.load(Ordering::SeqCst), self.number.peek());
-        let turns: Vec<usize> = self.turns.iter().map(|turns| turns.load(Ordering::SeqCst)).collect();
+        let (steps, faults, number) = (
+            self.steps.load(Ordering::SeqCst),
+            self.faults.load(Ordering::SeqCst),
+            self.number.peek(),
+        );
+        let turns: Vec<usize> =
+            self.turns.iter().map(|turns| turns.load(Ordering::SeqCst)).collect();
         ensure(faults == 0, format!("two replicas worked at once {faults} times"))?;
         ensure(number == steps, format!("the counter is {number} after {steps} increments"))?;
         ensure(
             turns.iter().all(|turns| *turns > 0),
             format!("a replica never acquired the lock; turns per replica: {turns:?}"),
         )?;
-        println!("the three replicas did {steps} steps in {turns:?} turns and the counter is {number}: no two worked at once");
+        println!(
+            "the three replicas did {steps} steps in {turns:?} turns and the counter is {number}: no two worked at once"
+        );
         Ok(())
     }
 }

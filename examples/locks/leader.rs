@@ -22,7 +22,8 @@ use redlockd::proto::session_granted::Fencing;
 use redlockd::proto::session_request::Message as ClientMessage;
 use redlockd::proto::session_response::Message as ProxyMessage;
 use redlockd::proto::{
-    AcquireRequest, GetRequest, SessionAcquire, SessionKeepAlive, SessionRelease, SessionRequest, SessionResponse,
+    AcquireRequest, GetRequest, SessionAcquire, SessionKeepAlive, SessionRelease, SessionRequest,
+    SessionResponse,
 };
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
@@ -65,13 +66,22 @@ struct Candidate {
 /// Runs one candidate until its session ends.
 async fn run_candidate(name: String, proxy: String) -> Result<(), Error> {
     let (requests, unsent) = mpsc::unbounded_channel();
-    let mut candidate = Candidate { name, requests, seq: 0, sent: BTreeMap::new(), acquire_seq: 0, leads_until: None };
+    let mut candidate = Candidate {
+        name,
+        requests,
+        seq: 0,
+        sent: BTreeMap::new(),
+        acquire_seq: 0,
+        leads_until: None,
+    };
     candidate.request_lock()?;
     // Never end the request stream: the proxy would treat that as a graceful close and release all
     // leases.
-    let unsent = futures::stream::unfold(unsent, async |mut unsent| Some((unsent.recv().await?, unsent)));
+    let unsent =
+        futures::stream::unfold(unsent, async |mut unsent| Some((unsent.recv().await?, unsent)));
     let unsent = unsent.chain(futures::stream::pending());
-    let mut responses = LockServiceClient::connect(proxy).await?.session(unsent).await?.into_inner();
+    let mut responses =
+        LockServiceClient::connect(proxy).await?.session(unsent).await?.into_inner();
     // The API requires a message at least every sixth of the TTL.
     let mut keep_alives = interval(TTL / 7);
     let mut commands = BufReader::new(tokio::io::stdin()).lines();
@@ -98,9 +108,19 @@ impl Candidate {
 
     /// Requests the lock, joining its wait queue.
     fn request_lock(&mut self) -> Result<(), Error> {
-        let [ttl, wait] = [TTL, WAIT].map(|duration| prost_types::Duration::try_from(duration).ok());
-        let request = AcquireRequest { name: LOCK.to_owned(), ttl, wait, owner: self.name.clone(), ..Default::default() };
-        self.acquire_seq = self.send(ClientMessage::Acquire(SessionAcquire { request: Some(request), max_hold: None }))?;
+        let [ttl, wait] =
+            [TTL, WAIT].map(|duration| prost_types::Duration::try_from(duration).ok());
+        let request = AcquireRequest {
+            name: LOCK.to_owned(),
+            ttl,
+            wait,
+            owner: self.name.clone(),
+            ..Default::default()
+        };
+        self.acquire_seq = self.send(ClientMessage::Acquire(SessionAcquire {
+            request: Some(request),
+            max_hold: None,
+        }))?;
         Ok(())
     }
 
@@ -117,16 +137,24 @@ impl Candidate {
                 self.leads_until = end(granted.validity);
             }
             // Ignore a renewal that arrives after this candidate has stepped down.
-            ProxyMessage::Renewed(renewed) if self.leads_until.is_some() => self.leads_until = end(renewed.validity),
-            ProxyMessage::AtRisk(risk) => println!("{} may lose leadership: {}", self.name, risk.detail),
+            ProxyMessage::Renewed(renewed) if self.leads_until.is_some() => {
+                self.leads_until = end(renewed.validity)
+            }
+            ProxyMessage::AtRisk(risk) => {
+                println!("{} may lose leadership: {}", self.name, risk.detail)
+            }
             ProxyMessage::Lost(lost) if lost.lease == self.acquire_seq => {
                 println!("{} stepped down: {}", self.name, lost.detail);
                 self.leads_until = None;
                 self.request_lock()?;
             }
-            ProxyMessage::Released(released) if released.lease == self.acquire_seq => self.request_lock()?,
+            ProxyMessage::Released(released) if released.lease == self.acquire_seq => {
+                self.request_lock()?
+            }
             ProxyMessage::Contended(_) => self.request_lock()?,
-            ProxyMessage::Failed(failed) if failed.request == self.acquire_seq => return Err(failed.message.into()),
+            ProxyMessage::Failed(failed) if failed.request == self.acquire_seq => {
+                return Err(failed.message.into());
+            }
             // A real application would move its lease to another proxy with `SessionAdopt`.
             ProxyMessage::Draining(_) => return Err("the proxy is shutting down".into()),
             _ => {}
@@ -137,7 +165,10 @@ impl Candidate {
     fn step_down(&mut self, why: &str) -> Result<(), Error> {
         if self.leads_until.take().is_some() {
             println!("{} stepped down: {why}", self.name);
-            self.send(ClientMessage::Release(SessionRelease { lease: self.acquire_seq, ..Default::default() }))?;
+            self.send(ClientMessage::Release(SessionRelease {
+                lease: self.acquire_seq,
+                ..Default::default()
+            }))?;
         }
         Ok(())
     }
@@ -159,7 +190,8 @@ async fn run_demo() -> Result<(), Error> {
     let (lines, mut output) = mpsc::unbounded_channel();
     let mut candidates = BTreeMap::new();
     for name in ["ann", "bob", "cid"] {
-        candidates.insert(name.to_owned(), spawn_candidate(name, &stage.proxies[0], lines.clone())?);
+        candidates
+            .insert(name.to_owned(), spawn_candidate(name, &stage.proxies[0], lines.clone())?);
     }
     drop(lines);
     let (first, token) = next_leader(&mut output).await?;
@@ -167,7 +199,12 @@ async fn run_demo() -> Result<(), Error> {
 
     println!("{first} is asked to resign");
     let leader = candidates.get_mut(&first).ok_or("the leader is not a known candidate")?;
-    leader.stdin.as_mut().ok_or("the candidate's stdin is not piped")?.write_all(b"resign\n").await?;
+    leader
+        .stdin
+        .as_mut()
+        .ok_or("the candidate's stdin is not piped")?
+        .write_all(b"resign\n")
+        .await?;
     let (second, higher) = next_leader(&mut output).await?;
     ensure(second != first && higher > token, "expected a different leader with a higher token")?;
 
@@ -180,11 +217,17 @@ async fn run_demo() -> Result<(), Error> {
 }
 
 /// Spawns a candidate process. Each line of its output is printed and forwarded to the channel.
-fn spawn_candidate(name: &str, proxy: &str, output: mpsc::UnboundedSender<String>) -> Result<Child, Error> {
+fn spawn_candidate(
+    name: &str,
+    proxy: &str,
+    output: mpsc::UnboundedSender<String>,
+) -> Result<Child, Error> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args([name, proxy]).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut candidate = command.spawn()?;
-    let mut lines = BufReader::new(candidate.stdout.take().ok_or("the candidate's stdout is not piped")?).lines();
+    let mut lines =
+        BufReader::new(candidate.stdout.take().ok_or("the candidate's stdout is not piped")?)
+            .lines();
     tokio::spawn(async move {
         while let Ok(Some(line)) = lines.next_line().await {
             println!("  {line}");
@@ -212,8 +255,17 @@ async fn next_leader(output: &mut mpsc::UnboundedReceiver<String>) -> Result<(St
 async fn wait_for_two_waiters(proxy: &str) -> Result<(), Error> {
     let mut client = LockServiceClient::connect(proxy.to_owned()).await?;
     let began = Instant::now();
-    while client.get(GetRequest { name: LOCK.to_owned(), ..Default::default() }).await?.into_inner().waiters < 2 {
-        ensure(began.elapsed() < STEP_TIMEOUT, "timed out waiting for the other two candidates to join the wait queue")?;
+    while client
+        .get(GetRequest { name: LOCK.to_owned(), ..Default::default() })
+        .await?
+        .into_inner()
+        .waiters
+        < 2
+    {
+        ensure(
+            began.elapsed() < STEP_TIMEOUT,
+            "timed out waiting for the other two candidates to join the wait queue",
+        )?;
         sleep(Duration::from_millis(50)).await;
     }
     Ok(())

@@ -44,7 +44,9 @@ impl LocalCluster {
             client.shutdown().await;
             stage.proxies.push(proxy);
         }
-        println!("started {NODES} Redis lock nodes, a fencing counter and {proxies} redlockd instance(s)");
+        println!(
+            "started {NODES} Redis lock nodes, a fencing counter and {proxies} redlockd instance(s)"
+        );
         Ok(stage)
     }
 
@@ -53,7 +55,11 @@ impl LocalCluster {
         let mut layers = Layers::default();
         let urls: Vec<String> = self.cluster.nodes.iter().map(Server::url).collect();
         layers.set("nodes.urls", urls.join(","), Origin::Dev);
-        layers.set("nodes.bootstrap", if is_first { "now" } else { "wait" }.to_owned(), Origin::Dev);
+        layers.set(
+            "nodes.bootstrap",
+            if is_first { "now" } else { "wait" }.to_owned(),
+            Origin::Dev,
+        );
         // Use long timeouts, so that a busy host does not make the servers look unresponsive.
         layers.set("nodes.timeout", "500ms".to_owned(), Origin::Dev);
         layers.set("fencing.timeout", "500ms".to_owned(), Origin::Dev);
@@ -61,10 +67,13 @@ impl LocalCluster {
             layers.set("fencing.url", fence.url(), Origin::Dev);
         }
         let config = layers.resolve().map_err(|errors| format!("{errors:?}"))?;
-        let [grpc, http] = [TcpListener::bind("127.0.0.1:0").await?, TcpListener::bind("127.0.0.1:0").await?];
+        let [grpc, http] =
+            [TcpListener::bind("127.0.0.1:0").await?, TcpListener::bind("127.0.0.1:0").await?];
         let url = format!("http://{}", grpc.local_addr()?);
         tokio::spawn(async move {
-            if let Err(error) = redlockd::run::run(config, grpc, http, CancellationToken::new()).await {
+            if let Err(error) =
+                redlockd::run::run(config, grpc, http, CancellationToken::new()).await
+            {
                 eprintln!("a proxy failed: {error}");
             }
         });

@@ -38,7 +38,9 @@ impl Credentials {
             let header = String::from_utf8_lossy(header);
             // Treat any other scheme as an unknown token, so that it is rejected.
             match header.split_once(' ') {
-                Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim().into(),
+                Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => {
+                    token.trim().into()
+                }
                 _ => header.into(),
             }
         });
@@ -124,7 +126,11 @@ impl CallerAuthorizer {
     }
 
     /// Checks that the caller has the permission `right` on every lock in `names`.
-    pub fn may_all<'a>(&self, right: Permission, names: impl IntoIterator<Item = &'a LockName>) -> Result<(), AccessDenied> {
+    pub fn may_all<'a>(
+        &self,
+        right: Permission,
+        names: impl IntoIterator<Item = &'a LockName>,
+    ) -> Result<(), AccessDenied> {
         names.into_iter().try_for_each(|name| self.may(right, name.as_str()))
     }
 
@@ -133,7 +139,9 @@ impl CallerAuthorizer {
     ///
     /// Revoking those locks requires this permission. A denial is logged and audited.
     pub(crate) fn may_force_below(&self, path: &str) -> Result<(), AccessDenied> {
-        self.authorize(Some((Permission::Force, &format!("{path}/*"))), |rights| rights.force.covers_descendants(path))
+        self.authorize(Some((Permission::Force, &format!("{path}/*"))), |rights| {
+            rights.force.covers_descendants(path)
+        })
     }
 
     /// Returns whether the caller has the `force` permission on all lock names that start with
@@ -141,7 +149,9 @@ impl CallerAuthorizer {
     ///
     /// Unlike `may_force_below`, this does not log or audit a denial.
     pub(crate) fn has_force_below(&self, path: &str) -> bool {
-        self.identity().is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.force.covers_descendants(path)))
+        self.identity().is_ok_and(|identity| {
+            identity.is_none_or(|identity| identity.rights.force.covers_descendants(path))
+        })
     }
 
     /// Checks that the caller may see at least some lock names with this prefix.
@@ -168,7 +178,11 @@ impl CallerAuthorizer {
         let denied = match (inner.identity(file), asked) {
             (Err(error), _) => AccessDenied::Stranger(error),
             (Ok(identity), Some((right, name))) if !allows(&identity.rights) => {
-                AccessDenied::Missing { identity: identity.name.clone(), right, name: name.to_owned() }
+                AccessDenied::Missing {
+                    identity: identity.name.clone(),
+                    right,
+                    name: name.to_owned(),
+                }
             }
             (Ok(_), _) => return Ok(()),
         };
@@ -180,7 +194,8 @@ impl CallerAuthorizer {
     /// caller may view all locks.
     pub fn visibility(&self) -> Option<Arc<PermissionSet>> {
         let (inner, file) = self.file().filter(|(_, file)| file.is_enforced())?;
-        let rights = inner.identity(file).map(|identity| identity.rights.clone()).unwrap_or_default();
+        let rights =
+            inner.identity(file).map(|identity| identity.rights.clone()).unwrap_or_default();
         // Only the pattern `*` matches the empty name.
         (!rights.allow(Permission::See, "")).then_some(rights)
     }
@@ -199,7 +214,10 @@ impl CallerAuthorizer {
     ///
     /// An authenticated caller uses the counters of its identity. Any other caller uses `peer`.
     pub fn caller(&self, peer: &CallerResourceUsage) -> CallerResourceUsage {
-        self.identity().ok().flatten().map_or_else(|| peer.clone(), |identity| identity.caller.clone())
+        self.identity()
+            .ok()
+            .flatten()
+            .map_or_else(|| peer.clone(), |identity| identity.caller.clone())
     }
 
     /// Lowers the default and maximum TTL in `bounds` to the `max_ttl` of the caller's identity, if
@@ -226,9 +244,15 @@ impl CallerAuthorizer {
     /// Writes an audit entry for this caller and waits until it has been written.
     ///
     /// On error, the audited operation must not proceed.
-    pub async fn log_event_confirmed(&self, event: &'static str, fields: AuditFields) -> Result<(), AuditWriteError> {
+    pub async fn log_event_confirmed(
+        &self,
+        event: &'static str,
+        fields: AuditFields,
+    ) -> Result<(), AuditWriteError> {
         match self.audit() {
-            Some((audit, who)) => audit.log_confirmed(event, [who, fields].concat()).await.map_err(AuditWriteError),
+            Some((audit, who)) => {
+                audit.log_confirmed(event, [who, fields].concat()).await.map_err(AuditWriteError)
+            }
             None => Ok(()),
         }
     }
@@ -246,7 +270,9 @@ impl CallerAuthorizer {
 impl LeaseObserver for CallerAuthorizer {
     fn sees(&self, id: &LockId, fate: LeaseEvent<'_>) {
         let Some(inner) = self.0.as_deref() else { return };
-        let Some(audit) = inner.rules.audit.as_deref().filter(|audit| audit.logs_leases()) else { return };
+        let Some(audit) = inner.rules.audit.as_deref().filter(|audit| audit.logs_leases()) else {
+            return;
+        };
         for (name, value) in id.requested_keys() {
             let lease_fields = || {
                 inner
@@ -256,7 +282,9 @@ impl LeaseObserver for CallerAuthorizer {
             };
             let (event, fields) = match fate {
                 LeaseEvent::Granted { ttl, owner, .. } => {
-                    let fields = lease_fields().value("token", id.token.map(Token::get)).value("ttl_ms", ttl.as_millis());
+                    let fields = lease_fields()
+                        .value("token", id.token.map(Token::get))
+                        .value("ttl_ms", ttl.as_millis());
                     ("granted", fields.text("owner", owner.map_or("", OwnerLabel::as_str)))
                 }
                 LeaseEvent::Adopted(_) => ("adopted", lease_fields()),
@@ -278,7 +306,9 @@ impl CallerAuthorizerState {
             return Ok(identity.clone());
         }
         let identity = match &self.credentials {
-            Some(Credentials { peer_credentials, token }) => access.identify(peer_credentials, token.as_deref()),
+            Some(Credentials { peer_credentials, token }) => {
+                access.identify(peer_credentials, token.as_deref())
+            }
             None => access.identify(&PeerCredentials::default(), None),
         }?;
         *known = Some((access, identity.clone()));
@@ -289,11 +319,19 @@ impl CallerAuthorizerState {
         let identity = self.rules.file.as_ref().and_then(|file| self.identity(file).ok());
         let by = match &self.credentials {
             Some(Credentials { token: Some(_), .. }) => "token",
-            Some(Credentials { peer_credentials, .. }) if !peer_credentials.certificate.is_empty() => "certificate",
+            Some(Credentials { peer_credentials, .. })
+                if !peer_credentials.certificate.is_empty() =>
+            {
+                "certificate"
+            }
             Some(Credentials { peer_credentials, .. }) if peer_credentials.user.is_some() => "user",
             _ => "",
         };
-        let peer = self.credentials.as_ref().map(|credentials| credentials.peer_credentials.peer()).unwrap_or_default();
+        let peer = self
+            .credentials
+            .as_ref()
+            .map(|credentials| credentials.peer_credentials.peer())
+            .unwrap_or_default();
         vec![
             ("identity", identity.map(|known| known.name.clone()).unwrap_or_default().into()),
             ("by", json!(by)),
@@ -310,7 +348,12 @@ impl CallerAuthorizerState {
         written.get_or_insert_with(|| (access, self.caller_fields().into())).1.clone_for_append()
     }
 
-    fn audit_denial(&self, denied: &AccessDenied, asked: Option<PermissionQuery<'_>>, is_enforced: bool) {
+    fn audit_denial(
+        &self,
+        denied: &AccessDenied,
+        asked: Option<PermissionQuery<'_>>,
+        is_enforced: bool,
+    ) {
         let Some(audit) = &self.rules.audit else { return };
         let mut fields = self.caller_fields();
         if let Some((right, name)) = asked {
@@ -321,8 +364,11 @@ impl CallerAuthorizerState {
         }
         fields.push(("enforced", json!(is_enforced)));
         // Deduplicate by IP address only, because each connection has a different port.
-        let host =
-            self.credentials.as_ref().and_then(|credentials| credentials.peer_credentials.address).map(|address| address.ip());
+        let host = self
+            .credentials
+            .as_ref()
+            .and_then(|credentials| credentials.peer_credentials.address)
+            .map(|address| address.ip());
         audit.log_deduplicated("denied", fields, format!("{host:?} {asked:?} {denied:?}"));
     }
 }

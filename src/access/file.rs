@@ -58,7 +58,15 @@ impl AccessFile {
         validate(&access)?;
         metrics.access_version(version(&text));
         let state = Mutex::new(LoadedPolicy { text, access, last_error: None });
-        Ok(Self { path: path.to_owned(), enforce, validate, state, log_throttle: LogThrottle::default(), env, metrics })
+        Ok(Self {
+            path: path.to_owned(),
+            enforce,
+            validate,
+            state,
+            log_throttle: LogThrottle::default(),
+            env,
+            metrics,
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, LoadedPolicy> {
@@ -166,9 +174,18 @@ mod tests {
         let on_disk = tempfile::NamedTempFile::new().unwrap();
         let write = |text: &str| std::fs::write(on_disk.path(), text).unwrap();
         write("[ci]\nlock = [\"ci/*\"]");
-        let no_tokens = |access: &AccessPolicy| if access.has_tokens() { Err("no tokens here".to_owned()) } else { Ok(()) };
+        let no_tokens = |access: &AccessPolicy| {
+            if access.has_tokens() { Err("no tokens here".to_owned()) } else { Ok(()) }
+        };
         let metrics = Arc::new(Registry::new().unwrap().metrics(&[], None));
-        let file = AccessFile::open(on_disk.path(), true, Box::new(no_tokens), Arc::new(SystemEnv), metrics).unwrap();
+        let file = AccessFile::open(
+            on_disk.path(),
+            true,
+            Box::new(no_tokens),
+            Arc::new(SystemEnv),
+            metrics,
+        )
+        .unwrap();
         let first = file.access();
         for wrong in ["[orders]\nlock = [", &example()] {
             write(wrong);

@@ -63,7 +63,9 @@ impl PeerCredentials {
     /// Formats the peer's address or user ID for logs. Returns an empty string if neither is known.
     pub fn peer(&self) -> String {
         match (self.address, self.user) {
-            (Some(address), _) => SocketAddr::new(address.ip().to_canonical(), address.port()).to_string(),
+            (Some(address), _) => {
+                SocketAddr::new(address.ip().to_canonical(), address.port()).to_string()
+            }
             (None, Some(user)) => Peer::User(user).to_string(),
             (None, None) => String::new(),
         }
@@ -104,20 +106,37 @@ impl fmt::Display for AccessDenied {
         const FILE: &str = "the proxy's access file";
         match self {
             Self::Stranger(AuthenticationError::Nothing) => {
-                write!(f, "authentication required: present a token, or a client certificate signed by the proxy's client CA")
+                write!(
+                    f,
+                    "authentication required: present a token, or a client certificate signed by the proxy's client CA"
+                )
             }
-            Self::Stranger(AuthenticationError::Token) => write!(f, "the bearer token is not listed in {FILE}"),
+            Self::Stranger(AuthenticationError::Token) => {
+                write!(f, "the bearer token is not listed in {FILE}")
+            }
             Self::Stranger(AuthenticationError::Certificate(names)) => {
-                write!(f, "no identity in {FILE} matches the names in the client certificate: {}", names.join(", "))
+                write!(
+                    f,
+                    "no identity in {FILE} matches the names in the client certificate: {}",
+                    names.join(", ")
+                )
             }
             Self::Stranger(AuthenticationError::User(user)) => {
                 write!(f, "no identity in {FILE} lists the local user ID {user}")
             }
             Self::Missing { identity, right: right @ Permission::Operate, .. } => {
-                write!(f, "{identity} lacks the `{}` permission; grant it in {FILE}", right.as_str())
+                write!(
+                    f,
+                    "{identity} lacks the `{}` permission; grant it in {FILE}",
+                    right.as_str()
+                )
             }
             Self::Missing { identity, right, name } => {
-                write!(f, "{identity} lacks the `{}` permission on {name:?}; grant it in {FILE}", right.as_str())
+                write!(
+                    f,
+                    "{identity} lacks the `{}` permission on {name:?}; grant it in {FILE}",
+                    right.as_str()
+                )
             }
         }
     }
@@ -135,8 +154,9 @@ impl AccessPolicy {
     /// never include a token or its hash.
     pub fn parse(text: &str) -> Result<Self, Vec<String>> {
         let tables: toml::Table = text.parse().map_err(|error: toml::de::Error| {
-            let line =
-                error.span().map_or(0, |span| text.as_bytes()[..span.start].iter().filter(|byte| **byte == b'\n').count());
+            let line = error.span().map_or(0, |span| {
+                text.as_bytes()[..span.start].iter().filter(|byte| **byte == b'\n').count()
+            });
             vec![format!("line {}: {}", line + 1, error.message())]
         })?;
         let (mut access, mut errors) = (Self::default(), Vec::new());
@@ -185,16 +205,28 @@ impl AccessPolicy {
             "watches" => identity.limits.watches = Some(number(value)? as usize),
             "max_ttl" => identity.max_ttl = Some(ttl(value)?),
             "max_hold" => identity.max_hold = Some(max_hold(value)?),
-            "operate" => rights.operate = value.as_bool().ok_or("the value of `operate` must be true or false")?,
+            "operate" => {
+                rights.operate =
+                    value.as_bool().ok_or("the value of `operate` must be true or false")?
+            }
             "tokens" => string_list(value)?.iter().try_for_each(|text| self.add_token(text))?,
             "users" => {
-                identity.users = string_list(value)?.iter().map(|text| user(text)).collect::<Result<_, _>>()?;
-                self.check_no_overlap(|other| other.users.iter().any(|user| identity.users.contains(user)))?;
+                identity.users =
+                    string_list(value)?.iter().map(|text| user(text)).collect::<Result<_, _>>()?;
+                self.check_no_overlap(|other| {
+                    other.users.iter().any(|user| identity.users.contains(user))
+                })?;
             }
             "certificates" => {
-                identity.certificates =
-                    patterns(string_list(value)?.iter().map(|text| certificate(text)).collect::<Result<_, _>>()?)?;
-                self.check_no_overlap(|other| identity.certificates.first_overlap(&other.certificates).is_some())?;
+                identity.certificates = patterns(
+                    string_list(value)?
+                        .iter()
+                        .map(|text| certificate(text))
+                        .collect::<Result<_, _>>()?,
+                )?;
+                self.check_no_overlap(|other| {
+                    identity.certificates.first_overlap(&other.certificates).is_some()
+                })?;
             }
             _ => {
                 return Err("unknown key; the valid keys are certificates, tokens, users, lock, see, force, operate, rate, \
@@ -219,12 +251,15 @@ impl AccessPolicy {
     }
 
     fn add_token(&mut self, line: &str) -> Result<(), String> {
-        let digits = line.strip_prefix("sha256:").map(|rest| rest.split(' ').next().unwrap_or_default());
+        let digits =
+            line.strip_prefix("sha256:").map(|rest| rest.split(' ').next().unwrap_or_default());
         let hash = digits
             .and_then(hash)
             .ok_or("expected a token hash as printed by `redlockd token`: `sha256:` followed by 64 hex digits")?;
         match self.tokens.insert(hash, self.identities.len()) {
-            Some(_) => Err("a token hash appears twice in this file; list each token only once".to_owned()),
+            Some(_) => {
+                Err("a token hash appears twice in this file; list each token only once".to_owned())
+            }
             None => Ok(()),
         }
     }
@@ -233,18 +268,35 @@ impl AccessPolicy {
     ///
     /// A token, if present, is the only credential considered. Otherwise the first known
     /// certificate name applies, then the Unix user, then the `anybody` identity.
-    pub fn identify(&self, credentials: &PeerCredentials, token: Option<&str>) -> Result<Arc<Identity>, AuthenticationError> {
+    pub fn identify(
+        &self,
+        credentials: &PeerCredentials,
+        token: Option<&str>,
+    ) -> Result<Arc<Identity>, AuthenticationError> {
         if let Some(token) = token {
             let known = self.tokens.get(&<[u8; 32]>::from(Sha256::digest(token)));
-            return known.map(|number| self.identities[*number].clone()).ok_or(AuthenticationError::Token);
+            return known
+                .map(|number| self.identities[*number].clone())
+                .ok_or(AuthenticationError::Token);
         }
-        let owner = |name: &String| self.identities.iter().find(|identity| identity.certificates.covering(name).is_some());
-        let user = |user: u32| self.identities.iter().find(|identity| identity.users.contains(&user));
-        let known = credentials.certificate.iter().find_map(owner).or_else(|| credentials.user.and_then(user));
+        let owner = |name: &String| {
+            self.identities.iter().find(|identity| identity.certificates.covering(name).is_some())
+        };
+        let user =
+            |user: u32| self.identities.iter().find(|identity| identity.users.contains(&user));
+        let known = credentials
+            .certificate
+            .iter()
+            .find_map(owner)
+            .or_else(|| credentials.user.and_then(user));
         known.or_else(|| self.named(ANYBODY)).cloned().ok_or_else(|| match credentials {
             PeerCredentials { user: Some(user), .. } => AuthenticationError::User(*user),
-            PeerCredentials { certificate, .. } if certificate.is_empty() => AuthenticationError::Nothing,
-            PeerCredentials { certificate, .. } => AuthenticationError::Certificate(certificate.clone()),
+            PeerCredentials { certificate, .. } if certificate.is_empty() => {
+                AuthenticationError::Nothing
+            }
+            PeerCredentials { certificate, .. } => {
+                AuthenticationError::Certificate(certificate.clone())
+            }
         })
     }
 
@@ -260,33 +312,46 @@ impl AccessPolicy {
 }
 
 fn number(value: &Value) -> Result<u32, String> {
-    let number = value.as_integer().and_then(|number| u32::try_from(number).ok()).filter(|number| *number > 0);
+    let number = value
+        .as_integer()
+        .and_then(|number| u32::try_from(number).ok())
+        .filter(|number| *number > 0);
     number.ok_or_else(|| "the limit must be an integer of 1 or more".to_owned())
 }
 
 fn ttl(value: &Value) -> Result<Ttl, String> {
     let duration = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
-    let ttl = duration.and_then(|ttl| Ttl::from_millis(u64::try_from(ttl.as_millis()).ok()?, Ttl::LONGEST));
-    ttl.ok_or_else(|| "the maximum TTL must be a duration from 10ms to 1h, such as \"1m\"".to_owned())
+    let ttl = duration
+        .and_then(|ttl| Ttl::from_millis(u64::try_from(ttl.as_millis()).ok()?, Ttl::LONGEST));
+    ttl.ok_or_else(|| {
+        "the maximum TTL must be a duration from 10ms to 1h, such as \"1m\"".to_owned()
+    })
 }
 
 fn max_hold(value: &Value) -> Result<Duration, String> {
     let duration = value.as_str().and_then(|text| humantime::parse_duration(text).ok());
     let duration = duration.filter(|duration| *duration <= MAX_HOLD_LIMIT);
-    if let Some(warning) = duration.and(value.as_str()).and_then(redlock_types::text::month_unit_warning) {
+    if let Some(warning) =
+        duration.and(value.as_str()).and_then(redlock_types::text::month_unit_warning)
+    {
         tracing::warn!("max_hold in the access file: {warning}");
     }
-    duration.ok_or_else(|| "the maximum hold must be a duration of at most 400d, such as \"25h\"".to_owned())
+    duration.ok_or_else(|| {
+        "the maximum hold must be a duration of at most 400d, such as \"25h\"".to_owned()
+    })
 }
 
 fn string_list(value: &Value) -> Result<Vec<String>, String> {
-    let strings = value.as_array().and_then(|all| all.iter().map(|one| one.as_str().map(str::to_owned)).collect());
+    let strings = value
+        .as_array()
+        .and_then(|all| all.iter().map(|one| one.as_str().map(str::to_owned)).collect());
     strings.ok_or_else(|| "the value must be a list of strings".to_owned())
 }
 
 fn patterns(strings: Vec<String>) -> Result<NamePatterns, String> {
-    NamePatterns::new(strings)
-        .map_err(|pattern| format!("invalid pattern {pattern:?}: expected a name, or a prefix followed by a single *"))
+    NamePatterns::new(strings).map_err(|pattern| {
+        format!("invalid pattern {pattern:?}: expected a name, or a prefix followed by a single *")
+    })
 }
 
 fn certificate(text: &str) -> Result<String, String> {
@@ -301,7 +366,10 @@ fn certificate(text: &str) -> Result<String, String> {
 
 fn user(text: &str) -> Result<u32, String> {
     let known = || nix::unistd::User::from_name(text).ok().flatten().map(|user| user.uid.as_raw());
-    text.parse().ok().or_else(known).ok_or_else(|| format!("user {text:?} does not exist on this host"))
+    text.parse()
+        .ok()
+        .or_else(known)
+        .ok_or_else(|| format!("user {text:?} does not exist on this host"))
 }
 
 fn hash(digits: &str) -> Option<[u8; 32]> {
@@ -325,7 +393,9 @@ pub fn new_token() -> (String, String) {
 }
 
 fn hash_token(token: &str) -> String {
-    Sha256::digest(token).iter().fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    Sha256::digest(token)
+        .iter()
+        .fold("sha256:".to_owned(), |text, byte| format!("{text}{byte:02x}"))
 }
 
 #[cfg(test)]
@@ -349,18 +419,34 @@ mod tests {
             let credentials = PeerCredentials { certificate, user, ..PeerCredentials::default() };
             access.identify(&credentials, token).map(|identity| identity.name.clone())
         };
-        assert_eq!(by(&["dns:other", "spiffe://prod/orders/api"], None, None).as_deref(), Ok("orders"));
+        assert_eq!(
+            by(&["dns:other", "spiffe://prod/orders/api"], None, None).as_deref(),
+            Ok("orders")
+        );
         assert_eq!(by(&["dns:worker"], None, None).as_deref(), Ok("orders"));
         assert_eq!(by(&[], Some(1001), None).as_deref(), Ok("ci"));
         assert_eq!(by(&[], Some(0), None).as_deref(), Ok("ci"));
-        assert_eq!(by(&["dns:worker"], None, Some("rlt_secret")).as_deref(), Ok("ci"), "a token takes precedence");
-        assert_eq!(by(&["dns:worker"], Some(0), Some("rlt_wrong")), Err(AuthenticationError::Token));
-        assert_eq!(by(&["dns:x"], None, None), Err(AuthenticationError::Certificate(vec!["dns:x".to_owned()])));
+        assert_eq!(
+            by(&["dns:worker"], None, Some("rlt_secret")).as_deref(),
+            Ok("ci"),
+            "a token takes precedence"
+        );
+        assert_eq!(
+            by(&["dns:worker"], Some(0), Some("rlt_wrong")),
+            Err(AuthenticationError::Token)
+        );
+        assert_eq!(
+            by(&["dns:x"], None, None),
+            Err(AuthenticationError::Certificate(vec!["dns:x".to_owned()]))
+        );
         assert_eq!(by(&[], Some(7), None), Err(AuthenticationError::User(7)));
         assert_eq!(by(&[], None, None), Err(AuthenticationError::Nothing));
         let open = AccessPolicy::parse("[anybody]\nsee = [\"public/*\"]").unwrap();
         assert_eq!(open.identify(&PeerCredentials::default(), None).unwrap().name, "anybody");
-        assert_eq!(open.identify(&PeerCredentials::default(), Some("x")).err(), Some(AuthenticationError::Token));
+        assert_eq!(
+            open.identify(&PeerCredentials::default(), Some("x")).err(),
+            Some(AuthenticationError::Token)
+        );
         let (token, hash) = new_token();
         let access = AccessPolicy::parse(&format!("[a]\ntokens = [\"{hash}\"]")).unwrap();
         assert_eq!(access.identify(&PeerCredentials::default(), Some(&token)).unwrap().name, "a");
@@ -380,14 +466,23 @@ mod tests {
             ("[a]\noperate = 1".to_owned(), &["[a] operate", "true or false"]),
             ("[a]\ncertificates = [\"worker\"]".to_owned(), &["[a] certificates", "dns:"]),
             ("[a]\ntokens = [\"rlt_secret\"]".to_owned(), &["[a] tokens", "redlockd token"]),
-            (format!("[a]\ntokens = [\"{hash}\"]\n[b]\ntokens = [\"{hash}\"]"), &["[b] tokens", "twice"]),
+            (
+                format!("[a]\ntokens = [\"{hash}\"]\n[b]\ntokens = [\"{hash}\"]"),
+                &["[b] tokens", "twice"],
+            ),
             ("[a]\nusers = [\"no such user\"]".to_owned(), &["[a] users", "no such user"]),
             ("[a]\nusers = [\"0\"]\n[b]\nusers = [\"root\"]".to_owned(), &["[b] users", "[a]"]),
-            ("[a]\ncertificates = [\"dns:a*\"]\n[b]\ncertificates = [\"dns:ab\"]".to_owned(), &["[b] certificates", "[a]"]),
+            (
+                "[a]\ncertificates = [\"dns:a*\"]\n[b]\ncertificates = [\"dns:ab\"]".to_owned(),
+                &["[b] certificates", "[a]"],
+            ),
             ("[a]\n\nlock = [".to_owned(), &["line 3"]),
         ] {
             let errors = AccessPolicy::parse(&text).unwrap_err();
-            assert!(errors.len() == 1 && words.iter().all(|word| errors[0].contains(word)), "{text}: {errors:?}");
+            assert!(
+                errors.len() == 1 && words.iter().all(|word| errors[0].contains(word)),
+                "{text}: {errors:?}"
+            );
             assert!(!errors[0].contains("rlt_secret") && !errors[0].contains(&hash), "{errors:?}");
         }
     }

@@ -36,7 +36,9 @@ pub(super) fn parse(
         return Err(invalid_field(field, problem));
     }
     if options.abandon {
-        if message.take_over || message.wait.is_some_and(|wait| wait != prost_types::Duration::default()) {
+        if message.take_over
+            || message.wait.is_some_and(|wait| wait != prost_types::Duration::default())
+        {
             return Err(invalid_field(
                 "abandon",
                 "a request that abandons an acquire cannot wait; omit `wait` and `take_over`",
@@ -55,7 +57,9 @@ fn hold_for(
 ) -> Result<Duration, InvalidField> {
     let invalid = |problem: String| Err(invalid_field("hold_for", problem));
     let Some(hold_for) = message.hold_for else {
-        return invalid("LOCK_MODE_HOLD requires the length of the hold; set `hold_for`".to_owned());
+        return invalid(
+            "LOCK_MODE_HOLD requires the length of the hold; set `hold_for`".to_owned(),
+        );
     };
     if message.mode != i32::from(proto::LockMode::Hold) {
         let problem = "set `mode` to LOCK_MODE_HOLD (4) for a request that uses `hold_for`; otherwise an older proxy would \
@@ -63,7 +67,10 @@ fn hold_for(
         return Err(invalid_field("mode", problem));
     }
     if message.subtree || !message.more_names.is_empty() {
-        return invalid("a long hold requires an exclusive lock on one name; omit `more_names` and `subtree`".to_owned());
+        return invalid(
+            "a long hold requires an exclusive lock on one name; omit `more_names` and `subtree`"
+                .to_owned(),
+        );
     }
     let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, claim)?;
     if !groups.supports_holds(&name(&message.name)?) {
@@ -82,14 +89,18 @@ pub(super) fn check_hold_length(
 ) -> Result<Duration, InvalidField> {
     let invalid = |problem: String| Err(invalid_field("hold_for", problem));
     let (longest, setting) = match claim.max_hold().filter(|longest| *longest < max_hold) {
-        Some(longest) => (longest, "`max_hold` of this identity in the access file, which defaults to its `max_ttl`"),
+        Some(longest) => (
+            longest,
+            "`max_hold` of this identity in the access file, which defaults to its `max_ttl`",
+        ),
         None => (max_hold, "limits.max_hold"),
     };
     if longest.is_zero() {
         return invalid(format!("long holds are disabled; raise {setting}"));
     }
     if !(Duration::from_millis(Ttl::SHORTEST_MS)..=longest).contains(&hold_for) {
-        let (hold_for, shortest, longest) = (format_days(hold_for), Ttl::SHORTEST_MS, format_days(longest));
+        let (hold_for, shortest, longest) =
+            (format_days(hold_for), Ttl::SHORTEST_MS, format_days(longest));
         return invalid(format!(
             "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} ({setting})"
         ));
@@ -99,7 +110,15 @@ pub(super) fn check_hold_length(
 
 /// Returns the origin of a hold of this `length` that the caller requests.
 pub(super) fn hold_origin(length: Duration, claim: &CallerAuthorizer) -> HoldOrigin {
-    HoldOrigin { length, identity: claim.identity().ok().flatten().map(|identity| identity.name.clone()).unwrap_or_default() }
+    HoldOrigin {
+        length,
+        identity: claim
+            .identity()
+            .ok()
+            .flatten()
+            .map(|identity| identity.name.clone())
+            .unwrap_or_default(),
+    }
 }
 
 /// Formats whole days as such, because `humantime` would show 35 days as a month and some hours.
@@ -111,7 +130,11 @@ pub(super) fn format_days(duration: Duration) -> String {
 }
 
 /// Adds the remaining time and the reason of the hold on `name`, if it has one, to a refusal.
-pub(super) async fn describe_hold(groups: &NodeGroupRouter, name: &LockName, refusal: &mut proto::Contended) {
+pub(super) async fn describe_hold(
+    groups: &NodeGroupRouter,
+    name: &LockName,
+    refusal: &mut proto::Contended,
+) {
     let Some((lease, left)) = groups.blocking_hold(name).await else { return };
     refusal.hold_left = Some(proto_duration(left));
     if proto::duration(refusal.retry_after) < left {

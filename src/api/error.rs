@@ -85,16 +85,26 @@ const RETRY_LIST_AFTER: Duration = Duration::from_secs(1);
 impl From<AccessDenied> for ApiError {
     fn from(denied: AccessDenied) -> Self {
         let (code, reason, facts) = match &denied {
-            AccessDenied::Stranger(AuthenticationError::Nothing) => (ErrorCode::Unauthenticated, "NO_CREDENTIALS", Vec::new()),
-            AccessDenied::Stranger(AuthenticationError::Token) => (ErrorCode::Unauthenticated, "UNKNOWN_TOKEN", Vec::new()),
-            AccessDenied::Stranger(AuthenticationError::Certificate(names)) => {
-                (ErrorCode::Unauthenticated, "UNKNOWN_CERTIFICATE", vec![("names", names.join(", "))])
+            AccessDenied::Stranger(AuthenticationError::Nothing) => {
+                (ErrorCode::Unauthenticated, "NO_CREDENTIALS", Vec::new())
             }
+            AccessDenied::Stranger(AuthenticationError::Token) => {
+                (ErrorCode::Unauthenticated, "UNKNOWN_TOKEN", Vec::new())
+            }
+            AccessDenied::Stranger(AuthenticationError::Certificate(names)) => (
+                ErrorCode::Unauthenticated,
+                "UNKNOWN_CERTIFICATE",
+                vec![("names", names.join(", "))],
+            ),
             AccessDenied::Stranger(AuthenticationError::User(user)) => {
                 (ErrorCode::Unauthenticated, "UNKNOWN_USER", vec![("user", user.to_string())])
             }
             AccessDenied::Missing { identity, right, name } => {
-                let facts = vec![("identity", identity.clone()), ("right", right.as_str().to_owned()), ("name", name.clone())];
+                let facts = vec![
+                    ("identity", identity.clone()),
+                    ("right", right.as_str().to_owned()),
+                    ("name", name.clone()),
+                ];
                 (ErrorCode::PermissionDenied, "MISSING_RIGHT", facts)
             }
         };
@@ -104,7 +114,9 @@ impl From<AccessDenied> for ApiError {
 
 impl From<AuditWriteError> for ApiError {
     fn from(AuditWriteError(why): AuditWriteError) -> Self {
-        let message = format!("cannot write the required entry to the proxy's audit file ({why}); nothing was done");
+        let message = format!(
+            "cannot write the required entry to the proxy's audit file ({why}); nothing was done"
+        );
         Self { retry_after: Some(RETRY_LIST_AFTER), ..Self::new(ErrorCode::Unavailable, message) }
     }
 }
@@ -120,7 +132,11 @@ impl ApiError {
         Self { retry_after: Some(RETRY_AFTER), ..Self::new(ErrorCode::ResourceExhausted, message) }
     }
 
-    pub(super) fn unavailable(reason: &'static str, message: impl Into<String>, diagnostics: Vec<NodeDiagnostic>) -> Self {
+    pub(super) fn unavailable(
+        reason: &'static str,
+        message: impl Into<String>,
+        diagnostics: Vec<NodeDiagnostic>,
+    ) -> Self {
         Self {
             retry_after: Some(RETRY_AFTER),
             detail: ApiErrorDetail::Nodes(reason, diagnostics),
@@ -130,8 +146,7 @@ impl ApiError {
 
     /// Creates the error for a request whose client deadline has passed.
     pub fn deadline_exceeded() -> Self {
-        let message =
-            "the request deadline passed; a timed-out Acquire leaves no lock behind, and other requests are safe to retry";
+        let message = "the request deadline passed; a timed-out Acquire leaves no lock behind, and other requests are safe to retry";
         Self::new(ErrorCode::DeadlineExceeded, message)
     }
 
@@ -148,16 +163,24 @@ impl ApiError {
     fn deadlock(DeadlockCycle(members): &DeadlockCycle) -> Self {
         let describe_member = |member: &DeadlockParticipant| {
             let DeadlockParticipant { waiter, wants, holds, proxy } = member;
-            let who = if waiter.owner.is_empty() { "a caller without an owner label" } else { &waiter.owner };
+            let who = if waiter.owner.is_empty() {
+                "a caller without an owner label"
+            } else {
+                &waiter.owner
+            };
             // Show a subtree key under the path that the caller requested.
-            let display_name = |name: &LockName| name.subtree_root().unwrap_or(name.as_str()).to_owned();
+            let display_name =
+                |name: &LockName| name.subtree_root().unwrap_or(name.as_str()).to_owned();
             let (held, wanted) = (display_name(&holds.name), display_name(wants));
             match held == wanted && held.starts_with("//") {
-                true => format!("{who} at {proxy} holds part of the subtree {held} and waits for another part"),
+                true => format!(
+                    "{who} at {proxy} holds part of the subtree {held} and waits for another part"
+                ),
                 false => format!("{who} at {proxy} holds {held} and waits for {wanted}"),
             }
         };
-        let lines: Vec<String> = members.iter().take(MAX_DEADLOCK_MEMBERS).map(describe_member).collect();
+        let lines: Vec<String> =
+            members.iter().take(MAX_DEADLOCK_MEMBERS).map(describe_member).collect();
         let more = members.len().saturating_sub(MAX_DEADLOCK_MEMBERS);
         let more = if more > 0 { format!("\n  and {more} more") } else { String::new() };
         let message = format!(
@@ -174,22 +197,35 @@ impl ApiError {
 
     /// Creates the `UNAVAILABLE` error that a proxy returns while it shuts down.
     pub fn draining() -> Self {
-        Self::unavailable("SHUTTING_DOWN", "this proxy is shutting down; retry on another proxy", Vec::new())
+        Self::unavailable(
+            "SHUTTING_DOWN",
+            "this proxy is shutting down; retry on another proxy",
+            Vec::new(),
+        )
     }
 
     /// Returns the message, followed by one line per node diagnostic.
     pub fn text(&self) -> String {
-        let diagnostics = if let ApiErrorDetail::Nodes(_, diagnostics) = &self.detail { &diagnostics[..] } else { &[] };
-        let lines = diagnostics.iter().map(|NodeDiagnostic { node, said }| format!("\n  {node}: {said}"));
+        let diagnostics = if let ApiErrorDetail::Nodes(_, diagnostics) = &self.detail {
+            &diagnostics[..]
+        } else {
+            &[]
+        };
+        let lines =
+            diagnostics.iter().map(|NodeDiagnostic { node, said }| format!("\n  {node}: {said}"));
         std::iter::once(self.message.clone()).chain(lines).collect()
     }
 
     /// Returns the value of the `outcome` metric label for this error.
     pub fn outcome(&self) -> RequestOutcome {
         match self.code {
-            ErrorCode::Aborted if matches!(self.detail, ApiErrorDetail::Facts(DEADLOCK, _)) => RequestOutcome::Deadlock,
+            ErrorCode::Aborted if matches!(self.detail, ApiErrorDetail::Facts(DEADLOCK, _)) => {
+                RequestOutcome::Deadlock
+            }
             ErrorCode::Cancelled | ErrorCode::Aborted => RequestOutcome::Cancelled,
-            ErrorCode::InvalidArgument | ErrorCode::NotFound | ErrorCode::FailedPrecondition => RequestOutcome::InvalidArgument,
+            ErrorCode::InvalidArgument | ErrorCode::NotFound | ErrorCode::FailedPrecondition => {
+                RequestOutcome::InvalidArgument
+            }
             ErrorCode::DeadlineExceeded => RequestOutcome::DeadlineExceeded,
             ErrorCode::ResourceExhausted => RequestOutcome::ResourceExhausted,
             ErrorCode::Unavailable => RequestOutcome::Unavailable,
@@ -202,7 +238,10 @@ impl ApiError {
 impl From<InvalidField> for ApiError {
     fn from(bad: InvalidField) -> Self {
         let message = format!("{}: {}", bad.field, bad.problem);
-        Self { detail: ApiErrorDetail::Field(bad), ..Self::new(ErrorCode::InvalidArgument, message) }
+        Self {
+            detail: ApiErrorDetail::Field(bad),
+            ..Self::new(ErrorCode::InvalidArgument, message)
+        }
     }
 }
 
@@ -210,9 +249,15 @@ impl From<NoQuorum> for ApiError {
     fn from(error: NoQuorum) -> Self {
         let (is_split_vote, NoQuorum { needed, nodes }) = (error.is_split_vote(), error);
         let message = match needed {
-            _ if is_split_vote => "no quorum: the nodes' votes stayed split, so no caller holds the lock; retry".to_owned(),
+            _ if is_split_vote => {
+                "no quorum: the nodes' votes stayed split, so no caller holds the lock; retry"
+                    .to_owned()
+            }
             0 => "no node group can serve this request right now; retry later".to_owned(),
-            _ => format!("no quorum: at least {needed} of {} nodes must respond; retry later", nodes.len()),
+            _ => format!(
+                "no quorum: at least {needed} of {} nodes must respond; retry later",
+                nodes.len()
+            ),
         };
         Self::unavailable("NO_QUORUM", message, nodes)
     }
@@ -223,12 +268,16 @@ impl From<LimitExceeded> for ApiError {
         if let Some(limits) = of {
             let what = match pool {
                 LimitedResource::Calls => "requests per second (rate)",
-                LimitedResource::Waiters => "acquire requests waiting for a lock on this proxy (`waiters`)",
+                LimitedResource::Waiters => {
+                    "acquire requests waiting for a lock on this proxy (`waiters`)"
+                }
                 LimitedResource::Sessions => "open sessions on this proxy (`sessions`)",
                 _ => "open watch streams on this proxy (`watches`)",
             };
             let identity = &limits.identity;
-            return Self::exhausted(format!("the proxy's access file limits {identity} to {bound} {what}; nothing was done"));
+            return Self::exhausted(format!(
+                "the proxy's access file limits {identity} to {bound} {what}; nothing was done"
+            ));
         }
         let failure = Self::exhausted(match pool {
             LimitedResource::Requests => {
@@ -241,7 +290,9 @@ impl From<LimitExceeded> for ApiError {
                  was done"
             ),
             LimitedResource::Watches => {
-                format!("this proxy has reached its limit of {bound} watches; retry later or use another proxy")
+                format!(
+                    "this proxy has reached its limit of {bound} watches; retry later or use another proxy"
+                )
             }
             LimitedResource::Sessions => {
                 format!(
@@ -250,15 +301,23 @@ impl From<LimitExceeded> for ApiError {
                 )
             }
             LimitedResource::Lists => {
-                format!("this proxy has reached its limit of {bound} concurrent List requests; nothing was done")
+                format!(
+                    "this proxy has reached its limit of {bound} concurrent List requests; nothing was done"
+                )
             }
             LimitedResource::Others => format!(
                 "this proxy has reached its limit of {bound} concurrent operator, health and reflection calls; retry later"
             ),
-            LimitedResource::Connections => format!("this proxy has reached its limit of {bound} connections"),
+            LimitedResource::Connections => {
+                format!("this proxy has reached its limit of {bound} connections")
+            }
             LimitedResource::Calls => format!("rate limit of {bound} requests per second exceeded"),
         });
-        if pool == LimitedResource::Lists { Self { retry_after: Some(RETRY_LIST_AFTER), ..failure } } else { failure }
+        if pool == LimitedResource::Lists {
+            Self { retry_after: Some(RETRY_LIST_AFTER), ..failure }
+        } else {
+            failure
+        }
     }
 }
 
@@ -293,7 +352,10 @@ impl From<AcquireFailure> for ApiError {
                     "the wait queue for this lock is full: {waiters} callers are waiting on this proxy \
                      (limits.max_waiters_per_name); nothing was done"
                 );
-                Self { retry_after: Some(expected.unwrap_or_default().max(RETRY_AFTER)), ..Self::exhausted(message) }
+                Self {
+                    retry_after: Some(expected.unwrap_or_default().max(RETRY_AFTER)),
+                    ..Self::exhausted(message)
+                }
             }
             AcquireFailure::Overloaded { expected } => {
                 let message = format!(

@@ -52,7 +52,8 @@ fn parse_request(message: proto::HistoryRequest) -> Result<(LockSelector, usize)
         Some(RequestedScope::Prefix(text)) => LockSelector::Prefix(convert::prefix(&text)?),
         None => LockSelector::Prefix(convert::prefix("")?),
     };
-    let limit = if message.limit == 0 { DEFAULT_EVENTS } else { MAX_EVENTS.min(message.limit as usize) };
+    let limit =
+        if message.limit == 0 { DEFAULT_EVENTS } else { MAX_EVENTS.min(message.limit as usize) };
     Ok((scope, limit))
 }
 

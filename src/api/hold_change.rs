@@ -25,10 +25,16 @@ impl Api {
         let name = convert::name(&name)?;
         claim.may(Permission::Force, name.as_str())?;
         check_reason(&reason)?;
-        let hold_for = hold_for.ok_or_else(|| invalid_field("hold_for", "set the time from now to the hold's new end"))?;
-        let hold_for = check_hold_length(convert::duration("hold_for", hold_for)?, self.max_hold, &claim)?;
-        let fields =
-            vec![("name", json!(name.as_str())), ("hold_for_ms", json!(hold_for.as_millis())), ("reason", json!(reason))];
+        let hold_for = hold_for.ok_or_else(|| {
+            invalid_field("hold_for", "set the time from now to the hold's new end")
+        })?;
+        let hold_for =
+            check_hold_length(convert::duration("hold_for", hold_for)?, self.max_hold, &claim)?;
+        let fields = vec![
+            ("name", json!(name.as_str())),
+            ("hold_for_ms", json!(hold_for.as_millis())),
+            ("reason", json!(reason)),
+        ];
         claim.log_event_confirmed("change_hold", fields).await?;
         let value = match self.coordinator.change_hold(&name, hold_for).await? {
             HoldChange::Changed(value) => value,
@@ -40,8 +46,10 @@ impl Api {
             }
         };
         let lease = (name.clone(), lease_id(value.as_str().as_bytes()));
-        let (earlier, held_for) = self.coordinator.lease_metadata(&[lease]).await.pop().flatten().unwrap_or_default();
-        let now = self.coordinator.env().wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let (earlier, held_for) =
+            self.coordinator.lease_metadata(&[lease]).await.pop().flatten().unwrap_or_default();
+        let now =
+            self.coordinator.env().wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
         let metadata = LeaseMetadata {
             since_ms: u64::try_from(now.saturating_sub(held_for).as_millis()).unwrap_or_default(),
             proxy: self.coordinator.name().to_owned(),

@@ -11,22 +11,39 @@ use crate::proto::{self, get_response, proto_duration};
 
 impl Api {
     /// Fills in the lease metadata of every holder in a `Get` response.
-    pub(super) async fn add_holder_metadata(&self, name: &LockName, mut answer: proto::GetResponse) -> proto::GetResponse {
-        let held = if let Some(get_response::State::Held(held)) = &mut answer.state { Some(held) } else { None };
+    pub(super) async fn add_holder_metadata(
+        &self,
+        name: &LockName,
+        mut answer: proto::GetResponse,
+    ) -> proto::GetResponse {
+        let held = if let Some(get_response::State::Held(held)) = &mut answer.state {
+            Some(held)
+        } else {
+            None
+        };
         let tree = answer.tree.as_mut().and_then(|tree| tree.holder.as_mut());
-        let mut holders: Vec<&mut proto::Holder> = held.into_iter().chain(&mut answer.holders).chain(tree).collect();
-        let leases: Vec<_> = holders.iter().map(|holder| (name.clone(), parse_lease_id(&holder.lease))).collect();
-        let remaining: Vec<_> =
-            holders.iter().map(|holder| (parse_lease_id(&holder.lease), proto::duration(holder.time_left))).collect();
-        let (metadata, renewals) =
-            futures::join!(self.coordinator.lease_metadata(&leases), self.coordinator.times_since_renewal(name, &remaining));
+        let mut holders: Vec<&mut proto::Holder> =
+            held.into_iter().chain(&mut answer.holders).chain(tree).collect();
+        let leases: Vec<_> =
+            holders.iter().map(|holder| (name.clone(), parse_lease_id(&holder.lease))).collect();
+        let remaining: Vec<_> = holders
+            .iter()
+            .map(|holder| (parse_lease_id(&holder.lease), proto::duration(holder.time_left)))
+            .collect();
+        let (metadata, renewals) = futures::join!(
+            self.coordinator.lease_metadata(&leases),
+            self.coordinator.times_since_renewal(name, &remaining)
+        );
         for ((holder, metadata), renewed_ago) in holders.iter_mut().zip(metadata).zip(renewals) {
             holder.renewed_ago = renewed_ago.map(proto_duration);
             if let Some((metadata, held_for)) = metadata {
                 let (peer, identity) = split_peer(&metadata.peer, held_for);
                 holder.held_for = Some(proto_duration(held_for));
-                holder.hold_left = holder.hold_left.or(holder.time_left.filter(|_| identity.is_some() && holder.holders == 0));
-                (holder.proxy, holder.peer, holder.reason) = (metadata.proxy, peer, metadata.reason);
+                holder.hold_left = holder
+                    .hold_left
+                    .or(holder.time_left.filter(|_| identity.is_some() && holder.holders == 0));
+                (holder.proxy, holder.peer, holder.reason) =
+                    (metadata.proxy, peer, metadata.reason);
                 holder.identity = identity.unwrap_or_default();
             }
             holder.hold_ends_in = self.hold_ends_in(holder.hold_left);
@@ -38,7 +55,9 @@ impl Api {
     pub(super) async fn add_lock_metadata(&self, locks: &mut [proto::HeldLock]) {
         let leases: Result<Vec<_>, _> = locks
             .iter()
-            .map(|lock| LockName::parse_stored(&lock.name).map(|name| (name, parse_lease_id(&lock.lease))))
+            .map(|lock| {
+                LockName::parse_stored(&lock.name).map(|name| (name, parse_lease_id(&lock.lease)))
+            })
             .collect();
         let leases = leases.unwrap_or_default();
         let metadata = self.coordinator.lease_metadata(&leases).await;
@@ -51,14 +70,19 @@ impl Api {
                 lock.identity = identity.unwrap_or_default();
             }
             // Without metadata, a long key may be another program's.
-            is_hold |= lock.held_for.is_some() && self.coordinator.outlasts_leases(name, proto::duration(lock.time_left));
+            is_hold |= lock.held_for.is_some()
+                && self.coordinator.outlasts_leases(name, proto::duration(lock.time_left));
             lock.hold_left = lock.time_left.filter(|_| is_hold && lock.holders == 0);
             lock.hold_ends_in = self.hold_ends_in(lock.hold_left);
         }
     }
 
-    fn hold_ends_in(&self, hold_left: Option<prost_types::Duration>) -> Option<prost_types::Duration> {
-        hold_left.map(|left| proto_duration(self.coordinator.expiry_of(proto::duration(Some(left)))))
+    fn hold_ends_in(
+        &self,
+        hold_left: Option<prost_types::Duration>,
+    ) -> Option<prost_types::Duration> {
+        hold_left
+            .map(|left| proto_duration(self.coordinator.expiry_of(proto::duration(Some(left)))))
     }
 }
 
@@ -66,7 +90,10 @@ impl Api {
 /// identity is `None` if the lease has no hold, or has outlasted it.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     let (peer, origin) = HoldOrigin::split(stored);
-    (peer.to_owned(), origin.filter(|origin| held_for < origin.length).map(|origin| origin.identity))
+    (
+        peer.to_owned(),
+        origin.filter(|origin| held_for < origin.length).map(|origin| origin.identity),
+    )
 }
 
 fn parse_lease_id(text: &str) -> LeaseId {

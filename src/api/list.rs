@@ -23,14 +23,21 @@ impl Api {
             context.claim.may_see_below(page.prefix.as_str())?;
             page.seen_by = context.claim.visibility();
             let restricted = page.seen_by.is_some();
-            let _permit = self.admission.acquire_permit(LimitedResource::Lists, &context.claim.caller(&self.caller))?;
+            let _permit = self
+                .admission
+                .acquire_permit(LimitedResource::Lists, &context.claim.caller(&self.caller))?;
             let mut answer = match position {
-                None => convert::listing(self.coordinator.list_on_host(&page, host).await?, restricted),
+                None => {
+                    convert::listing(self.coordinator.list_on_host(&page, host).await?, restricted)
+                }
                 Some(position) => {
-                    let (held, next) = self.coordinator.list_unordered(&page, host, position).await?;
+                    let (held, next) =
+                        self.coordinator.list_unordered(&page, host, position).await?;
                     proto::ListResponse {
                         locks: held.into_iter().map(convert::held_lock).collect(),
-                        next_page_token: next.map(|next| page_token::encode_unordered(&page.prefix, &next)).unwrap_or_default(),
+                        next_page_token: next
+                            .map(|next| page_token::encode_unordered(&page.prefix, &next))
+                            .unwrap_or_default(),
                         restricted,
                     }
                 }
@@ -46,13 +53,16 @@ impl Api {
 /// `None` for a sorted listing.
 ///
 /// An older proxy ignores `unordered`, so a listing that it started stays sorted.
-fn take_unordered_position(message: &mut proto::ListRequest) -> Result<Option<ListingPosition>, ApiError> {
+fn take_unordered_position(
+    message: &mut proto::ListRequest,
+) -> Result<Option<ListingPosition>, ApiError> {
     if !message.unordered {
         return Ok(None);
     }
     if message.page_token.is_empty() {
         return Ok(Some(ListingPosition::default()));
     }
-    let position = page_token::decode_unordered(&convert::prefix(&message.prefix)?, &message.page_token);
+    let position =
+        page_token::decode_unordered(&convert::prefix(&message.prefix)?, &message.page_token);
     Ok(position.inspect(|_| message.page_token.clear()))
 }

@@ -54,7 +54,9 @@ pub(super) fn caller_info(
         Err(_) => {
             return Err(invalid_field(
                 "deadlock",
-                format!("deadlock policy {deadlock} is unknown; use DEADLOCK_POLICY_WAIT (1) or DEADLOCK_POLICY_REFUSE (2)"),
+                format!(
+                    "deadlock policy {deadlock} is unknown; use DEADLOCK_POLICY_WAIT (1) or DEADLOCK_POLICY_REFUSE (2)"
+                ),
             ));
         }
     };
@@ -63,14 +65,19 @@ pub(super) fn caller_info(
         return Ok(default.clone());
     }
     if reason.len() > MAX_REASON || reason.contains(char::is_control) {
-        let problem =
-            format!("the reason must have at most {MAX_REASON} bytes and no control characters; it has {} bytes", reason.len());
+        let problem = format!(
+            "the reason must have at most {MAX_REASON} bytes and no control characters; it has {} bytes",
+            reason.len()
+        );
         return Err(invalid_field("reason", problem));
     }
     if while_holding.len() > MAX_HOLDING {
         return Err(invalid_field(
             "while_holding",
-            format!("the request lists {} lock IDs as already held; at most {MAX_HOLDING} are allowed", while_holding.len()),
+            format!(
+                "the request lists {} lock IDs as already held; at most {MAX_HOLDING} are allowed",
+                while_holding.len()
+            ),
         ));
     }
     let ids = while_holding.iter().map(|id| lock_id(id)).collect::<Result<Vec<_>, _>>();
@@ -91,7 +98,11 @@ fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
     if !message.take_over {
         return Ok(false);
     }
-    if message.slots > 1 || message.subtree || !message.more_names.is_empty() || message.mode() == proto::LockMode::Shared {
+    if message.slots > 1
+        || message.subtree
+        || !message.more_names.is_empty()
+        || message.mode() == proto::LockMode::Shared
+    {
         return Err(invalid_field(
             "take_over",
             "taking over a lock requires an exclusive lock on one name; do not combine `take_over` with `slots`, \
@@ -110,7 +121,11 @@ fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
 
 /// Expands a lock ID into one entry per lock name that it covers, for deadlock detection.
 fn holds(id: &LockId) -> Vec<HeldLease> {
-    let one = |id: &LockId| HeldLease { lease: lease_id(id.value.as_str().as_bytes()), name: id.name.clone(), mode: id.mode };
+    let one = |id: &LockId| HeldLease {
+        lease: lease_id(id.value.as_str().as_bytes()),
+        name: id.name.clone(),
+        mode: id.mode,
+    };
     id.parts().map_or_else(|| vec![one(id)], |parts| parts.iter().map(one).collect())
 }
 
@@ -124,11 +139,18 @@ impl Api {
         let work = async {
             let prefix = prefix(&message.prefix)?;
             context.claim.may_see_below(prefix.as_str())?;
-            let limit = if message.limit == 0 { DEFAULT_QUEUES } else { MAX_QUEUES.min(message.limit as usize) };
-            let (reports, visibility) = (self.coordinator.waits().await, context.claim.visibility());
+            let limit = if message.limit == 0 {
+                DEFAULT_QUEUES
+            } else {
+                MAX_QUEUES.min(message.limit as usize)
+            };
+            let (reports, visibility) =
+                (self.coordinator.waits().await, context.claim.visibility());
             let visibility = visibility.as_deref();
-            let sees =
-                |name: &LockName| display_name(name).starts_with(prefix.as_str()) && is_visible(display_name(name), visibility);
+            let sees = |name: &LockName| {
+                display_name(name).starts_with(prefix.as_str())
+                    && is_visible(display_name(name), visibility)
+            };
             let lines = lines(&reports, visibility, sees);
             let waiters = lines.iter().fold(0_u32, |sum, line| sum.saturating_add(line.waiters));
             let is_seen = |DeadlockCycle(members): &DeadlockCycle| {
@@ -140,15 +162,29 @@ impl Api {
                 .map(|circle| deadlock(circle, visibility))
                 .collect();
             let lines = lines.into_iter().take(limit).collect();
-            Ok((proto::ListWaitsResponse { lines, deadlocks, waiters, restricted: visibility.is_some() }, RequestOutcome::Ok))
+            Ok((
+                proto::ListWaitsResponse {
+                    lines,
+                    deadlocks,
+                    waiters,
+                    restricted: visibility.is_some(),
+                },
+                RequestOutcome::Ok,
+            ))
         };
         self.serve(Rpc::ListWaits, LimitedResource::Requests, &context, pin!(work)).await
     }
 
     /// Returns the waiters for one lock across all proxies, longest-waiting first.
-    pub(super) async fn waiters_for(&self, name: &LockName, claim: &CallerAuthorizer) -> proto::WaitingLine {
+    pub(super) async fn waiters_for(
+        &self,
+        name: &LockName,
+        claim: &CallerAuthorizer,
+    ) -> proto::WaitingLine {
         let reports = self.coordinator.waits_in_group_of(name).await;
-        lines(&reports, claim.visibility().as_deref(), |other| display_name(other) == name.as_str()).pop().unwrap_or_default()
+        lines(&reports, claim.visibility().as_deref(), |other| display_name(other) == name.as_str())
+            .pop()
+            .unwrap_or_default()
     }
 }
 
@@ -187,7 +223,8 @@ fn lines(
     }
     let line = |(name, (waiters, mut first)): (&str, MergedQueue<'_>)| {
         first.sort_by_key(|(_, waiter)| std::cmp::Reverse(waiter.waited_ms));
-        let first = first.into_iter().map(|(proxy, waiter)| one(proxy, waiter, visibility)).collect();
+        let first =
+            first.into_iter().map(|(proxy, waiter)| one(proxy, waiter, visibility)).collect();
         proto::WaitingLine { name: name.to_owned(), waiters, first }
     };
     let mut lines: Vec<_> = found.into_iter().map(line).collect();
@@ -208,11 +245,16 @@ fn one(proxy: &str, waiter: &ReportedWaiter, visibility: Option<&PermissionSet>)
     }
 }
 
-fn deadlock(DeadlockCycle(members): DeadlockCycle, visibility: Option<&PermissionSet>) -> proto::Deadlock {
-    let member = |DeadlockParticipant { proxy, waiter, wants, holds }: &DeadlockParticipant| proto::DeadlockMember {
-        waiter: Some(one(proxy, waiter, visibility)),
-        holds: display_name(&holds.name).to_owned(),
-        wants: display_name(wants).to_owned(),
+fn deadlock(
+    DeadlockCycle(members): DeadlockCycle,
+    visibility: Option<&PermissionSet>,
+) -> proto::Deadlock {
+    let member = |DeadlockParticipant { proxy, waiter, wants, holds }: &DeadlockParticipant| {
+        proto::DeadlockMember {
+            waiter: Some(one(proxy, waiter, visibility)),
+            holds: display_name(&holds.name).to_owned(),
+            wants: display_name(wants).to_owned(),
+        }
     };
     proto::Deadlock { members: members.iter().map(member).collect() }
 }

@@ -127,8 +127,12 @@ impl OverviewCache {
             known.last_requested = now;
         } else {
             if state.views.len() == MAX_VIEWS {
-                let (oldest, last_requested) =
-                    state.views.iter().map(|known| known.last_requested).enumerate().min_by_key(|(_, at)| *at)?;
+                let (oldest, last_requested) = state
+                    .views
+                    .iter()
+                    .map(|known| known.last_requested)
+                    .enumerate()
+                    .min_by_key(|(_, at)| *at)?;
                 if now - last_requested < MIN_IDLE_BEFORE_EVICTION {
                     return None;
                 }
@@ -146,8 +150,12 @@ impl OverviewCache {
         let state = self.state();
         let known = state.views.iter().find(|known| known.view == *view)?;
         let (since, survey) = &known.in_progress;
-        let so_far =
-            || OverviewSnapshot { digest: survey.summary().clone(), since: *since, is_complete: false, is_partial: false };
+        let so_far = || OverviewSnapshot {
+            digest: survey.summary().clone(),
+            since: *since,
+            is_complete: false,
+            is_partial: false,
+        };
         Some(known.complete.clone().unwrap_or_else(so_far))
     }
 
@@ -167,8 +175,14 @@ impl OverviewCache {
     /// Filters added during the scan missed some locks and stay incomplete.
     fn finish_scan(&self, began: Instant, has_quorum: bool) {
         for known in self.state().views.iter_mut().filter(|known| known.in_progress.0 == began) {
-            let digest = std::mem::replace(&mut known.in_progress.1, known.view.survey()).summary().clone();
-            known.complete = Some(OverviewSnapshot { digest, since: began, is_complete: true, is_partial: !has_quorum });
+            let digest =
+                std::mem::replace(&mut known.in_progress.1, known.view.survey()).summary().clone();
+            known.complete = Some(OverviewSnapshot {
+                digest,
+                since: began,
+                is_complete: true,
+                is_partial: !has_quorum,
+            });
         }
         self.scan_finished.notify_waiters();
     }
@@ -240,7 +254,11 @@ impl Api {
             }
             let known = self.wait_for_snapshot(&view).await;
             let mut response = self.overview_response(&view, known).await;
-            if context.claim.identity().is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.operate)) {
+            if context
+                .claim
+                .identity()
+                .is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.operate))
+            {
                 response.cluster = self.cluster_addresses();
             }
             Ok((response, RequestOutcome::Ok))
@@ -248,7 +266,11 @@ impl Api {
         self.serve(Rpc::Overview, LimitedResource::Requests, &context, pin!(work)).await
     }
 
-    fn view(&self, message: proto::OverviewRequest, claim: &CallerAuthorizer) -> Result<View, ApiError> {
+    fn view(
+        &self,
+        message: proto::OverviewRequest,
+        claim: &CallerAuthorizer,
+    ) -> Result<View, ApiError> {
         let prefix = convert::prefix(&message.prefix)?;
         claim.may_see_below(prefix.as_str())?;
         let owner = convert::share(&message.owner)?;
@@ -295,11 +317,16 @@ impl Api {
         troubles.map(|(group, reasons)| format!("{group}: {}", reasons.join("; "))).collect()
     }
 
-    async fn overview_response(&self, view: &View, known: Option<OverviewSnapshot>) -> proto::OverviewResponse {
+    async fn overview_response(
+        &self,
+        view: &View,
+        known: Option<OverviewSnapshot>,
+    ) -> proto::OverviewResponse {
         let weakest = self.coordinator.weakest();
         let quorum = weakest.quorum();
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.
-        let [voting, needed, nodes] = [weakest.voting(), quorum.size(), quorum.listed()].map(|number| number as u32);
+        let [voting, needed, nodes] =
+            [weakest.voting(), quorum.size(), quorum.listed()].map(|number| number as u32);
         let mut response = proto::OverviewResponse {
             not_ready: self.coordinator.ready().err().unwrap_or_default(),
             groups_not_ready: self.groups_not_ready(),
@@ -318,7 +345,9 @@ impl Api {
                 && view.host.as_ref().is_none_or(|host| is_on_host(label, host))
         });
         response.at_risk = at_risk.map(convert::at_risk).collect();
-        let Some(OverviewSnapshot { digest, since, is_complete, is_partial }) = known else { return response };
+        let Some(OverviewSnapshot { digest, since, is_complete, is_partial }) = known else {
+            return response;
+        };
         response.partial = is_partial;
         // Older clients ignore `partial`, and would report that no lock is held.
         response.unfinished = !is_complete || (is_partial && digest.locks() == 0);
@@ -329,7 +358,8 @@ impl Api {
         self.add_lock_metadata(&mut held).await;
         response.first = held.split_off(digest.longest().count());
         response.longest_held = held;
-        let share = |(owner, locks): (&str, u64)| proto::OwnerShare { owner: owner.to_owned(), locks };
+        let share =
+            |(owner, locks): (&str, u64)| proto::OwnerShare { owner: owner.to_owned(), locks };
         response.owners = digest.owners(MAX_OWNERS).into_iter().map(share).collect();
         response
     }
@@ -350,7 +380,11 @@ mod tests {
 
     fn view(number: usize) -> View {
         View {
-            filter: LockFilter { prefix: NamePrefix::new(&number.to_string()).unwrap(), owner: None, seen_by: None },
+            filter: LockFilter {
+                prefix: NamePrefix::new(&number.to_string()).unwrap(),
+                owner: None,
+                seen_by: None,
+            },
             host: None,
         }
     }
@@ -359,9 +393,18 @@ mod tests {
     fn active_views_are_not_evicted_and_the_scanner_stops_when_all_are_idle() {
         let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
         assert!(!overviews.begin_scan(now), "no view has been requested");
-        assert_eq!(overviews.request_view(&view(0), now), Some(true), "the first request starts the scanner");
-        assert!((1..MAX_VIEWS).all(|number| overviews.request_view(&view(number), now) == Some(false)));
-        assert_eq!(overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION / 2), None);
+        assert_eq!(
+            overviews.request_view(&view(0), now),
+            Some(true),
+            "the first request starts the scanner"
+        );
+        assert!(
+            (1..MAX_VIEWS).all(|number| overviews.request_view(&view(number), now) == Some(false))
+        );
+        assert_eq!(
+            overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION / 2),
+            None
+        );
         assert_eq!(overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION), Some(false));
         assert_eq!(
             overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION),
@@ -374,7 +417,10 @@ mod tests {
                 && !overviews.begin_scan(now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT)
         );
         assert!(overviews.snapshot(&view(0)).is_none());
-        assert_eq!(overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT), Some(true));
+        assert_eq!(
+            overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT),
+            Some(true)
+        );
     }
 
     #[test]
@@ -382,7 +428,8 @@ mod tests {
         let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
         let second = Duration::from_secs(1);
         let rows = [("1a", 7), ("2b", 8)].map(|(name, value)| {
-            let stored = StoredLock { value: Some([value].as_slice().into()), ..StoredLock::default() };
+            let stored =
+                StoredLock { value: Some([value].as_slice().into()), ..StoredLock::default() };
             ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms: None }
         });
         overviews.request_view(&view(1), now);
@@ -392,10 +439,16 @@ mod tests {
         overviews.add_rows(rows[1..].to_vec(), 0, true);
         overviews.finish_scan(now + second, true);
         assert!(overviews.is_urgent(), "the second view has no result yet");
-        let known = |number| overviews.snapshot(&view(number)).map(|known| (known.digest.locks(), known.is_complete));
+        let known = |number| {
+            overviews.snapshot(&view(number)).map(|known| (known.digest.locks(), known.is_complete))
+        };
         assert_eq!((known(1), known(2)), (Some((1, true)), Some((1, false))));
         overviews.begin_scan(now + 3 * second);
-        assert_eq!(known(1), Some((1, true)), "the previous result is served until the scan finishes");
+        assert_eq!(
+            known(1),
+            Some((1, true)),
+            "the previous result is served until the scan finishes"
+        );
         overviews.add_rows(rows.to_vec(), 0, true);
         overviews.finish_scan(now + 3 * second, true);
         assert!(!overviews.is_urgent());

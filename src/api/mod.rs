@@ -27,7 +27,9 @@ use redlockd_engine::permissions::Permission;
 use tokio::time::Instant;
 
 use crate::access::authorization::{AccessRules, CallerAuthorizer, Credentials};
-use crate::admission::{AdmissionControl, CallerResourceUsage, LimitExceeded, LimitedResource, Peer, Permit};
+use crate::admission::{
+    AdmissionControl, CallerResourceUsage, LimitExceeded, LimitedResource, Peer, Permit,
+};
 use crate::proto;
 use crate::session::SessionManager;
 use crate::telemetry::otlp::Tracer;
@@ -87,9 +89,15 @@ type HandlerResult<T> = Result<(T, RequestOutcome), ApiError>;
 impl Api {
     /// Creates the request handlers. `coordinator` executes the lock operations, `gate` limits
     /// concurrent requests, and `ttls` and `rules` restrict what callers may request.
-    pub fn new(coordinator: Arc<NodeGroupRouter>, gate: Arc<AdmissionControl>, ttls: TtlBounds, rules: AccessRules) -> Self {
+    pub fn new(
+        coordinator: Arc<NodeGroupRouter>,
+        gate: Arc<AdmissionControl>,
+        ttls: TtlBounds,
+        rules: AccessRules,
+    ) -> Self {
         let sessions = SessionManager::new(coordinator.clone(), gate.clone());
-        let (caller, about, overviews) = (CallerResourceUsage::default(), Arc::default(), Arc::default());
+        let (caller, about, overviews) =
+            (CallerResourceUsage::default(), Arc::default(), Arc::default());
         let max_hold = DEFAULT_MAX_HOLD;
         Self {
             coordinator,
@@ -152,11 +160,23 @@ impl Api {
     ) -> RequestContext {
         let received = self.coordinator.now();
         // Expire slightly early, so that our error reaches the client before its own timeout fires.
-        let margin = |timeout: Duration| (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(10));
+        let margin = |timeout: Duration| {
+            (timeout / 10).clamp(Duration::from_millis(1), Duration::from_millis(10))
+        };
         // A timeout that overflows `Instant` means no deadline.
-        let deadline = timeout.and_then(|timeout| received.checked_add(timeout.saturating_sub(margin(timeout))));
-        let trace = self.tracer.as_ref().map(|traces| traces.trace_request(headers, received)).unwrap_or_default();
-        RequestContext { received, deadline, claim: CallerAuthorizer::new(&self.rules, credentials), trace }
+        let deadline = timeout
+            .and_then(|timeout| received.checked_add(timeout.saturating_sub(margin(timeout))));
+        let trace = self
+            .tracer
+            .as_ref()
+            .map(|traces| traces.trace_request(headers, received))
+            .unwrap_or_default();
+        RequestContext {
+            received,
+            deadline,
+            claim: CallerAuthorizer::new(&self.rules, credentials),
+            trace,
+        }
     }
 
     /// Waits until the proxy has finished all work during a graceful shutdown. Call this after the
@@ -168,7 +188,10 @@ impl Api {
         self.sessions.ended().await;
         self.coordinator.drained().await;
         while !self.admission.is_idle() {
-            self.coordinator.env().sleep_until(self.coordinator.now() + Duration::from_millis(5)).await;
+            self.coordinator
+                .env()
+                .sleep_until(self.coordinator.now() + Duration::from_millis(5))
+                .await;
             self.coordinator.drained().await;
         }
     }
@@ -184,7 +207,8 @@ impl Api {
         work: Pin<&mut impl Future<Output = HandlerResult<T>>>,
     ) -> Result<T, ApiError> {
         // The guard records the request as cancelled if this future is dropped.
-        let mut guard = self.admission.begin_request(rpc, context.received).with_trace(&context.trace);
+        let mut guard =
+            self.admission.begin_request(rpc, context.received).with_trace(&context.trace);
         let answer = match guard.admit(pool, &context.claim.caller(&self.caller)) {
             Err(full) => Err(full.into()),
             Ok(()) => {
@@ -228,8 +252,13 @@ impl Api {
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
         let about = list_waits::caller_info(&message, &self.caller_info, claim)?;
         let options = acquire_options::parse(&message, self.max_hold, claim, &self.coordinator)?;
-        let mut spec =
-            convert::acquire(message, about, &self.coordinator.clamp_ttls(claim.ttls(&self.ttls)), received, deadline)?;
+        let mut spec = convert::acquire(
+            message,
+            about,
+            &self.coordinator.clamp_ttls(claim.ttls(&self.ttls)),
+            received,
+            deadline,
+        )?;
         claim.may_all(Permission::Lock, spec.names())?;
         if spec.bundle.is_some() {
             node_groups::check_same_group(&self.coordinator, spec.names())?;
@@ -246,13 +275,21 @@ impl Api {
         let grant = match outcome {
             Ok(grant) => grant.with_observer(claim.clone()),
             Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
-                let mut contended = convert::contended(owner, retry_after, sharers, line, name.as_ref());
+                let mut contended =
+                    convert::contended(owner, retry_after, sharers, line, name.as_ref());
                 // The blocking name can be an ancestor that the caller may not see.
                 if let Some(blocking) = name.or(requested).filter(|_| !options.abandon)
                     && self.coordinator.may_be_hold(&blocking, retry_after)
-                    && claim.visibility().is_none_or(|rights| rights.allow(Permission::See, blocking.as_str()))
+                    && claim
+                        .visibility()
+                        .is_none_or(|rights| rights.allow(Permission::See, blocking.as_str()))
                 {
-                    Box::pin(acquire_options::describe_hold(&self.coordinator, &blocking, &mut contended)).await;
+                    Box::pin(acquire_options::describe_hold(
+                        &self.coordinator,
+                        &blocking,
+                        &mut contended,
+                    ))
+                    .await;
                 }
                 let outcome = Some(proto::acquire_response::Outcome::Contended(contended));
                 return Ok(((proto::AcquireResponse { outcome }, None), RequestOutcome::Contended));
@@ -263,12 +300,17 @@ impl Api {
         match grant.answer() {
             Some((validity, served_for)) => {
                 let mut response = convert::granted(&grant, validity, served_for);
-                if let Some(proto::acquire_response::Outcome::Granted(granted)) = &mut response.outcome {
+                if let Some(proto::acquire_response::Outcome::Granted(granted)) =
+                    &mut response.outcome
+                {
                     granted.hold_for = options.hold_for.map(proto::proto_duration);
                 }
                 Ok(((response, Some(grant)), RequestOutcome::Granted))
             }
-            None => Err(AcquireFailure::TooLate { elapsed: self.coordinator.now() - received, ttl }.into()),
+            None => {
+                Err(AcquireFailure::TooLate { elapsed: self.coordinator.now() - received, ttl }
+                    .into())
+            }
         }
     }
 
@@ -283,19 +325,40 @@ impl Api {
             let id = convert::lock_id(&message.lock_id)?;
             let keep_for = convert::keep_for_any_hold(message.keep_for)?;
             if !keep_for.is_zero() && !id.supports_minimum_hold() {
-                return Err(field_error::invalid_field("keep_for", crate::session::KEEP_FOR_UNSUPPORTED).into());
+                return Err(field_error::invalid_field(
+                    "keep_for",
+                    crate::session::KEEP_FOR_UNSUPPORTED,
+                )
+                .into());
             }
             context.claim.authenticate()?;
             let released = self.coordinator.release_and_keep(&id, keep_for).await?;
-            self.coordinator.record_release(&id, released, keep_for, context.received, &context.claim);
-            let outcome = if released == ReleaseOutcome::Released { RequestOutcome::Released } else { RequestOutcome::NotHeld };
-            Ok((proto::ReleaseResponse { outcome: convert::release_outcome(released).into() }, outcome))
+            self.coordinator.record_release(
+                &id,
+                released,
+                keep_for,
+                context.received,
+                &context.claim,
+            );
+            let outcome = if released == ReleaseOutcome::Released {
+                RequestOutcome::Released
+            } else {
+                RequestOutcome::NotHeld
+            };
+            Ok((
+                proto::ReleaseResponse { outcome: convert::release_outcome(released).into() },
+                outcome,
+            ))
         };
         self.serve(Rpc::Release, LimitedResource::Requests, &context, pin!(work)).await
     }
 
     /// Handles `Renew`: extends a lease by its TTL from now, optionally downgrading it to shared.
-    pub async fn renew(&self, message: proto::RenewRequest, context: RequestContext) -> Result<proto::RenewResponse, ApiError> {
+    pub async fn renew(
+        &self,
+        message: proto::RenewRequest,
+        context: RequestContext,
+    ) -> Result<proto::RenewResponse, ApiError> {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
             let bounds = self.coordinator.clamp_ttls(context.claim.ttls(&self.ttls));
@@ -308,49 +371,86 @@ impl Api {
                 true => self.coordinator.downgrade(&id, ttl, context.received).await?,
                 false => self.coordinator.renew(&id, ttl, context.received).await?,
             };
-            self.coordinator.record_event(&id, lease.to_event(), self.coordinator.now(), &context.claim);
-            Ok((convert::renewed(lease), if lease.held { RequestOutcome::Renewed } else { RequestOutcome::Lost }))
+            self.coordinator.record_event(
+                &id,
+                lease.to_event(),
+                self.coordinator.now(),
+                &context.claim,
+            );
+            Ok((
+                convert::renewed(lease),
+                if lease.held { RequestOutcome::Renewed } else { RequestOutcome::Lost },
+            ))
         };
         self.serve(Rpc::Renew, LimitedResource::Requests, &context, pin!(work)).await
     }
 
     /// Handles `Check`: reports whether a lease is still held, and for how long.
-    pub async fn check(&self, message: proto::CheckRequest, context: RequestContext) -> Result<proto::CheckResponse, ApiError> {
+    pub async fn check(
+        &self,
+        message: proto::CheckRequest,
+        context: RequestContext,
+    ) -> Result<proto::CheckResponse, ApiError> {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
             context.claim.authenticate()?;
             let lease = self.coordinator.check(&id, context.received).await?;
-            Ok((convert::checked(lease, &id), if lease.held { RequestOutcome::Held } else { RequestOutcome::NotHeld }))
+            Ok((
+                convert::checked(lease, &id),
+                if lease.held { RequestOutcome::Held } else { RequestOutcome::NotHeld },
+            ))
         };
         self.serve(Rpc::Check, LimitedResource::Requests, &context, pin!(work)).await
     }
 
     /// Handles `Get`: returns the holders and waiters of a lock.
-    pub async fn get(&self, message: proto::GetRequest, context: RequestContext) -> Result<proto::GetResponse, ApiError> {
+    pub async fn get(
+        &self,
+        message: proto::GetRequest,
+        context: RequestContext,
+    ) -> Result<proto::GetResponse, ApiError> {
         let work = async {
             let name = convert::name(&message.name)?;
             context.claim.may(Permission::See, name.as_str())?;
             let slots = convert::slots(message.slots, &name)?;
-            let (queue, waiters) = (self.waiters_for(&name, &context.claim), self.coordinator.waiters(&name));
+            let (queue, waiters) =
+                (self.waiters_for(&name, &context.claim), self.coordinator.waiters(&name));
             if slots > 1 {
-                let (holders, queue) = futures::join!(self.coordinator.holders(&name, slots), queue);
+                let (holders, queue) =
+                    futures::join!(self.coordinator.holders(&name, slots), queue);
                 let holders = holders?;
-                let outcome = if holders.len() == slots as usize { RequestOutcome::Held } else { RequestOutcome::Free };
+                let outcome = if holders.len() == slots as usize {
+                    RequestOutcome::Held
+                } else {
+                    RequestOutcome::Free
+                };
                 let answer = convert::holders(&holders, slots, waiters, queue.first);
-                let answer = proto::GetResponse { total_waiters: queue.waiters.max(answer.waiters), ..answer };
+                let answer = proto::GetResponse {
+                    total_waiters: queue.waiters.max(answer.waiters),
+                    ..answer
+                };
                 return Ok((self.add_holder_metadata(&name, answer).await, outcome));
             }
-            let (holding, around, queue) =
-                futures::join!(self.coordinator.get(&name), self.coordinator.related_path_locks(&name), queue);
+            let (holding, around, queue) = futures::join!(
+                self.coordinator.get(&name),
+                self.coordinator.related_path_locks(&name),
+                queue
+            );
             let (holding, mut around) = (holding?, around?);
-            around.above.take_if(|(above, _)| context.claim.may(Permission::See, above.as_str()).is_err());
-            let outcome = if holding.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
-            let (hold_left, is_released) = (self.coordinator.hold_left(&name, &holding), holding.is_released());
+            around
+                .above
+                .take_if(|(above, _)| context.claim.may(Permission::See, above.as_str()).is_err());
+            let outcome =
+                if holding.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
+            let (hold_left, is_released) =
+                (self.coordinator.hold_left(&name, &holding), holding.is_released());
             let mut answer = convert::holding(holding, &around, waiters, queue.first);
             if let Some(proto::get_response::State::Held(held)) = &mut answer.state {
-                (held.hold_left, held.released) = (hold_left.map(proto::proto_duration), is_released);
+                (held.hold_left, held.released) =
+                    (hold_left.map(proto::proto_duration), is_released);
             }
-            let answer = proto::GetResponse { total_waiters: queue.waiters.max(answer.waiters), ..answer };
+            let answer =
+                proto::GetResponse { total_waiters: queue.waiters.max(answer.waiters), ..answer };
             Ok((self.add_holder_metadata(&name, answer).await, outcome))
         };
         self.serve(Rpc::Get, LimitedResource::Requests, &context, pin!(work)).await

@@ -34,7 +34,10 @@ pub(super) fn keys(
              {bytes} bytes",
             keys.len()
         );
-        return Err(invalid_field(field, format!("{what}; the limit is {MAX_KEYS} locks and {MAX_BYTES} bytes")));
+        return Err(invalid_field(
+            field,
+            format!("{what}; the limit is {MAX_KEYS} locks and {MAX_BYTES} bytes"),
+        ));
     }
     Ok((keys.len() > 1).then(|| keys.into()))
 }
@@ -43,7 +46,11 @@ pub(super) fn keys(
 ///
 /// Exclusive requests must use `LOCK_MODE_ALL`. Proxies of the first version ignore unknown fields
 /// and would lock only `name`, but they reject an unknown mode.
-fn check_mode(message: &proto::AcquireRequest, mode: HoldMode, slots: u32) -> Result<(), InvalidField> {
+fn check_mode(
+    message: &proto::AcquireRequest,
+    mode: HoldMode,
+    slots: u32,
+) -> Result<(), InvalidField> {
     let field = if message.subtree { "subtree" } else { "more_names" };
     let is_multi_key = message.subtree || !message.more_names.is_empty();
     let is_all = message.mode == i32::from(proto::LockMode::All);
@@ -56,7 +63,9 @@ fn check_mode(message: &proto::AcquireRequest, mode: HoldMode, slots: u32) -> Re
     if is_multi_key && slots > 1 {
         return Err(invalid_field(
             "slots",
-            format!("a semaphore ({slots} slots) cannot be combined with `{field}`; omit `slots` or `{field}`"),
+            format!(
+                "a semaphore ({slots} slots) cannot be combined with `{field}`; omit `slots` or `{field}`"
+            ),
         ));
     }
     if is_multi_key && !is_all && mode == HoldMode::Alone {
@@ -76,13 +85,18 @@ fn names(message: &proto::AcquireRequest, name: &LockName) -> Result<Vec<LockNam
     if more.len() >= MAX_NAMES {
         return Err(invalid_field(
             "more_names",
-            format!("the request lists {} additional lock names; at most {} are allowed", more.len(), MAX_NAMES - 1),
+            format!(
+                "the request lists {} additional lock names; at most {} are allowed",
+                more.len(),
+                MAX_NAMES - 1
+            ),
         ));
     }
     let (mut names, mut seen) = (vec![name.clone()], BTreeSet::from([name.clone()]));
     for text in more {
-        let name =
-            LockName::new(text).map_err(|error| invalid_field("more_names", format!("{:?} {error}", abbreviate(text))))?;
+        let name = LockName::new(text).map_err(|error| {
+            invalid_field("more_names", format!("{:?} {error}", abbreviate(text)))
+        })?;
         if !seen.insert(name.clone()) {
             return Err(invalid_field(
                 "more_names",
@@ -99,7 +113,10 @@ fn names(message: &proto::AcquireRequest, name: &LockName) -> Result<Vec<LockNam
             let field = if at == 0 { "name" } else { "more_names" };
             let why = "`subtree` requires a lock name that is a path: one that begins with `//`, has no empty segment and \
                  does not end in `/`";
-            Err(invalid_field(field, format!("{:?} is not a path; {why}", abbreviate(names[at].as_str()))))
+            Err(invalid_field(
+                field,
+                format!("{:?} is not a path; {why}", abbreviate(names[at].as_str())),
+            ))
         }
         None => Ok(names),
     }

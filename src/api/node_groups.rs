@@ -27,16 +27,28 @@ use crate::proto;
 pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
     let (mut nodes, mut statuses) = (Vec::new(), Vec::new());
     for group in groups.iter() {
-        let status =
-            |node: ServerStatusSnapshot, role| proto::NodeStatus { group: group.name.to_string(), ..node_status(node, role) };
+        let status = |node: ServerStatusSnapshot, role| proto::NodeStatus {
+            group: group.name.to_string(),
+            ..node_status(node, role)
+        };
         nodes.extend(group.nodes().into_iter().map(|node| status(node, proto::NodeRole::Lock)));
         nodes.extend(group.fence().map(|fence| status(fence, proto::NodeRole::Fence)));
         // These counts are at most `MAX_NODES`, so the casts cannot truncate.
         let [quorum, voting, all] =
-            [group.quorum().size(), group.voting(), group.quorum().listed()].map(|number| number as u32);
-        let (not_ready, settings) =
-            (groups.group_problems(group), group.stored_settings().map(|settings| stored_settings(&settings, &group.name)));
-        statuses.push(proto::GroupStatus { name: group.name.to_string(), quorum, voting, nodes: all, not_ready, settings });
+            [group.quorum().size(), group.voting(), group.quorum().listed()]
+                .map(|number| number as u32);
+        let (not_ready, settings) = (
+            groups.group_problems(group),
+            group.stored_settings().map(|settings| stored_settings(&settings, &group.name)),
+        );
+        statuses.push(proto::GroupStatus {
+            name: group.name.to_string(),
+            quorum,
+            voting,
+            nodes: all,
+            not_ready,
+            settings,
+        });
     }
     let weakest = groups.weakest();
     proto::ListNodesResponse {
@@ -51,9 +63,15 @@ pub(super) fn list_nodes(groups: &NodeGroupRouter) -> proto::ListNodesResponse {
 fn route(prefix: &str, place: &PrefixPlacement) -> proto::Route {
     let (group, moves_to) = match place {
         PrefixPlacement::In(group) => (&**group, ""),
-        PrefixPlacement::Leaving { from, to } | PrefixPlacement::Both { from, to } => (&**from, &**to),
+        PrefixPlacement::Leaving { from, to } | PrefixPlacement::Both { from, to } => {
+            (&**from, &**to)
+        }
     };
-    proto::Route { prefix: prefix.to_owned(), group: group.to_owned(), moves_to: moves_to.to_owned() }
+    proto::Route {
+        prefix: prefix.to_owned(),
+        group: group.to_owned(),
+        moves_to: moves_to.to_owned(),
+    }
 }
 
 /// Checks that all lock names of a request belong to the same node group, because a quorum cannot
@@ -63,17 +81,25 @@ pub(super) fn check_same_group<'a>(
     names: impl Iterator<Item = &'a LockName>,
 ) -> Result<(), ApiError> {
     let Some((one, other)) = groups.find_split_names(names) else { return Ok(()) };
-    let describe = |name: &LockName| format!("{:?} is in group {}", name.as_str(), groups.group_of(name));
+    let describe =
+        |name: &LockName| format!("{:?} is in group {}", name.as_str(), groups.group_of(name));
     Err(invalid_field(
         "more_names",
-        format!("all lock names of a request must be in the same node group, but {} and {}", describe(one), describe(other)),
+        format!(
+            "all lock names of a request must be in the same node group, but {} and {}",
+            describe(one),
+            describe(other)
+        ),
     )
     .into())
 }
 
 impl Api {
     /// Handles `ListNodes`: returns the status of all Redis servers as seen by this proxy.
-    pub async fn list_nodes(&self, context: RequestContext) -> Result<proto::ListNodesResponse, ApiError> {
+    pub async fn list_nodes(
+        &self,
+        context: RequestContext,
+    ) -> Result<proto::ListNodesResponse, ApiError> {
         let work = async {
             context.claim.may(Permission::Operate, "")?;
             Ok((list_nodes(&self.coordinator), RequestOutcome::Ok))
@@ -91,7 +117,9 @@ impl Api {
             context.claim.may(Permission::Operate, "")?;
             let proto::MoveNamesRequest { prefix, group, reason, force } = message;
             if let Some(why) = prefix_error(&prefix) {
-                return Err(invalid_field("prefix", format!("{:?} {why}", abbreviate(&prefix))).into());
+                return Err(
+                    invalid_field("prefix", format!("{:?} {why}", abbreviate(&prefix))).into()
+                );
             }
             check_reason(&reason)?;
             context
@@ -112,14 +140,21 @@ impl Api {
             };
             let routes = match started {
                 Ok(routes) => routes,
-                Err(MigrationStartError::Not(PrefixMigrationError::IsThere)) => self.coordinator.routes(),
+                Err(MigrationStartError::Not(PrefixMigrationError::IsThere)) => {
+                    self.coordinator.routes()
+                }
                 Err(why) => {
-                    let lost = self.coordinator.group_bypassed_by_force(&prefix, &group).filter(|_| !force);
+                    let lost = self
+                        .coordinator
+                        .group_bypassed_by_force(&prefix, &group)
+                        .filter(|_| !force);
                     return Err(migration_error(why, &group, lost.as_deref()));
                 }
             };
             Ok((
-                proto::MoveNamesResponse { route: Some(route(&prefix, &routes.placement_of_prefix(&prefix))) },
+                proto::MoveNamesResponse {
+                    route: Some(route(&prefix, &routes.placement_of_prefix(&prefix))),
+                },
                 RequestOutcome::Ok,
             ))
         };

@@ -26,7 +26,10 @@ use crate::session::{InvalidField, Revocation, RevokeError};
 impl Api {
     /// Handles `WhoAmI`: returns the caller's identity and permissions, or why authentication
     /// failed.
-    pub async fn who_am_i(&self, context: RequestContext) -> Result<proto::WhoAmIResponse, ApiError> {
+    pub async fn who_am_i(
+        &self,
+        context: RequestContext,
+    ) -> Result<proto::WhoAmIResponse, ApiError> {
         let work = async { Ok((identity(context.claim.identity()), RequestOutcome::Ok)) };
         self.serve(Rpc::WhoAmI, LimitedResource::Requests, &context, pin!(work)).await
     }
@@ -40,12 +43,20 @@ impl Api {
         let work = async {
             let revocation = revocation(message)?;
             context.claim.may(Permission::Force, revocation.name.as_str())?;
-            let mut revoked = self.sessions.try_revoke(&revocation, &context.claim).await.map_err(revoke_error)?;
+            let mut revoked = self
+                .sessions
+                .try_revoke(&revocation, &context.claim)
+                .await
+                .map_err(revoke_error)?;
             if let RevokeOutcome::Deleted(lease) = &mut revoked {
                 // The key of a long hold outlasts the lease on which a job relies.
                 lease.left = self.coordinator.lease_time_within(&revocation.name, lease.left);
             }
-            let outcome = if matches!(revoked, RevokeOutcome::Free) { RequestOutcome::Free } else { RequestOutcome::Ok };
+            let outcome = if matches!(revoked, RevokeOutcome::Free) {
+                RequestOutcome::Free
+            } else {
+                RequestOutcome::Ok
+            };
             Ok((revoke_response(revoked)?, outcome))
         };
         self.serve(Rpc::Revoke, LimitedResource::Requests, &context, pin!(work)).await
@@ -57,7 +68,11 @@ impl Api {
     ///
     /// Revoking needs the `force` permission. Returns `None` without an access file, and for the
     /// `anybody` identity, which identifies no specific caller.
-    pub fn identity_allowed_to_revoke(&self, name: &str, credentials: Option<Credentials>) -> Option<String> {
+    pub fn identity_allowed_to_revoke(
+        &self,
+        name: &str,
+        credentials: Option<Credentials>,
+    ) -> Option<String> {
         let identity = CallerAuthorizer::new(&self.rules, credentials).identity().ok().flatten()?;
         let is_named = identity.name != ANYBODY;
         (is_named && identity.rights.allow(Permission::Force, name)).then(|| identity.name.clone())
@@ -68,8 +83,10 @@ impl Api {
 fn revocation(message: proto::RevokeRequest) -> Result<Revocation, InvalidField> {
     let proto::RevokeRequest { name: text, reason, if_lease, now } = message;
     if !(1..=MAX_REASON).contains(&reason.len()) || reason.contains(char::is_control) {
-        let problem =
-            format!("the reason must have 1 to {MAX_REASON} bytes and no control characters; it has {} bytes", reason.len());
+        let problem = format!(
+            "the reason must have 1 to {MAX_REASON} bytes and no control characters; it has {} bytes",
+            reason.len()
+        );
         return Err(invalid_field("reason", problem));
     }
     let lease = match if_lease.is_empty() {
@@ -77,11 +94,19 @@ fn revocation(message: proto::RevokeRequest) -> Result<Revocation, InvalidField>
         false => Some(LeaseId::parse(&if_lease).ok_or_else(|| {
             invalid_field(
                 "if_lease",
-                format!("{:?} is not a lease ID; expected 16 hex digits, as shown by Get and List", abbreviate(&if_lease)),
+                format!(
+                    "{:?} is not a lease ID; expected 16 hex digits, as shown by Get and List",
+                    abbreviate(&if_lease)
+                ),
             )
         })?),
     };
-    Ok(Revocation { name: name(&text)?, reason, lease, manner: if now { RevokeMode::Now } else { RevokeMode::RunsOut } })
+    Ok(Revocation {
+        name: name(&text)?,
+        reason,
+        lease,
+        manner: if now { RevokeMode::Now } else { RevokeMode::RunsOut },
+    })
 }
 
 fn revoke_error(error: RevokeError) -> ApiError {
@@ -105,21 +130,29 @@ fn revoke_error(error: RevokeError) -> ApiError {
 fn revoke_response(revoked: RevokeOutcome) -> Result<proto::RevokeResponse, ApiError> {
     use proto::revoke_response::Outcome;
     let outcome = match revoked {
-        RevokeOutcome::Ending(RevokedLease { lease, owner, left, .. }) => Outcome::Ending(proto::Ending {
-            owner: label(owner.as_ref()),
-            free_in: Some(proto_duration(left)),
-            lease: lease.to_string(),
-        }),
-        RevokeOutcome::Deleted(RevokedLease { lease, owner, left, .. }) => Outcome::Deleted(proto::Deleted {
-            owner: label(owner.as_ref()),
-            works_for: Some(proto_duration(left)),
-            lease: lease.to_string(),
-        }),
+        RevokeOutcome::Ending(RevokedLease { lease, owner, left, .. }) => {
+            Outcome::Ending(proto::Ending {
+                owner: label(owner.as_ref()),
+                free_in: Some(proto_duration(left)),
+                lease: lease.to_string(),
+            })
+        }
+        RevokeOutcome::Deleted(RevokedLease { lease, owner, left, .. }) => {
+            Outcome::Deleted(proto::Deleted {
+                owner: label(owner.as_ref()),
+                works_for: Some(proto_duration(left)),
+                lease: lease.to_string(),
+            })
+        }
         RevokeOutcome::Free => Outcome::Free(proto::Free {}),
         RevokeOutcome::Other(held) => {
-            let (lease, owner) =
-                (held.lease, held.owner.as_ref().map_or("a caller without an owner label", OwnerLabel::as_str));
-            let what = format!("the lock is held by another lease ({lease}, owned by {owner}); nothing was done");
+            let (lease, owner) = (
+                held.lease,
+                held.owner.as_ref().map_or("a caller without an owner label", OwnerLabel::as_str),
+            );
+            let what = format!(
+                "the lock is held by another lease ({lease}, owned by {owner}); nothing was done"
+            );
             return Err(ApiError::new(ErrorCode::FailedPrecondition, what));
         }
         RevokeOutcome::Foreign => {
@@ -134,12 +167,18 @@ fn revoke_response(revoked: RevokeOutcome) -> Result<proto::RevokeResponse, ApiE
 /// Builds the `WhoAmI` response. Without an access file, the caller has every permission.
 fn identity(known: Result<Option<Arc<Identity>>, AuthenticationError>) -> proto::WhoAmIResponse {
     match known {
-        Err(error) => {
-            proto::WhoAmIResponse { unknown: AccessDenied::Stranger(error).to_string(), ..proto::WhoAmIResponse::default() }
-        }
+        Err(error) => proto::WhoAmIResponse {
+            unknown: AccessDenied::Stranger(error).to_string(),
+            ..proto::WhoAmIResponse::default()
+        },
         Ok(None) => {
             let all = || vec!["*".to_owned()];
-            proto::WhoAmIResponse { lock: all(), force: all(), operate: true, ..proto::WhoAmIResponse::default() }
+            proto::WhoAmIResponse {
+                lock: all(),
+                force: all(),
+                operate: true,
+                ..proto::WhoAmIResponse::default()
+            }
         }
         Ok(Some(identity)) => proto::WhoAmIResponse {
             identity: identity.name.clone(),
@@ -153,7 +192,10 @@ fn identity(known: Result<Option<Arc<Identity>>, AuthenticationError>) -> proto:
 }
 
 /// Converts the status of a Redis server to its protobuf message.
-pub(crate) fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -> proto::NodeStatus {
+pub(crate) fn node_status(
+    server: ServerStatusSnapshot,
+    role: proto::NodeRole,
+) -> proto::NodeStatus {
     let (condition, detail) = server.condition();
     let ServerStatusSnapshot { address, status } = server;
     let state = match condition {
@@ -164,7 +206,8 @@ pub(crate) fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -
         ServerHealth::Down => proto::NodeState::Down,
         ServerHealth::Unfit => proto::NodeState::Unfit,
     };
-    let quarantine_left = status.vote_status.as_ref().and_then(VoteStatus::left).map(proto_duration);
+    let quarantine_left =
+        status.vote_status.as_ref().and_then(VoteStatus::left).map(proto_duration);
     let probe = status.probe.as_ref();
     proto::NodeStatus {
         node: address.to_string(),
@@ -188,6 +231,11 @@ pub(crate) fn node_status(server: ServerStatusSnapshot, role: proto::NodeRole) -
 
 /// Converts a possibly negative number of seconds to a protobuf duration.
 fn signed_duration(seconds: f64) -> ProtoDuration {
-    let magnitude = proto_duration(Duration::try_from_secs_f64(seconds.abs()).unwrap_or(Duration::MAX));
-    if seconds < 0.0 { ProtoDuration { seconds: -magnitude.seconds, nanos: -magnitude.nanos } } else { magnitude }
+    let magnitude =
+        proto_duration(Duration::try_from_secs_f64(seconds.abs()).unwrap_or(Duration::MAX));
+    if seconds < 0.0 {
+        ProtoDuration { seconds: -magnitude.seconds, nanos: -magnitude.nanos }
+    } else {
+        magnitude
+    }
 }

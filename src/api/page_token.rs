@@ -26,7 +26,10 @@ pub(super) fn encode_unordered(prefix: &NamePrefix, position: &ListingPosition) 
 /// Decodes a token that [`encode_unordered`] produced for `prefix`. Returns `None` for any other
 /// text.
 pub(super) fn decode_unordered(prefix: &NamePrefix, text: &str) -> Option<ListingPosition> {
-    ListingPosition::parse(std::str::from_utf8(verify_checksum(text)?.strip_prefix(&*unordered_header(prefix))?).ok()?)
+    ListingPosition::parse(
+        std::str::from_utf8(verify_checksum(text)?.strip_prefix(&*unordered_header(prefix))?)
+            .ok()?,
+    )
 }
 
 fn unordered_header(prefix: &NamePrefix) -> Vec<u8> {
@@ -93,7 +96,10 @@ mod tests {
         let [prefix, other] = ["a", "ab"].map(|prefix| NamePrefix::new(prefix).unwrap());
         let position = ListingPosition::parse("7 1 0,9,40,1,1,1;").unwrap();
         let token = encode_unordered(&prefix, &position);
-        assert_eq!([decode_unordered(&prefix, &token), decode_unordered(&other, &token)], [Some(position), None]);
+        assert_eq!(
+            [decode_unordered(&prefix, &token), decode_unordered(&other, &token)],
+            [Some(position), None]
+        );
         assert!(decode(&token).unwrap_err().contains("set `unordered`"));
     }
 

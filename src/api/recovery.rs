@@ -21,16 +21,28 @@ impl Api {
         check_reason(&reason)?;
         let group = self.node_group(&group)?;
         let settings = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
-        let (name, configured) = (node_name("node", &node, group, &settings)?, &settings.configured_nodes);
+        let (name, configured) =
+            (node_name("node", &node, group, &settings)?, &settings.configured_nodes);
         let index = configured.iter().position(|known| *known == name).ok_or_else(|| {
-            invalid_field("node", format!("{name:?} is not one of this proxy's nodes; choose one of {}", configured.join(", ")))
+            invalid_field(
+                "node",
+                format!(
+                    "{name:?} is not one of this proxy's nodes; choose one of {}",
+                    configured.join(", ")
+                ),
+            )
         })?;
-        let fields = vec![("group", json!(*group.name)), ("node", json!(*name)), ("reason", json!(reason))];
+        let fields =
+            vec![("group", json!(*group.name)), ("node", json!(*name)), ("reason", json!(reason))];
         context.claim.log_event_confirmed("confirm_stopped", fields).await?;
         let was_waiting = group.confirm_old_server_stopped(index).await.map_err(|error| {
-            ApiError::new(ErrorCode::Unavailable, format!("{error}. Repeat the command when the node responds"))
+            ApiError::new(
+                ErrorCode::Unavailable,
+                format!("{error}. Repeat the command when the node responds"),
+            )
         })?;
-        let left = group.nodes()[index].status.vote_status.as_ref().and_then(|status| status.left());
+        let left =
+            group.nodes()[index].status.vote_status.as_ref().and_then(|status| status.left());
         Ok(proto::ConfirmStoppedResponse { was_waiting, quarantine_left: left.map(proto_duration) })
     }
 }

@@ -30,7 +30,8 @@ impl Api {
             );
             return Err(invalid_field("renewals", problem).into());
         }
-        let responses = join_all(renewals.into_iter().map(|renewal| self.renew(renewal, new_context()))).await;
+        let responses =
+            join_all(renewals.into_iter().map(|renewal| self.renew(renewal, new_context()))).await;
         Ok(proto::RenewBatchResponse { results: responses.into_iter().map(to_result).collect() })
     }
 }

@@ -30,8 +30,9 @@ use crate::proto::session_request::Message as ClientMessage;
 use crate::proto::session_response::Message as ProxyMessage;
 use crate::proto::{self, proto_duration};
 use crate::session::{
-    ClientInput, ClientRequest, InvalidField, MAX_LEASES, MAX_PENDING_REQUESTS, MAX_REATTACH, Message,
-    RequestError as SessionFailure, Response, SessionEndReason, SessionEvent, SessionLeaseInfo, SessionOptions, SessionOutbox,
+    ClientInput, ClientRequest, InvalidField, MAX_LEASES, MAX_PENDING_REQUESTS, MAX_REATTACH,
+    Message, RequestError as SessionFailure, Response, SessionEndReason, SessionEvent,
+    SessionLeaseInfo, SessionOptions, SessionOutbox,
 };
 
 /// An item read from the client's side of a session stream.
@@ -61,7 +62,8 @@ impl Api {
         input: impl Stream<Item = SessionStreamInput> + Send + 'static,
         RequestContext { received, deadline, claim, .. }: RequestContext,
     ) -> Result<ResponseStream, ApiError> {
-        let (coordinator, ttls, stream_error) = (self.coordinator.clone(), self.ttls, StreamErrorSlot::default());
+        let (coordinator, ttls, stream_error) =
+            (self.coordinator.clone(), self.ttls, StreamErrorSlot::default());
         let (error_slot, by, about, traces) =
             (stream_error.clone(), claim.clone(), self.caller_info.clone(), self.tracer.clone());
         let (max_hold, mut needs_close_message) = (self.max_hold, false);
@@ -69,25 +71,34 @@ impl Api {
             SessionStreamInput::Message(message) => {
                 needs_close_message |= matches!(&message.message, Some(ClientMessage::Open(open)) if open.explicit_close);
                 let options = match &message.message {
-                    Some(ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), .. })) => {
-                        acquire_options::parse(request, max_hold, &by, &coordinator)
-                    }
+                    Some(ClientMessage::Acquire(proto::SessionAcquire {
+                        request: Some(request),
+                        ..
+                    })) => acquire_options::parse(request, max_hold, &by, &coordinator),
                     _ => Ok(AcquireOptions::default()),
                 };
                 // Only an acquire is rejected for exceeding a limit. The session shortens the rest.
                 let is_acquire = matches!(message.message, Some(ClientMessage::Acquire(_)));
-                let ttls = if is_acquire { coordinator.clamp_ttls(by.ttls(&ttls)) } else { by.ttls(&ttls) };
+                let ttls = if is_acquire {
+                    coordinator.clamp_ttls(by.ttls(&ttls))
+                } else {
+                    by.ttls(&ttls)
+                };
                 let mut message = decode_message(message, (&by, &about), &ttls, coordinator.now());
                 let options = options.unwrap_or_else(|invalid| {
                     message.request = ClientRequest::Invalid(invalid);
                     AcquireOptions::default()
                 });
-                if let (Some(traces), ClientRequest::Acquire(spec, _)) = (&traces, &mut message.request) {
+                if let (Some(traces), ClientRequest::Acquire(spec, _)) =
+                    (&traces, &mut message.request)
+                {
                     spec.trace = traces.trace_session_message(message.received);
                 }
                 (ClientInput::Message(message), options)
             }
-            SessionStreamInput::Ended if needs_close_message => (ClientInput::Broken, AcquireOptions::default()),
+            SessionStreamInput::Ended if needs_close_message => {
+                (ClientInput::Broken, AcquireOptions::default())
+            }
             SessionStreamInput::Ended => (ClientInput::Ended, AcquireOptions::default()),
             SessionStreamInput::Broken(why) => {
                 why.into_iter().for_each(|why| drop(error_slot.set(why)));
@@ -96,8 +107,14 @@ impl Api {
         };
         let mut guard = self.admission.begin_request(Rpc::Session, received);
         let rate_check = guard.check_rate_limit(&claim.caller(&self.caller));
-        let open =
-            |()| self.sessions.open_with_options(input.map(inbound).boxed(), self.caller.clone(), claim, self.ttls.longest);
+        let open = |()| {
+            self.sessions.open_with_options(
+                input.map(inbound).boxed(),
+                self.caller.clone(),
+                claim,
+                self.ttls.longest,
+            )
+        };
         match rate_check.and_then(open) {
             Ok(outbox) => {
                 let coordinator = self.coordinator.clone();
@@ -116,8 +133,14 @@ impl Api {
 /// The credentials and caller metadata of a session's client.
 type MessageSender<'a> = (&'a CallerAuthorizer, &'a Arc<CallerInfo>);
 
-fn decode_message(message: proto::SessionRequest, sender: MessageSender<'_>, ttls: &TtlBounds, received: Instant) -> Message {
-    let request = request(message.message, sender, ttls, received).unwrap_or_else(ClientRequest::Invalid);
+fn decode_message(
+    message: proto::SessionRequest,
+    sender: MessageSender<'_>,
+    ttls: &TtlBounds,
+    received: Instant,
+) -> Message {
+    let request =
+        request(message.message, sender, ttls, received).unwrap_or_else(ClientRequest::Invalid);
     Message { seq: message.seq, received, request }
 }
 
@@ -143,8 +166,13 @@ fn request(
                 )
             })?;
             let about = list_waits::caller_info(&asked, about, claim)?;
-            let (spec, max_hold) = (convert::acquire(asked, about, ttls, received, None)?, max_hold(acquire.max_hold)?);
-            if let Some(hold) = max_hold.filter(|hold| hold.as_millis() < spec.min_validity_ms.into()) {
+            let (spec, max_hold) = (
+                convert::acquire(asked, about, ttls, received, None)?,
+                max_hold(acquire.max_hold)?,
+            );
+            if let Some(hold) =
+                max_hold.filter(|hold| hold.as_millis() < spec.min_validity_ms.into())
+            {
                 let problem = format!(
                     "the maximum hold time of {hold:?} is less than the requested min_validity of {} ms",
                     spec.min_validity_ms
@@ -173,11 +201,17 @@ fn request(
 }
 
 fn options(open: proto::SessionOpen) -> Result<SessionOptions, InvalidField> {
-    let reattach = open.reattach.map(|reattach| convert::duration("reattach", reattach)).transpose()?.unwrap_or_default();
+    let reattach = open
+        .reattach
+        .map(|reattach| convert::duration("reattach", reattach))
+        .transpose()?
+        .unwrap_or_default();
     if reattach > MAX_REATTACH {
         return Err(invalid_field(
             "reattach",
-            format!("the time allowed for resuming the session is {reattach:?}; the maximum is {MAX_REATTACH:?}"),
+            format!(
+                "the time allowed for resuming the session is {reattach:?}; the maximum is {MAX_REATTACH:?}"
+            ),
         ));
     }
     if open.release_on_disconnect && !reattach.is_zero() {
@@ -194,9 +228,10 @@ fn options(open: proto::SessionOpen) -> Result<SessionOptions, InvalidField> {
 fn max_hold(max_hold: Option<prost_types::Duration>) -> Result<Option<Duration>, InvalidField> {
     let shortest = Duration::from_millis(Ttl::SHORTEST_MS);
     match max_hold.map(|hold| convert::duration("max_hold", hold)).transpose()? {
-        Some(hold) if hold < shortest => {
-            Err(invalid_field("max_hold", format!("the maximum hold time is {hold:?}; it must be at least {shortest:?}")))
-        }
+        Some(hold) if hold < shortest => Err(invalid_field(
+            "max_hold",
+            format!("the maximum hold time is {hold:?}; it must be at least {shortest:?}"),
+        )),
         hold => Ok(hold),
     }
 }
@@ -212,7 +247,10 @@ pub struct ResponseStream {
 }
 
 impl ResponseStream {
-    fn end(&mut self, failure: Option<ApiError>) -> Poll<Option<Result<proto::SessionResponse, ApiError>>> {
+    fn end(
+        &mut self,
+        failure: Option<ApiError>,
+    ) -> Poll<Option<Result<proto::SessionResponse, ApiError>>> {
         if let Some(mut guard) = self.guard.take() {
             guard.set_outcome(failure.as_ref().map_or(RequestOutcome::Ok, ApiError::outcome));
         }
@@ -243,20 +281,30 @@ impl Stream for ResponseStream {
 }
 
 fn encode_response(Response { acked, since, what }: Response) -> proto::SessionResponse {
-    let validity = |validity: Option<Validity>| Some(proto_duration(validity.map(Validity::as_duration).unwrap_or_default()));
+    let validity = |validity: Option<Validity>| {
+        Some(proto_duration(validity.map(Validity::as_duration).unwrap_or_default()))
+    };
     let answer = match what {
-        SessionEvent::Opened { session_id, resumed, leases, more } => ProxyMessage::Opened(proto::SessionOpened {
-            session_id: session_id.unwrap_or_default(),
-            resumed,
-            leases: leases.into_iter().map(granted).collect(),
-            more,
-            keeps_place: true,
-        }),
+        SessionEvent::Opened { session_id, resumed, leases, more } => {
+            ProxyMessage::Opened(proto::SessionOpened {
+                session_id: session_id.unwrap_or_default(),
+                resumed,
+                leases: leases.into_iter().map(granted).collect(),
+                more,
+                keeps_place: true,
+            })
+        }
         SessionEvent::Granted(lease) => ProxyMessage::Granted(granted(lease)),
         SessionEvent::Contended { acquire, owner, retry_after, sharers, line, name } => {
             ProxyMessage::Contended(proto::SessionContended {
                 acquire,
-                contended: Some(convert::contended(owner, retry_after, sharers, line, name.as_ref())),
+                contended: Some(convert::contended(
+                    owner,
+                    retry_after,
+                    sharers,
+                    line,
+                    name.as_ref(),
+                )),
             })
         }
         SessionEvent::Renewed(lease, left) => {
@@ -271,26 +319,41 @@ fn encode_response(Response { acked, since, what }: Response) -> proto::SessionR
             reason: loss_reason(reason).into(),
             detail,
         }),
-        SessionEvent::Released(lease, released) => {
-            ProxyMessage::Released(proto::SessionReleased { lease, outcome: convert::release_outcome(released).into() })
-        }
+        SessionEvent::Released(lease, released) => ProxyMessage::Released(proto::SessionReleased {
+            lease,
+            outcome: convert::release_outcome(released).into(),
+        }),
         SessionEvent::Failed(request, why) => ProxyMessage::Failed(failed(request, why)),
         SessionEvent::Draining => ProxyMessage::Draining(proto::SessionDraining {}),
     };
-    proto::SessionResponse { acked_seq: acked, since_ack: Some(proto_duration(since)), message: Some(answer) }
+    proto::SessionResponse {
+        acked_seq: acked,
+        since_ack: Some(proto_duration(since)),
+        message: Some(answer),
+    }
 }
 
-fn granted(SessionLeaseInfo { lease, id, no_token, validity }: SessionLeaseInfo) -> proto::SessionGranted {
+fn granted(
+    SessionLeaseInfo { lease, id, no_token, validity }: SessionLeaseInfo,
+) -> proto::SessionGranted {
     use proto::session_granted::Fencing;
     let fencing = match (id.token.map(Token::get), no_token) {
         (Some(token), _) => Fencing::FencingToken(token),
         (None, Some(why)) => Fencing::NoToken(proto::NoToken {
-            reason: format!("no fencing token was issued because the fencing counter failed: {why}"),
+            reason: format!(
+                "no fencing token was issued because the fencing counter failed: {why}"
+            ),
         }),
         (None, None) => Fencing::NoToken(convert::granted_without_token()),
     };
     let validity = validity.map(|validity| proto_duration(validity.as_duration()));
-    proto::SessionGranted { lease, slot: convert::slot(&id), lock_id: id.encode(), fencing: Some(fencing), validity }
+    proto::SessionGranted {
+        lease,
+        slot: convert::slot(&id),
+        lock_id: id.encode(),
+        fencing: Some(fencing),
+        validity,
+    }
 }
 
 fn loss_reason(reason: RenewalBlocker) -> proto::SessionLossReason {
@@ -308,13 +371,16 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
     let failure = match why {
         SessionFailure::Acquire(failure) => failure.into(),
         SessionFailure::NoQuorum(no_quorum) => no_quorum.into(),
-        SessionFailure::Cancelled => {
-            ApiError::new(ErrorCode::Cancelled, "the client cancelled the acquire; no lock is left behind")
-        }
+        SessionFailure::Cancelled => ApiError::new(
+            ErrorCode::Cancelled,
+            "the client cancelled the acquire; no lock is left behind",
+        ),
         SessionFailure::Invalid(bad_field) => bad_field.into(),
         SessionFailure::NoSuchLease(lease) => ApiError::new(
             ErrorCode::NotFound,
-            format!("lease {lease} is not held by this session: it was lost, released, or never granted"),
+            format!(
+                "lease {lease} is not held by this session: it was lost, released, or never granted"
+            ),
         ),
         SessionFailure::Hindered(RenewalBlocker::MaxHold) => ApiError::new(
             ErrorCode::FailedPrecondition,
@@ -340,7 +406,12 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
         SessionFailure::Denied(denied) => denied.into(),
     };
     let retry_after = failure.retry_after.map(proto_duration);
-    proto::SessionFailed { request, code: failure.code as u32, message: failure.text(), retry_after }
+    proto::SessionFailed {
+        request,
+        code: failure.code as u32,
+        message: failure.text(),
+        retry_after,
+    }
 }
 
 fn end_error(end: SessionEndReason) -> ApiError {

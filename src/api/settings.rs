@@ -30,10 +30,17 @@ impl Api {
         check_reason(&reason)?;
         let group = self.node_group(&group)?;
         let before = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
-        let target = nodes.iter().map(|node| node_name("nodes", node, group, &before)).collect::<Result<Vec<_>, _>>()?;
+        let target = nodes
+            .iter()
+            .map(|node| node_name("nodes", node, group, &before))
+            .collect::<Result<Vec<_>, _>>()?;
         let steps = group.plan_nodes(&target)?;
         if !dry_run {
-            let fields = vec![("group", json!(*group.name)), ("nodes", json!(texts(&target))), ("reason", json!(reason))];
+            let fields = vec![
+                ("group", json!(*group.name)),
+                ("nodes", json!(texts(&target))),
+                ("reason", json!(reason)),
+            ];
             context.claim.log_event_confirmed("set_nodes", fields).await?;
             group.set_nodes(&target).await.map_err(unconfirmed)?;
         }
@@ -48,7 +55,10 @@ impl Api {
     pub(super) fn node_group(&self, name: &str) -> Result<&NodeGroup, ApiError> {
         let name = if name.is_empty() { DEFAULT_GROUP } else { name };
         self.coordinator.iter().find(|group| *group.name == *name).ok_or_else(|| {
-            let problem = format!("{:?} is not a configured group; `redlockd groups` lists them", abbreviate(name));
+            let problem = format!(
+                "{:?} is not a configured group; `redlockd groups` lists them",
+                abbreviate(name)
+            );
             invalid_field("group", problem).into()
         })
     }
@@ -62,7 +72,9 @@ impl Api {
         context.claim.may(Permission::Operate, "")?;
         let proto::SetLimitsRequest { max_ttl, dry_run, reason } = message;
         check_reason(&reason)?;
-        let duration = max_ttl.and_then(|duration| std::time::Duration::try_from(duration).ok()).unwrap_or_default();
+        let duration = max_ttl
+            .and_then(|duration| std::time::Duration::try_from(duration).ok())
+            .unwrap_or_default();
         let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let max_ttl = Ttl::from_millis(ms, Ttl::LONGEST).filter(|ttl| *ttl >= self.ttls.default).ok_or_else(|| {
             let [given, least, most] =
@@ -73,9 +85,20 @@ impl Api {
             )
         })?;
         self.coordinator.check_can_change_settings()?;
-        let stored = self.coordinator.iter().filter_map(NodeGroup::stored_settings).map(|settings| settings.max_ttl).max();
+        let stored = self
+            .coordinator
+            .iter()
+            .filter_map(NodeGroup::stored_settings)
+            .map(|settings| settings.max_ttl)
+            .max();
         if !dry_run {
-            context.claim.log_event_confirmed("set_limits", vec![("max_ttl_ms", json!(ms)), ("reason", json!(reason))]).await?;
+            context
+                .claim
+                .log_event_confirmed(
+                    "set_limits",
+                    vec![("max_ttl_ms", json!(ms)), ("reason", json!(reason))],
+                )
+                .await?;
             self.coordinator.set_max_ttl(max_ttl).await.map_err(unconfirmed)?;
         }
         Ok(proto::SetLimitsResponse { stored_max_ttl: stored.map(proto_duration) })
@@ -85,7 +108,9 @@ impl Api {
 /// Checks the reason that an operator gives for the audit log.
 pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     if reason.len() > MAX_REASON || reason.contains(char::is_control) {
-        let problem = format!("the reason must be at most {MAX_REASON} bytes long and must not contain control characters");
+        let problem = format!(
+            "the reason must be at most {MAX_REASON} bytes long and must not contain control characters"
+        );
         return Err(invalid_field("reason", problem).into());
     }
     Ok(())
@@ -118,10 +143,12 @@ impl From<SettingsError> for ApiError {
     fn from(error: SettingsError) -> Self {
         let message = format!("{error}; nothing was changed");
         match error {
-            SettingsError::NodeCount(_) | SettingsError::Duplicate(_) | SettingsError::NotConfigured(..) => {
-                invalid_field("nodes", message).into()
+            SettingsError::NodeCount(_)
+            | SettingsError::Duplicate(_)
+            | SettingsError::NotConfigured(..) => invalid_field("nodes", message).into(),
+            SettingsError::Unreachable(_) | SettingsError::NoQuorum => {
+                Self::new(ErrorCode::Unavailable, message)
             }
-            SettingsError::Unreachable(_) | SettingsError::NoQuorum => Self::new(ErrorCode::Unavailable, message),
             _ => Self::new(ErrorCode::FailedPrecondition, message),
         }
     }
@@ -130,7 +157,10 @@ impl From<SettingsError> for ApiError {
 /// Converts the error of a change that some nodes may have stored.
 fn unconfirmed(error: SettingsError) -> ApiError {
     match error {
-        SettingsError::NoQuorum => ApiError::new(ErrorCode::Unavailable, format!("{error}. The change may still take effect")),
+        SettingsError::NoQuorum => ApiError::new(
+            ErrorCode::Unavailable,
+            format!("{error}. The change may still take effect"),
+        ),
         error => error.into(),
     }
 }
@@ -143,7 +173,11 @@ fn texts(names: &[Arc<str>]) -> Vec<String> {
 pub(super) fn stored_settings(settings: &StoredSettings, group: &str) -> proto::StoredSettings {
     let pending = |wait: &SettingsWait| proto::PendingChange {
         waiting_for: wait.to_string(),
-        left: if let SettingsWait::Leases(left) = wait { Some(proto_duration(*left)) } else { None },
+        left: if let SettingsWait::Leases(left) = wait {
+            Some(proto_duration(*left))
+        } else {
+            None
+        },
     };
     proto::StoredSettings {
         nodes: texts(&settings.nodes),

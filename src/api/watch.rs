@@ -56,12 +56,17 @@ impl WatchState {
 
     /// Applies the caller's permissions to an event. Returns `None` if the event is hidden, and an
     /// error if the caller is no longer authenticated.
-    fn filter_event(&self, event: proto::WatchResponse) -> Result<Option<proto::WatchResponse>, ApiError> {
+    fn filter_event(
+        &self,
+        event: proto::WatchResponse,
+    ) -> Result<Option<proto::WatchResponse>, ApiError> {
         let Some(rights) = self.claim.visibility() else { return Ok(Some(event)) };
         self.claim.authenticate()?;
         Ok(match event.kind() {
             proto::WatchEventKind::Complete => {
-                let detail = "events are limited to the locks that this caller has permission to see".to_owned();
+                let detail =
+                    "events are limited to the locks that this caller has permission to see"
+                        .to_owned();
                 Some(proto::WatchResponse { detail, ..event })
             }
             proto::WatchEventKind::Gap => Some(event),
@@ -91,8 +96,16 @@ impl Api {
         match scope.and_then(place) {
             Ok((watch, place)) => {
                 let coordinator = self.coordinator.clone();
-                let watching = WatchState { coordinator, watch, claim, deadline, _permit: place, guard: Some(guard) };
-                let next = async |mut watching: WatchState| Some((watching.next().await?, watching));
+                let watching = WatchState {
+                    coordinator,
+                    watch,
+                    claim,
+                    deadline,
+                    _permit: place,
+                    guard: Some(guard),
+                };
+                let next =
+                    async |mut watching: WatchState| Some((watching.next().await?, watching));
                 Ok(Box::pin(stream::unfold(watching, next)))
             }
             Err(failure) => {

@@ -15,7 +15,8 @@ use crate::commands::args::{CanArgs, TokenArgs};
 ///
 /// The output also names the lock name pattern that matches, or else the closest one.
 pub fn can(args: &CanArgs) -> ExitCode {
-    let known = load(&args.access).and_then(|access| Ok((right(args)?, find_identity(&access, &args.who)?)));
+    let known = load(&args.access)
+        .and_then(|access| Ok((right(args)?, find_identity(&access, &args.who)?)));
     let (right, identity) = match known {
         Ok(known) => known,
         Err(why) => {
@@ -31,14 +32,25 @@ pub fn can(args: &CanArgs) -> ExitCode {
         Permission::Operate => &[],
     };
     let allowed = rights.allow(right, name);
-    let what = if right == Permission::Operate { "operate".to_owned() } else { format!("{} {name:?}", right.as_str()) };
+    let what = if right == Permission::Operate {
+        "operate".to_owned()
+    } else {
+        format!("{} {name:?}", right.as_str())
+    };
     let by = lists.iter().find_map(|(key, patterns)| Some((key, patterns.covering_lock(name)?)));
-    let why = match by.or_else(|| lists.iter().find_map(|(key, patterns)| Some((key, closest_pattern(patterns, name)?)))) {
+    let why = match by.or_else(|| {
+        lists.iter().find_map(|(key, patterns)| Some((key, closest_pattern(patterns, name)?)))
+    }) {
         Some((key, pattern)) if allowed => format!(", allowed by {key} = {pattern:?}"),
-        Some((key, pattern)) => format!("; the closest pattern in the access file is {key} = {pattern:?}"),
+        Some((key, pattern)) => {
+            format!("; the closest pattern in the access file is {key} = {pattern:?}")
+        }
         None => String::new(),
     };
-    let printed = output_exit_code(output::lines(&format!("{who} may {}{what}{why}", if allowed { "" } else { "not " })));
+    let printed = output_exit_code(output::lines(&format!(
+        "{who} may {}{what}{why}",
+        if allowed { "" } else { "not " }
+    )));
     if allowed { printed } else { ExitCode::FAILURE }
 }
 
@@ -48,9 +60,12 @@ fn right(args: &CanArgs) -> Result<Permission, String> {
         .find(|permission| permission.as_str() == args.right)
         .ok_or("unknown permission; expected lock, see, force or operate")?;
     match (permission, args.name.is_empty()) {
-        (Permission::Operate, false) => Err("the `operate` permission does not apply to a lock; omit the lock name".to_owned()),
+        (Permission::Operate, false) => {
+            Err("the `operate` permission does not apply to a lock; omit the lock name".to_owned())
+        }
         (Permission::Lock | Permission::See | Permission::Force, true) => {
-            Err("a lock name is required to check the `lock`, `see` or `force` permission".to_owned())
+            Err("a lock name is required to check the `lock`, `see` or `force` permission"
+                .to_owned())
         }
         _ => Ok(permission),
     }
@@ -65,17 +80,23 @@ fn find_identity(access: &AccessPolicy, who: &str) -> Result<Identity, String> {
             user: Some(user.parse().map_err(|_| format!("{user:?} is not a numeric user ID"))?),
             ..PeerCredentials::default()
         },
-        Some(_) => PeerCredentials { certificate: vec![who.to_owned()], ..PeerCredentials::default() },
+        Some(_) => {
+            PeerCredentials { certificate: vec![who.to_owned()], ..PeerCredentials::default() }
+        }
         None => return Err(format!("the access file has no identity named {who:?}")),
     };
-    let known = access.identify(&credentials, None).map_err(|_| format!("no identity in the access file matches {who}"));
+    let known = access
+        .identify(&credentials, None)
+        .map_err(|_| format!("no identity in the access file matches {who}"));
     known.map(|identity| Identity::clone(&identity))
 }
 
 /// Returns the pattern with the longest common prefix with `name`, or `None` if no pattern shares
 /// one.
 fn closest_pattern<'a>(patterns: &'a NamePatterns, name: &str) -> Option<&'a str> {
-    let common_prefix_len = |pattern: &str| pattern.chars().zip(name.chars()).take_while(|(one, other)| one == other).count();
+    let common_prefix_len = |pattern: &str| {
+        pattern.chars().zip(name.chars()).take_while(|(one, other)| one == other).count()
+    };
     let best = patterns.as_slice().iter().max_by_key(|pattern| common_prefix_len(pattern))?;
     (common_prefix_len(best) > 0).then_some(best)
 }

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 
 use clap::builder::PossibleValuesParser;
-use clap::{Arg, ArgMatches, Args, Command as ClapCommand, CommandFactory, FromArgMatches, Parser, Subcommand, value_parser};
+use clap::{
+    Arg, ArgMatches, Args, Command as ClapCommand, CommandFactory, FromArgMatches, Parser,
+    Subcommand, value_parser,
+};
 use clap_complete::Shell;
 use redlockd_engine::permissions::Permission;
 
@@ -63,8 +66,11 @@ pub fn command_line() -> ClapCommand {
 /// clap would pass the empty string to the argument's parser, which rejects it for a path.
 #[doc(hidden)]
 pub fn ignore_empty_variables(command: ClapCommand) -> ClapCommand {
-    let is_empty = |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
-    command.mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg }).mut_subcommands(ignore_empty_variables)
+    let is_empty =
+        |arg: &Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
+    command
+        .mut_args(|arg| if is_empty(&arg) { arg.env(None) } else { arg })
+        .mut_subcommands(ignore_empty_variables)
 }
 
 /// The subcommands of `redlockd`.
@@ -122,10 +128,12 @@ pub enum Command {
 
 /// Arguments of `redlockd serve`.
 #[derive(Args, Debug)]
-#[command(after_help = "Every configuration key can also be set as `table.key` in the --config file, or with the environment \
+#[command(
+    after_help = "Every configuration key can also be set as `table.key` in the --config file, or with the environment \
          variable REDLOCKD_TABLE_KEY. Flags override variables, and variables override the file. Passwords have no \
          flags: set them in the file, in REDLOCKD_NODES_PASSWORD and REDLOCKD_FENCING_PASSWORD, or in the files \
-         given by --nodes-password-file and --fencing-password-file.")]
+         given by --nodes-password-file and --fencing-password-file."
+)]
 pub struct ServeArgs {
     /// Read the configuration from this TOML file
     #[arg(long, env = "REDLOCKD_CONFIG", value_name = "FILE")]
@@ -178,7 +186,9 @@ pub struct BootstrapArgs {
 
 /// Arguments of `redlockd dev`.
 #[derive(Args, Debug)]
-#[command(after_help = "This command logs only warnings and errors by default. Use --log-level info to see more.")]
+#[command(
+    after_help = "This command logs only warnings and errors by default. Use --log-level info to see more."
+)]
 pub struct DevArgs {
     /// Number of lock nodes to start, 1 to 9
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..=9))]
@@ -254,7 +264,10 @@ impl BootstrapArgs {
     ///
     /// The setting counts as a flag.
     pub fn layers(&self) -> Layers {
-        layers(self.config.as_ref(), &[&self.keys.0[..], &[("nodes.bootstrap", "now".to_owned())]].concat())
+        layers(
+            self.config.as_ref(),
+            &[&self.keys.0[..], &[("nodes.bootstrap", "now".to_owned())]].concat(),
+        )
     }
 }
 
@@ -294,9 +307,19 @@ impl<const SERVERS: bool> Args for ConfigKeyFlags<SERVERS> {
         let keys = KEYS.iter().filter(|key| SERVERS || !is_server_key(key.path));
         keys.fold(command, |command, key| {
             let Some(flag) = key.flag() else { return command };
-            let default = if key.default().is_empty() { String::new() } else { format!(" [default: {}]", key.default()) };
+            let default = if key.default().is_empty() {
+                String::new()
+            } else {
+                format!(" [default: {}]", key.default())
+            };
             let help = format!("{}{default} [env: {}]", key.help, key.variable());
-            command.arg(Arg::new(key.path).long(flag).value_name("VALUE").help(help).help_heading("Configuration"))
+            command.arg(
+                Arg::new(key.path)
+                    .long(flag)
+                    .value_name("VALUE")
+                    .help(help)
+                    .help_heading("Configuration"),
+            )
         })
     }
 

@@ -25,9 +25,9 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
         Err(errors) => return report_config_errors(&errors),
     };
     match runtime(1).block_on(until_all_vote(&config, layers.extra(), args.wait)) {
-        Ok(nodes) => {
-            output_exit_code(output::lines(&format!("{nodes} of {nodes} nodes can vote: the cluster is ready to grant locks")))
-        }
+        Ok(nodes) => output_exit_code(output::lines(&format!(
+            "{nodes} of {nodes} nodes can vote: the cluster is ready to grant locks"
+        ))),
         Err(error) => {
             error.to_string().lines().for_each(output::note);
             ExitCode::from(UNAVAILABLE)
@@ -35,10 +35,15 @@ pub fn run(args: &BootstrapArgs) -> ExitCode {
     }
 }
 
-async fn until_all_vote(config: &Config, extra: ExtraConfig, wait: Duration) -> Result<usize, proxy::StartError> {
+async fn until_all_vote(
+    config: &Config,
+    extra: ExtraConfig,
+    wait: Duration,
+) -> Result<usize, proxy::StartError> {
     preflight::must_be_safe_to_bootstrap(config).await?;
     let mut background = JoinSet::new();
-    let groups = proxy::start_on(&[Handle::current()], (config, extra), &Registry::new()?, &mut background)?;
+    let groups =
+        proxy::start_on(&[Handle::current()], (config, extra), &Registry::new()?, &mut background)?;
     let began = groups.now();
     loop {
         let problems = missing(&groups);
@@ -57,7 +62,9 @@ async fn until_all_vote(config: &Config, extra: ExtraConfig, wait: Duration) -> 
 /// Returns the reasons why a node cannot vote or a group is not ready. Empty when bootstrap is
 /// complete.
 fn missing(groups: &NodeGroupRouter) -> Vec<String> {
-    let nodes = groups.iter().flat_map(NodeGroup::nodes).map(|node| (node.condition().1, node.address));
-    let nodes = nodes.filter(|(why, _)| !why.is_empty()).map(|(why, address)| format!("{address}: {why}"));
+    let nodes =
+        groups.iter().flat_map(NodeGroup::nodes).map(|node| (node.condition().1, node.address));
+    let nodes =
+        nodes.filter(|(why, _)| !why.is_empty()).map(|(why, address)| format!("{address}: {why}"));
     nodes.chain(groups.problems().into_iter().flat_map(|(_, reasons)| reasons)).collect()
 }

@@ -17,8 +17,9 @@ use crate::dev::{self, Server};
 pub fn run(args: &DevArgs) -> ExitCode {
     // Validate the configuration with placeholder URLs first, so that a bad flag starts no servers.
     let mut layers = args.layers();
-    let designated =
-        layers.value("fencing.counter").is_none_or(|kind| !kind.eq_ignore_ascii_case(FencingCounterKind::Quorum.as_str()));
+    let designated = layers
+        .value("fencing.counter")
+        .is_none_or(|kind| !kind.eq_ignore_ascii_case(FencingCounterKind::Quorum.as_str()));
     layers.set("nodes.urls", "redis://localhost".to_owned(), Origin::Dev);
     if designated {
         layers.set("fencing.url", "redis://localhost".to_owned(), Origin::Dev);
@@ -47,8 +48,14 @@ pub fn run(args: &DevArgs) -> ExitCode {
     match layers.resolve() {
         Err(errors) => report_config_errors(&errors),
         Ok(config) => {
-            let nodes = cluster.nodes.iter().map(|node| format!("node {} pid {}", node.address(), node.pid()));
-            let fence = cluster.fence.iter().map(|fence| format!("fence {} pid {}", fence.address(), fence.pid()));
+            let nodes = cluster
+                .nodes
+                .iter()
+                .map(|node| format!("node {} pid {}", node.address(), node.pid()));
+            let fence = cluster
+                .fence
+                .iter()
+                .map(|fence| format!("fence {} pid {}", fence.address(), fence.pid()));
             output_exit_code(output::lines(&nodes.chain(fence).collect::<Vec<_>>().join("\n")));
             ProxyProcess::new(config, layers, None).serve(Some(cluster))
         }

@@ -16,8 +16,9 @@ use crate::commands::args::{CompletionsArgs, ManArgs, command_line};
 pub fn completions(args: &CompletionsArgs) -> ExitCode {
     let mut script = Vec::new();
     // Copy only the visible subcommands, because the generated script would also offer hidden ones.
-    let mut offered =
-        Command::new("redlockd").version(env!("CARGO_PKG_VERSION")).subcommands(visible_subcommands(&command_line()).cloned());
+    let mut offered = Command::new("redlockd")
+        .version(env!("CARGO_PKG_VERSION"))
+        .subcommands(visible_subcommands(&command_line()).cloned());
     clap_complete::generate(args.shell, &mut offered, "redlockd", &mut script);
     output_exit_code(output::written(&String::from_utf8_lossy(&script)))
 }
@@ -31,7 +32,10 @@ pub fn man(args: &ManArgs) -> ExitCode {
     match write_man_pages(&args.folder) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            output::note(format_args!("cannot write man pages to {}: {error}", args.folder.display()));
+            output::note(format_args!(
+                "cannot write man pages to {}: {error}",
+                args.folder.display()
+            ));
             ExitCode::from(UNAVAILABLE)
         }
     }
@@ -43,7 +47,8 @@ fn write_man_pages(folder: &Path) -> io::Result<()> {
     // `build` gives each subcommand its full name.
     root.build();
     for command in iter::once(&root).chain(visible_subcommands(&root)) {
-        let page = Man::new(command.clone()).source(concat!("redlockd ", env!("CARGO_PKG_VERSION")));
+        let page =
+            Man::new(command.clone()).source(concat!("redlockd ", env!("CARGO_PKG_VERSION")));
         page.generate_to(folder)?;
     }
     Ok(())

@@ -35,9 +35,14 @@ const SOFTWARE: u8 = 70;
 ///
 /// A proxy needs only one, because it starts its other serving threads itself.
 pub fn runtime(threads: usize) -> Runtime {
-    let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let mut builder =
+        if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
     // This fails only if the process has run out of file descriptors.
-    builder.worker_threads(threads.max(1)).enable_all().build().expect("failed to build the Tokio runtime")
+    builder
+        .worker_threads(threads.max(1))
+        .enable_all()
+        .build()
+        .expect("failed to build the Tokio runtime")
 }
 
 /// Returns the exit code for a command that only prints: success, unless writing its output failed.
@@ -54,11 +59,18 @@ fn output_exit_code(outcome: Result<WriteOutcome, String>) -> ExitCode {
 /// Validates the TLS files and the access file before startup, and prints any errors. `Ok` holds a
 /// warning if the certificate expires soon.
 fn check_files(config: &Config) -> Result<Option<String>, ExitCode> {
-    let certificates = config.faces.tls.clone().map(|tls_files| ServerTls::open(tls_files, AlpnProtocols::Both)).transpose();
+    let certificates = config
+        .faces
+        .tls
+        .clone()
+        .map(|tls_files| ServerTls::open(tls_files, AlpnProtocols::Both))
+        .transpose();
     let access = config.access.file.as_deref();
     let errors = [
         certificates.as_ref().err().map(ToString::to_string),
-        access.and_then(|file| load(file).and_then(|access| check_token_transport(config, &access)).err()),
+        access.and_then(|file| {
+            load(file).and_then(|access| check_token_transport(config, &access)).err()
+        }),
     ];
     if errors.iter().all(Option::is_none) {
         return Ok(certificates.ok().flatten().and_then(|tls| certificate_expiry_warning(&tls)));
@@ -69,7 +81,8 @@ fn check_files(config: &Config) -> Result<Option<String>, ExitCode> {
 
 fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
     errors.iter().for_each(output::note);
-    let count = if errors.len() == 1 { "1 error".to_owned() } else { format!("{} errors", errors.len()) };
+    let count =
+        if errors.len() == 1 { "1 error".to_owned() } else { format!("{} errors", errors.len()) };
     output::note(format_args!("{count} in the configuration"));
     ExitCode::from(USAGE)
 }

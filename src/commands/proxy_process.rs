@@ -49,8 +49,10 @@ impl ProxyProcess {
     pub(super) fn new(config: Config, layers: Layers, reread: Option<ConfigLoader>) -> Self {
         let (filter, handle) = reload::Layer::new(filter(&config));
         // Any non-empty `NO_COLOR` value disables colours (see no-color.org).
-        let in_colour = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
-        let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(in_colour);
+        let in_colour = std::io::stderr().is_terminal()
+            && std::env::var_os("NO_COLOR").is_none_or(|no| no.is_empty());
+        let lines =
+            tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(in_colour);
         let registry = tracing_subscriber::registry().with(filter);
         match config.log.format {
             LogFormat::Text => registry.with(lines).init(),
@@ -78,7 +80,8 @@ impl ProxyProcess {
 
     async fn run(self, cluster: Option<Cluster>) -> Result<(), proxy::StartError> {
         // Install the handlers first, so that a signal during startup is not missed.
-        let signals = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
+        let signals =
+            [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
         let (config, extra) = (self.config.clone(), self.layers.extra());
         if let Some(warning) = self.layers.max_hold_warning() {
             warn!("{warning}");
@@ -111,7 +114,12 @@ impl ProxyProcess {
         proxy::serve_with((config, extra), grpc, http, shutdown, reload, ready).await
     }
 
-    async fn handle_signals(mut self, signals: [std::io::Result<Signal>; 3], shutdown: CancellationToken, reload: Arc<Notify>) {
+    async fn handle_signals(
+        mut self,
+        signals: [std::io::Result<Signal>; 3],
+        shutdown: CancellationToken,
+        reload: Arc<Notify>,
+    ) {
         let [Ok(mut terminate), Ok(mut interrupt), Ok(mut hangup)] = signals else {
             return error!("cannot install signal handlers; use SIGKILL to stop this process");
         };
@@ -140,15 +148,21 @@ impl ProxyProcess {
         let Some(layers) = self.reread.as_ref().map(|reread| reread()) else { return };
         match layers.resolve() {
             Err(errors) => {
-                errors.iter().for_each(|why| error!(%why, "cannot reload the configuration; keeping the previous one"));
+                errors.iter().for_each(
+                    |why| error!(%why, "cannot reload the configuration; keeping the previous one"),
+                );
             }
             Ok(config) => {
                 // This fails only if the log subscriber has been dropped.
                 let _ = self.filter.reload(filter(&config));
                 info!("configuration reloaded");
-                let others: Vec<&str> = layers.changed(&self.layers).filter(|path| *path != "log.level").collect();
+                let others: Vec<&str> =
+                    layers.changed(&self.layers).filter(|path| *path != "log.level").collect();
                 if !others.is_empty() {
-                    warn!("these changed settings take effect only after a restart: {}", others.join(", "));
+                    warn!(
+                        "these changed settings take effect only after a restart: {}",
+                        others.join(", ")
+                    );
                 }
             }
         }
@@ -191,7 +205,9 @@ fn announce((grpc, http): (SocketAddr, SocketAddr), config: &Config) {
     let line = format!("listening on {grpc} (gRPC) and {http} (/metrics, /livez, /readyz)");
     log_write_error(match config.log.format {
         LogFormat::Text => output::lines(&line),
-        LogFormat::Json => output::objects([json!({ "message": line, "grpc": grpc.to_string(), "http": http.to_string() })]),
+        LogFormat::Json => output::objects([
+            json!({ "message": line, "grpc": grpc.to_string(), "http": http.to_string() }),
+        ]),
     });
     if !grpc.ip().is_loopback() && !config.access.is_in_force() {
         warn!(address = %grpc, "no authentication is enforced: any client that can reach this address can acquire and inspect every \

@@ -13,7 +13,11 @@ use crate::commands::args::ServeArgs;
 pub fn run(args: ServeArgs) -> ExitCode {
     disable_huge_pages();
     let layers = args.layers();
-    let print_status = if args.print_config { output_exit_code(output::lines(&layers.print())) } else { ExitCode::SUCCESS };
+    let print_status = if args.print_config {
+        output_exit_code(output::lines(&layers.print()))
+    } else {
+        ExitCode::SUCCESS
+    };
     let config = match layers.resolve() {
         Err(errors) => return report_config_errors(&errors),
         Ok(_) if args.print_config => return print_status,
@@ -26,7 +30,9 @@ pub fn run(args: ServeArgs) -> ExitCode {
             output_exit_code(output::lines("the configuration is valid"))
         }
         // The running proxy logs the certificate expiry warning itself.
-        Ok(_) => ProxyProcess::new(config, layers, Some(Box::new(move || args.layers()))).serve(None),
+        Ok(_) => {
+            ProxyProcess::new(config, layers, Some(Box::new(move || args.layers()))).serve(None)
+        }
     }
 }
 

@@ -4,13 +4,15 @@
 
 pub(crate) mod access {
     pub use crate::access::{
-        AccessDenied as Denied, AccessPolicy as Access, AuthenticationError as Stranger, PeerCredentials as Shown,
-        authorization as claim,
+        AccessDenied as Denied, AccessPolicy as Access, AuthenticationError as Stranger,
+        PeerCredentials as Shown, authorization as claim,
     };
 }
 
 pub(crate) mod access_claim {
-    pub use crate::access::authorization::{AccessRules as Rules, AuditWriteError as Unwritten, CallerAuthorizer as Claim};
+    pub use crate::access::authorization::{
+        AccessRules as Rules, AuditWriteError as Unwritten, CallerAuthorizer as Claim,
+    };
 }
 
 pub(crate) mod access_file {
@@ -19,8 +21,9 @@ pub(crate) mod access_file {
 
 pub(crate) mod admission {
     pub use crate::admission::{
-        AdmissionControl as Gate, CallerResourceUsage as Caller, IdentityLimits as Allowance, LimitExceeded as TooMany,
-        LimitedResource as Pool, Permit as Place, RequestGuard as Passage,
+        AdmissionControl as Gate, CallerResourceUsage as Caller, IdentityLimits as Allowance,
+        LimitExceeded as TooMany, LimitedResource as Pool, Permit as Place,
+        RequestGuard as Passage,
     };
 }
 
@@ -53,15 +56,18 @@ pub(crate) mod commands {
 }
 
 pub(crate) mod config {
-    pub use crate::config::{FrontEndConfig as Faces, ServerTlsFiles as ServerFiles, WaitQueueLimits as LineBounds};
+    pub use crate::config::{
+        FrontEndConfig as Faces, ServerTlsFiles as ServerFiles, WaitQueueLimits as LineBounds,
+    };
 }
 
 pub(crate) mod session {
     pub use crate::session::{
-        ClientInput as Inbound, ClientRequest as Request, InvalidField as BadField, KEEP_FOR_UNSUPPORTED as NOT_KEPT,
-        LeaseAtRisk as AtRisk, MAX_LEASES_PER_MESSAGE as LISTED, MAX_PENDING_REQUESTS as UNANSWERED,
-        MAX_REATTACH as LONGEST_REATTACH, RequestError as Failure, Response as Told, SessionEndReason as End,
-        SessionEvent as What, SessionLeaseInfo as LeaseView, SessionManager as Sessions, SessionOptions as Options,
+        ClientInput as Inbound, ClientRequest as Request, InvalidField as BadField,
+        KEEP_FOR_UNSUPPORTED as NOT_KEPT, LeaseAtRisk as AtRisk, MAX_LEASES_PER_MESSAGE as LISTED,
+        MAX_PENDING_REQUESTS as UNANSWERED, MAX_REATTACH as LONGEST_REATTACH,
+        RequestError as Failure, Response as Told, SessionEndReason as End, SessionEvent as What,
+        SessionLeaseInfo as LeaseView, SessionManager as Sessions, SessionOptions as Options,
         SessionOutbox as Outbox,
     };
 }

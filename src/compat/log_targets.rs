@@ -13,7 +13,10 @@ pub(crate) const MOVED_TARGETS: &[(&str, &[&str])] = &[
     ("redlockd::telemetry::audit::writer", &["redlockd::audit::writer"]),
     ("redlockd::telemetry::otlp::export", &["redlockd::otlp::sender"]),
     ("redlockd_cluster::coordinator::node_observer", &["redlockd::coordinator::observer"]),
-    ("redlockd_cluster::coordinator::node_recovery", &["redlockd::coordinator::seating", "redlockd::coordinator::buckets"]),
+    (
+        "redlockd_cluster::coordinator::node_recovery",
+        &["redlockd::coordinator::seating", "redlockd::coordinator::buckets"],
+    ),
     (
         "redlockd_cluster::coordinator::token::designated_counter",
         &["redlockd::coordinator::token::designated", "redlockd::coordinator::fence"],

@@ -16,7 +16,8 @@ use crate::access::authorization::{AccessRules, AuditWriteError, CallerAuthorize
 use crate::access::file::AccessFile;
 use crate::access::{AccessDenied, AuthenticationError, Identity, PeerCredentials};
 use crate::admission::{
-    AdmissionControl, CallerResourceUsage, IdentityLimits, LimitExceeded, LimitedResource, Peer, Permit, RequestGuard,
+    AdmissionControl, CallerResourceUsage, IdentityLimits, LimitExceeded, LimitedResource, Peer,
+    Permit, RequestGuard,
 };
 use crate::api::error::ApiError;
 use crate::api::{Api, RequestContext};
@@ -50,7 +51,11 @@ impl AccessRules {
 impl AdmissionControl {
     #[doc(hidden)]
     #[deprecated = "renamed to `acquire_permit`"]
-    pub fn enter(self: &Arc<Self>, pool: LimitedResource, caller: &CallerResourceUsage) -> Result<Permit, LimitExceeded> {
+    pub fn enter(
+        self: &Arc<Self>,
+        pool: LimitedResource,
+        caller: &CallerResourceUsage,
+    ) -> Result<Permit, LimitExceeded> {
         self.acquire_permit(pool, caller)
     }
 
@@ -72,7 +77,12 @@ impl AllowedOrigin {
 impl Api {
     #[doc(hidden)]
     #[deprecated = "renamed to `request_context`"]
-    pub fn arrival(&self, headers: &HeaderMap, timeout: Option<Duration>, credentials: Option<Credentials>) -> RequestContext {
+    pub fn arrival(
+        &self,
+        headers: &HeaderMap,
+        timeout: Option<Duration>,
+        credentials: Option<Credentials>,
+    ) -> RequestContext {
         self.request_context(headers, timeout, credentials)
     }
 
@@ -284,7 +294,11 @@ impl CallerAuthorizer {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `log_event_confirmed`"]
-    pub async fn ensure(&self, event: &'static str, fields: AuditFields) -> Result<(), AuditWriteError> {
+    pub async fn ensure(
+        &self,
+        event: &'static str,
+        fields: AuditFields,
+    ) -> Result<(), AuditWriteError> {
         self.log_event_confirmed(event, fields).await
     }
 }

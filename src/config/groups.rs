@@ -10,7 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use redlock_types::text;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, MAX_PREFIXES, RoutingTable, is_valid_group_name, prefix_error};
+use redlockd_engine::routing_table::{
+    DEFAULT_GROUP, MAX_PREFIXES, RoutingTable, is_valid_group_name, prefix_error,
+};
 
 use super::keys::KEYS;
 use super::layers::{ConfigError, Layers, RawConfigValue, RawGroupSettings, from_toml};
@@ -44,7 +46,8 @@ impl Layers {
     /// error for each invalid one.
     pub(super) fn add_groups(&mut self, table: &toml::Table, file: &Path) {
         for (name, value) in table {
-            let place = format!("groups.{} (file {})", text::without_credentials(name), file.display());
+            let place =
+                format!("groups.{} (file {})", text::without_credentials(name), file.display());
             let toml::Value::Table(group) = value else {
                 self.error(format!(
                     "{place}: invalid node group; expected a table with the keys `prefixes`, `nodes` and `fencing`"
@@ -87,7 +90,9 @@ impl Layers {
             }
         }
         let errors = std::mem::take(&mut known.layers.errors);
-        self.errors.extend(errors.into_iter().map(|ConfigError(error)| ConfigError(format!("{place}: {error}"))));
+        self.errors.extend(
+            errors.into_iter().map(|ConfigError(error)| ConfigError(format!("{place}: {error}"))),
+        );
         known
     }
 
@@ -103,10 +108,21 @@ impl Layers {
     /// Returns whether `self` and `others` configure their node groups differently.
     pub(super) fn groups_differ(&self, others: &Self) -> bool {
         let written = |group: &RawGroupSettings| {
-            let values = group.layers.values.iter().map(|(path, (written, _))| (*path, written.clone())).collect::<Vec<_>>();
+            let values = group
+                .layers
+                .values
+                .iter()
+                .map(|(path, (written, _))| (*path, written.clone()))
+                .collect::<Vec<_>>();
             (group.prefixes.clone(), values)
         };
-        let all = |layers: &Self| layers.groups.iter().map(|(name, group)| (name.clone(), written(group))).collect::<Vec<_>>();
+        let all = |layers: &Self| {
+            layers
+                .groups
+                .iter()
+                .map(|(name, group)| (name.clone(), written(group)))
+                .collect::<Vec<_>>()
+        };
         all(self) != all(others)
     }
 
@@ -115,10 +131,15 @@ impl Layers {
         let mut out = String::new();
         for (name, group) in &self.groups {
             // Commas and whitespace in a prefix are significant.
-            let prefixes = super::layers::format_list(group.prefixes.iter().map(String::as_str), false);
+            let prefixes =
+                super::layers::format_list(group.prefixes.iter().map(String::as_str), false);
             out.push_str(&format!("\n[groups.{name}]\nprefixes = {prefixes}\n"));
             for key in KEYS.iter().filter(|key| group.layers.values.contains_key(key.path)) {
-                out.push_str(&format!("{} = {}\n", key.path, super::layers::shown(key, &group.layers)));
+                out.push_str(&format!(
+                    "{} = {}\n",
+                    key.path,
+                    super::layers::shown(key, &group.layers)
+                ));
             }
         }
         out
@@ -129,12 +150,19 @@ impl ConfigValidator<'_> {
     /// Validates the settings of all node groups. Returns `None` and records the errors if any
     /// group is invalid.
     pub(super) fn groups(&mut self, default_nodes: Option<&Nodes>) -> Option<Vec<Group>> {
-        let groups = self.layers.groups.iter().map(|(name, group)| self.resolve_group(name, group)).collect::<Vec<_>>();
+        let groups = self
+            .layers
+            .groups
+            .iter()
+            .map(|(name, group)| self.resolve_group(name, group))
+            .collect::<Vec<_>>();
         let read: Vec<Option<Group>> = groups
             .into_iter()
             .map(|(group, errors)| {
                 // Report an error in an inherited value only once.
-                let new = errors.into_iter().filter(|error| !self.errors.iter().any(|known| error.0.ends_with(&known.0)));
+                let new = errors
+                    .into_iter()
+                    .filter(|error| !self.errors.iter().any(|known| error.0.ends_with(&known.0)));
                 let new: Vec<ConfigError> = new.collect();
                 self.errors.extend(new);
                 group
@@ -147,14 +175,26 @@ impl ConfigValidator<'_> {
         is_fine.then_some(groups)
     }
 
-    fn resolve_group(&self, name: &Arc<str>, group: &RawGroupSettings) -> (Option<Group>, Vec<ConfigError>) {
+    fn resolve_group(
+        &self,
+        name: &Arc<str>,
+        group: &RawGroupSettings,
+    ) -> (Option<Group>, Vec<ConfigError>) {
         let layers = self.layers.for_group(group);
         let mut reader = ConfigValidator { layers: &layers, errors: Vec::new() };
         let (nodes, fencing) = (reader.nodes(), reader.fencing());
-        let errors =
-            reader.errors.into_iter().map(|ConfigError(error)| ConfigError(format!("groups.{name}: {error}"))).collect();
+        let errors = reader
+            .errors
+            .into_iter()
+            .map(|ConfigError(error)| ConfigError(format!("groups.{name}: {error}")))
+            .collect();
         let prefixes = group.prefixes.iter().map(|prefix| Arc::from(prefix.as_str())).collect();
-        let group = nodes.zip(fencing).map(|(nodes, fencing)| Group { name: name.clone(), prefixes, nodes, fencing });
+        let group = nodes.zip(fencing).map(|(nodes, fencing)| Group {
+            name: name.clone(),
+            prefixes,
+            nodes,
+            fencing,
+        });
         (group, errors)
     }
 
@@ -163,8 +203,10 @@ impl ConfigValidator<'_> {
     /// The errors are a node in two groups, an invalid or duplicate name prefix, and too many
     /// prefixes.
     fn conflicts(&self, default_nodes: &Nodes, groups: &[Group]) -> Vec<String> {
-        let (mut found, mut servers, mut prefixes) = (Vec::new(), BTreeMap::<String, &str>::new(), BTreeMap::new());
-        servers.extend(default_nodes.addresses.iter().map(|address| (address.label(), DEFAULT_GROUP)));
+        let (mut found, mut servers, mut prefixes) =
+            (Vec::new(), BTreeMap::<String, &str>::new(), BTreeMap::new());
+        servers
+            .extend(default_nodes.addresses.iter().map(|address| (address.label(), DEFAULT_GROUP)));
         for Group { name, prefixes: ours, nodes, .. } in groups {
             for address in &nodes.addresses {
                 if let Some(other) = servers.insert(address.label(), name) {
@@ -210,7 +252,13 @@ impl Config {
 
     /// Builds a new cluster's initial routing table, which maps lock name prefixes to node groups.
     pub fn first_routes(&self) -> RoutingTable {
-        let of = |group: &Group| group.prefixes.iter().map(|prefix| (prefix.clone(), group.name.clone())).collect::<Vec<_>>();
+        let of = |group: &Group| {
+            group
+                .prefixes
+                .iter()
+                .map(|prefix| (prefix.clone(), group.name.clone()))
+                .collect::<Vec<_>>()
+        };
         RoutingTable::initial(self.groups.iter().flat_map(of))
     }
 }

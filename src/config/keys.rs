@@ -56,7 +56,12 @@ impl ConfigValueKind {
     }
 }
 
-const fn key(path: &'static str, default: &'static str, shape: ConfigValueKind, help: &'static str) -> Key {
+const fn key(
+    path: &'static str,
+    default: &'static str,
+    shape: ConfigValueKind,
+    help: &'static str,
+) -> Key {
     Key { path, default, shape, help }
 }
 
@@ -74,7 +79,12 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::Text,
         "Address and port for the status page, /metrics, /livez and /readyz; port 0 picks a free port",
     ),
-    key("page", "true", ConfigValueKind::Number, "Serve the status page, which shows lock names and their holders"),
+    key(
+        "page",
+        "true",
+        ConfigValueKind::Number,
+        "Serve the status page, which shows lock names and their holders",
+    ),
     key(
         "page_hosts",
         "",
@@ -88,7 +98,12 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::List,
         "Web origins allowed to call the JSON API, such as https://app.example.com. All other origins are rejected",
     ),
-    key("socket", "", ConfigValueKind::Text, "Also serve the API on this Unix socket, created with mode 0660"),
+    key(
+        "socket",
+        "",
+        ConfigValueKind::Text,
+        "Also serve the API on this Unix socket, created with mode 0660",
+    ),
     key(
         "threads",
         "1",
@@ -122,7 +137,12 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::Text,
         "PEM file with the server certificate chain. Enables TLS on the gRPC port and is reloaded when it changes",
     ),
-    key("tls.key_file", "", ConfigValueKind::Text, "PEM file with the private key of the server certificate"),
+    key(
+        "tls.key_file",
+        "",
+        ConfigValueKind::Text,
+        "PEM file with the private key of the server certificate",
+    ),
     key(
         "tls.client_ca_file",
         "",
@@ -136,7 +156,12 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::Number,
         "Also accept plaintext connections on the gRPC port, for use while clients migrate to TLS",
     ),
-    key("tls.metrics", "false", ConfigValueKind::Number, "Also use TLS for the status page, /metrics, /livez and /readyz"),
+    key(
+        "tls.metrics",
+        "false",
+        ConfigValueKind::Number,
+        "Also use TLS for the status page, /metrics, /livez and /readyz",
+    ),
     key(
         "access.file",
         "",
@@ -177,7 +202,12 @@ pub const KEYS: &[Key] = &[
         "URLs of the independent Redis servers that store the locks (redis://, rediss:// or redis+unix://). Use \
          an odd number of servers",
     ),
-    key("nodes.timeout", "50ms", ConfigValueKind::Text, "Timeout for each call to a node, 1ms to 1m"),
+    key(
+        "nodes.timeout",
+        "50ms",
+        ConfigValueKind::Text,
+        "Timeout for each call to a node, 1ms to 1m",
+    ),
     key(
         "nodes.probe_interval",
         "1s",
@@ -207,15 +237,30 @@ pub const KEYS: &[Key] = &[
         "Node names, in the order of nodes.urls. Set them if proxies reach the same nodes at different \
          addresses; default: host:port",
     ),
-    key("nodes.key_prefix", "lock:", ConfigValueKind::Verbatim, "Prefix added to each lock name to form its Redis key"),
+    key(
+        "nodes.key_prefix",
+        "lock:",
+        ConfigValueKind::Verbatim,
+        "Prefix added to each lock name to form its Redis key",
+    ),
     key(
         "nodes.drift_factor",
         "0.002",
         ConfigValueKind::Number,
         "Maximum clock drift rate to allow for, 0 to 0.1; 0.002 is 2 ms per second",
     ),
-    key("nodes.username", "", ConfigValueKind::Text, "Redis ACL user for node URLs that contain no user or password"),
-    key("nodes.password", "", ConfigValueKind::Secret, "Redis password for node URLs that contain no password"),
+    key(
+        "nodes.username",
+        "",
+        ConfigValueKind::Text,
+        "Redis ACL user for node URLs that contain no user or password",
+    ),
+    key(
+        "nodes.password",
+        "",
+        ConfigValueKind::Secret,
+        "Redis password for node URLs that contain no password",
+    ),
     key(
         "nodes.password_file",
         "",
@@ -234,7 +279,12 @@ pub const KEYS: &[Key] = &[
         ConfigValueKind::Text,
         "PEM file with the client certificate for rediss:// servers that require one",
     ),
-    key("nodes.tls_key_file", "", ConfigValueKind::Text, "PEM file with the private key for nodes.tls_cert_file"),
+    key(
+        "nodes.tls_key_file",
+        "",
+        ConfigValueKind::Text,
+        "PEM file with the private key for nodes.tls_cert_file",
+    ),
     key(
         "fencing.counter",
         "designated",
@@ -242,18 +292,48 @@ pub const KEYS: &[Key] = &[
         "Source of fencing tokens: `designated` uses one dedicated Redis server; `quorum` uses the lock nodes \
          and has no single point of failure",
     ),
-    key("fencing.url", "", ConfigValueKind::Url, "URL of the dedicated Redis server that issues fencing tokens"),
+    key(
+        "fencing.url",
+        "",
+        ConfigValueKind::Url,
+        "URL of the dedicated Redis server that issues fencing tokens",
+    ),
     key(
         "fencing.timeout",
         "100ms",
         ConfigValueKind::Text,
         "Timeout for each request to the Redis server that issues fencing tokens, 1ms to 1m",
     ),
-    key("fencing.username", "", ConfigValueKind::Text, "Redis ACL user if fencing.url contains no user or password"),
-    key("fencing.password", "", ConfigValueKind::Secret, "Redis password if fencing.url contains no password"),
-    key("fencing.password_file", "", ConfigValueKind::Text, "File with the Redis password if fencing.url contains no password"),
-    key("limits.default_ttl", "10s", ConfigValueKind::Text, "Lease TTL for requests that do not specify one"),
-    key("limits.max_ttl", "5m", ConfigValueKind::Text, "Maximum lease TTL that a request may specify, 10ms to 1h"),
+    key(
+        "fencing.username",
+        "",
+        ConfigValueKind::Text,
+        "Redis ACL user if fencing.url contains no user or password",
+    ),
+    key(
+        "fencing.password",
+        "",
+        ConfigValueKind::Secret,
+        "Redis password if fencing.url contains no password",
+    ),
+    key(
+        "fencing.password_file",
+        "",
+        ConfigValueKind::Text,
+        "File with the Redis password if fencing.url contains no password",
+    ),
+    key(
+        "limits.default_ttl",
+        "10s",
+        ConfigValueKind::Text,
+        "Lease TTL for requests that do not specify one",
+    ),
+    key(
+        "limits.max_ttl",
+        "5m",
+        ConfigValueKind::Text,
+        "Maximum lease TTL that a request may specify, 10ms to 1h",
+    ),
     key(
         "limits.max_hold",
         "35d",

@@ -140,7 +140,9 @@ impl Layers {
             let path = format!("{prefix}{name}");
             match value {
                 toml::Value::Table(groups) if path == "groups" => self.add_groups(groups, file),
-                toml::Value::Table(inner) if KEYS.iter().any(|key| key.path.starts_with(&format!("{path}."))) => {
+                toml::Value::Table(inner)
+                    if KEYS.iter().any(|key| key.path.starts_with(&format!("{path}."))) =>
+                {
                     self.add_table(&format!("{path}."), inner, file);
                 }
                 _ => self.add_toml(&path, value, file),
@@ -151,7 +153,11 @@ impl Layers {
     pub(super) fn add_toml(&mut self, path: &str, value: &toml::Value, file: &Path) {
         let Some(key) = KEYS.iter().find(|key| key.path == path) else {
             let shown = text::without_credentials(path);
-            return self.error(format!("{shown} (file {}) is not a known key; {}", file.display(), suggest_key(path)));
+            return self.error(format!(
+                "{shown} (file {}) is not a known key; {}",
+                file.display(),
+                suggest_key(path)
+            ));
         };
         match from_toml(value) {
             Some(written) => self.add(key, written, Origin::File(file.to_owned())),
@@ -166,7 +172,9 @@ impl Layers {
     /// Looks up the environment variable of each key with `get` and adds those that are set.
     pub fn add_environment(&mut self, get: impl Fn(&str) -> Option<String>) {
         let names = KEYS.iter().map(Key::variable);
-        self.add_variables(names.filter_map(|name| Some((OsString::from(&name), get(&name)?.into()))));
+        self.add_variables(
+            names.filter_map(|name| Some((OsString::from(&name), get(&name)?.into()))),
+        );
     }
 
     /// Adds the settings from `REDLOCKD_` environment variables. A variable that matches no
@@ -175,10 +183,16 @@ impl Layers {
     /// Such a variable would otherwise silently have no effect.
     pub fn add_variables(&mut self, variables: impl IntoIterator<Item = (OsString, OsString)>) {
         for (name, value) in variables {
-            let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_PREFIX)) else { continue };
+            let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_PREFIX)) else {
+                continue;
+            };
             match (KEYS.iter().find(|key| key.variable() == name), value.into_string()) {
-                (Some(key), Ok(value)) => self.add(key, RawConfigValue::Text(value), Origin::Variable(name.to_owned())),
-                (Some(key), Err(_)) => self.error(format!("{} (environment {name}) is not valid UTF-8", key.path)),
+                (Some(key), Ok(value)) => {
+                    self.add(key, RawConfigValue::Text(value), Origin::Variable(name.to_owned()))
+                }
+                (Some(key), Err(_)) => {
+                    self.error(format!("{} (environment {name}) is not valid UTF-8", key.path))
+                }
                 (None, _) if NON_KEY_VARIABLES.contains(&name) || is_platform_variable(name) => {}
                 (None, _) => {
                     let path = name[ENV_PREFIX.len()..].to_lowercase();
@@ -223,9 +237,13 @@ impl Layers {
     /// A difference in any node group is reported as the single key `groups`.
     pub fn changed<'a>(&'a self, others: &'a Self) -> impl Iterator<Item = &'static str> + 'a {
         let is_other = |path: &&str| {
-            self.values.get(path).map(|(written, _)| written) != others.values.get(path).map(|(written, _)| written)
+            self.values.get(path).map(|(written, _)| written)
+                != others.values.get(path).map(|(written, _)| written)
         };
-        KEYS.iter().map(|key| key.path).filter(is_other).chain(self.groups_differ(others).then_some("groups"))
+        KEYS.iter()
+            .map(|key| key.path)
+            .filter(is_other)
+            .chain(self.groups_differ(others).then_some("groups"))
     }
 
     pub(super) fn ignore(&mut self, text: String) {
@@ -238,7 +256,10 @@ impl Layers {
 
     /// Returns a key's raw value and source, falling back to its default.
     pub(super) fn raw_value(&self, key: &Key) -> (RawConfigValue, Origin) {
-        self.values.get(key.path).cloned().unwrap_or_else(|| (RawConfigValue::Text(key.default().to_owned()), Origin::Default))
+        self.values
+            .get(key.path)
+            .cloned()
+            .unwrap_or_else(|| (RawConfigValue::Text(key.default().to_owned()), Origin::Default))
     }
 
     /// Renders every key with its help text, value and source as loadable TOML. Secrets are masked.
@@ -257,19 +278,28 @@ impl Layers {
                 None => key.path,
             };
             let (mut written, origin) = self.raw_value(key);
-            if let Some(max_ttl) = self.default_ttl_cap().filter(|_| key.path == "limits.default_ttl") {
+            if let Some(max_ttl) =
+                self.default_ttl_cap().filter(|_| key.path == "limits.default_ttl")
+            {
                 written = max_ttl.clone();
             }
             // An explicit empty value overrides a default or an `OTEL_` variable.
-            let unset = if written.text().is_empty() && origin == Origin::Default { "# " } else { "" };
-            out.push_str(&format!("# {}\n{unset}{name} = {}  # {origin}\n", key.help, as_toml(key.shape, &written)));
+            let unset =
+                if written.text().is_empty() && origin == Origin::Default { "# " } else { "" };
+            out.push_str(&format!(
+                "# {}\n{unset}{name} = {}  # {origin}\n",
+                key.help,
+                as_toml(key.shape, &written)
+            ));
         }
         out + &self.print_groups()
     }
 
     /// Returns `limits.max_ttl` if it replaces the longer built-in value of `limits.default_ttl`.
     fn default_ttl_cap(&self) -> Option<&RawConfigValue> {
-        let key = KEYS.iter().find(|key| key.path == "limits.default_ttl" && !self.values.contains_key(key.path))?;
+        let key = KEYS
+            .iter()
+            .find(|key| key.path == "limits.default_ttl" && !self.values.contains_key(key.path))?;
         let (max_ttl, _) = self.values.get("limits.max_ttl")?;
         let parse = |text: &str| humantime::parse_duration(text).ok();
         (parse(&max_ttl.text())? < parse(key.default())?).then_some(max_ttl)
@@ -282,7 +312,8 @@ impl Layers {
 fn parse(text: &str) -> Result<toml::Table, String> {
     text.parse().map_err(|error: toml::de::Error| {
         let before = &text[..error.span().map_or(0, |span| span.start.min(text.len()))];
-        let (line, begin) = (before.matches('\n').count() + 1, before.rfind('\n').map_or(0, |end| end + 1));
+        let (line, begin) =
+            (before.matches('\n').count() + 1, before.rfind('\n').map_or(0, |end| end + 1));
         let column = before[begin..].chars().count() + 1;
         format!("line {line}, column {column}: {}", error.message())
     })
@@ -292,13 +323,15 @@ fn parse(text: &str) -> Result<toml::Table, String> {
 /// reported as unknown.
 ///
 /// `docker-compose.yml` uses the first.
-const IMAGE_VARIABLES: [&str; 5] = ["REDLOCKD_IMAGE", "REDLOCKD_VERSION", "REDLOCKD_TAG", "REDLOCKD_HOME", "REDLOCKD_USER"];
+const IMAGE_VARIABLES: [&str; 5] =
+    ["REDLOCKD_IMAGE", "REDLOCKD_VERSION", "REDLOCKD_TAG", "REDLOCKD_HOME", "REDLOCKD_USER"];
 
 /// Returns whether Kubernetes or Docker may have injected the environment variable `name`.
 ///
 /// Both inject variables for neighbouring services, one of which may be named redlockd.
 fn is_platform_variable(name: &str) -> bool {
-    let is_port = |rest: &str| rest.is_empty() || rest.starts_with(|digit: char| digit.is_ascii_digit());
+    let is_port =
+        |rest: &str| rest.is_empty() || rest.starts_with(|digit: char| digit.is_ascii_digit());
     ["_SERVICE_HOST", "_SERVICE_PORT"].iter().any(|part| name.contains(part))
         || name.ends_with("_PORT")
         || name.split_once("_PORT_").is_some_and(|(_, rest)| is_port(rest))
@@ -314,7 +347,8 @@ pub(super) fn from_toml(value: &toml::Value) -> Option<RawConfigValue> {
         toml::Value::Float(number) => Some(RawConfigValue::Text(number.to_string())),
         toml::Value::Boolean(yes) => Some(RawConfigValue::Text(yes.to_string())),
         toml::Value::Array(entries) => {
-            let texts: Option<Vec<String>> = entries.iter().map(|entry| entry.as_str().map(str::to_owned)).collect();
+            let texts: Option<Vec<String>> =
+                entries.iter().map(|entry| entry.as_str().map(str::to_owned)).collect();
             texts.map(RawConfigValue::List)
         }
         toml::Value::Datetime(_) | toml::Value::Table(_) => None,
@@ -323,7 +357,9 @@ pub(super) fn from_toml(value: &toml::Value) -> Option<RawConfigValue> {
 
 fn suggest_key(path: &str) -> String {
     // Compare with underscores, because a variable name does not separate the table from the key.
-    let distance = |key: &&Key| strsim::damerau_levenshtein(&key.path.replace('.', "_"), &path.replace('.', "_"));
+    let distance = |key: &&Key| {
+        strsim::damerau_levenshtein(&key.path.replace('.', "_"), &path.replace('.', "_"))
+    };
     match KEYS.iter().min_by_key(distance).filter(|key| distance(key) <= 1 + path.len() / 3) {
         Some(key) => format!("did you mean {}?", key.path),
         None => "run `redlockd serve --print-config` to list the known keys".to_owned(),
@@ -338,9 +374,17 @@ pub(super) fn shown(key: &Key, layers: &Layers) -> String {
 /// Formats a list as a TOML array and masks credentials in every entry. `are_urls` means that the
 /// entries are Redis URLs.
 pub(super) fn format_list<'a>(entries: impl Iterator<Item = &'a str>, are_urls: bool) -> String {
-    let shown =
-        entries.map(|entry| if are_urls { without_password(entry) } else { text::without_credentials(entry).into_owned() });
-    format!("[{}]", shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", "))
+    let shown = entries.map(|entry| {
+        if are_urls {
+            without_password(entry)
+        } else {
+            text::without_credentials(entry).into_owned()
+        }
+    });
+    format!(
+        "[{}]",
+        shown.map(|entry| toml::Value::from(entry).to_string()).collect::<Vec<_>>().join(", ")
+    )
 }
 
 fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
@@ -351,9 +395,13 @@ fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
         ConfigValueKind::List | ConfigValueKind::Urls => {
             format_list(written.entries().into_iter(), shape == ConfigValueKind::Urls)
         }
-        ConfigValueKind::Url if !text.is_empty() => toml::Value::from(without_password(&text)).to_string(),
+        ConfigValueKind::Url if !text.is_empty() => {
+            toml::Value::from(without_password(&text)).to_string()
+        }
         ConfigValueKind::Secret if !text.is_empty() => "\"***\"".to_owned(),
-        ConfigValueKind::Collector if !text.is_empty() && check_endpoint(&text).is_err() => "\"***\"".to_owned(),
+        ConfigValueKind::Collector if !text.is_empty() && check_endpoint(&text).is_err() => {
+            "\"***\"".to_owned()
+        }
         _ => toml::Value::from(&*text).to_string(),
     }
 }
@@ -364,6 +412,7 @@ fn without_password(url: &str) -> String {
     let Ok(address) = RedisAddress::parse(url) else { return "***".to_owned() };
     let formatted = address.to_string();
     // The formatted URL has no percent-encoding, which a user name or a socket path can need.
-    let needs_encoding = address.password.is_none() && RedisAddress::parse(&formatted) != Ok(address);
+    let needs_encoding =
+        address.password.is_none() && RedisAddress::parse(&formatted) != Ok(address);
     if needs_encoding { url.to_owned() } else { formatted }
 }

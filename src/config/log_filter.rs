@@ -11,15 +11,27 @@ use crate::compat::log_targets::MOVED_TARGETS;
 /// Crate names that a log filter may contain without a `=LEVEL` suffix.
 ///
 /// Any other word without that suffix is probably a mistyped level, and would silence all logging.
-const KNOWN_CRATES: [&str; 10] =
-    ["redlockd", "redlockd_cluster", "axum", "fred", "h2", "hyper", "rustls", "tokio", "tonic", "tower"];
+const KNOWN_CRATES: [&str; 10] = [
+    "redlockd",
+    "redlockd_cluster",
+    "axum",
+    "fred",
+    "h2",
+    "hyper",
+    "rustls",
+    "tokio",
+    "tonic",
+    "tower",
+];
 
 /// Parses a level or a list of `RUST_LOG` directives. Returns `None` if any entry is invalid.
 pub(super) fn parse(text: &str) -> Option<Targets> {
     let directives = text::entries(text);
     let is_known = |directive: &&str| {
         let target = directive.split("::").next().unwrap_or_default();
-        directive.contains('=') || directive.parse::<LevelFilter>().is_ok() || KNOWN_CRATES.contains(&target)
+        directive.contains('=')
+            || directive.parse::<LevelFilter>().is_ok()
+            || KNOWN_CRATES.contains(&target)
     };
     if directives.is_empty() || !directives.iter().all(is_known) {
         return None;
@@ -38,11 +50,16 @@ fn with_moved_targets(filter: Targets) -> Targets {
         if filter.iter().any(|(target, _)| current.starts_with(target) && !matches_former(target)) {
             return None;
         }
-        let most_specific = filter.iter().filter(|(target, _)| matches_former(target)).max_by_key(|(target, _)| target.len());
+        let most_specific = filter
+            .iter()
+            .filter(|(target, _)| matches_former(target))
+            .max_by_key(|(target, _)| target.len());
         most_specific.map(|(_, level)| level)
     };
-    let moved: Vec<_> =
-        MOVED_TARGETS.iter().filter_map(|(current, former)| Some((*current, level_for(current, former)?))).collect();
+    let moved: Vec<_> = MOVED_TARGETS
+        .iter()
+        .filter_map(|(current, former)| Some((*current, level_for(current, former)?)))
+        .collect();
     filter.with_targets(moved)
 }
 
@@ -79,16 +96,27 @@ mod tests {
 
     #[test]
     fn filters_on_current_paths_take_precedence() {
-        assert_eq!(most_verbose("redlockd::coordinator::seating=off,redlockd_cluster=info", RECOVERY), Some(Level::INFO));
-        assert_eq!(most_verbose("redlockd=error,redlockd_cluster::coordinator=debug", RECOVERY), Some(Level::DEBUG));
+        assert_eq!(
+            most_verbose("redlockd::coordinator::seating=off,redlockd_cluster=info", RECOVERY),
+            Some(Level::INFO)
+        );
+        assert_eq!(
+            most_verbose("redlockd=error,redlockd_cluster::coordinator=debug", RECOVERY),
+            Some(Level::DEBUG)
+        );
     }
 
     #[test]
     fn current_paths_exist() {
         for (current, _) in MOVED_TARGETS {
-            let path = current.replace("redlockd_cluster::", "crates/cluster/src/").replace("redlockd::", "src/");
+            let path = current
+                .replace("redlockd_cluster::", "crates/cluster/src/")
+                .replace("redlockd::", "src/");
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(path.replace("::", "/"));
-            assert!(path.is_dir() || path.with_extension("rs").is_file(), "{current} has moved; update MOVED_TARGETS");
+            assert!(
+                path.is_dir() || path.with_extension("rs").is_file(),
+                "{current} has moved; update MOVED_TARGETS"
+            );
         }
     }
 }

@@ -14,7 +14,9 @@ use redlockd_cluster::tls::TlsError;
 use redlockd_cluster::tls::nodes::NodeTls;
 use redlockd_engine::lease::TtlBounds;
 use redlockd_engine::long_hold::DEFAULT_MAX_HOLD;
-use redlockd_engine::membership::{ClusterConfig, DEFAULT_FAILOVER_MARGIN, FencingCounterKind, NodeGroupConfig};
+use redlockd_engine::membership::{
+    ClusterConfig, DEFAULT_FAILOVER_MARGIN, FencingCounterKind, NodeGroupConfig,
+};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::validity::DriftFactor;
 use tracing_subscriber::filter::Targets;
@@ -236,7 +238,8 @@ impl Log {
     /// Returns the log filter parsed from `level`.
     pub fn filter(&self) -> Targets {
         // `level` was validated when the configuration was resolved.
-        log_filter::parse(&self.level).unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO))
+        log_filter::parse(&self.level)
+            .unwrap_or_else(|| Targets::new().with_default(tracing::Level::INFO))
     }
 }
 
@@ -262,7 +265,12 @@ impl Config {
 
     /// Loads the TLS client settings for `rediss://` servers. Returns `None` if no server uses TLS.
     pub fn tls(&self) -> Result<Option<Arc<NodeTls>>, TlsError> {
-        let encrypted = self.nodes.addresses.iter().chain(&self.fencing.address).any(RedisAddress::is_encrypted);
+        let encrypted = self
+            .nodes
+            .addresses
+            .iter()
+            .chain(&self.fencing.address)
+            .any(RedisAddress::is_encrypted);
         encrypted.then(|| NodeTls::open(&self.nodes.tls).map(Arc::new)).transpose()
     }
 }

@@ -19,13 +19,17 @@ pub(crate) struct OtelSampler {
 impl OtelSampler {
     /// Reads the variables with `get`. Returns `None` if the sampler is unset or not supported.
     pub(crate) fn from_variables(get: impl Fn(&'static str) -> Option<String>) -> Option<Self> {
-        let get = |name| get(name).map(|text| text.trim().to_ascii_lowercase()).filter(|text| !text.is_empty());
+        let get = |name| {
+            get(name).map(|text| text.trim().to_ascii_lowercase()).filter(|text| !text.is_empty())
+        };
         let name = get(SAMPLER)?;
         let root = name.strip_prefix("parentbased_");
         let ratio = match root.unwrap_or(&name) {
             "always_on" => 1.0,
             "always_off" => 0.0,
-            "traceidratio" => get("OTEL_TRACES_SAMPLER_ARG").map_or(Some(1.0), |text| ratio(&text))?,
+            "traceidratio" => {
+                get("OTEL_TRACES_SAMPLER_ARG").map_or(Some(1.0), |text| ratio(&text))?
+            }
             _ => return None,
         };
         Some(Self { ratio, is_parent_based: root.is_some() })
@@ -36,15 +40,21 @@ impl Layers {
     /// Uses the standard `OTEL_` environment variables for the tracing settings that are still
     /// unset. Call this after adding all other configuration sources.
     pub fn add_opentelemetry(&mut self, get: impl Fn(&str) -> Option<String>) {
-        let get = |name: &'static str| get(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty());
-        let first = |names: [&'static str; 2]| names.into_iter().find_map(|name| Some((name, get(name)?)));
+        let get = |name: &'static str| {
+            get(name).map(|text| text.trim().to_owned()).filter(|text| !text.is_empty())
+        };
+        let first =
+            |names: [&'static str; 2]| names.into_iter().find_map(|name| Some((name, get(name)?)));
         let is_off = get("OTEL_SDK_DISABLED").is_some_and(|text| text.eq_ignore_ascii_case("true"))
-            || get("OTEL_TRACES_EXPORTER")
-                .is_some_and(|exporters| !exporters.split(',').any(|exporter| exporter.trim() == "otlp"));
+            || get("OTEL_TRACES_EXPORTER").is_some_and(|exporters| {
+                !exporters.split(',').any(|exporter| exporter.trim() == "otlp")
+            });
         if let Some((name, endpoint)) =
-            first(["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"]).filter(|_| !is_off)
+            first(["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"])
+                .filter(|_| !is_off)
         {
-            let protocol = first(["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
+            let protocol =
+                first(["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"]);
             match (protocol.filter(|(_, protocol)| protocol != "grpc"), check_endpoint(&endpoint)) {
                 (Some((name, _)), _) => {
                     self.ignore(format!("{name}: only the grpc protocol is supported for trace export; no traces are sent"))

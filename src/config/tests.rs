@@ -48,7 +48,10 @@ fn flags_override_variables_and_variables_override_the_file() {
     );
     let mut layers = Layers::default();
     layers.add_file(file.path());
-    layers.add_variables(variables(&[("REDLOCKD_NODES_TIMEOUT", "30ms"), ("REDLOCKD_FENCING_TIMEOUT", "31ms")]));
+    layers.add_variables(variables(&[
+        ("REDLOCKD_NODES_TIMEOUT", "30ms"),
+        ("REDLOCKD_FENCING_TIMEOUT", "31ms"),
+    ]));
     layers.set("fencing.timeout", "40ms".to_owned(), Origin::Flag("fencing-timeout".to_owned()));
     let printed = layers.print();
     let config = layers.resolve().unwrap();
@@ -104,7 +107,10 @@ fn tls_requires_certificate_and_key() {
 
 #[test]
 fn cors_origins_must_be_plain_origins() {
-    assert_eq!(errors(&[("cors_origins", "https://app.example.com/, http://[::1]:3000")]), Vec::<String>::new());
+    assert_eq!(
+        errors(&[("cors_origins", "https://app.example.com/, http://[::1]:3000")]),
+        Vec::<String>::new()
+    );
     for origin in [
         "*",
         "null",
@@ -115,7 +121,10 @@ fn cors_origins_must_be_plain_origins() {
         "https://me:hunter2@a.example",
     ] {
         let found = errors(&[("cors_origins", &format!("https://a.example,{origin}"))]);
-        assert!(found.len() == 1 && found[0].contains("--cors-origins") && found[0].contains("entry 2"), "{found:?}");
+        assert!(
+            found.len() == 1 && found[0].contains("--cors-origins") && found[0].contains("entry 2"),
+            "{found:?}"
+        );
         let shown = layers(&[("cors_origins", origin)]).print() + &found[0];
         assert!(!shown.contains("hunter2"), "{shown}");
     }
@@ -124,10 +133,14 @@ fn cors_origins_must_be_plain_origins() {
 #[test]
 fn page_hosts_must_be_plain_host_names() {
     assert_eq!(errors(&[("page_hosts", "locks.example.com, lock-1")]), Vec::<String>::new());
-    for name in ["https://locks.example.com", "locks.example.com:9464", "*.example.com", "größe.example"] {
+    for name in
+        ["https://locks.example.com", "locks.example.com:9464", "*.example.com", "größe.example"]
+    {
         let found = errors(&[("page_hosts", name)]);
         assert!(
-            found.len() == 1 && found[0].contains("--page-hosts") && found[0].contains("such as locks.example.com"),
+            found.len() == 1
+                && found[0].contains("--page-hosts")
+                && found[0].contains("such as locks.example.com"),
             "{found:?}"
         );
     }
@@ -138,23 +151,41 @@ fn unknown_key_suggests_the_closest_key() {
     let file = file("lsten = \"x\"\n[nodes]\ntimeuot = \"1s\"\n[quux]\nzzzzzz = 1");
     let mut layers = layers(&MINIMAL);
     layers.add_file(file.path());
-    let errors: Vec<String> = layers.resolve().unwrap_err().iter().map(ToString::to_string).collect();
+    let errors: Vec<String> =
+        layers.resolve().unwrap_err().iter().map(ToString::to_string).collect();
     assert_eq!(errors.len(), 3, "{errors:#?}");
-    assert!(errors.iter().any(|e| e.contains("nodes.timeuot") && e.contains("did you mean nodes.timeout?")), "{errors:#?}");
-    assert!(errors.iter().any(|e| e.contains("lsten") && e.contains("did you mean listen?")), "{errors:#?}");
-    assert!(errors.iter().any(|e| e.contains("quux") && e.contains("--print-config")), "{errors:#?}");
+    assert!(
+        errors
+            .iter()
+            .any(|e| e.contains("nodes.timeuot") && e.contains("did you mean nodes.timeout?")),
+        "{errors:#?}"
+    );
+    assert!(
+        errors.iter().any(|e| e.contains("lsten") && e.contains("did you mean listen?")),
+        "{errors:#?}"
+    );
+    assert!(
+        errors.iter().any(|e| e.contains("quux") && e.contains("--print-config")),
+        "{errors:#?}"
+    );
 }
 
 #[test]
 fn duplicate_node_is_rejected() {
     let found = errors(&[("nodes.urls", "redis://r1:7000,redis://r2,redis://r1:7000/2")]);
     assert_eq!(found.len(), 1);
-    assert!(found[0].contains("nodes.urls[2]") && found[0].contains("r1:7000") && found[0].contains("once"), "{found:?}");
+    assert!(
+        found[0].contains("nodes.urls[2]")
+            && found[0].contains("r1:7000")
+            && found[0].contains("once"),
+        "{found:?}"
+    );
 }
 
 #[test]
 fn missing_required_keys_are_reported() {
-    let errors: Vec<String> = Layers::default().resolve().unwrap_err().iter().map(ToString::to_string).collect();
+    let errors: Vec<String> =
+        Layers::default().resolve().unwrap_err().iter().map(ToString::to_string).collect();
     assert_eq!(errors.len(), 2);
     assert!(errors[0].starts_with("nodes.urls is not set"), "{errors:?}");
     assert!(errors[1].starts_with("fencing.url is not set"), "{errors:?}");
@@ -178,7 +209,14 @@ fn no_secret_is_ever_shown() {
 /// Unparsable input may contain a password anywhere, so errors must not repeat it.
 #[test]
 fn unparsable_values_are_not_echoed() {
-    for urls in ["u:hush@r1:1", "hush", "redis://u:12/hush@r1", "redis://r1?hush", "redis://:hush@", "hush://r1"] {
+    for urls in [
+        "u:hush@r1:1",
+        "hush",
+        "redis://u:12/hush@r1",
+        "redis://r1?hush",
+        "redis://:hush@",
+        "hush://r1",
+    ] {
         for key in ["nodes.urls", "fencing.url"] {
             let layers = layers(&[&MINIMAL[..], &[(key, urls)]].concat());
             let output = format!("{:?}{}", layers.resolve().unwrap_err(), layers.print());
@@ -212,16 +250,23 @@ fn comma_in_a_password_does_not_split_the_url_list() {
         let addresses = layers.resolve().unwrap().nodes.addresses;
         addresses
             .iter()
-            .map(|address| format!("{:?}{}", address.password.as_ref().map(Password::read), address.label()))
+            .map(|address| {
+                format!("{:?}{}", address.password.as_ref().map(Password::read), address.label())
+            })
             .collect()
     };
-    layers.add_file(file("[nodes]\nurls = [\"redis://:one,two@r1\", \" redis://u:,@r2\", \"redis://r3\"]").path());
+    layers.add_file(
+        file("[nodes]\nurls = [\"redis://:one,two@r1\", \" redis://u:,@r2\", \"redis://r3\"]")
+            .path(),
+    );
     let whole = read(&layers);
     assert!(whole[0].contains("one,two") && whole.len() == 3, "{whole:?}");
     layers.add_variables(variables(&[("REDLOCKD_NODES_URLS", urls)]));
     assert_eq!(read(&layers), whole);
     // Files written for version 0.1.0 may have several URLs in one entry.
-    layers.add_file(file("[nodes]\nurls = [\"redis://:one,two@r1,redis://u:,@r2\", \"redis://r3\"]").path());
+    layers.add_file(
+        file("[nodes]\nurls = [\"redis://:one,two@r1,redis://u:,@r2\", \"redis://r3\"]").path(),
+    );
     assert_eq!(read(&layers), whole);
 }
 
@@ -230,16 +275,26 @@ fn comma_in_a_password_does_not_split_the_url_list() {
 fn empty_values_and_whitespace_are_normalised() {
     let plain = layers(&MINIMAL).resolve().unwrap();
     let mut empty = layers(&MINIMAL);
-    let all_empty: Vec<(String, &str)> =
-        KEYS.iter().filter(|key| !MINIMAL.iter().any(|(path, _)| *path == key.path)).map(|key| (key.variable(), "")).collect();
-    let pairs: Vec<(&str, &str)> = all_empty.iter().map(|(name, value)| (name.as_str(), *value)).collect();
+    let all_empty: Vec<(String, &str)> = KEYS
+        .iter()
+        .filter(|key| !MINIMAL.iter().any(|(path, _)| *path == key.path))
+        .map(|key| (key.variable(), ""))
+        .collect();
+    let pairs: Vec<(&str, &str)> =
+        all_empty.iter().map(|(name, value)| (name.as_str(), *value)).collect();
     empty.add_variables(variables(&pairs));
     let empty = empty.resolve().unwrap();
-    assert_eq!((empty.nodes.timeout, empty.limits.ttl.longest), (plain.nodes.timeout, plain.limits.ttl.longest));
+    assert_eq!(
+        (empty.nodes.timeout, empty.limits.ttl.longest),
+        (plain.nodes.timeout, plain.limits.ttl.longest)
+    );
     assert_eq!(empty.nodes.key_prefix, "", "an empty key prefix is a valid value");
     let mut blanks = layers(&MINIMAL);
-    let written =
-        [("REDLOCKD_NODES_TIMEOUT", " 70ms\r\n"), ("REDLOCKD_LOG_FORMAT", "JSON\n"), ("REDLOCKD_NODES_PASSWORD", " x \n")];
+    let written = [
+        ("REDLOCKD_NODES_TIMEOUT", " 70ms\r\n"),
+        ("REDLOCKD_LOG_FORMAT", "JSON\n"),
+        ("REDLOCKD_NODES_PASSWORD", " x \n"),
+    ];
     blanks.add_variables(variables(&written));
     blanks.add_file(file("\u{feff}[limits]\r\nmax_waiters = \" 7 \"\r\n").path());
     let blanks = blanks.resolve().unwrap();
@@ -255,11 +310,21 @@ fn unknown_variables_are_rejected_unless_set_by_a_platform() {
     let errors = |pairs: &[(&str, &str)]| {
         let mut layers = layers(&MINIMAL);
         layers.add_variables(variables(pairs));
-        layers.resolve().err().unwrap_or_default().iter().map(ToString::to_string).collect::<Vec<_>>()
+        layers
+            .resolve()
+            .err()
+            .unwrap_or_default()
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
     };
-    let found = errors(&[("REDLOCKD_NODES_TIMEUOT", "hush"), ("REDLOCK_NAME", "x"), ("PATH", "/bin")]);
+    let found =
+        errors(&[("REDLOCKD_NODES_TIMEUOT", "hush"), ("REDLOCK_NAME", "x"), ("PATH", "/bin")]);
     assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0].contains("did you mean nodes.timeout?") && !found[0].contains("hush"), "{found:?}");
+    assert!(
+        found[0].contains("did you mean nodes.timeout?") && !found[0].contains("hush"),
+        "{found:?}"
+    );
     let beside = [
         ("REDLOCKD_SERVICE_HOST", "10.0.0.1"),
         ("REDLOCKD_SERVICE_PORT_GRPC", "50051"),
@@ -275,7 +340,8 @@ fn unknown_variables_are_rejected_unless_set_by_a_platform() {
 
 #[test]
 fn unknown_log_level_is_rejected() {
-    for level in ["warn", "INFO", "off", "info, redlockd=debug", "redlockd::node=trace", "redlockd"] {
+    for level in ["warn", "INFO", "off", "info, redlockd=debug", "redlockd::node=trace", "redlockd"]
+    {
         assert_eq!(errors(&[("log.level", level)]), Vec::<String>::new(), "{level}");
     }
     for level in ["warning", "verbose", "info,loud", "redlockd=warning", ","] {
@@ -288,19 +354,27 @@ fn url_credentials_override_the_password_file() {
     let file = file("from-file\n");
     let path = file.path().display().to_string();
     let urls = "redis://r1,redis://u:own@r2,redis://bob@r3,redis://:own@r4";
-    let mut layers = layers(&[("nodes.urls", urls), ("fencing.url", "redis://f"), ("nodes.username", "ann")]);
+    let mut layers =
+        layers(&[("nodes.urls", urls), ("fencing.url", "redis://f"), ("nodes.username", "ann")]);
     layers.set("nodes.password_file", path, Origin::Default);
     let config = layers.resolve().unwrap();
     let credentials = |i: usize| {
         let address: &RedisAddress = &config.nodes.addresses[i];
-        (address.username.as_deref(), address.password.as_ref().map(|password| password.read().unwrap().to_string()))
+        (
+            address.username.as_deref(),
+            address.password.as_ref().map(|password| password.read().unwrap().to_string()),
+        )
     };
     assert_eq!(credentials(0), (Some("ann"), Some("from-file".to_owned())));
     assert_eq!(credentials(1), (Some("u"), Some("own".to_owned())));
     assert_eq!(credentials(2), (Some("bob"), Some("from-file".to_owned())));
     assert_eq!(credentials(3), (None, Some("own".to_owned())));
     std::fs::write(file.path(), "\u{feff}renewed\r\n").unwrap();
-    assert_eq!(credentials(0).1, Some("renewed".to_owned()), "the password file is reread for each connection");
+    assert_eq!(
+        credentials(0).1,
+        Some("renewed".to_owned()),
+        "the password file is reread for each connection"
+    );
     assert_eq!(config.fencing.address.unwrap().password, None);
 }
 
@@ -317,42 +391,72 @@ fn the_printed_configuration_can_be_loaded() {
 /// Asserts that the printed form of `original` resolves to the same configuration. Returns `false`
 /// if `original` is invalid.
 fn survives_printing(mut original: Layers) -> bool {
-    let platform = |name: &str| (name == "OTEL_EXPORTER_OTLP_ENDPOINT").then(|| "http://collector:4317".to_owned());
+    let platform = |name: &str| {
+        (name == "OTEL_EXPORTER_OTLP_ENDPOINT").then(|| "http://collector:4317".to_owned())
+    };
     original.add_opentelemetry(platform);
     let Ok(config) = original.resolve() else { return false };
     let (printed, mut reloaded) = (original.print(), Layers::default());
     reloaded.add_file(file(&printed).path());
     reloaded.add_opentelemetry(platform);
     let copy = reloaded.resolve().unwrap_or_else(|errors| panic!("{errors:?} in:\n{printed}"));
-    assert_eq!(format!("{copy:?} {:?}", reloaded.extra()), format!("{config:?} {:?}", original.extra()));
+    assert_eq!(
+        format!("{copy:?} {:?}", reloaded.extra()),
+        format!("{config:?} {:?}", original.extra())
+    );
     true
 }
 
 /// Values that are valid for some keys, in forms that TOML or a default could change.
-const AWKWARD_VALUES: [&str; 11] =
-    ["", " a ", "a,b,c", "#\"\\", "TRUE", "False", "007", ".05", "2s", "redis://a%3Ab@r9/3", "redis+unix:///run/a%23b%2541"];
+const AWKWARD_VALUES: [&str; 11] = [
+    "",
+    " a ",
+    "a,b,c",
+    "#\"\\",
+    "TRUE",
+    "False",
+    "007",
+    ".05",
+    "2s",
+    "redis://a%3Ab@r9/3",
+    "redis+unix:///run/a%23b%2541",
+];
 
 #[test]
 fn every_key_survives_printing() {
     for key in keys::KEYS.iter().filter(|key| key.shape != keys::ConfigValueKind::Secret) {
         let values = AWKWARD_VALUES.into_iter().chain([key.default()]);
-        let valid = values.filter(|value| survives_printing(layers(&[&MINIMAL[..], &[(key.path, *value)]].concat())));
+        let valid = values.filter(|value| {
+            survives_printing(layers(&[&MINIMAL[..], &[(key.path, *value)]].concat()))
+        });
         assert!(valid.count() > 0, "no value is valid for {}", key.path);
     }
 }
 
 #[test]
 fn every_key_of_a_group_survives_printing() {
-    let is_per_group = |key: &&keys::Key| key.path.starts_with("nodes.") || key.path.starts_with("fencing.");
+    let is_per_group =
+        |key: &&keys::Key| key.path.starts_with("nodes.") || key.path.starts_with("fencing.");
     let mut valid = 0;
-    for key in keys::KEYS.iter().filter(is_per_group).filter(|key| key.shape != keys::ConfigValueKind::Secret) {
+    for key in keys::KEYS
+        .iter()
+        .filter(is_per_group)
+        .filter(|key| key.shape != keys::ConfigValueKind::Secret)
+    {
         // A node name that looks like a URL with credentials is masked.
         let is_masked = |value: &&str| key.path == "nodes.names" && value.contains('@');
-        for value in AWKWARD_VALUES.into_iter().chain([key.default()]).filter(|value| !is_masked(value)) {
-            let mut group = std::collections::BTreeMap::from([("nodes.urls", "redis://e1"), ("fencing.url", "redis://ef")]);
+        for value in
+            AWKWARD_VALUES.into_iter().chain([key.default()]).filter(|value| !is_masked(value))
+        {
+            let mut group = std::collections::BTreeMap::from([
+                ("nodes.urls", "redis://e1"),
+                ("fencing.url", "redis://ef"),
+            ]);
             group.insert(key.path, value);
-            let lines: Vec<String> = group.iter().map(|(path, value)| format!("{path} = {value:?}")).collect();
-            let text = format!("[groups.eu]\nprefixes = [\"eu/\", \"a,b\", \"c \"]\n{}", lines.join("\n"));
+            let lines: Vec<String> =
+                group.iter().map(|(path, value)| format!("{path} = {value:?}")).collect();
+            let text =
+                format!("[groups.eu]\nprefixes = [\"eu/\", \"a,b\", \"c \"]\n{}", lines.join("\n"));
             let inherited = [("nodes.username", "proxy"), ("nodes.timeout", "70ms")];
             let mut original = layers(&[&MINIMAL[..], &inherited].concat());
             original.add_file(file(&text).path());
@@ -366,7 +470,10 @@ fn every_key_of_a_group_survives_printing() {
 fn bounds_are_checked() {
     assert_eq!(errors(&[("limits.max_ttl", "5s"), ("limits.default_ttl", "6s")]).len(), 1);
     let short = layers(&[&MINIMAL[..], &[("limits.max_ttl", "5s")]].concat()).resolve().unwrap();
-    assert_eq!(short.limits.ttl.default, short.limits.ttl.longest, "an unset default TTL is capped at max_ttl");
+    assert_eq!(
+        short.limits.ttl.default, short.limits.ttl.longest,
+        "an unset default TTL is capped at max_ttl"
+    );
     assert_eq!(errors(&[("nodes.drift_factor", "0.2")]).len(), 1);
     assert_eq!(errors(&[("nodes.tls_cert_file", "/dev/null")]).len(), 1);
     assert_eq!(errors(&[("nodes.tls_ca_file", "/nonexistent")]).len(), 1);
@@ -381,17 +488,35 @@ fn bounds_are_checked() {
 
 #[test]
 fn invalid_otlp_endpoint_is_rejected_without_leaking_secrets() {
-    let config = layers(&[&MINIMAL[..], &[("tracing.otlp_endpoint", "https://collector:4317")]].concat()).resolve().unwrap();
-    assert_eq!((config.tracing.endpoint.as_deref(), config.tracing.sample_ratio), (Some("https://collector:4317"), 0.01));
-    for wrong in ["collector:4317", "redis://r1", "http://", "http://me:planted@c:4317", "http://c:4317/?key=planted"] {
+    let config =
+        layers(&[&MINIMAL[..], &[("tracing.otlp_endpoint", "https://collector:4317")]].concat())
+            .resolve()
+            .unwrap();
+    assert_eq!(
+        (config.tracing.endpoint.as_deref(), config.tracing.sample_ratio),
+        (Some("https://collector:4317"), 0.01)
+    );
+    for wrong in [
+        "collector:4317",
+        "redis://r1",
+        "http://",
+        "http://me:planted@c:4317",
+        "http://c:4317/?key=planted",
+    ] {
         let settings = [("tracing.otlp_endpoint", wrong), ("tracing.sample_ratio", "2")];
         let (found, printed) = (errors(&settings), layers(&settings).print());
         assert_eq!(found.len(), 2, "{found:?}");
         assert!(
-            found.iter().any(|error| error.starts_with("tracing.otlp_endpoint (flag --tracing-otlp-endpoint)")),
+            found
+                .iter()
+                .any(|error| error
+                    .starts_with("tracing.otlp_endpoint (flag --tracing-otlp-endpoint)")),
             "{found:?}"
         );
-        assert!(found.iter().any(|error| error.starts_with("tracing.sample_ratio = \"2\"")), "{found:?}");
+        assert!(
+            found.iter().any(|error| error.starts_with("tracing.sample_ratio = \"2\"")),
+            "{found:?}"
+        );
         assert!(!format!("{found:?}{printed}").contains("planted"), "{found:?}{printed}");
     }
 }
@@ -400,27 +525,48 @@ fn invalid_otlp_endpoint_is_rejected_without_leaking_secrets() {
 fn otel_variables_are_a_fallback_and_never_prevent_startup() {
     let tracing = |settings: &[(&'static str, &str)], variables: &[(&str, &str)]| {
         let mut layers = layers(&[&MINIMAL[..], settings].concat());
-        layers.add_opentelemetry(|name| Some(variables.iter().find(|(known, _)| *known == name)?.1.to_owned()));
+        layers.add_opentelemetry(|name| {
+            Some(variables.iter().find(|(known, _)| *known == name)?.1.to_owned())
+        });
         let Tracing { endpoint, sample_ratio, ignored } = layers.resolve().unwrap().tracing;
         (endpoint.unwrap_or_default(), sample_ratio, ignored.len())
     };
-    let (all, own) =
-        (("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4317"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://own:4317"));
-    let sampler = [("OTEL_TRACES_SAMPLER", "parentbased_traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "0.5")];
+    let (all, own) = (
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://all:4317"),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://own:4317"),
+    );
+    let sampler =
+        [("OTEL_TRACES_SAMPLER", "parentbased_traceidratio"), ("OTEL_TRACES_SAMPLER_ARG", "0.5")];
     assert_eq!(tracing(&[], &[]), (String::new(), 0.01, 0));
     assert_eq!(tracing(&[], &[all]), ("http://all:4317".to_owned(), 0.01, 0));
-    assert_eq!(tracing(&[], &[all, own, sampler[0], sampler[1]]), ("http://own:4317".to_owned(), 0.5, 0));
+    assert_eq!(
+        tracing(&[], &[all, own, sampler[0], sampler[1]]),
+        ("http://own:4317".to_owned(), 0.5, 0)
+    );
     assert_eq!(tracing(&[], &[all, ("OTEL_TRACES_SAMPLER", "always_on")]).1, 1.0);
     let ours = [("tracing.otlp_endpoint", "http://ours:4317"), ("tracing.sample_ratio", "0.2")];
-    assert_eq!(tracing(&ours, &[all, own, sampler[0], sampler[1]]), ("http://ours:4317".to_owned(), 0.2, 0));
-    assert_eq!(tracing(&[("tracing.otlp_endpoint", "")], &[all]).0, "", "an empty endpoint disables tracing");
+    assert_eq!(
+        tracing(&ours, &[all, own, sampler[0], sampler[1]]),
+        ("http://ours:4317".to_owned(), 0.2, 0)
+    );
+    assert_eq!(
+        tracing(&[("tracing.otlp_endpoint", "")], &[all]).0,
+        "",
+        "an empty endpoint disables tracing"
+    );
     for off in [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")] {
         assert_eq!(tracing(&[], &[all, off]), (String::new(), 0.01, 0));
     }
-    for odd in [("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"), ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "collector:4317")] {
+    for odd in [
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "collector:4317"),
+    ] {
         assert_eq!(tracing(&[], &[all, odd]), (String::new(), 0.01, 1), "{odd:?}");
     }
-    assert_eq!(tracing(&[], &[all, ("OTEL_TRACES_SAMPLER", "jaeger_remote")]), ("http://all:4317".to_owned(), 0.01, 1));
+    assert_eq!(
+        tracing(&[], &[all, ("OTEL_TRACES_SAMPLER", "jaeger_remote")]),
+        ("http://all:4317".to_owned(), 0.01, 1)
+    );
 }
 
 /// Resolves a configuration file that consists of one node, a counter and `text`.
@@ -430,13 +576,14 @@ fn resolve_file(text: &str) -> Result<Config, String> {
     std::fs::write(file.path(), format!("{servers}{text}")).unwrap();
     let mut layers = Layers::default();
     layers.add_file(file.path());
-    layers.resolve().map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
+    layers
+        .resolve()
+        .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))
 }
 
 #[test]
 fn group_inherits_all_settings_except_its_servers() {
-    let eu =
-        "[groups.eu]\nprefixes = [\"eu/\", \"e u\"]\nnodes.urls = [\"redis://:secret@b:1\"]\nfencing.url = \"redis://g:1\"\n";
+    let eu = "[groups.eu]\nprefixes = [\"eu/\", \"e u\"]\nnodes.urls = [\"redis://:secret@b:1\"]\nfencing.url = \"redis://g:1\"\n";
     let config = resolve_file(eu).unwrap();
     let groups = config.each_group();
     assert_eq!(groups.iter().map(|group| &*group.group).collect::<Vec<_>>(), ["", "eu"]);
@@ -448,7 +595,11 @@ fn group_inherits_all_settings_except_its_servers() {
     std::fs::write(file.path(), eu).unwrap();
     layers.add_file(file.path());
     let printed = layers.print();
-    assert!(printed.contains("[groups.eu]\nprefixes = [\"eu/\", \"e u\"]") && !printed.contains("secret"), "{printed}");
+    assert!(
+        printed.contains("[groups.eu]\nprefixes = [\"eu/\", \"e u\"]")
+            && !printed.contains("secret"),
+        "{printed}"
+    );
     assert_eq!(layers.changed(&Layers::default()).collect::<Vec<_>>(), ["groups"]);
 }
 
@@ -463,12 +614,21 @@ fn invalid_groups_are_reported() {
         (format!("[groups.eu]\nprefix = [\"eu/\"]\n{own}"), "prefix is not a known key"),
         (format!("[groups.eu]\nprefixes = \"eu/\"\n{own}"), "list of strings"),
         (format!("[groups.eu]\nprefixes = [\"\"]\n{own}"), "is empty"),
-        (format!("[groups.eu]\nprefixes = [\"//a/b\"]\n{own}"), "would split a hierarchical lock name"),
-        (format!("[groups.eu]\nprefixes = [\"a\", \"a\"]\n{own}"), "is already assigned to group eu"),
+        (
+            format!("[groups.eu]\nprefixes = [\"//a/b\"]\n{own}"),
+            "would split a hierarchical lock name",
+        ),
+        (
+            format!("[groups.eu]\nprefixes = [\"a\", \"a\"]\n{own}"),
+            "is already assigned to group eu",
+        ),
         (format!("[groups.eu]\nnodes.key_prefix = \"x\"\n{own}"), "the same for all groups"),
         (format!("[groups.eu]\nnodes.url = \"x\"\n{own}"), "did you mean nodes.urls"),
         ("[groups.eu]\nprefixes = [\"a\"]".to_owned(), "groups.eu: nodes.urls is not set"),
-        (own.replace("b:1", "a:1").replacen("nodes", "[groups.eu]\nnodes", 1), "is also a node of group default"),
+        (
+            own.replace("b:1", "a:1").replacen("nodes", "[groups.eu]\nnodes", 1),
+            "is also a node of group default",
+        ),
     ] {
         let errors = resolve_file(&text).unwrap_err();
         assert!(errors.contains(wrong), "{text}\n{errors}");
@@ -484,27 +644,46 @@ fn the_quorum_counter_accepts_bootstrap_only_as_a_flag() {
         from_file.add_file(file.path());
         from_variable.add_variables(variables(&[("REDLOCKD_NODES_BOOTSTRAP", "now")]));
         let from_flag = layers(&[settings[0], settings[1], ("nodes.bootstrap", "now")]);
-        for (layers, is_accepted) in [(from_file, accepts_stored), (from_variable, accepts_stored), (from_flag, true)] {
+        for (layers, is_accepted) in
+            [(from_file, accepts_stored), (from_variable, accepts_stored), (from_flag, true)]
+        {
             let nodes = layers.resolve().unwrap().nodes;
-            assert_eq!((nodes.bootstrap, nodes.stale_bootstrap.is_none()), (is_accepted, is_accepted));
+            assert_eq!(
+                (nodes.bootstrap, nodes.stale_bootstrap.is_none()),
+                (is_accepted, is_accepted)
+            );
         }
     }
 }
 
 #[test]
 fn an_empty_key_prefix_disables_resync() {
-    let resyncs = |prefix| layers(&[MINIMAL[0], MINIMAL[1], ("nodes.key_prefix", prefix)]).resolve().unwrap().cluster().teaches;
+    let resyncs = |prefix| {
+        layers(&[MINIMAL[0], MINIMAL[1], ("nodes.key_prefix", prefix)])
+            .resolve()
+            .unwrap()
+            .cluster()
+            .teaches
+    };
     assert_eq!(["lock:", ""].map(resyncs), [true, false]);
 }
 
 #[test]
 fn a_socket_path_may_contain_a_comma() {
-    let from_file = file("nodes.urls = [\"redis+unix:///run/a,b.sock\", \"redis://c\"]\nfencing.counter = \"quorum\"");
+    let from_file = file(
+        "nodes.urls = [\"redis+unix:///run/a,b.sock\", \"redis://c\"]\nfencing.counter = \"quorum\"",
+    );
     let mut file_layers = Layers::default();
     file_layers.add_file(from_file.path());
-    for layers in [file_layers, layers(&[MINIMAL[1], ("nodes.urls", "redis+unix:///run/a,b.sock, redis://c,")])] {
+    for layers in [
+        file_layers,
+        layers(&[MINIMAL[1], ("nodes.urls", "redis+unix:///run/a,b.sock, redis://c,")]),
+    ] {
         let nodes = layers.resolve().unwrap().nodes;
-        assert_eq!(nodes.addresses.iter().map(RedisAddress::label).collect::<Vec<_>>(), ["/run/a,b.sock", "c:6379"]);
+        assert_eq!(
+            nodes.addresses.iter().map(RedisAddress::label).collect::<Vec<_>>(),
+            ["/run/a,b.sock", "c:6379"]
+        );
         assert_eq!(nodes.names.join(" "), "/run/a%2Cb.sock c:6379");
     }
 }

@@ -28,10 +28,16 @@ impl ChildGuard {
             command.pre_exec(move || {
                 nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
                 // The parent may have died before the signal was set.
-                if nix::unistd::getppid() == parent { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
+                if nix::unistd::getppid() == parent {
+                    Ok(())
+                } else {
+                    Err(io::ErrorKind::NotFound.into())
+                }
             });
         }
-        command.spawn().map(Self).map_err(|error| failed(format!("cannot start {}", command.get_program().display()), &error))
+        command.spawn().map(Self).map_err(|error| {
+            failed(format!("cannot start {}", command.get_program().display()), &error)
+        })
     }
 
     /// Spawns a server process in its own process group, without standard input.
@@ -93,7 +99,12 @@ impl TempDirectory {
                 // A killed container can leave its directory behind, and the next one reuses the
                 // PID.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(failed(format!("cannot create directory {}", path.display()), &error)),
+                Err(error) => {
+                    return Err(failed(
+                        format!("cannot create directory {}", path.display()),
+                        &error,
+                    ));
+                }
             }
         };
         // The one-second sleep lets the kernel kill the servers that write to the directory.
@@ -105,7 +116,9 @@ impl TempDirectory {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .map_err(|error| failed("cannot start the shell that removes the temporary directory".into(), &error))?;
+            .map_err(|error| {
+                failed("cannot start the shell that removes the temporary directory".into(), &error)
+            })?;
         // Keep the pipe open until this process exits.
         std::mem::forget(cleaner.stdin);
         Ok(directory)
@@ -135,7 +148,10 @@ mod tests {
     fn leftover_directory_is_skipped() {
         let parent = tempfile::tempdir().unwrap();
         for number in 1..=10 {
-            std::fs::create_dir(parent.path().join(format!("test-{}-{number}", std::process::id()))).unwrap();
+            std::fs::create_dir(
+                parent.path().join(format!("test-{}-{number}", std::process::id())),
+            )
+            .unwrap();
         }
         let _directory = TempDirectory::create(parent.path(), "test").unwrap();
         assert_eq!(std::fs::read_dir(parent.path()).unwrap().count(), 11);

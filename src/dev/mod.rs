@@ -84,8 +84,11 @@ pub struct Cluster {
 /// exits.
 pub fn start(count: u8, designated: bool, program: Option<&Path>) -> Result<Cluster, DevError> {
     let program = find_program(program)?;
-    let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev").map_err(|error| failed(error.to_string()))?;
-    let server = |name: &str| start_server(&program, directory.path(), name, &["--save", "", "--appendonly", "no"]);
+    let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev")
+        .map_err(|error| failed(error.to_string()))?;
+    let server = |name: &str| {
+        start_server(&program, directory.path(), name, &["--save", "", "--appendonly", "no"])
+    };
     let nodes = (1..=count).map(|i| server(&format!("node-{i}"))).collect::<Result<_, _>>()?;
     let fence = designated.then(|| server("fence")).transpose()?;
     Ok(Cluster { nodes, fence, _directory: directory })
@@ -100,8 +103,9 @@ fn find_program(given: Option<&Path>) -> Result<PathBuf, DevError> {
     }
     let path = std::env::var_os("PATH").unwrap_or_default();
     let candidates = ["redis-server", "valkey-server"];
-    let found =
-        candidates.iter().find_map(|name| std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file()));
+    let found = candidates.iter().find_map(|name| {
+        std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())
+    });
     found.ok_or_else(|| {
         failed(
             "neither redis-server nor valkey-server is on PATH. Install one with `apt-get install redis-server` \
@@ -110,9 +114,15 @@ fn find_program(given: Option<&Path>) -> Result<PathBuf, DevError> {
     })
 }
 
-fn start_server(program: &Path, directory: &Path, name: &str, options: &[&str]) -> Result<Server, DevError> {
+fn start_server(
+    program: &Path,
+    directory: &Path,
+    name: &str,
+    options: &[&str],
+) -> Result<Server, DevError> {
     let home = directory.join(name);
-    std::fs::create_dir(&home).map_err(|error| failed(format!("cannot create directory {}: {error}", home.display())))?;
+    std::fs::create_dir(&home)
+        .map_err(|error| failed(format!("cannot create directory {}: {error}", home.display())))?;
     for _ in 0..MAX_PORT_ATTEMPTS {
         let address = free_address()?;
         let mut server = spawn(program, &home, address, options)?;
@@ -121,16 +131,28 @@ fn start_server(program: &Path, directory: &Path, name: &str, options: &[&str]) 
         }
     }
     let log = std::fs::read_to_string(home.join("log")).unwrap_or_default();
-    let last = log.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("the Redis server's log file is empty");
+    let last = log
+        .lines()
+        .rev()
+        .find(|line| !line.trim().is_empty())
+        .unwrap_or("the Redis server's log file is empty");
     Err(failed(format!("{} failed to start: {last}", program.display())))
 }
 
 fn free_address() -> Result<SocketAddr, DevError> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
-    listener.map_err(|error| failed(format!("cannot find a free loopback port for a Redis server: {error}")))
+    let listener =
+        TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|listener| listener.local_addr());
+    listener.map_err(|error| {
+        failed(format!("cannot find a free loopback port for a Redis server: {error}"))
+    })
 }
 
-fn spawn(program: &Path, home: &Path, address: SocketAddr, options: &[&str]) -> Result<Server, DevError> {
+fn spawn(
+    program: &Path,
+    home: &Path,
+    address: SocketAddr,
+    options: &[&str],
+) -> Result<Server, DevError> {
     let mut command = Command::new(program);
     command
         .args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()])
@@ -142,7 +164,8 @@ fn spawn(program: &Path, home: &Path, address: SocketAddr, options: &[&str]) -> 
         .args(options)
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    let child = ChildGuard::spawn_server(&mut command).map_err(|error| failed(error.to_string()))?;
+    let child =
+        ChildGuard::spawn_server(&mut command).map_err(|error| failed(error.to_string()))?;
     Ok(Server { child, address, reported: false })
 }
 
@@ -159,7 +182,10 @@ fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
             return Ok(true);
         }
         if started.elapsed() > STARTUP_TIMEOUT {
-            return Err(failed(format!("the Redis server at {} did not respond to PING after starting", server.address)));
+            return Err(failed(format!(
+                "the Redis server at {} did not respond to PING after starting",
+                server.address
+            )));
         }
         std::thread::sleep(Duration::from_millis(10));
     }

@@ -66,7 +66,12 @@ const HOUSEKEEPING_INTERVAL: Duration = Duration::from_millis(250);
 pub type StartError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Runs a proxy until `shutdown` is cancelled, then waits a limited time for in-flight requests.
-pub async fn run(config: Config, grpc: TcpListener, http: TcpListener, shutdown: CancellationToken) -> Result<(), StartError> {
+pub async fn run(
+    config: Config,
+    grpc: TcpListener,
+    http: TcpListener,
+    shutdown: CancellationToken,
+) -> Result<(), StartError> {
     serve(config, grpc, http, shutdown, Arc::default(), oneshot::channel().0).await
 }
 
@@ -122,25 +127,42 @@ pub(crate) async fn serve_with(
     let protected = config.access.protect_metrics.then(|| rules.clone());
     let admin = AdminService::new(coordinator.clone(), registry.clone(), protected, pages);
     let front_ends = &config.faces;
-    let tls = |files: Option<&ServerTlsFiles>, speaks| files.map(|files| ServerTls::open(files.clone(), speaks)).transpose();
+    let tls = |files: Option<&ServerTlsFiles>, speaks| {
+        files.map(|files| ServerTls::open(files.clone(), speaks)).transpose()
+    };
     let api_tls = tls(front_ends.tls.as_ref(), AlpnProtocols::Both)?.map(Arc::new);
-    let admin_tls = tls(front_ends.tls.as_ref().filter(|_| front_ends.metrics_tls), AlpnProtocols::Http1)?.map(Arc::new);
+    let admin_tls =
+        tls(front_ends.tls.as_ref().filter(|_| front_ends.metrics_tls), AlpnProtocols::Http1)?
+            .map(Arc::new);
     let acceptor = |tls, plaintext| {
-        Arc::new(ConnectionAcceptor::new(tls, plaintext, coordinator.env().clone(), coordinator.metrics().clone()))
+        Arc::new(ConnectionAcceptor::new(
+            tls,
+            plaintext,
+            coordinator.env().clone(),
+            coordinator.metrics().clone(),
+        ))
     };
     let socket = front_ends.socket.as_deref().map(UnixSocketListener::bind).transpose()?;
-    let ports = Listeners { tcp: grpc, door: acceptor(api_tls.clone(), front_ends.plaintext), socket };
+    let ports =
+        Listeners { tcp: grpc, door: acceptor(api_tls.clone(), front_ends.plaintext), socket };
     background.spawn(admin::serve(http, acceptor(admin_tls.clone(), false), admin));
     reload::audit_proxy_event(&rules, "start", vec![("version", json!(env!("CARGO_PKG_VERSION")))]);
     let expiry_warning = api_tls.as_deref().and_then(reload::certificate_expiry_warning);
     expiry_warning.iter().for_each(|expiry_warning| warn!("{expiry_warning}"));
-    background.spawn(reload::run_reloader([api_tls, admin_tls], rules.clone(), reload, coordinator.clone()));
+    background.spawn(reload::run_reloader(
+        [api_tls, admin_tls],
+        rules.clone(),
+        reload,
+        coordinator.clone(),
+    ));
     let (health, health_service) = tonic_health::server::health_reporter();
     background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()));
     background.spawn(notify_when_ready(coordinator.clone(), ready));
 
     let reflection = |builder: tonic_reflection::server::Builder<'static>| {
-        DESCRIPTOR_SETS.into_iter().fold(builder, |builder, set| builder.register_encoded_file_descriptor_set(set))
+        DESCRIPTOR_SETS
+            .into_iter()
+            .fold(builder, |builder, set| builder.register_encoded_file_descriptor_set(set))
     };
     let service = GrpcService::new(api.clone());
     let others = Routes::new(OperatorServiceServer::new(service.clone()))
@@ -152,8 +174,10 @@ pub(crate) async fn serve_with(
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
         .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?);
     let ended = CancellationToken::new();
-    let services = GrpcRouter::new(service, others).with_cors_origins(AllowedOrigins::new(&front_ends.cors_origins));
-    let mut server = tokio::spawn(server::serve(ports, services, threads.all().to_vec(), ended.clone()));
+    let services = GrpcRouter::new(service, others)
+        .with_cors_origins(AllowedOrigins::new(&front_ends.cors_origins));
+    let mut server =
+        tokio::spawn(server::serve(ports, services, threads.all().to_vec(), ended.clone()));
     tokio::select! {
         result = &mut server => return Ok(result?),
         () = shutdown.cancelled() => {}
@@ -174,7 +198,11 @@ pub(crate) async fn serve_with(
 /// Starts a proxy's lock coordinators and Redis connections, without listening for clients.
 ///
 /// Benchmarks use this to measure the overhead of the front ends.
-pub fn start(config: &Config, registry: &Registry, background: &mut JoinSet<()>) -> Result<Arc<NodeGroupRouter>, StartError> {
+pub fn start(
+    config: &Config,
+    registry: &Registry,
+    background: &mut JoinSet<()>,
+) -> Result<Arc<NodeGroupRouter>, StartError> {
     start_on(&[Handle::current()], (config, ExtraConfig::default()), registry, background)
 }
 
@@ -191,9 +219,18 @@ pub(crate) fn start_on(
         let mut shards = Vec::new();
         for thread in threads {
             let _runtime_guard = thread.enter();
-            shards.push(start_shard((&config, extra), registry, background, &activity, shards.is_empty())?);
+            shards.push(start_shard(
+                (&config, extra),
+                registry,
+                background,
+                &activity,
+                shards.is_empty(),
+            )?);
         }
-        all.push(NodeGroup { name: if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group }, shards });
+        all.push(NodeGroup {
+            name: if config.group.is_empty() { DEFAULT_GROUP.into() } else { config.group },
+            shards,
+        });
     }
     let groups = NodeGroupRouter::new(all, config.first_routes());
     background.spawn(groups.clone().run_migrations());
@@ -209,30 +246,58 @@ fn start_shard(
 ) -> Result<WorkerConnections, StartError> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
     let tls = config.tls()?;
-    let labels: Vec<Arc<str>> = config.nodes.addresses.iter().map(|address| address.label().into()).collect();
+    let labels: Vec<Arc<str>> =
+        config.nodes.addresses.iter().map(|address| address.label().into()).collect();
     let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
-    let groups: Vec<Arc<str>> =
-        std::iter::once(DEFAULT_GROUP.into()).chain(config.groups.iter().map(|group| group.name.clone())).collect();
-    let metrics: Arc<Metrics> = Arc::new(registry.metrics_with_groups(&labels, fence_label.as_ref(), &groups));
+    let groups: Vec<Arc<str>> = std::iter::once(DEFAULT_GROUP.into())
+        .chain(config.groups.iter().map(|group| group.name.clone()))
+        .collect();
+    let metrics: Arc<Metrics> =
+        Arc::new(registry.metrics_with_groups(&labels, fence_label.as_ref(), &groups));
 
-    let link = |index, address: &RedisAddress, timeout, events: NodeMetrics, seat: Option<MembershipHandle>| {
+    let link = |index,
+                address: &RedisAddress,
+                timeout,
+                events: NodeMetrics,
+                seat: Option<MembershipHandle>| {
         let timing = LinkConfig {
             look: config.nodes.probe_interval,
             ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
         };
         let node = RedisNode::new(address, tls.clone(), timing.connect, seat.is_some());
-        let node =
-            Box::new(if config.allow_unsafe.iter().any(|name| name == "eviction") { node.ignoring_eviction() } else { node });
-        let observer: Box<dyn LinkObserver> =
-            if is_first { Box::new(NodeObserver::new(events)) } else { Box::new(RequestMetricsObserver(events)) };
-        Arc::new(NodeLink::new(index, address.label().into(), node, timing, env.clone(), observer, seat))
+        let node = Box::new(if config.allow_unsafe.iter().any(|name| name == "eviction") {
+            node.ignoring_eviction()
+        } else {
+            node
+        });
+        let observer: Box<dyn LinkObserver> = if is_first {
+            Box::new(NodeObserver::new(events))
+        } else {
+            Box::new(RequestMetricsObserver(events))
+        };
+        Arc::new(NodeLink::new(
+            index,
+            address.label().into(),
+            node,
+            timing,
+            env.clone(),
+            observer,
+            seat,
+        ))
     };
     let addresses = config.nodes.addresses.iter().enumerate();
-    let membership = SharedMembershipState::new(config.cluster(), config.nodes.quorum, env.now(), env.random());
+    let membership =
+        SharedMembershipState::new(config.cluster(), config.nodes.quorum, env.now(), env.random());
     membership.set_failover_margin(extra.failover_margin);
     let links: Vec<Arc<NodeLink>> = addresses
         .map(|(i, address)| {
-            link(i, address, config.nodes.timeout, metrics.node(i), Some(MembershipHandle::new(&membership, i)))
+            link(
+                i,
+                address,
+                config.nodes.timeout,
+                metrics.node(i),
+                Some(MembershipHandle::new(&membership, i)),
+            )
         })
         .collect();
     let settings = CoordinatorSettings {
@@ -247,11 +312,19 @@ fn start_shard(
         // vote.
         Some(address) => {
             // `fence_label` is set whenever the counter has an address.
-            let events = metrics.fence().expect("metrics for the fencing counter must exist when it has an address");
+            let events = metrics
+                .fence()
+                .expect("metrics for the fencing counter must exist when it has an address");
             let fence = link(0, address, config.fencing.timeout, events, None);
             spawn_link(background, &fence);
             let blocks = TokenBlockAllocator::new(links.clone(), config.nodes.quorum, env.clone());
-            let fence = DesignatedCounter::new(fence, blocks, membership.clone(), env.clone(), metrics.clone());
+            let fence = DesignatedCounter::new(
+                fence,
+                blocks,
+                membership.clone(),
+                env.clone(),
+                metrics.clone(),
+            );
             background.spawn(fence.clone().run(config.nodes.bootstrap));
             FencingCounter::Designated(fence)
         }
@@ -270,18 +343,23 @@ fn start_shard(
     );
     background.spawn(recovery.run());
     links.iter().for_each(|link| spawn_link(background, link));
-    let coordinator = Coordinator::new(settings, links, counter, env, metrics).with_client_activity(activity);
-    (0..coordinator.quorum().nodes()).for_each(|node| drop(background.spawn(coordinator.clone().run_subscription(node))));
+    let coordinator =
+        Coordinator::new(settings, links, counter, env, metrics).with_client_activity(activity);
+    (0..coordinator.quorum().nodes())
+        .for_each(|node| drop(background.spawn(coordinator.clone().run_subscription(node))));
     Ok(WorkerConnections { coordinator, membership: Some(membership) })
 }
 
 /// Starts the OTLP tracer if a collector endpoint is configured.
-fn traces(config: &Tracing, coordinator: &NodeGroupRouter) -> Result<Option<Arc<Tracer>>, StartError> {
+fn traces(
+    config: &Tracing,
+    coordinator: &NodeGroupRouter,
+) -> Result<Option<Arc<Tracer>>, StartError> {
     config.ignored.iter().for_each(|ignored| warn!("{ignored}"));
     let Some(endpoint) = config.endpoint.clone() else { return Ok(None) };
     let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
-    let follows_caller =
-        OtelSampler::from_variables(|name| std::env::var(name).ok()).is_none_or(|sampler| sampler.is_parent_based);
+    let follows_caller = OtelSampler::from_variables(|name| std::env::var(name).ok())
+        .is_none_or(|sampler| sampler.is_parent_based);
     let sampling = Sampling { ratio: config.sample_ratio, follows_caller };
     Ok(Some(Tracer::start_with(endpoint, sampling, coordinator.name().to_owned(), env, metrics)?))
 }
@@ -300,7 +378,11 @@ async fn notify_when_ready(coordinator: Arc<NodeGroupRouter>, ready: oneshot::Se
 }
 
 /// Periodically updates the gRPC health status, compacts histograms and runs maintenance.
-async fn run_housekeeping(coordinator: Arc<NodeGroupRouter>, registry: Arc<Registry>, health: HealthReporter) {
+async fn run_housekeeping(
+    coordinator: Arc<NodeGroupRouter>,
+    registry: Arc<Registry>,
+    health: HealthReporter,
+) {
     let (mut ticks, mut last_reported) = (tokio::time::interval(HOUSEKEEPING_INTERVAL), None);
     loop {
         ticks.tick().await;

@@ -38,16 +38,22 @@ pub fn check_token_transport(config: &Config, access: &AccessPolicy) -> Result<(
     let is_plain = config.faces.tls.is_none() || config.faces.plaintext;
     let for_metrics = config.access.protect_metrics && !config.faces.metrics_tls;
     let ports = [(config.listen, is_plain), (config.metrics_listen, for_metrics)];
-    let open = ports.into_iter().find(|(address, is_plain)| *is_plain && !address.ip().is_loopback());
+    let open =
+        ports.into_iter().find(|(address, is_plain)| *is_plain && !address.ip().is_loopback());
     let is_allowed = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);
-    let Some((address, _)) = open.filter(|_| access.has_tokens() && !is_allowed) else { return Ok(()) };
+    let Some((address, _)) = open.filter(|_| access.has_tokens() && !is_allowed) else {
+        return Ok(());
+    };
     Err(format!(
         "the access file has tokens, but {address} accepts plaintext connections; set tls.cert_file (and \
          tls.metrics), or set allow_unsafe = [\"{PLAINTEXT_TOKENS}\"] if another layer encrypts the traffic"
     ))
 }
 
-fn access(config: &Config, coordinator: &NodeGroupRouter) -> Result<Option<Arc<AccessFile>>, String> {
+fn access(
+    config: &Config,
+    coordinator: &NodeGroupRouter,
+) -> Result<Option<Arc<AccessFile>>, String> {
     let Some(path) = &config.access.file else { return Ok(None) };
     let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
     let validate = {
@@ -104,13 +110,20 @@ pub async fn run_reloader(
         let _ = tokio::time::timeout(RELOAD_INTERVAL, reload.notified()).await;
         rules.audit.iter().for_each(|audit| audit.reopen_if_rotated());
         // Both ports use the same certificate files, so report only one result.
-        let certificates = tls.iter().flatten().filter_map(|tls| Some(("tls.cert_file", tls.reload()?))).take(1);
+        let certificates =
+            tls.iter().flatten().filter_map(|tls| Some(("tls.cert_file", tls.reload()?))).take(1);
         let access = rules.file.iter().filter_map(|access| Some(("access.file", access.reload()?)));
         for (file, outcome) in certificates.chain(access) {
             let outcome = outcome.err().unwrap_or_else(|| "in force".to_owned());
-            audit_proxy_event(&rules, "reload", vec![("file", json!(file)), ("outcome", json!(outcome))]);
+            audit_proxy_event(
+                &rules,
+                "reload",
+                vec![("file", json!(file)), ("outcome", json!(outcome))],
+            );
         }
         let is_access_rejected = rules.file.as_ref().is_some_and(|access| access.is_rejected());
-        coordinator.metrics().files_rejected(is_access_rejected, tls.iter().flatten().any(|tls| tls.is_rejected()));
+        coordinator
+            .metrics()
+            .files_rejected(is_access_rejected, tls.iter().flatten().any(|tls| tls.is_rejected()));
     }
 }

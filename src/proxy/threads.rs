@@ -21,9 +21,14 @@ impl ServerThreads {
         let end = CancellationToken::new();
         let mut threads = Self { all: vec![Handle::current()], _end: end.clone().drop_guard() };
         for number in 1..count {
-            let (runtime, ended) = (Builder::new_current_thread().enable_all().build()?, end.clone().cancelled_owned());
+            let (runtime, ended) = (
+                Builder::new_current_thread().enable_all().build()?,
+                end.clone().cancelled_owned(),
+            );
             threads.all.push(runtime.handle().clone());
-            std::thread::Builder::new().name(format!("shard-{number}")).spawn(move || runtime.block_on(ended))?;
+            std::thread::Builder::new()
+                .name(format!("shard-{number}"))
+                .spawn(move || runtime.block_on(ended))?;
         }
         Ok(threads)
     }

@@ -49,7 +49,9 @@ pub async fn serve(listener: TcpListener, acceptor: Arc<ConnectionAcceptor>, adm
         let (admin, acceptor) = (admin.clone(), acceptor.clone());
         tokio::spawn(async move {
             let _permit = permit;
-            let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, acceptor.open(stream, peer)).await else { return };
+            let Ok(Some(stream)) = timeout(IDLE_TIMEOUT, acceptor.open(stream, peer)).await else {
+                return;
+            };
             let service = TowerToHyperService::new(admin.router(&stream));
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
@@ -88,7 +90,11 @@ impl AdminService {
 
     /// Builds the router for one connection, bound to that connection's credentials.
     fn router(self, stream: &ClientStream) -> Router {
-        let peer_credentials = if self.rules.is_some() { Arc::new(stream.peer_credentials()) } else { self.peer_credentials };
+        let peer_credentials = if self.rules.is_some() {
+            Arc::new(stream.peer_credentials())
+        } else {
+            self.peer_credentials
+        };
         let pages = self.pages.as_ref().map(|pages| pages.routes(stream)).unwrap_or_default();
         Self { peer_credentials, ..self }.monitoring_routes().merge(pages)
     }
@@ -115,15 +121,26 @@ struct AccessDeniedResponse(AccessDenied);
 
 impl IntoResponse for AccessDeniedResponse {
     fn into_response(self) -> Response {
-        let status = if let AccessDenied::Stranger(_) = self.0 { StatusCode::UNAUTHORIZED } else { StatusCode::FORBIDDEN };
+        let status = if let AccessDenied::Stranger(_) = self.0 {
+            StatusCode::UNAUTHORIZED
+        } else {
+            StatusCode::FORBIDDEN
+        };
         (status, [(header::WWW_AUTHENTICATE, "Bearer")], format!("{}\n", self.0)).into_response()
     }
 }
 
-async fn metrics(State(admin): State<AdminService>, headers: HeaderMap) -> Result<Response, AccessDeniedResponse> {
+async fn metrics(
+    State(admin): State<AdminService>,
+    headers: HeaderMap,
+) -> Result<Response, AccessDeniedResponse> {
     admin.authorize(&headers)?;
     admin.coordinator.observe();
-    Ok(([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], admin.registry.render()).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")],
+        admin.registry.render(),
+    )
+        .into_response())
 }
 
 /// Handles `/readyz`: 200 if locks can be granted, otherwise 503 with the reasons. `?verbose` adds
@@ -135,15 +152,23 @@ async fn ready(
 ) -> Result<Response, AccessDeniedResponse> {
     let (status, mut text) = match admin.coordinator.ready() {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
-        Err(reasons) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; "))),
+        Err(reasons) => {
+            (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {}\n", reasons.join("; ")))
+        }
     };
-    if query.is_some_and(|query| query.split('&').any(|part| part.split('=').next() == Some("verbose"))) {
+    if query
+        .is_some_and(|query| query.split('&').any(|part| part.split('=').next() == Some("verbose")))
+    {
         admin.authorize(&headers)?;
         let is_single_group = admin.coordinator.iter().count() == 1;
         for group in admin.coordinator.iter() {
             if !is_single_group {
                 let reasons = admin.coordinator.group_problems(group);
-                let state = if reasons.is_empty() { "ready".to_owned() } else { format!("not ready: {}", reasons.join("; ")) };
+                let state = if reasons.is_empty() {
+                    "ready".to_owned()
+                } else {
+                    format!("not ready: {}", reasons.join("; "))
+                };
                 text.push_str(&format!("group {}: {state}\n", group.name));
             }
             let nodes = group.nodes().into_iter().map(|node| ("node", node));

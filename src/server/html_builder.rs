@@ -46,7 +46,10 @@ impl HtmlBuilder {
     }
 
     fn verbatim(&mut self, name: &str, text: &'static str) {
-        debug_assert!(!text.contains(['<', '&']), "inline CSS and scripts must not contain `<` or `&`");
+        debug_assert!(
+            !text.contains(['<', '&']),
+            "inline CSS and scripts must not contain `<` or `&`"
+        );
         let _ = write!(self.0, "<{name}>{text}</{name}>");
     }
 

@@ -10,14 +10,18 @@ use crate::proto;
 
 /// The encoded descriptors of the redlockd API, the gRPC health service and the standard error
 /// details.
-pub(crate) const DESCRIPTOR_SETS: [&[u8]; 3] =
-    [proto::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET, tonic_types::pb::FILE_DESCRIPTOR_SET];
+pub(crate) const DESCRIPTOR_SETS: [&[u8]; 3] = [
+    proto::DESCRIPTORS,
+    tonic_health::pb::FILE_DESCRIPTOR_SET,
+    tonic_types::pb::FILE_DESCRIPTOR_SET,
+];
 
 /// The decoded descriptors of all served messages and services.
 pub static DESCRIPTOR_POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let mut pool = DescriptorPool::new();
     for descriptors in DESCRIPTOR_SETS {
-        pool.decode_file_descriptor_set(descriptors).expect("the embedded protobuf descriptors must be valid");
+        pool.decode_file_descriptor_set(descriptors)
+            .expect("the embedded protobuf descriptors must be valid");
     }
     pool
 });

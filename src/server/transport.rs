@@ -59,16 +59,19 @@ impl ClientStream {
     /// Returns the peer's credentials: its address, client certificate names or Unix user ID.
     pub fn peer_credentials(&self) -> PeerCredentials {
         match self {
-            Self::Tcp(stream) => PeerCredentials { address: stream.peer_addr().ok(), ..PeerCredentials::default() },
+            Self::Tcp(stream) => {
+                PeerCredentials { address: stream.peer_addr().ok(), ..PeerCredentials::default() }
+            }
             Self::Tls(stream) => {
                 let (stream, tls) = stream.get_ref();
                 let chain = tls.peer_certificates().unwrap_or_default();
                 let certificate = chain.first().map(server::subject_names).unwrap_or_default();
                 PeerCredentials { certificate, address: stream.peer_addr().ok(), user: None }
             }
-            Self::Unix(stream) => {
-                PeerCredentials { user: stream.peer_cred().ok().map(|user| user.uid()), ..PeerCredentials::default() }
-            }
+            Self::Unix(stream) => PeerCredentials {
+                user: stream.peer_cred().ok().map(|user| user.uid()),
+                ..PeerCredentials::default()
+            },
         }
     }
 }
@@ -85,13 +88,21 @@ macro_rules! each {
 }
 
 impl AsyncRead for ClientStream {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         each!(self, stream => Pin::new(stream).poll_read(context, buffer))
     }
 }
 
 impl AsyncWrite for ClientStream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         each!(self, stream => Pin::new(stream).poll_write(context, bytes))
     }
 
@@ -135,7 +146,12 @@ pub struct ConnectionAcceptor {
 impl ConnectionAcceptor {
     /// Creates an acceptor. If `tls` is set, plaintext connections are accepted only if `plaintext`
     /// is true.
-    pub fn new(tls: Option<Arc<ServerTls>>, plaintext: bool, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(
+        tls: Option<Arc<ServerTls>>,
+        plaintext: bool,
+        env: Arc<dyn Env>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         let plaintext = plaintext || tls.is_none();
         Self {
             tls,
@@ -151,7 +167,8 @@ impl ConnectionAcceptor {
     /// `None` if the connection is rejected.
     pub async fn open(&self, stream: TcpStream, peer: SocketAddr) -> Option<ClientStream> {
         let mut first = [0];
-        let is_tls = stream.peek(&mut first).await.is_ok_and(|read| read == 1) && first[0] == TLS_HANDSHAKE_RECORD;
+        let is_tls = stream.peek(&mut first).await.is_ok_and(|read| read == 1)
+            && first[0] == TLS_HANDSHAKE_RECORD;
         match &self.tls {
             Some(tls) if is_tls => self.handshake(tls, stream, peer).await,
             _ if !is_tls && self.plaintext => Some(ClientStream::Tcp(stream)),
@@ -168,10 +185,16 @@ impl ConnectionAcceptor {
         }
     }
 
-    async fn handshake(&self, tls: &ServerTls, stream: TcpStream, peer: SocketAddr) -> Option<ClientStream> {
+    async fn handshake(
+        &self,
+        tls: &ServerTls,
+        stream: TcpStream,
+        peer: SocketAddr,
+    ) -> Option<ClientStream> {
         // The semaphore is never closed.
         let permit = self.handshakes.acquire().await.ok()?;
-        let mut handshake = pin!(timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls.config()).accept(stream)));
+        let mut handshake =
+            pin!(timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(tls.config()).accept(stream)));
         let early = timeout(MAX_PERMIT_HOLD, &mut handshake).await;
         drop(permit);
         let result = match early {
@@ -183,12 +206,23 @@ impl ConnectionAcceptor {
                 self.metrics.handshake(TlsHandshakeOutcome::Ok);
                 Some(ClientStream::Tls(Box::new(stream)))
             }
-            Ok(Err(error)) => self.refuse(peer, TlsHandshakeOutcome::Failed, &tls_error::describe(&error.to_string())),
-            Err(_) => self.refuse(peer, TlsHandshakeOutcome::Timeout, "the TLS handshake timed out"),
+            Ok(Err(error)) => self.refuse(
+                peer,
+                TlsHandshakeOutcome::Failed,
+                &tls_error::describe(&error.to_string()),
+            ),
+            Err(_) => {
+                self.refuse(peer, TlsHandshakeOutcome::Timeout, "the TLS handshake timed out")
+            }
         }
     }
 
-    fn refuse(&self, peer: SocketAddr, outcome: TlsHandshakeOutcome, why: &str) -> Option<ClientStream> {
+    fn refuse(
+        &self,
+        peer: SocketAddr,
+        outcome: TlsHandshakeOutcome,
+        why: &str,
+    ) -> Option<ClientStream> {
         self.metrics.handshake(outcome);
         if self.log_throttle.is_due((peer.ip(), outcome as u8), self.env.now()) {
             warn!(%peer, why, "a connection was refused; similar refusals for this address are not logged for one minute");
@@ -209,9 +243,11 @@ impl UnixSocketListener {
     /// A stale socket that no process listens on is replaced. Any other existing file is an error.
     pub fn bind(path: &Path) -> Result<Self, String> {
         let failed = |what: String| format!("socket = {}: {what}", path.display());
-        let is_socket = std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+        let is_socket =
+            std::fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
         if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
-            std::fs::remove_file(path).map_err(|error| failed(format!("cannot remove the stale socket file: {error}")))?;
+            std::fs::remove_file(path)
+                .map_err(|error| failed(format!("cannot remove the stale socket file: {error}")))?;
         }
         let listener = UnixListener::bind(path).map_err(|error| {
             failed(format!(
@@ -220,7 +256,8 @@ impl UnixSocketListener {
             ))
         })?;
         let socket = Self { listener, path: path.to_owned() };
-        std::fs::set_permissions(path, Permissions::from_mode(0o660)).map_err(|error| failed(error.to_string()))?;
+        std::fs::set_permissions(path, Permissions::from_mode(0o660))
+            .map_err(|error| failed(error.to_string()))?;
         Ok(socket)
     }
 

@@ -18,7 +18,9 @@ const MAX_TRACKED: usize = 100;
 ///
 /// A lease is added when its client is warned. Some may have been renewed since.
 #[derive(Default)]
-pub(super) struct AtRiskLeaseTracker(Mutex<VecDeque<(Weak<SharedSessionState>, LeaseNumber, String)>>);
+pub(super) struct AtRiskLeaseTracker(
+    Mutex<VecDeque<(Weak<SharedSessionState>, LeaseNumber, String)>>,
+);
 
 impl AtRiskLeaseTracker {
     /// Records that a lease is at risk of expiring. Evicts the oldest entry if the tracker is full.

@@ -30,7 +30,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::access::authorization::{AuditWriteError, CallerAuthorizer};
 use crate::access::{AccessDenied, Identity};
-use crate::admission::{AdmissionControl, CallerResourceUsage, LimitExceeded, LimitedResource, Permit, RequestGuard};
+use crate::admission::{
+    AdmissionControl, CallerResourceUsage, LimitExceeded, LimitedResource, Permit, RequestGuard,
+};
 
 mod at_risk_leases;
 mod renewal;
@@ -43,7 +45,9 @@ mod throttle;
 use at_risk_leases::AtRiskLeaseTracker;
 pub use revoke::Revocation;
 pub(crate) use revoke::RevokeError;
-pub use state::{LeaseAtRisk, Response, SessionEndReason, SessionEvent, SessionLeaseInfo, SessionOutbox};
+pub use state::{
+    LeaseAtRisk, Response, SessionEndReason, SessionEvent, SessionLeaseInfo, SessionOutbox,
+};
 use state::{LeaseMap, SharedSessionState};
 use throttle::RenewalAndReleaseLimiter;
 
@@ -53,8 +57,7 @@ pub use crate::compat::aliases::session::*;
 /// The error message for a release request that uses `keep_for` with an unsupported lock type.
 ///
 /// Only exclusive, single-name locks support `keep_for`.
-pub const KEEP_FOR_UNSUPPORTED: &str =
-    "`keep_for` requires an exclusive lock on one name; omit it for shared, multi-name and subtree locks";
+pub const KEEP_FOR_UNSUPPORTED: &str = "`keep_for` requires an exclusive lock on one name; omit it for shared, multi-name and subtree locks";
 
 /// Maximum number of leases that one session can hold or be acquiring.
 pub const MAX_LEASES: usize = 100_000;
@@ -242,7 +245,12 @@ impl SessionManager {
         caller: CallerResourceUsage,
         claim: CallerAuthorizer,
     ) -> Result<SessionOutbox, LimitExceeded> {
-        self.open_with_options(inbox.map(|input| (input, AcquireOptions::default())).boxed(), caller, claim, Ttl::LONGEST)
+        self.open_with_options(
+            inbox.map(|input| (input, AcquireOptions::default())).boxed(),
+            caller,
+            claim,
+            Ttl::LONGEST,
+        )
     }
 
     /// Spawns a session like [`Self::open`], whose acquires have options. Its renewals and
@@ -254,14 +262,16 @@ impl SessionManager {
         claim: CallerAuthorizer,
         max_ttl: Ttl,
     ) -> Result<SessionOutbox, LimitExceeded> {
-        let permit = self.admission.acquire_permit(LimitedResource::Sessions, &claim.caller(&caller))?;
+        let permit =
+            self.admission.acquire_permit(LimitedResource::Sessions, &claim.caller(&caller))?;
         let shared = SharedSessionState::new(self);
         {
             let registry = &mut *self.registry();
             registry.states.insert(Arc::as_ptr(&shared).addr(), shared.clone());
             self.coordinator.metrics().sessions(registry.states.len());
         }
-        self.tasks.spawn(Session::new(self, shared.clone(), inbox, caller, claim, permit, max_ttl).run());
+        self.tasks
+            .spawn(Session::new(self, shared.clone(), inbox, caller, claim, permit, max_ttl).run());
         Ok(SessionOutbox(shared))
     }
 
@@ -269,7 +279,8 @@ impl SessionManager {
     ///
     /// `value` is the lease's value in Redis. Does nothing if the session is on another proxy.
     pub fn notify_revoked(&self, value: &LockValue, why: &str) {
-        let states: Vec<Arc<SharedSessionState>> = self.registry().states.values().cloned().collect();
+        let states: Vec<Arc<SharedSessionState>> =
+            self.registry().states.values().cloned().collect();
         states.iter().for_each(|shared| shared.revoke(value, why));
     }
 
@@ -349,12 +360,29 @@ struct ResumeRequest {
 /// The result of an operation that a session ran asynchronously, such as an acquire, a renewal or a
 /// release.
 enum CompletedOperation {
-    Acquired { asked: PendingRequest, guard: RequestGuard, ttl: Ttl, max_hold: Option<Duration> },
-    AuditFailed { asked: PendingRequest, guard: RequestGuard, why: AuditWriteError },
+    Acquired {
+        asked: PendingRequest,
+        guard: RequestGuard,
+        ttl: Ttl,
+        max_hold: Option<Duration>,
+    },
+    AuditFailed {
+        asked: PendingRequest,
+        guard: RequestGuard,
+        why: AuditWriteError,
+    },
     PendingLeaseMove(PendingLeaseMove, Result<LeaseStatus, NoQuorum>),
     Renewed(PendingRenewal, Result<LeaseStatus, NoQuorum>),
-    Released { lease: LeaseNumber, asked: Option<(PendingRequest, RequestGuard)>, answer: Result<ReleaseOutcome, NoQuorum> },
-    Resumed { session_id: String, seq: Seq, hand_over: Option<Result<ResumedSessionLeases, Seq>> },
+    Released {
+        lease: LeaseNumber,
+        asked: Option<(PendingRequest, RequestGuard)>,
+        answer: Result<ReleaseOutcome, NoQuorum>,
+    },
+    Resumed {
+        session_id: String,
+        seq: Seq,
+        hand_over: Option<Result<ResumedSessionLeases, Seq>>,
+    },
 }
 
 /// The sequence number and receipt time of a client request that awaits a response.

@@ -12,7 +12,9 @@ use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_engine::lease::Ttl;
 use redlockd_engine::mutant;
 use redlockd_engine::permissions::Permission;
-use redlockd_engine::renewal_schedule::{CompactInstant, RenewalAction, RenewalBlocker, RenewalSchedule};
+use redlockd_engine::renewal_schedule::{
+    CompactInstant, RenewalAction, RenewalBlocker, RenewalSchedule,
+};
 use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
@@ -29,7 +31,8 @@ impl Session {
         started: Instant,
         max_hold: Option<Duration>,
     ) -> RenewalSchedule {
-        let (since_epoch, waited) = (self.sessions.since_epoch(started), started.saturating_duration_since(received));
+        let (since_epoch, waited) =
+            (self.sessions.since_epoch(started), started.saturating_duration_since(received));
         RenewalSchedule::new(ttl, since_epoch, waited, max_hold, self.coordinator.drift())
     }
 
@@ -108,13 +111,23 @@ impl Session {
     /// Renews up to one node batch of leases early, so that they share the Redis calls of the
     /// renewals that have just started.
     fn renew_leases_due_within(&mut self, window: Duration, now: Instant) {
-        let (since_epoch, heard) = (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));
+        let (since_epoch, heard) =
+            (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));
         let horizon = CompactInstant::at(since_epoch + window);
-        let due_soon = self.due.iter().take_while(|(at, _)| *at <= horizon).take(MAX_BATCH).map(|(_, lease)| *lease);
+        let due_soon = self
+            .due
+            .iter()
+            .take_while(|(at, _)| *at <= horizon)
+            .take(MAX_BATCH)
+            .map(|(_, lease)| *lease);
         let joining: Vec<LeaseNumber> = {
             let leases = &mut self.shared.state().leases;
             due_soon
-                .filter(|lease| leases.get_mut(lease).is_some_and(|entry| entry.schedule.join_tick(since_epoch, heard)))
+                .filter(|lease| {
+                    leases
+                        .get_mut(lease)
+                        .is_some_and(|entry| entry.schedule.join_tick(since_epoch, heard))
+                })
                 .collect()
         };
         for lease in joining {
@@ -128,7 +141,8 @@ impl Session {
     pub(super) fn process_lease(&mut self, lease: LeaseNumber, now: Instant) -> Option<Ttl> {
         let mut renewal = None;
         let sessions = &self.sessions;
-        let (since_epoch, heard) = (sessions.since_epoch(now), sessions.since_epoch(self.client_last_seen()));
+        let (since_epoch, heard) =
+            (sessions.since_epoch(now), sessions.since_epoch(self.client_last_seen()));
         loop {
             let due = {
                 let state = &mut *self.shared.state();
@@ -171,7 +185,9 @@ impl Session {
     /// Revocations through other proxies are detected by the next renewal.
     pub(super) fn process_revocations(&mut self) {
         let revoked = std::mem::take(&mut self.shared.state().revoked);
-        revoked.into_iter().for_each(|(lease, why)| self.lose_with_detail(lease, RenewalBlocker::Revoked, why));
+        revoked
+            .into_iter()
+            .for_each(|(lease, why)| self.lose_with_detail(lease, RenewalBlocker::Revoked, why));
     }
 
     pub(super) fn lose(&mut self, lease: LeaseNumber, blocker: RenewalBlocker) {
@@ -182,28 +198,47 @@ impl Session {
         let Some(entry) = self.remove_lease(lease) else { return };
         self.coordinator.metrics().lease_lost(loss_reason(blocker));
         self.record_loss(&entry, blocker);
-        let (started, lasts) = (self.sessions.instant(entry.schedule.started()), entry.schedule.current_ttl());
+        let (started, lasts) =
+            (self.sessions.instant(entry.schedule.started()), entry.schedule.current_ttl());
         if entry.grant.is_some() {
             // The grant was never delivered. Dropping it releases the lock.
             let elapsed = self.coordinator.now() - started;
-            return self.fail(lease, RequestError::Acquire(AcquireFailure::TooLate { elapsed, ttl: lasts }));
+            return self.fail(
+                lease,
+                RequestError::Acquire(AcquireFailure::TooLate { elapsed, ttl: lasts }),
+            );
         }
         // After a host suspension the remaining validity is unknown, so report none.
-        let left_ms = if entry.suspend_count == self.coordinator.suspend_count() { lasts.as_millis() } else { 0 };
+        let left_ms = if entry.suspend_count == self.coordinator.suspend_count() {
+            lasts.as_millis()
+        } else {
+            0
+        };
         self.report_lost(lease, entry.ack_basis, started, left_ms, (blocker, why));
     }
 
     /// Records a lost lease in the history and the audit log.
     pub(super) fn record_loss(&self, entry: &SessionLease, blocker: RenewalBlocker) {
         let why = loss_reason(blocker).as_str();
-        self.coordinator.record_event(&entry.id, LeaseEvent::Lost(why), self.coordinator.now(), &self.claim);
+        self.coordinator.record_event(
+            &entry.id,
+            LeaseEvent::Lost(why),
+            self.coordinator.now(),
+            &self.claim,
+        );
     }
 
     pub(super) fn report_not_held(&self, lease: LeaseNumber, left: &LeaseStatus) {
         let left_ms = left.validity.map_or(0, Validity::as_millis);
         let newest = self.shared.state().acked;
         let reason = if left.revoked { RenewalBlocker::Revoked } else { RenewalBlocker::NotHeld };
-        self.report_lost(lease, newest, self.coordinator.now(), left_ms, (reason, self.describe_blocker(reason)));
+        self.report_lost(
+            lease,
+            newest,
+            self.coordinator.now(),
+            left_ms,
+            (reason, self.describe_blocker(reason)),
+        );
     }
 
     fn report_lost(
@@ -214,7 +249,14 @@ impl Session {
         left_ms: u64,
         (reason, detail): (RenewalBlocker, String),
     ) {
-        self.shared.push_event(PendingEvent::Lost { lease, ack_basis: heard, started, left_ms, reason, detail });
+        self.shared.push_event(PendingEvent::Lost {
+            lease,
+            ack_basis: heard,
+            started,
+            left_ms,
+            reason,
+            detail,
+        });
     }
 
     /// Returns a human-readable explanation of why a lease cannot be renewed.
@@ -240,7 +282,12 @@ impl Session {
         }
         .to_owned();
         if let (RenewalBlocker::NoQuorum, Some(trouble)) = (blocker, &self.last_renewal_error) {
-            text.extend(trouble.nodes.iter().map(|diagnostic| format!("\n  {}: {}", diagnostic.node, diagnostic.said)));
+            text.extend(
+                trouble
+                    .nodes
+                    .iter()
+                    .map(|diagnostic| format!("\n  {}: {}", diagnostic.node, diagnostic.said)),
+            );
         }
         text
     }
@@ -255,7 +302,12 @@ impl Session {
             let state = &mut *self.shared.state();
             state.pending_events.clear();
             let is_undelivered = |entry: &SessionLease| entry.grant.is_some();
-            state.leases.iter().filter(|(_, entry)| is_undelivered(entry)).map(|(lease, _)| *lease).collect::<Vec<_>>()
+            state
+                .leases
+                .iter()
+                .filter(|(_, entry)| is_undelivered(entry))
+                .map(|(lease, _)| *lease)
+                .collect::<Vec<_>>()
         };
         unread.into_iter().for_each(|lease| drop(self.remove_lease(lease)));
     }

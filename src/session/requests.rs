@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use redlockd_cluster::coordinator::NoQuorum;
-use redlockd_cluster::coordinator::acquire::request::{AcquireFailure, AcquireOptions, AcquireSpec};
+use redlockd_cluster::coordinator::acquire::request::{
+    AcquireFailure, AcquireOptions, AcquireSpec,
+};
 use redlockd_cluster::coordinator::history::LeaseEvent;
 use redlockd_cluster::coordinator::lease::{LeaseStatus, ReleaseOutcome};
 use redlockd_cluster::coordinator::lock_id::LockId;
@@ -17,8 +19,9 @@ use tokio::sync::oneshot;
 
 use super::state::{PendingEvent, SessionLease};
 use super::{
-    CompletedOperation, InvalidField, KEEP_FOR_UNSUPPORTED, LeaseNumber, MAX_LEASES, MAX_PENDING_REQUESTS, PendingLeaseMove,
-    PendingRenewal, PendingRequest, RequestError, Seq, Session, SessionEvent, SessionPhase,
+    CompletedOperation, InvalidField, KEEP_FOR_UNSUPPORTED, LeaseNumber, MAX_LEASES,
+    MAX_PENDING_REQUESTS, PendingLeaseMove, PendingRenewal, PendingRequest, RequestError, Seq,
+    Session, SessionEvent, SessionPhase,
 };
 use crate::admission::{LimitedResource, RequestGuard};
 
@@ -45,7 +48,12 @@ impl Session {
 
     /// Applies admission control. If the request is rejected, reports that to the client and
     /// returns `None`.
-    pub(super) fn admit(&self, rpc: Rpc, asked: PendingRequest, pool: LimitedResource) -> Option<RequestGuard> {
+    pub(super) fn admit(
+        &self,
+        rpc: Rpc,
+        asked: PendingRequest,
+        pool: LimitedResource,
+    ) -> Option<RequestGuard> {
         let mut guard = self.sessions.admission.begin_request(rpc, asked.received);
         match guard.admit(pool, &self.claim.caller(&self.caller)) {
             Ok(()) => Some(guard),
@@ -87,9 +95,13 @@ impl Session {
                 one.as_str(),
                 other.as_str()
             );
-            return self.fail(asked.seq, RequestError::Invalid(InvalidField { field: "more_names", problem }));
+            return self.fail(
+                asked.seq,
+                RequestError::Invalid(InvalidField { field: "more_names", problem }),
+            );
         }
-        let pool = if spec.wait.is_zero() { LimitedResource::Requests } else { LimitedResource::Waiters };
+        let pool =
+            if spec.wait.is_zero() { LimitedResource::Requests } else { LimitedResource::Waiters };
         let Some(guard) = self.admit(Rpc::Acquire, asked, pool) else { return };
         let guard = guard.with_trace(&spec.trace);
         let (mut answer, answered) = oneshot::channel();
@@ -121,7 +133,14 @@ impl Session {
         self.claim.ttls(&TtlBounds { default: self.max_ttl, longest: self.max_ttl }).longest
     }
 
-    pub(super) fn adopt(&mut self, asked: PendingRequest, id: LockId, ttl: Ttl, attempt: u32, max_hold: Option<Duration>) {
+    pub(super) fn adopt(
+        &mut self,
+        asked: PendingRequest,
+        id: LockId,
+        ttl: Ttl,
+        attempt: u32,
+        max_hold: Option<Duration>,
+    ) {
         let requested_ttl = cap_ttl(ttl, max_hold);
         let ttl = self.coordinator.clamp_ttl(requested_ttl.min(self.allowed_ttl()));
         if self.reject_if_unavailable(asked.seq) || !self.authorize_lock(asked.seq, id.names()) {
@@ -136,17 +155,42 @@ impl Session {
             let answer = coordinator.adopt(&mut adoption, asked.received).await;
             let (before, id) = (adoption.old, adoption.new);
             CompletedOperation::PendingLeaseMove(
-                PendingLeaseMove { asked, guard, started, before, id, requested_ttl, ttl, max_hold, suspend_count },
+                PendingLeaseMove {
+                    asked,
+                    guard,
+                    started,
+                    before,
+                    id,
+                    requested_ttl,
+                    ttl,
+                    max_hold,
+                    suspend_count,
+                },
                 answer,
             )
         }));
     }
 
     /// Handles a release request. Releases free capacity, so they bypass admission control.
-    pub(super) fn release(&mut self, lease: LeaseNumber, keep_for: Duration, asked: PendingRequest) {
-        if !keep_for.is_zero() && self.shared.state().leases.get(&lease).is_some_and(|kept| !kept.id.supports_minimum_hold()) {
+    pub(super) fn release(
+        &mut self,
+        lease: LeaseNumber,
+        keep_for: Duration,
+        asked: PendingRequest,
+    ) {
+        if !keep_for.is_zero()
+            && self
+                .shared
+                .state()
+                .leases
+                .get(&lease)
+                .is_some_and(|kept| !kept.id.supports_minimum_hold())
+        {
             let problem = KEEP_FOR_UNSUPPORTED.to_owned();
-            return self.fail(asked.seq, RequestError::Invalid(InvalidField { field: "keep_for", problem }));
+            return self.fail(
+                asked.seq,
+                RequestError::Invalid(InvalidField { field: "keep_for", problem }),
+            );
         }
         match self.remove_lease(lease) {
             Some(kept) => self.start_release(lease, kept, Some((asked, keep_for))),
@@ -175,19 +219,36 @@ impl Session {
                 None => {
                     sessions
                         .throttle
-                        .release(&**coordinator.env(), Box::pin(coordinator.release_unless_revoked(&kept.id)))
+                        .release(
+                            &**coordinator.env(),
+                            Box::pin(coordinator.release_unless_revoked(&kept.id)),
+                        )
                         .await
                 }
             };
             if let Ok(released) = &answer {
-                coordinator.record_release(&kept.id, *released, keep_for.unwrap_or_default(), at, &claim);
+                coordinator.record_release(
+                    &kept.id,
+                    *released,
+                    keep_for.unwrap_or_default(),
+                    at,
+                    &claim,
+                );
             }
             CompletedOperation::Released { lease, asked, answer }
         }));
     }
 
-    pub(super) fn renew_now(&mut self, lease: LeaseNumber, asked: PendingRequest, ttl: Option<Ttl>, downgrade: bool) {
-        if downgrade && self.shared.state().leases.get(&lease).is_some_and(|kept| !kept.id.can_downgrade()) {
+    pub(super) fn renew_now(
+        &mut self,
+        lease: LeaseNumber,
+        asked: PendingRequest,
+        ttl: Option<Ttl>,
+        downgrade: bool,
+    ) {
+        if downgrade
+            && self.shared.state().leases.get(&lease).is_some_and(|kept| !kept.id.can_downgrade())
+        {
             return self.fail(asked.seq, RequestError::SharedAlready);
         }
         if self.pending_requests >= MAX_PENDING_REQUESTS {
@@ -199,8 +260,14 @@ impl Session {
             return;
         }
         let sessions = &self.sessions;
-        let (now, ack_basis) = (sessions.since_epoch(self.coordinator.now()), sessions.since_epoch(asked.received));
-        let longest = self.shared.state().leases.get_mut(&lease).map(|kept| kept.schedule.request_renewal(ttl, now, ack_basis));
+        let (now, ack_basis) =
+            (sessions.since_epoch(self.coordinator.now()), sessions.since_epoch(asked.received));
+        let longest = self
+            .shared
+            .state()
+            .leases
+            .get_mut(&lease)
+            .map(|kept| kept.schedule.request_renewal(ttl, now, ack_basis));
         match longest {
             None => self.fail(asked.seq, RequestError::NoSuchLease(lease)),
             Some(Err(hindrance)) => self.fail(asked.seq, RequestError::Hindered(hindrance)),
@@ -215,7 +282,11 @@ impl Session {
     /// requests.
     ///
     /// Releases and renewals must work under overload.
-    fn begin_without_permit(&mut self, rpc: Rpc, asked: PendingRequest) -> (PendingRequest, RequestGuard) {
+    fn begin_without_permit(
+        &mut self,
+        rpc: Rpc,
+        asked: PendingRequest,
+    ) -> (PendingRequest, RequestGuard) {
         self.pending_requests += 1;
         (asked, self.sessions.admission.begin_request(rpc, asked.received))
     }
@@ -238,19 +309,24 @@ impl Session {
         }) else {
             return;
         };
-        let (coordinator, sessions, ack_basis) = (self.coordinator.clone(), self.sessions.clone(), self.shared.state().acked);
+        let (coordinator, sessions, ack_basis) =
+            (self.coordinator.clone(), self.sessions.clone(), self.shared.state().acked);
         let ttl = ttl.min(self.allowed_ttl());
         self.work.push(Box::pin(async move {
             let (_permit, ttl) = match &asked {
                 Some(_) => (None, ttl),
                 None => sessions.throttle.renewal(&coordinator, ttl).await,
             };
-            let (ttl, started, suspend_count) = (coordinator.clamp_ttl(ttl), coordinator.now(), coordinator.suspend_count());
+            let (ttl, started, suspend_count) =
+                (coordinator.clamp_ttl(ttl), coordinator.now(), coordinator.suspend_count());
             let answer = match downgrade {
                 true => coordinator.downgrade(&id, ttl, ack_basis.1).await,
                 false => coordinator.renew(&id, ttl, ack_basis.1).await,
             };
-            CompletedOperation::Renewed(PendingRenewal { lease, asked, ack_basis, started, ttl, suspend_count }, answer)
+            CompletedOperation::Renewed(
+                PendingRenewal { lease, asked, ack_basis, started, ttl, suspend_count },
+                answer,
+            )
         }));
     }
 
@@ -265,7 +341,9 @@ impl Session {
                 self.fail(asked.seq, RequestError::Unwritten(why));
                 self.finish_request(Some((asked, guard)), RequestOutcome::Unavailable);
             }
-            CompletedOperation::PendingLeaseMove(adopted, answer) => self.on_adopted(adopted, answer),
+            CompletedOperation::PendingLeaseMove(adopted, answer) => {
+                self.on_adopted(adopted, answer)
+            }
             CompletedOperation::Renewed(renewal, answer) => self.on_renewed(renewal, answer),
             CompletedOperation::Released { lease, asked, answer } => {
                 let outcome = match &answer {
@@ -288,14 +366,22 @@ impl Session {
         }
     }
 
-    fn finish_request(&mut self, asked: Option<(PendingRequest, RequestGuard)>, outcome: RequestOutcome) {
+    fn finish_request(
+        &mut self,
+        asked: Option<(PendingRequest, RequestGuard)>,
+        outcome: RequestOutcome,
+    ) {
         if let Some((_, mut guard)) = asked {
             self.pending_requests -= 1;
             guard.set_outcome(outcome);
         }
     }
 
-    pub(super) fn on_adopted(&mut self, adopted: PendingLeaseMove, answer: Result<LeaseStatus, NoQuorum>) {
+    pub(super) fn on_adopted(
+        &mut self,
+        adopted: PendingLeaseMove,
+        answer: Result<LeaseStatus, NoQuorum>,
+    ) {
         let PendingLeaseMove {
             asked: PendingRequest { seq, received },
             mut guard,
@@ -310,11 +396,21 @@ impl Session {
         self.pending_requests -= 1;
         let outcome = match answer {
             Ok(lease) if lease.held => {
-                let (mut schedule, ack_basis) = (self.schedule(requested_ttl, received, started, max_hold), (seq, received));
+                let (mut schedule, ack_basis) =
+                    (self.schedule(requested_ttl, received, started, max_hold), (seq, received));
                 if ttl < requested_ttl {
-                    schedule.renewed(self.sessions.since_epoch(started), ttl, self.coordinator.drift());
+                    schedule.renewed(
+                        self.sessions.since_epoch(started),
+                        ttl,
+                        self.coordinator.drift(),
+                    );
                 }
-                self.coordinator.record_event(&id, LeaseEvent::Adopted(&before), self.coordinator.now(), &self.claim);
+                self.coordinator.record_event(
+                    &id,
+                    LeaseEvent::Adopted(&before),
+                    self.coordinator.now(),
+                    &self.claim,
+                );
                 let kept = SessionLease {
                     id,
                     no_token: None,
@@ -328,7 +424,9 @@ impl Session {
                 let kept = Box::new(kept);
                 match self.phase {
                     // The client closed the session or disconnected during the adoption.
-                    SessionPhase::Ending(_) if self.release_on_end => self.start_release(seq, kept, None),
+                    SessionPhase::Ending(_) if self.release_on_end => {
+                        self.start_release(seq, kept, None)
+                    }
                     SessionPhase::Ending(_) => {}
                     SessionPhase::Open | SessionPhase::Detached(_) => {
                         self.insert_lease(seq, kept);
@@ -361,7 +459,8 @@ impl Session {
             Some(Ok(Ok(grant))) => {
                 let schedule = self.schedule(ttl, received, grant.started(), max_hold);
                 let grant = grant.with_observer(self.claim.clone());
-                let (id, suspend_count, ack_basis) = (grant.lock_id(), self.coordinator.suspend_count(), (seq, received));
+                let (id, suspend_count, ack_basis) =
+                    (grant.lock_id(), self.coordinator.suspend_count(), (seq, received));
                 let no_token = grant.token.as_ref().err().cloned().map(Box::new);
                 let grant = Some(Box::new(grant));
                 self.insert_lease(
@@ -380,8 +479,22 @@ impl Session {
                 self.shared.push_event(PendingEvent::Granted(seq));
                 RequestOutcome::Granted
             }
-            Some(Ok(Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }))) => {
-                self.send_event(SessionEvent::Contended { acquire: seq, owner, retry_after, sharers, line, name });
+            Some(Ok(Err(AcquireFailure::Contended {
+                owner,
+                retry_after,
+                sharers,
+                line,
+                name,
+                ..
+            }))) => {
+                self.send_event(SessionEvent::Contended {
+                    acquire: seq,
+                    owner,
+                    retry_after,
+                    sharers,
+                    line,
+                    name,
+                });
                 RequestOutcome::Contended
             }
             Some(Ok(Err(failure))) => {
@@ -400,10 +513,12 @@ impl Session {
     fn on_renewed(&mut self, renewal: PendingRenewal, answer: Result<LeaseStatus, NoQuorum>) {
         let PendingRenewal { lease, asked, ack_basis, started, ttl, suspend_count } = renewal;
         let sessions = &self.sessions;
-        let (since_epoch, now) = (sessions.since_epoch(started), sessions.since_epoch(self.coordinator.now()));
+        let (since_epoch, now) =
+            (sessions.since_epoch(started), sessions.since_epoch(self.coordinator.now()));
         let drift = self.coordinator.drift();
-        let kept =
-            |work: &dyn Fn(&mut SessionLease)| self.shared.state().leases.get_mut(&lease).map(|kept| work(kept)).is_some();
+        let kept = |work: &dyn Fn(&mut SessionLease)| {
+            self.shared.state().leases.get_mut(&lease).map(|kept| work(kept)).is_some()
+        };
         let outcome = match answer {
             _ if mutant!("failed-renewal-counts") && answer.is_err() => {
                 kept(&|kept| kept.schedule.renewed(since_epoch, ttl, drift));
@@ -427,7 +542,14 @@ impl Session {
             }
             Ok(left) => {
                 if let Some(kept) = self.remove_lease(lease) {
-                    self.record_loss(&kept, if left.revoked { RenewalBlocker::Revoked } else { RenewalBlocker::NotHeld });
+                    self.record_loss(
+                        &kept,
+                        if left.revoked {
+                            RenewalBlocker::Revoked
+                        } else {
+                            RenewalBlocker::NotHeld
+                        },
+                    );
                     self.report_not_held(lease, &left);
                 }
                 RequestOutcome::Lost
@@ -457,7 +579,9 @@ fn cap_ttl(ttl: Ttl, max_hold: Option<Duration>) -> Ttl {
 fn outcome_of(failure: &AcquireFailure) -> RequestOutcome {
     match failure {
         AcquireFailure::Contended { .. } => RequestOutcome::Contended,
-        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => RequestOutcome::ResourceExhausted,
+        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => {
+            RequestOutcome::ResourceExhausted
+        }
         AcquireFailure::Deadline => RequestOutcome::DeadlineExceeded,
         AcquireFailure::Circle(_) => RequestOutcome::Deadlock,
         AcquireFailure::NoQuorum(_)

@@ -90,7 +90,9 @@ impl SessionManager {
         revocation: &Revocation,
         by: &CallerAuthorizer,
     ) -> Result<RevokeOutcome, RevokeError> {
-        by.log_event_confirmed("revoke", revocation.audit_fields()).await.map_err(RevokeError::Audit)?;
+        by.log_event_confirmed("revoke", revocation.audit_fields())
+            .await
+            .map_err(RevokeError::Audit)?;
         let outcome = self.revoke_as(revocation, by).await;
         if revocation.manner != RevokeMode::Now || revocation.lease.is_some() {
             return outcome;
@@ -104,7 +106,11 @@ impl SessionManager {
         }
     }
 
-    async fn revoke_as(&self, revocation: &Revocation, by: &CallerAuthorizer) -> Result<RevokeOutcome, RevokeError> {
+    async fn revoke_as(
+        &self,
+        revocation: &Revocation,
+        by: &CallerAuthorizer,
+    ) -> Result<RevokeOutcome, RevokeError> {
         if !is_path(&revocation.name) || by.has_force_below(revocation.name.as_str()) {
             return Ok(self.revoke_all(revocation, by).await?);
         }
@@ -123,18 +129,26 @@ impl SessionManager {
     /// This is for callers who may not revoke all locks below the lock's path. A subtree lease
     /// shares every ancestor of its name, where the nodes store it like any reader. Revoking a
     /// shared holder can therefore end a lease on any name below.
-    async fn revoke_exclusive(&self, revocation: &Revocation, by: &CallerAuthorizer) -> Result<RevokeOutcome, RevokeError> {
-        let Some(held) = self.coordinator.get(&revocation.name).await?.held else { return Ok(RevokeOutcome::Free) };
+    async fn revoke_exclusive(
+        &self,
+        revocation: &Revocation,
+        by: &CallerAuthorizer,
+    ) -> Result<RevokeOutcome, RevokeError> {
+        let Some(held) = self.coordinator.get(&revocation.name).await?.held else {
+            return Ok(RevokeOutcome::Free);
+        };
         if held.mode == HoldMode::Shared {
             // This passes where the access file is not enforced.
-            by.may_force_below(revocation.name.as_str()).map_err(|denied| RevokeError::Denied(denied, held))?;
+            by.may_force_below(revocation.name.as_str())
+                .map_err(|denied| RevokeError::Denied(denied, held))?;
             return Ok(self.revoke_all(revocation, by).await?);
         }
         if revocation.lease.is_some_and(|lease| lease != held.lease) {
             return Ok(RevokeOutcome::Other(held));
         }
         // Naming the lease protects a subtree lease that is granted in the meantime.
-        let revoked = self.coordinator.revoke(&revocation.name, Some(held.lease), revocation.manner).await?;
+        let revoked =
+            self.coordinator.revoke(&revocation.name, Some(held.lease), revocation.manner).await?;
         self.report_revocation(&revoked, revocation, by);
         Ok(revoked)
     }
@@ -159,19 +173,35 @@ impl SessionManager {
         options: AcquireOptions,
         by: &CallerAuthorizer,
     ) -> Result<Result<Grant, AcquireFailure>, AuditWriteError> {
-        match self.coordinator.acquire_with_options(AcquireSpec { wait: Duration::ZERO, ..spec.clone() }, options).await {
+        match self
+            .coordinator
+            .acquire_with_options(AcquireSpec { wait: Duration::ZERO, ..spec.clone() }, options)
+            .await
+        {
             Err(AcquireFailure::Contended { .. }) => {}
             outcome => return Ok(outcome),
         }
-        let reason = format!("{} takes over", spec.owner.as_ref().map_or("another caller", OwnerLabel::as_str));
-        let revocation = Revocation { name: spec.name.clone(), reason, lease: None, manner: RevokeMode::RunsOut };
+        let reason = format!(
+            "{} takes over",
+            spec.owner.as_ref().map_or("another caller", OwnerLabel::as_str)
+        );
+        let revocation = Revocation {
+            name: spec.name.clone(),
+            reason,
+            lease: None,
+            manner: RevokeMode::RunsOut,
+        };
         Ok(match self.revoke(&revocation, by).await? {
             Ok(_) => self.coordinator.acquire_with_options(spec, options).await,
             Err(no_quorum) => Err(AcquireFailure::NoQuorum(no_quorum)),
         })
     }
 
-    async fn revoke_all(&self, revocation: &Revocation, by: &CallerAuthorizer) -> Result<RevokeOutcome, NoQuorum> {
+    async fn revoke_all(
+        &self,
+        revocation: &Revocation,
+        by: &CallerAuthorizer,
+    ) -> Result<RevokeOutcome, NoQuorum> {
         let &Revocation { ref name, lease, manner, .. } = revocation;
         let revoke_one = async |lease| {
             let revoked = self.coordinator.revoke(name, lease, manner).await?;
@@ -214,14 +244,29 @@ impl SessionManager {
         revocation @ Revocation { name, reason, .. }: &Revocation,
         claim: &CallerAuthorizer,
     ) {
-        let (RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else { return };
-        let by = claim.identity().ok().flatten().map_or("an operator".to_owned(), |identity| identity.name.clone());
-        let (lease, owner) = (taken.lease.to_string(), taken.owner.as_ref().map_or("", OwnerLabel::as_str));
+        let (RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else {
+            return;
+        };
+        let by = claim
+            .identity()
+            .ok()
+            .flatten()
+            .map_or("an operator".to_owned(), |identity| identity.name.clone());
+        let (lease, owner) =
+            (taken.lease.to_string(), taken.owner.as_ref().map_or("", OwnerLabel::as_str));
         let now = matches!(revoked, RevokeOutcome::Deleted(_));
         warn!(name = name.as_str(), lease, owner, %by, reason, now, "a lock was revoked");
-        claim
-            .log_event("revoked", [revocation.audit_fields(), vec![("lease", json!(lease)), ("owner", json!(owner))]].concat());
-        self.coordinator.record_revocation(name, &taken.value, taken.left, &format!("by {by}: {reason}"));
+        claim.log_event(
+            "revoked",
+            [revocation.audit_fields(), vec![("lease", json!(lease)), ("owner", json!(owner))]]
+                .concat(),
+        );
+        self.coordinator.record_revocation(
+            name,
+            &taken.value,
+            taken.left,
+            &format!("by {by}: {reason}"),
+        );
         self.notify_revoked(&taken.value, &format!("revoked by {by}: {reason}"));
     }
 }

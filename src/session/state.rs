@@ -228,7 +228,11 @@ impl SharedSessionState {
             reader: None,
             end: None,
         };
-        Arc::new(Self { sessions: sessions.clone(), state: Mutex::new(state), changed: Notify::new() })
+        Arc::new(Self {
+            sessions: sessions.clone(),
+            state: Mutex::new(state),
+            changed: Notify::new(),
+        })
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, LeasesAndEvents> {
@@ -251,7 +255,10 @@ impl SharedSessionState {
             .leases
             .iter()
             .find(|(_, entry)| {
-                entry.id.requested_keys().any(|(_, own)| LockValue::is_same_lease(own.as_str().as_bytes(), stored))
+                entry
+                    .id
+                    .requested_keys()
+                    .any(|(_, own)| LockValue::is_same_lease(own.as_str().as_bytes(), stored))
             })
             .map(|(lease, _)| *lease);
         if let Some(lease) = revoked {
@@ -272,7 +279,11 @@ impl SharedSessionState {
 
     /// Queues a `Renewed` event unless one is already queued for this lease.
     pub(super) fn push_renewed(&self, lease: LeaseNumber) {
-        let is_new = self.state().leases.get_mut(&lease).is_some_and(|entry| !std::mem::replace(&mut entry.is_queued, true));
+        let is_new = self
+            .state()
+            .leases
+            .get_mut(&lease)
+            .is_some_and(|entry| !std::mem::replace(&mut entry.is_queued, true));
         if is_new {
             self.push_event(PendingEvent::Renewed(lease));
         }
@@ -294,7 +305,9 @@ impl SharedSessionState {
             let (event, has_capacity) = {
                 let state = &mut *self.state();
                 match (state.pending_events.pop_front(), state.end) {
-                    (Some(event), _) => (event, state.pending_events.len() + 1 == MAX_UNREAD_EVENTS),
+                    (Some(event), _) => {
+                        (event, state.pending_events.len() + 1 == MAX_UNREAD_EVENTS)
+                    }
                     (None, Some(SessionEndReason::Closed)) => return Poll::Ready(None),
                     (None, Some(end)) => return Poll::Ready(Some(Err(end))),
                     (None, None) => {
@@ -319,7 +332,9 @@ impl SharedSessionState {
         let now = self.sessions.coordinator.now();
         let ((acked, received), what) = match event {
             PendingEvent::Other(what) => (newest, what),
-            PendingEvent::Opened { session_id, resumed, after } => (newest, self.list_leases(session_id, resumed, after)),
+            PendingEvent::Opened { session_id, resumed, after } => {
+                (newest, self.list_leases(session_id, resumed, after))
+            }
             PendingEvent::Granted(lease) => self.deliver(lease, now)?,
             PendingEvent::Renewed(lease) => {
                 let state = &mut *self.state();
@@ -375,11 +390,18 @@ impl SharedSessionState {
     /// Leases whose grant has not been delivered yet are omitted.
     ///
     /// The list has no validities. The client receives them with the next renewals.
-    fn list_leases(&self, session_id: Option<String>, resumed: bool, after: LeaseNumber) -> SessionEvent {
+    fn list_leases(
+        &self,
+        session_id: Option<String>,
+        resumed: bool,
+        after: LeaseNumber,
+    ) -> SessionEvent {
         let state = &mut *self.state();
         let delivered = state.leases.range(after + 1..).filter(|(_, entry)| entry.grant.is_none());
-        let mut leases: Vec<SessionLeaseInfo> =
-            delivered.take(MAX_LEASES_PER_MESSAGE + 1).map(|(lease, entry)| view(*lease, entry, None)).collect();
+        let mut leases: Vec<SessionLeaseInfo> = delivered
+            .take(MAX_LEASES_PER_MESSAGE + 1)
+            .map(|(lease, entry)| view(*lease, entry, None))
+            .collect();
         let more = leases.len() > MAX_LEASES_PER_MESSAGE;
         leases.truncate(MAX_LEASES_PER_MESSAGE);
         if let Some(last) = leases.last().filter(|_| more) {
@@ -398,7 +420,8 @@ impl SharedSessionState {
         let (view, grant, ack_basis, ttl) = {
             let state = &mut *self.state();
             let entry = state.leases.get_mut(&lease)?;
-            let (grant, ack_basis, ttl) = (entry.grant.take(), entry.ack_basis, entry.schedule.ttl());
+            let (grant, ack_basis, ttl) =
+                (entry.grant.take(), entry.ack_basis, entry.schedule.ttl());
             let is_enough = grant.as_ref().is_none_or(|grant| grant.answer().is_some());
             let validity = self.validity(entry, now).filter(|_| is_enough);
             let view = validity.map(|validity| view(lease, entry, Some(validity)));
@@ -415,13 +438,20 @@ impl SharedSessionState {
                 }
                 Some((ack_basis, SessionEvent::Granted(view)))
             }
-            (None, grant) => Some((ack_basis, SessionEvent::Failed(lease, too_late(grant, ttl, now)))),
+            (None, grant) => {
+                Some((ack_basis, SessionEvent::Failed(lease, too_late(grant, ttl, now))))
+            }
         }
     }
 }
 
 fn view(lease: LeaseNumber, entry: &SessionLease, validity: Option<Validity>) -> SessionLeaseInfo {
-    SessionLeaseInfo { lease, id: entry.id.clone(), no_token: entry.no_token.as_deref().cloned(), validity }
+    SessionLeaseInfo {
+        lease,
+        id: entry.id.clone(),
+        no_token: entry.no_token.as_deref().cloned(),
+        validity,
+    }
 }
 
 /// Returns the error for a newly granted lease that has too little validity left to be sent to the
@@ -429,7 +459,8 @@ fn view(lease: LeaseNumber, entry: &SessionLease, validity: Option<Validity>) ->
 ///
 /// Dropping the grant releases the lock.
 fn too_late(grant: Option<Box<Grant>>, ttl: Ttl, now: Instant) -> RequestError {
-    let elapsed = grant.map_or(ttl.as_duration(), |grant| now.saturating_duration_since(grant.started()));
+    let elapsed =
+        grant.map_or(ttl.as_duration(), |grant| now.saturating_duration_since(grant.started()));
     RequestError::Acquire(AcquireFailure::TooLate { elapsed, ttl })
 }
 
@@ -439,7 +470,10 @@ pub struct SessionOutbox(pub(super) Arc<SharedSessionState>);
 
 impl SessionOutbox {
     /// Polls for the next response. Returns `None` after a normal end of the session.
-    pub fn poll_next(&mut self, context: &Context<'_>) -> Poll<Option<Result<Response, SessionEndReason>>> {
+    pub fn poll_next(
+        &mut self,
+        context: &Context<'_>,
+    ) -> Poll<Option<Result<Response, SessionEndReason>>> {
         self.0.poll(context)
     }
 }
@@ -463,7 +497,15 @@ mod tests {
     fn session_lease_stays_small() {
         // The allocator uses the same size class for 160 and 168 bytes.
         assert!(size_of::<SessionLease>() <= 168, "{}", size_of::<SessionLease>());
-        assert_eq!(size_of::<(LeaseNumber, Box<SessionLease>)>(), 16, "size of an entry in the lease map");
-        assert_eq!(size_of::<(CompactInstant, LeaseNumber)>(), 16, "size of an entry in the set of due times");
+        assert_eq!(
+            size_of::<(LeaseNumber, Box<SessionLease>)>(),
+            16,
+            "size of an entry in the lease map"
+        );
+        assert_eq!(
+            size_of::<(CompactInstant, LeaseNumber)>(),
+            16,
+            "size of an entry in the set of due times"
+        );
     }
 }

@@ -12,9 +12,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::state::{LeaseMap, MAX_UNREAD_EVENTS, PendingEvent, SharedSessionState};
 use super::{
-    ClientInput, ClientRequest, CompletedOperation, InvalidField, Message, PendingRequest, RequestError, ResumableSession,
-    ResumeRequest, ResumedSessionLeases, Seq, Session, SessionEndReason, SessionEvent, SessionManager, SessionOptions,
-    SessionPhase, SessionTaskEvent, WakeupTimer,
+    ClientInput, ClientRequest, CompletedOperation, InvalidField, Message, PendingRequest,
+    RequestError, ResumableSession, ResumeRequest, ResumedSessionLeases, Seq, Session,
+    SessionEndReason, SessionEvent, SessionManager, SessionOptions, SessionPhase, SessionTaskEvent,
+    WakeupTimer,
 };
 use crate::access::Identity;
 use crate::access::authorization::CallerAuthorizer;
@@ -72,14 +73,21 @@ impl Session {
                     self.on_done(done);
                     self.release_more();
                 }
-                SessionTaskEvent::ClientInput(ClientInput::Message(message), options) => self.on_message(message, options),
+                SessionTaskEvent::ClientInput(ClientInput::Message(message), options) => {
+                    self.on_message(message, options)
+                }
                 SessionTaskEvent::ClientInput(ClientInput::Ended, _) => self.close(),
                 SessionTaskEvent::ClientInput(ClientInput::Broken, _) => self.on_broken(),
                 SessionTaskEvent::Resume(successor) => self.transfer_leases(successor),
-                SessionTaskEvent::ReaderChanged if self.shared.state().reader_is_gone => self.on_broken(),
+                SessionTaskEvent::ReaderChanged if self.shared.state().reader_is_gone => {
+                    self.on_broken()
+                }
                 SessionTaskEvent::ReaderChanged => self.process_revocations(),
                 SessionTaskEvent::Drain => self.on_drain(),
-                SessionTaskEvent::Time => (self.alarm, events_since_check) = (WakeupTimer::default(), EVENTS_PER_TIMER_CHECK),
+                SessionTaskEvent::Time => {
+                    (self.alarm, events_since_check) =
+                        (WakeupTimer::default(), EVENTS_PER_TIMER_CHECK)
+                }
             }
             events_since_check += 1;
             if events_since_check >= EVENTS_PER_TIMER_CHECK {
@@ -120,7 +128,8 @@ impl Session {
         let lease = self.stall_grace_until.or_else(|| self.first_due());
         let Some(at) = lease.into_iter().chain(away).min() else { return };
         if self.alarm.at.is_none_or(|set| at < set) {
-            self.alarm = WakeupTimer { at: Some(at), timer: self.coordinator.env().sleep_until(at) };
+            self.alarm =
+                WakeupTimer { at: Some(at), timer: self.coordinator.env().sleep_until(at) };
         }
     }
 
@@ -132,7 +141,9 @@ impl Session {
                 self.phase = SessionPhase::Ending(SessionEndReason::Draining);
                 true
             }
-            SessionPhase::Detached(until) if self.coordinator.now() >= until || self.drain.is_none() => {
+            SessionPhase::Detached(until)
+                if self.coordinator.now() >= until || self.drain.is_none() =>
+            {
                 self.phase = SessionPhase::Ending(SessionEndReason::Closed);
                 self.abandon_leases();
                 self.work.is_empty()
@@ -149,7 +160,11 @@ impl Session {
         self.send_event(SessionEvent::Failed(seq, failure));
     }
 
-    pub(super) fn on_message(&mut self, Message { seq, received, request }: Message, options: AcquireOptions) {
+    pub(super) fn on_message(
+        &mut self,
+        Message { seq, received, request }: Message,
+        options: AcquireOptions,
+    ) {
         if seq <= self.last_seq {
             return self.end_out_of_order(seq, self.last_seq);
         }
@@ -159,13 +174,18 @@ impl Session {
         match request {
             ClientRequest::Open(options) if is_first => self.open(seq, options),
             ClientRequest::Open(_) => {
-                let problem = "an `open` message must be the first message of the session stream".to_owned();
+                let problem =
+                    "an `open` message must be the first message of the session stream".to_owned();
                 self.fail(seq, RequestError::Invalid(InvalidField { field: "open", problem }));
             }
             ClientRequest::Acquire(spec, max_hold) => self.acquire(asked, spec, options, max_hold),
-            ClientRequest::Adopt { id, ttl, attempt, max_hold } => self.adopt(asked, id, ttl, attempt, max_hold),
+            ClientRequest::Adopt { id, ttl, attempt, max_hold } => {
+                self.adopt(asked, id, ttl, attempt, max_hold)
+            }
             ClientRequest::Release(lease, keep_for) => self.release(lease, keep_for, asked),
-            ClientRequest::Renew(lease, ttl, downgrade) => self.renew_now(lease, asked, ttl, downgrade),
+            ClientRequest::Renew(lease, ttl, downgrade) => {
+                self.renew_now(lease, asked, ttl, downgrade)
+            }
             ClientRequest::Cancel(acquire) => {
                 if self.acquires.remove(&acquire).is_some() {
                     self.fail(acquire, RequestError::Cancelled);
@@ -180,16 +200,22 @@ impl Session {
     pub(super) fn open(&mut self, seq: Seq, options: SessionOptions) {
         let wanted = options.session_id.clone();
         self.options = options;
-        let resumable = wanted.as_ref().and_then(|id| self.sessions.registry().by_id.get(id).cloned());
+        let resumable =
+            wanted.as_ref().and_then(|id| self.sessions.registry().by_id.get(id).cloned());
         let successor = resumable
-            .filter(|resumable| is_same_identity(resumable.identity.as_deref(), self.identity().as_deref()))
+            .filter(|resumable| {
+                is_same_identity(resumable.identity.as_deref(), self.identity().as_deref())
+            })
             .map(|resumable| resumable.resume_tx);
         match (wanted, successor) {
             (Some(session_id), Some(session)) => {
                 self.work.push(Box::pin(async move {
                     let (answer, hand_over) = oneshot::channel();
-                    let hand_over =
-                        if session.send(ResumeRequest { seq, answer }).is_ok() { hand_over.await.ok() } else { None };
+                    let hand_over = if session.send(ResumeRequest { seq, answer }).is_ok() {
+                        hand_over.await.ok()
+                    } else {
+                        None
+                    };
                     CompletedOperation::Resumed { session_id, seq, hand_over }
                 }));
             }
@@ -202,14 +228,16 @@ impl Session {
     }
 
     pub(super) fn open_new(&mut self) {
-        let session_id = (!self.options.reattach.is_zero()).then(|| format!("{:032x}", self.coordinator.env().secret()));
+        let session_id = (!self.options.reattach.is_zero())
+            .then(|| format!("{:032x}", self.coordinator.env().secret()));
         self.finish_open(session_id, false);
     }
 
     pub(super) fn finish_open(&mut self, session_id: Option<String>, resumed: bool) {
         self.id.clone_from(&session_id);
         if let Some(id) = &session_id {
-            let resumable = ResumableSession { identity: self.identity(), resume_tx: self.resume_tx.clone() };
+            let resumable =
+                ResumableSession { identity: self.identity(), resume_tx: self.resume_tx.clone() };
             self.sessions.registry().by_id.insert(id.clone(), resumable);
         }
         self.shared.push_event(PendingEvent::Opened { session_id, resumed, after: 0 });
@@ -248,7 +276,9 @@ impl Session {
         let now = self.sessions.since_epoch(self.coordinator.now());
         for (lease, mut entry) in leases {
             match self.phase {
-                SessionPhase::Ending(_) if self.release_on_end => drop(self.pending_releases.insert(lease, entry)),
+                SessionPhase::Ending(_) if self.release_on_end => {
+                    drop(self.pending_releases.insert(lease, entry))
+                }
                 SessionPhase::Ending(_) => {}
                 SessionPhase::Open | SessionPhase::Detached(_) => {
                     (entry.is_queued, entry.next_due) = (false, None);
@@ -270,7 +300,8 @@ impl Session {
     /// Closes the session cleanly and releases all its leases.
     pub(super) fn close(&mut self) {
         if self.phase == SessionPhase::Open {
-            (self.phase, self.release_on_end) = (SessionPhase::Ending(SessionEndReason::Closed), true);
+            (self.phase, self.release_on_end) =
+                (SessionPhase::Ending(SessionEndReason::Closed), true);
             self.acquires.clear();
             if mutant!("close-forgets") {
                 self.abandon_leases();
@@ -292,7 +323,8 @@ impl Session {
         // window.
         self.inbox = Box::pin(futures::stream::pending());
         if self.options.release_on_disconnect || mutant!("broken-stream-releases") {
-            (self.phase, self.release_on_end) = (SessionPhase::Ending(SessionEndReason::Closed), true);
+            (self.phase, self.release_on_end) =
+                (SessionPhase::Ending(SessionEndReason::Closed), true);
             self.release_all();
         } else if mutant!("broken-stream-is-renewed") {
             self.phase = SessionPhase::Detached(self.coordinator.now() + super::MAX_REATTACH);
@@ -328,7 +360,10 @@ impl Drop for Session {
         self.coordinator.metrics().sessions(registry.states.len());
         // Keep the entry if another session has resumed under this ID.
         if let Some(id) = &self.id
-            && registry.by_id.get(id).is_some_and(|session| session.resume_tx.same_channel(&self.resume_tx))
+            && registry
+                .by_id
+                .get(id)
+                .is_some_and(|session| session.resume_tx.same_channel(&self.resume_tx))
         {
             registry.by_id.remove(id);
         }

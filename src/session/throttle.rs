@@ -38,18 +38,33 @@ pub(super) struct RenewalAndReleaseLimiter {
 
 impl Default for RenewalAndReleaseLimiter {
     fn default() -> Self {
-        let limit = |permits| Semaphore::new(if mutant!("no-session-throttle") { Semaphore::MAX_PERMITS } else { permits });
+        let limit = |permits| {
+            Semaphore::new(if mutant!("no-session-throttle") {
+                Semaphore::MAX_PERMITS
+            } else {
+                permits
+            })
+        };
         // One node batch each, so that the next batch is ready when a node finishes the current
         // one.
-        Self { renewals: limit(MAX_BATCH), releases: limit(MAX_BATCH), starting_releases: limit(MAX_STARTING_RELEASES) }
+        Self {
+            renewals: limit(MAX_BATCH),
+            releases: limit(MAX_BATCH),
+            starting_releases: limit(MAX_STARTING_RELEASES),
+        }
     }
 }
 
 impl RenewalAndReleaseLimiter {
     /// Runs a background lock release, after waiting until the concurrency limits allow it.
-    pub(super) async fn release<T>(&self, env: &dyn Env, mut release: impl Future<Output = T> + Unpin) -> T {
+    pub(super) async fn release<T>(
+        &self,
+        env: &dyn Env,
+        mut release: impl Future<Output = T> + Unpin,
+    ) -> T {
         // The semaphores are never closed.
-        let (_permit, start_permit) = (self.releases.acquire().await, self.starting_releases.acquire().await);
+        let (_permit, start_permit) =
+            (self.releases.acquire().await, self.starting_releases.acquire().await);
         tokio::select! {
             biased;
             done = &mut release => return done,
@@ -62,7 +77,11 @@ impl RenewalAndReleaseLimiter {
     ///
     /// Returns the semaphore permit, and `ttl` reduced by the time waited. The reduction makes the
     /// lease expire at the planned instant.
-    pub(super) async fn renewal(&self, coordinator: &NodeGroupRouter, ttl: Ttl) -> (Option<SemaphorePermit<'_>>, Ttl) {
+    pub(super) async fn renewal(
+        &self,
+        coordinator: &NodeGroupRouter,
+        ttl: Ttl,
+    ) -> (Option<SemaphorePermit<'_>>, Ttl) {
         if let Ok(permit) = self.renewals.try_acquire() {
             return (Some(permit), ttl);
         }
@@ -90,20 +109,27 @@ mod tests {
 
     /// Returns the peak number of concurrent releases if each takes `ms` milliseconds.
     async fn peak_concurrency(ms: u64) -> usize {
-        let (throttle, now, peak) = (RenewalAndReleaseLimiter::default(), Cell::new(0), Cell::new(0));
+        let (throttle, now, peak) =
+            (RenewalAndReleaseLimiter::default(), Cell::new(0), Cell::new(0));
         let release = async || {
             now.set(now.get() + 1);
             peak.set(peak.get().max(now.get()));
             tokio::time::sleep(Duration::from_millis(ms)).await;
             now.set(now.get() - 1);
         };
-        futures::future::join_all((0..2 * MAX_BATCH).map(|_| throttle.release(&TokioClockEnv, Box::pin(release())))).await;
+        futures::future::join_all(
+            (0..2 * MAX_BATCH).map(|_| throttle.release(&TokioClockEnv, Box::pin(release()))),
+        )
+        .await;
         peak.get()
     }
 
     #[tokio::test(start_paused = true)]
     async fn release_concurrency_is_low_for_fast_nodes_and_high_for_slow_ones() {
-        assert_eq!([peak_concurrency(1).await, peak_concurrency(200).await], [MAX_STARTING_RELEASES, MAX_BATCH]);
+        assert_eq!(
+            [peak_concurrency(1).await, peak_concurrency(200).await],
+            [MAX_STARTING_RELEASES, MAX_BATCH]
+        );
     }
 
     #[test]
@@ -111,6 +137,10 @@ mod tests {
         let ttl = |ms| Ttl::from_millis(ms, Ttl::LONGEST).unwrap();
         let after = |micros| shorten_ttl(ttl(1_000), Duration::from_micros(micros)).as_millis();
         assert_eq!([0, 1, 2_000, 989_999].map(after), [1_000, 999, 998, 10]);
-        assert_eq!(after(5_000_000), Ttl::SHORTEST_MS, "the lease has expired, and a renewal cannot revive it");
+        assert_eq!(
+            after(5_000_000),
+            Ttl::SHORTEST_MS,
+            "the lease has expired, and a renewal cannot revive it"
+        );
     }
 }

@@ -31,7 +31,8 @@ impl<K: Eq + Hash> LogThrottle<K> {
         if last_logged.len() >= MAX_KEYS {
             last_logged.retain(|_, at| now - *at < LOG_INTERVAL);
         }
-        let is_due = last_logged.len() < MAX_KEYS && last_logged.get(&key).is_none_or(|at| now - *at >= LOG_INTERVAL);
+        let is_due = last_logged.len() < MAX_KEYS
+            && last_logged.get(&key).is_none_or(|at| now - *at >= LOG_INTERVAL);
         if is_due {
             last_logged.insert(key, now);
         }

@@ -39,26 +39,49 @@ impl Balancer {
         loop {
             let listeners: Vec<_> = pools.iter().map(|pool| (free_port(), *pool)).collect();
             let (config, program, args) = match kind {
-                BalancerKind::Nginx => {
-                    (nginx_config(home, uses_grpc, &listeners), "nginx", vec!["-p", home, "-e", "errors", "-c"])
+                BalancerKind::Nginx => (
+                    nginx_config(home, uses_grpc, &listeners),
+                    "nginx",
+                    vec!["-p", home, "-e", "errors", "-c"],
+                ),
+                BalancerKind::Haproxy => {
+                    (haproxy_config(uses_grpc, &listeners), "haproxy", vec!["-db", "-f"])
                 }
-                BalancerKind::Haproxy => (haproxy_config(uses_grpc, &listeners), "haproxy", vec!["-db", "-f"]),
             };
             std::fs::write(&file, config).unwrap();
             let mut command = Command::new(program);
             // Debian installs both programs in a directory that only root has on PATH.
-            command.env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap())).args(args).arg(&file);
-            let mut process = Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()));
-            let is_listening = || listeners.iter().all(|(port, _)| std::net::TcpStream::connect(("127.0.0.1", *port)).is_ok());
+            command
+                .env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap()))
+                .args(args)
+                .arg(&file);
+            let mut process = Process::spawn(
+                command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()),
+            );
+            let is_listening = || {
+                listeners
+                    .iter()
+                    .all(|(port, _)| std::net::TcpStream::connect(("127.0.0.1", *port)).is_ok())
+            };
             let has_started = until(program, || {
-                std::future::ready(if process.exit_status().is_some() { Some(false) } else { is_listening().then_some(true) })
+                std::future::ready(if process.exit_status().is_some() {
+                    Some(false)
+                } else {
+                    is_listening().then_some(true)
+                })
             });
             if has_started.await {
-                let urls = listeners.iter().map(|(port, _)| format!("http://127.0.0.1:{port}")).collect();
+                let urls =
+                    listeners.iter().map(|(port, _)| format!("http://127.0.0.1:{port}")).collect();
                 return Self { urls, _process: process, _directory: directory };
             }
-            let is_port_taken = |(port, _): &(u16, _)| std::net::TcpListener::bind(("127.0.0.1", *port)).is_err();
-            assert!(listeners.iter().any(is_port_taken), "{program} rejects {}", std::fs::read_to_string(&file).unwrap());
+            let is_port_taken =
+                |(port, _): &(u16, _)| std::net::TcpListener::bind(("127.0.0.1", *port)).is_err();
+            assert!(
+                listeners.iter().any(is_port_taken),
+                "{program} rejects {}",
+                std::fs::read_to_string(&file).unwrap()
+            );
         }
     }
 }
@@ -70,11 +93,16 @@ fn nginx_config(home: &str, uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> 
     for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
         writeln!(config, "{kind}_temp_path {home}/{kind};").unwrap();
     }
-    let (protocol, pass) = if uses_grpc { ("http2", "grpc_pass grpc") } else { ("", "proxy_pass http") };
+    let (protocol, pass) =
+        if uses_grpc { ("http2", "grpc_pass grpc") } else { ("", "proxy_pass http") };
     for (port, pool) in listeners {
         let servers: String = pool.iter().map(|proxy| format!("server {}; ", proxy.grpc)).collect();
         writeln!(config, "upstream pool{port} {{ {servers}}}").unwrap();
-        writeln!(config, "server {{ listen 127.0.0.1:{port} {protocol}; location / {{ {pass}://pool{port}; }} }}").unwrap();
+        writeln!(
+            config,
+            "server {{ listen 127.0.0.1:{port} {protocol}; location / {{ {pass}://pool{port}; }} }}"
+        )
+        .unwrap();
     }
     config + "}\n"
 }
@@ -87,7 +115,9 @@ fn haproxy_config(uses_grpc: bool, listeners: &[(u16, &[&Proxy])]) -> String {
     let protocol = if uses_grpc { "proto h2" } else { "" };
     for (port, pool) in listeners {
         writeln!(config, "listen pool{port}\nbind 127.0.0.1:{port} {protocol}").unwrap();
-        pool.iter().for_each(|proxy| writeln!(config, "server s{} {} {protocol}", proxy.grpc.port(), proxy.grpc).unwrap());
+        pool.iter().for_each(|proxy| {
+            writeln!(config, "server s{} {} {protocol}", proxy.grpc.port(), proxy.grpc).unwrap()
+        });
     }
     config
 }

@@ -6,7 +6,9 @@ use std::io::Write;
 use std::time::Duration;
 
 use redlockd::client::testing::FakeService;
-use redlockd::client::{AcquireError, Client, DetachError, Lease, LockRequest, Released, WithLockError};
+use redlockd::client::{
+    AcquireError, Client, DetachError, Lease, LockRequest, Released, WithLockError,
+};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;
@@ -18,7 +20,8 @@ type FollowUpCommands = mpsc::UnboundedReceiver<Value>;
 #[test]
 #[ignore = "the table of scenarios starts it"]
 fn program() {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(run_commands());
 }
 
@@ -28,7 +31,11 @@ async fn run_commands() {
     let double = std::env::var_os("CONFORMANCE_DOUBLE").map(|_| FakeService::default());
     let connect = async || match &double {
         Some(double) => double.client(),
-        None => Client::builder(servers.split(',')).wait_for_proxy(Duration::from_secs(10)).connect().await.unwrap(),
+        None => Client::builder(servers.split(','))
+            .wait_for_proxy(Duration::from_secs(10))
+            .connect()
+            .await
+            .unwrap(),
     };
     let (first, mut rival) = (connect().await, None);
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
@@ -38,8 +45,10 @@ async fn run_commands() {
         if command["rival"] == true && rival.is_none() {
             rival = Some(connect().await);
         }
-        let (id, client) =
-            (command["id"].as_u64(), rival.as_ref().filter(|_| command["rival"] == true).unwrap_or(&first).clone());
+        let (id, client) = (
+            command["id"].as_u64(),
+            rival.as_ref().filter(|_| command["rival"] == true).unwrap_or(&first).clone(),
+        );
         let mut begin = || {
             let (orders, ordered) = mpsc::unbounded_channel();
             locks.insert(id, orders);
@@ -64,7 +73,9 @@ async fn run_commands() {
             "leader" => drop(tasks.spawn(leader(client, command))),
             "block" => drop(tasks.spawn(block(command))),
             // If the lock's task has ended, there is nothing to release.
-            _ => drop(locks[&id].send(command).map_err(|gone| emit(&gone.0, "not_held", json!({})))),
+            _ => {
+                drop(locks[&id].send(command).map_err(|gone| emit(&gone.0, "not_held", json!({}))))
+            }
         }
     }
     locks.clear();
@@ -83,7 +94,11 @@ fn emit(command: &Value, is: &str, more: Value) {
 }
 
 fn emit_grant(command: &Value, is: &str, lease: &Lease) {
-    emit(command, is, json!({"token": lease.token().map(|token| token.get()), "slot": lease.slot()}));
+    emit(
+        command,
+        is,
+        json!({"token": lease.token().map(|token| token.get()), "slot": lease.slot()}),
+    );
 }
 
 fn emit_error(command: &Value, error: &AcquireError) {
@@ -133,8 +148,13 @@ fn request(client: &Client, command: &Value) -> LockRequest {
 
 async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
     let request = request(&client, &command);
-    let acquire =
-        async { if command["try"] == true { request.try_acquire().await } else { request.acquire().await.map(Some) } };
+    let acquire = async {
+        if command["try"] == true {
+            request.try_acquire().await
+        } else {
+            request.acquire().await.map(Some)
+        }
+    };
     let taken = tokio::select! {
         taken = acquire => taken,
         _ = orders.recv() => return emit(&command, "cancelled", json!({})),
@@ -144,9 +164,15 @@ async fn lock(client: Client, mut orders: FollowUpCommands, command: Value) {
         Ok(None) => emit(&command, "busy", json!({})),
         Err(AcquireError::Contended(by)) => {
             let hold = client.hold(command["name"].as_str().unwrap()).await.ok().flatten();
-            let (left, reason) = hold.map_or((None, String::new()), |hold| (Some(hold.left.as_millis() as u64), hold.reason));
+            let (left, reason) = hold.map_or((None, String::new()), |hold| {
+                (Some(hold.left.as_millis() as u64), hold.reason)
+            });
             let detail = AcquireError::Contended(by.clone()).to_string();
-            emit(&command, "contended", json!({"detail": detail, "owner": by.owner, "hold_left": left, "reason": reason}));
+            emit(
+                &command,
+                "contended",
+                json!({"detail": detail, "owner": by.owner, "hold_left": left, "reason": reason}),
+            );
         }
         Err(error) => emit_error(&command, &error),
     }
@@ -197,19 +223,29 @@ async fn hold(mut lease: Lease, mut orders: FollowUpCommands, command: &Value) {
             continue;
         }
         if order["do"] == "downgrade" {
-            emit(command, if lease.downgrade().await.is_ok() { "downgraded" } else { "not_held" }, json!({}));
+            emit(
+                command,
+                if lease.downgrade().await.is_ok() { "downgraded" } else { "not_held" },
+                json!({}),
+            );
             continue;
         }
         if order["do"] == "detach" {
             lease = match lease.detach().await {
-                Ok(lock_id) => return emit(command, "detached", json!({"lock_id": lock_id.as_str()})),
+                Ok(lock_id) => {
+                    return emit(command, "detached", json!({"lock_id": lock_id.as_str()}));
+                }
                 Err(DetachError::MinimumHold(lease) | DetachError::Reentered(lease)) => lease,
                 Err(_) => return emit(command, "not_held", json!({})),
             };
             emit(command, "invalid", json!({}));
             continue;
         }
-        let released = if order["failed"] == true { lease.release_at_once().await } else { lease.release().await };
+        let released = if order["failed"] == true {
+            lease.release_at_once().await
+        } else {
+            lease.release().await
+        };
         return match released {
             Ok(Released::NotHeld) => emit(command, "not_held", json!({})),
             Ok(_) => emit(command, "released", json!({})),

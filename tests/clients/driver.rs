@@ -58,18 +58,25 @@ impl ConformanceDriver {
     /// Returns the next event of command `id` without consuming it, if the program has printed one.
     pub fn pending_event(&self, id: u64) -> Option<Value> {
         let lines = self.lines.lock().unwrap();
-        lines.iter().filter(|line| line["id"] == id).nth(self.seen.get(&id).copied().unwrap_or_default()).cloned()
+        lines
+            .iter()
+            .filter(|line| line["id"] == id)
+            .nth(self.seen.get(&id).copied().unwrap_or_default())
+            .cloned()
     }
 
     /// Returns whether the program has reported any of these leases as lost.
     pub fn has_lost(&self, ids: &Range<u64>) -> bool {
         let lines = self.lines.lock().unwrap();
-        lines.iter().any(|line| line["is"] == "lost" && line["id"].as_u64().is_some_and(|id| ids.contains(&id)))
+        lines.iter().any(|line| {
+            line["is"] == "lost" && line["id"].as_u64().is_some_and(|id| ids.contains(&id))
+        })
     }
 
     /// Waits for the next event of command `id`.
     pub async fn next_event(&mut self, id: u64) -> Value {
-        let line = until(&format!("an event of command {id}"), || async { self.pending_event(id) }).await;
+        let line =
+            until(&format!("an event of command {id}"), || async { self.pending_event(id) }).await;
         *self.seen.entry(id).or_default() += 1;
         line
     }

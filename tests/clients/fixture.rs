@@ -47,7 +47,9 @@ impl Servers {
     pub async fn with_first_proxy(program: &Program, cluster: Cluster, first: Proxy) -> Self {
         let second = Proxy::start_all_voting(&cluster, &[]).await;
         let balancer = match program.balancer {
-            Some(kind) => Some(Balancer::start(kind, program.uses_grpc, &[&[&first], &[&second]]).await),
+            Some(kind) => {
+                Some(Balancer::start(kind, program.uses_grpc, &[&[&first], &[&second]]).await)
+            }
             None => None,
         };
         Self { cluster, first, second, balancer }
@@ -55,7 +57,10 @@ impl Servers {
 
     /// Returns the addresses of the load balancer, or else those of the proxies.
     pub fn urls(&self) -> Vec<String> {
-        self.balancer.as_ref().map_or_else(|| vec![self.first.url(), self.second.url()], |balancer| balancer.urls.clone())
+        self.balancer.as_ref().map_or_else(
+            || vec![self.first.url(), self.second.url()],
+            |balancer| balancer.urls.clone(),
+        )
     }
 
     /// Waits until the first proxy has exactly `waiters` waiting clients.
@@ -66,7 +71,10 @@ impl Servers {
 
     /// Deletes the lock's key on every node, simulating data loss.
     pub fn delete_keys(&self, name: &str) {
-        self.cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
+        self.cluster
+            .nodes
+            .iter()
+            .for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
     }
 }
 
@@ -88,15 +96,20 @@ impl ScenarioFixture {
     /// Starts a program that reaches only the first proxy, through the returned gate.
     pub async fn behind_gate(program: Program) -> (Self, FaultGate) {
         let servers = Servers::start(&program).await;
-        let gate = FaultGate::in_front_of(servers.urls()[0].rsplit_once(':').unwrap().1.parse().unwrap()).await;
-        let program = ConformanceDriver::start(program.command, &[format!("http://{}", gate.address)]);
+        let gate =
+            FaultGate::in_front_of(servers.urls()[0].rsplit_once(':').unwrap().1.parse().unwrap())
+                .await;
+        let program =
+            ConformanceDriver::start(program.command, &[format!("http://{}", gate.address)]);
         (Self { servers, program }, gate)
     }
 
     /// Queues a competing client for the lock at the second proxy.
     pub async fn rival(&self, name: &str) -> RivalWaiter {
-        let (mut client, request) =
-            (self.servers.second.client().await, AcquireRequest { wait: millis(LONG_MS), ..request_for(name) });
+        let (mut client, request) = (
+            self.servers.second.client().await,
+            AcquireRequest { wait: millis(LONG_MS), ..request_for(name) },
+        );
         let taking = tokio::spawn(async move { granted(&mut client, request).await });
         until("the rival to join the wait queue", || async {
             (self.servers.second.metric("redlock_waiters").await == 1.0).then_some(())
@@ -149,7 +162,10 @@ impl RivalWaiter {
     /// Asserts that the rival acquires the lock with a fencing token greater than `above`, then
     /// releases it.
     pub async fn assert_acquires(self, proxy: &Proxy, above: u64) {
-        let grant = tokio::time::timeout(TEST_TIMEOUT, self.0).await.expect("the lock to become free").unwrap();
+        let grant = tokio::time::timeout(TEST_TIMEOUT, self.0)
+            .await
+            .expect("the lock to become free")
+            .unwrap();
         assert!(token(&grant) > above);
         release(&mut proxy.client().await, &grant.lock_id).await;
     }

@@ -37,7 +37,12 @@ fn is_toolchain_available(program: &str, args: &[&str], missing: &str, skip_noti
     let found = ran.is_ok_and(|status| status.success());
     if !found {
         // Avoid `eprintln!`, whose output the test harness hides for passing tests.
-        skip_notice.call_once(|| drop(writeln!(std::io::stderr(), "left out: the client for {missing}, which is missing")));
+        skip_notice.call_once(|| {
+            drop(writeln!(
+                std::io::stderr(),
+                "left out: the client for {missing}, which is missing"
+            ))
+        });
     }
     found
 }
@@ -45,18 +50,31 @@ fn is_toolchain_available(program: &str, args: &[&str], missing: &str, skip_noti
 pub async fn python() -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    is_toolchain_available(&python, &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"], "Python 3.9", &SKIP_NOTICE)
-        .then(|| {
-            let mut command = Command::new(python);
-            command.args(["-m", "redlockd.conformance"]).env("PYTHONPATH", root().join("clients/python"));
-            command.env("PYTHONPYCACHEPREFIX", root().join("target/pycache"));
-            Program::json(command)
-        })
+    is_toolchain_available(
+        &python,
+        &["-c", "import sys; sys.exit(sys.version_info < (3, 9))"],
+        "Python 3.9",
+        &SKIP_NOTICE,
+    )
+    .then(|| {
+        let mut command = Command::new(python);
+        command
+            .args(["-m", "redlockd.conformance"])
+            .env("PYTHONPATH", root().join("clients/python"));
+        command.env("PYTHONPYCACHEPREFIX", root().join("target/pycache"));
+        Program::json(command)
+    })
 }
 
 pub async fn node() -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
-    is_toolchain_available("node", &["--eval", "process.exit(AbortSignal.any ? 0 : 1)"], "Node 20.3", &SKIP_NOTICE).then(|| {
+    is_toolchain_available(
+        "node",
+        &["--eval", "process.exit(AbortSignal.any ? 0 : 1)"],
+        "Node 20.3",
+        &SKIP_NOTICE,
+    )
+    .then(|| {
         let mut command = Command::new("node");
         command.arg(root().join("clients/node/conformance.js"));
         Program::json(command)
@@ -69,7 +87,8 @@ pub async fn go() -> Option<Program> {
     if !is_toolchain_available("go", &["version"], "Go", &SKIP_NOTICE) {
         return None;
     }
-    let built = BUILT.get_or_init(|| async { tokio::task::spawn_blocking(build_go).await.unwrap() }).await;
+    let built =
+        BUILT.get_or_init(|| async { tokio::task::spawn_blocking(build_go).await.unwrap() }).await;
     Some(Program::json(Command::new(built)))
 }
 
@@ -77,8 +96,13 @@ fn build_go() -> PathBuf {
     let target = root().join("target/go");
     let program = target.join("conformance");
     let mut go = Command::new("go");
-    go.current_dir(root().join("clients/go")).args(["build", "-o"]).arg(&program).arg("./cmd/conformance");
-    go.env("GOCACHE", target.join("cache")).env("GOMODCACHE", target.join("mod")).env("GOFLAGS", "-modcacherw");
+    go.current_dir(root().join("clients/go"))
+        .args(["build", "-o"])
+        .arg(&program)
+        .arg("./cmd/conformance");
+    go.env("GOCACHE", target.join("cache"))
+        .env("GOMODCACHE", target.join("mod"))
+        .env("GOFLAGS", "-modcacherw");
     let status = go.env("GOPROXY", "off").status().unwrap();
     assert!(status.success(), "the Go client does not compile");
     program
@@ -87,17 +111,33 @@ fn build_go() -> PathBuf {
 pub async fn java() -> Option<Program> {
     static SKIP_NOTICE: Once = Once::new();
     static CLASS_PATH: OnceCell<Option<String>> = OnceCell::const_new();
-    let build = || is_toolchain_available("mvn", &["--version"], "Java and Maven", &SKIP_NOTICE).then(build_java);
-    let class_path = CLASS_PATH.get_or_init(|| async { tokio::task::spawn_blocking(build).await.unwrap() }).await.as_ref()?;
+    let build = || {
+        is_toolchain_available("mvn", &["--version"], "Java and Maven", &SKIP_NOTICE)
+            .then(build_java)
+    };
+    let class_path = CLASS_PATH
+        .get_or_init(|| async { tokio::task::spawn_blocking(build).await.unwrap() })
+        .await
+        .as_ref()?;
     let mut command = Command::new("java");
-    command.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", class_path, "redlockd.conformance.Main"]);
+    command.args([
+        "-XX:TieredStopAtLevel=1",
+        "-XX:+UseSerialGC",
+        "-cp",
+        class_path,
+        "redlockd.conformance.Main",
+    ]);
     Some(Program::grpc(command))
 }
 
 /// Builds the Java program and returns its class path.
 fn build_java() -> String {
     let built = Command::new(root().join("clients/java/build-conformance")).output().unwrap();
-    assert!(built.status.success(), "the Java client does not compile: {}", String::from_utf8_lossy(&built.stderr));
+    assert!(
+        built.status.success(),
+        "the Java client does not compile: {}",
+        String::from_utf8_lossy(&built.stderr)
+    );
     String::from_utf8(built.stdout).unwrap().lines().last().unwrap().to_owned()
 }
 

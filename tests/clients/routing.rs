@@ -16,10 +16,18 @@ use crate::support::*;
 pub async fn a_proxy_without_a_quorum_is_passed_over(program: Program) {
     let cluster = Cluster::start(3);
     let gates = in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
-    let first = Proxy::start_unready(&Vec::from_iter(gates.iter().map(FaultGate::url)), &cluster.fence.url(), &[]).await;
+    let first = Proxy::start_unready(
+        &Vec::from_iter(gates.iter().map(FaultGate::url)),
+        &cluster.fence.url(),
+        &[],
+    )
+    .await;
     until("every node to vote", || async { (first.nodes().await.voting == 3).then_some(()) }).await;
     first.ready().await;
-    let mut stage = ScenarioFixture::with_servers(Servers::with_first_proxy(&program, cluster, first).await, program);
+    let mut stage = ScenarioFixture::with_servers(
+        Servers::with_first_proxy(&program, cluster, first).await,
+        program,
+    );
     let mut other = stage.servers.second.client().await;
     let busy = granted(&mut other, setup_request("busy")).await;
     let token = stage.program.lock(1, "a", json!({"ttl": TTL.as_millis() as u64})).await;
@@ -48,7 +56,8 @@ pub async fn a_long_wait_keeps_its_place(program: Program) {
     stage.servers.wait_for_waiters(1).await;
     // A client may start with a short request, to find a proxy that has a quorum.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let (mut client, request) = (other.clone(), AcquireRequest { wait: millis(LONG_MS), ..request_for("a") });
+    let (mut client, request) =
+        (other.clone(), AcquireRequest { wait: millis(LONG_MS), ..request_for("a") });
     let later = tokio::spawn(async move { granted(&mut client, request).await });
     stage.servers.wait_for_waiters(2).await;
     tokio::time::sleep(wait - Duration::from_secs(3)).await;
@@ -63,21 +72,30 @@ pub async fn a_long_wait_keeps_its_place(program: Program) {
 /// Cancels a wait, holds a lease and crashes, through one address that balances over both proxies.
 async fn works_behind(kind: BalancerKind, program: Program) {
     let (cluster, uses_grpc) = (Cluster::start(3), program.uses_grpc);
-    let (first, second) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+    let (first, second) = (
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    );
     let balancer = Balancer::start(kind, uses_grpc, &[&[&first, &second]]).await;
-    let mut stage = ScenarioFixture::with_servers(Servers { cluster, first, second, balancer: Some(balancer) }, program);
+    let mut stage = ScenarioFixture::with_servers(
+        Servers { cluster, first, second, balancer: Some(balancer) },
+        program,
+    );
     let mut other = stage.servers.second.client().await;
     let held = granted(&mut other, setup_request("a")).await;
     stage.program.send(&lock_command(1, "a", json!({"ttl": LONG_MS, "wait": LONG_MS})));
-    let waiters =
-        async || stage.servers.first.metric("redlock_waiters").await + stage.servers.second.metric("redlock_waiters").await;
+    let waiters = async || {
+        stage.servers.first.metric("redlock_waiters").await
+            + stage.servers.second.metric("redlock_waiters").await
+    };
     until("the waiter", || async { (waiters().await > 0.0).then_some(()) }).await;
     stage.program.cancel(1);
     stage.program.expect_event(1, "cancelled").await;
     release(&mut other, &held.lock_id).await;
     stage.servers.cluster.wait_for_no_keys().await;
 
-    let token = stage.program.lock(2, "a", json!({"ttl": TTL.as_millis() as u64, "wait": LONG_MS})).await;
+    let token =
+        stage.program.lock(2, "a", json!({"ttl": TTL.as_millis() as u64, "wait": LONG_MS})).await;
     let rival = stage.rival("a").await;
     stage.assert_held_for(2, &rival, TTL).await;
     stage.program.release(2, "released").await;
@@ -86,8 +104,10 @@ async fn works_behind(kind: BalancerKind, program: Program) {
     // The load balancer must not turn a lost connection into a release.
     stage.program.lock(3, "b", json!({"ttl": LONG_MS, "wait": LONG_MS})).await;
     stage.program.kill();
-    let sessions =
-        async || stage.servers.first.metric("redlock_sessions").await + stage.servers.second.metric("redlock_sessions").await;
+    let sessions = async || {
+        stage.servers.first.metric("redlock_sessions").await
+            + stage.servers.second.metric("redlock_sessions").await
+    };
     until("the sessions to end", || async { (sessions().await == 0.0).then_some(()) }).await;
     contended(&mut other, AcquireRequest { wait: seconds(1), ..request_for("b") }).await;
 }

@@ -33,7 +33,11 @@ pub async fn held_for_five_ttls(program: Program) {
 async fn assert_lease_survives_signal(program: Program, signal: Signal) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
-    assert_eq!(stage.servers.first.metric("redlock_fencing_tokens_total").await, 1.0, "the first proxy is asked first");
+    assert_eq!(
+        stage.servers.first.metric("redlock_fencing_tokens_total").await,
+        1.0,
+        "the first proxy is asked first"
+    );
     let rival = stage.rival("a").await;
     stage.servers.first.process.signal(signal);
     stage.assert_held_for(1, &rival, 2 * TTL).await;
@@ -64,7 +68,11 @@ pub async fn quorum_loss_is_reported_before_expiry(program: Program) {
     let renewed = Instant::now();
     stage.servers.cluster.nodes[1..].iter_mut().for_each(Redis::kill);
     let left = stage.program.expect_loss(1).await;
-    assert!(left > 0 && left <= notice && renewed.elapsed() < TTL, "{left}, after {:?}", renewed.elapsed());
+    assert!(
+        left > 0 && left <= notice && renewed.elapsed() < TTL,
+        "{left}, after {:?}",
+        renewed.elapsed()
+    );
     stage.program.end().await;
 }
 
@@ -75,16 +83,32 @@ pub async fn delayed_release_is_not_reported_as_not_held(program: Program) {
     for id in 1.. {
         let name = format!("a{id}");
         stage.program.lock(id, &name, json!({"ttl": ttl_ms(), "notice": 1})).await;
-        [&stage.servers.first, &stage.servers.second].iter().for_each(|proxy| proxy.process.signal(Signal::SIGSTOP));
-        let key = || stage.servers.cluster.nodes.iter().filter_map(|node| node.pttl(&name)).max().unwrap_or_default();
+        [&stage.servers.first, &stage.servers.second]
+            .iter()
+            .for_each(|proxy| proxy.process.signal(Signal::SIGSTOP));
+        let key = || {
+            stage
+                .servers
+                .cluster
+                .nodes
+                .iter()
+                .filter_map(|node| node.pttl(&name))
+                .max()
+                .unwrap_or_default()
+        };
         until("its last second", || async { (key() < 1_000).then_some(()) }).await;
         stage.program.send(&json!({"do": "release", "id": id}));
         until("its end", || async { (key() == 0).then_some(()) }).await;
-        [&stage.servers.first, &stage.servers.second].iter().for_each(|proxy| proxy.process.signal(Signal::SIGCONT));
+        [&stage.servers.first, &stage.servers.second]
+            .iter()
+            .for_each(|proxy| proxy.process.signal(Signal::SIGCONT));
         let event = stage.program.next_event(id).await;
         // On a busy machine the lease can be lost before the release is sent. Retry in that case.
         if event["is"] != "lost" {
-            assert!(["released", "unavailable"].contains(&event["is"].as_str().unwrap()), "{event}");
+            assert!(
+                ["released", "unavailable"].contains(&event["is"].as_str().unwrap()),
+                "{event}"
+            );
             return stage.program.end().await;
         }
     }
@@ -94,7 +118,10 @@ pub async fn lease_is_renewed_while_the_program_blocks(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let token = stage.program.lock(1, "a", json!({"ttl": ttl_ms()})).await;
     let rival = stage.rival("a").await;
-    stage.program.send_and_expect(json!({"do": "block", "id": 2, "for": 3 * ttl_ms()}), "done").await;
+    stage
+        .program
+        .send_and_expect(json!({"do": "block", "id": 2, "for": 3 * ttl_ms()}), "done")
+        .await;
     stage.assert_held_for(1, &rival, Duration::ZERO).await;
     stage.release_and_finish(1, token, rival).await;
 }
@@ -119,7 +146,9 @@ async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Dur
     for id in all.clone() {
         // With many concurrent requests, some may have to wait for capacity.
         let ttl = ttl.as_millis() as u64;
-        stage.program.send(&json!({"do": "lock", "id": id, "name": format!("a{id}"), "ttl": ttl, "wait": LONG_MS}));
+        stage.program.send(
+            &json!({"do": "lock", "id": id, "name": format!("a{id}"), "ttl": ttl, "wait": LONG_MS}),
+        );
     }
     for id in all.clone() {
         stage.program.expect_event(id, "held").await;
@@ -131,7 +160,10 @@ async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Dur
     let mut other = stage.servers.second.client().await;
     let mut are_alone = true;
     for id in all.clone().step_by(50) {
-        are_alone &= matches!(acquire(&mut other, request_for(&format!("a{id}"))).await, Outcome::Contended(_));
+        are_alone &= matches!(
+            acquire(&mut other, request_for(&format!("a{id}"))).await,
+            Outcome::Contended(_)
+        );
     }
     let mut is_lost = false;
     let ids: Vec<u64> = all.collect();
@@ -141,7 +173,10 @@ async fn holds_all_leases(stage: &mut ScenarioFixture, all: Range<u64>, ttl: Dur
         for id in some {
             let event = stage.program.next_event(*id).await;
             is_lost |= event["is"] != "released";
-            assert_ne!(event["is"], "not_held", "the loss was not reported before the release: {event}");
+            assert_ne!(
+                event["is"], "not_held",
+                "the loss was not reported before the release: {event}"
+            );
         }
     }
     assert!(are_alone || is_lost, "two clients hold the same lock, and no loss was reported");
@@ -158,12 +193,18 @@ pub async fn at_most_every_enforces_a_minimum_hold(program: Program) {
         stage.program.lock(id, name, json!({"ttl": ttl_ms(), "at_most_every": period})).await;
     }
     stage.program.release(1, "released").await;
-    stage.program.send_and_expect(json!({"do": "release", "id": 2, "failed": true}), "released").await;
+    stage
+        .program
+        .send_and_expect(json!({"do": "release", "id": 2, "failed": true}), "released")
+        .await;
     contended(&mut other, request_for("done")).await;
     granted(&mut other, request_for("failed")).await;
-    let longest = |name: &str| stage.servers.cluster.nodes.iter().filter_map(|node| node.pttl(name)).max().unwrap();
+    let longest = |name: &str| {
+        stage.servers.cluster.nodes.iter().filter_map(|node| node.pttl(name)).max().unwrap()
+    };
     assert!(longest("dies") > 2 * ttl_ms() as i64, "others would get it within the period");
-    until("a lease of one TTL", || async { (longest("dies") <= ttl_ms() as i64).then_some(()) }).await;
+    until("a lease of one TTL", || async { (longest("dies") <= ttl_ms() as i64).then_some(()) })
+        .await;
     assert!(stage.program.valid_for(3).await > 0);
     stage.program.kill();
 }
@@ -172,7 +213,11 @@ pub async fn at_most_every_enforces_a_minimum_hold(program: Program) {
 pub async fn leases_of_every_lock_type_survive_a_proxy_failure(program: Program) {
     let mut stage = ScenarioFixture::start(program).await;
     let mut other = stage.servers.second.client().await;
-    let kinds = [("read", json!({"shared": true})), ("a", json!({"and": ["b"]})), ("//w", json!({"subtree": true}))];
+    let kinds = [
+        ("read", json!({"shared": true})),
+        ("a", json!({"and": ["b"]})),
+        ("//w", json!({"subtree": true})),
+    ];
     for (id, (name, mut kind)) in (0..).zip(kinds) {
         kind["ttl"] = (TTL.as_millis() as u64).into();
         stage.program.lock(id, name, kind).await;
@@ -232,7 +277,10 @@ pub async fn a_backlog_of_acquires_does_not_delay_a_renewal(program: Program) {
     let (mut stage, gate) = ScenarioFixture::behind_gate(program).await;
     for round in 1..=3 {
         gate.open();
-        stage.program.lock(round, &format!("a{round}"), json!({"ttl": ttl_ms(), "wait": LONG_MS})).await;
+        stage
+            .program
+            .lock(round, &format!("a{round}"), json!({"ttl": ttl_ms(), "wait": LONG_MS}))
+            .await;
         gate.set(GateFaults { delay: Duration::from_millis(250), ..GateFaults::default() });
         for id in 1_000 * round..1_000 * (round + 1) {
             stage.program.send(&lock_command(id, &format!("b{id}"), json!({"ttl": LONG_MS})));

@@ -37,8 +37,20 @@ fn by_git() -> String {
 fn by_package(folder: &Path) -> String {
     let target = folder.join("packed");
     let mut package = Command::new(env!("CARGO"));
-    package.current_dir(env!("CARGO_MANIFEST_DIR")).args(["package", "--no-verify", "--allow-dirty", "--target-dir"]);
-    done(package.arg(&target).args(["-p", "redlock-types", "-p", "redlock-proto", "-p", "redlock-client"]));
+    package.current_dir(env!("CARGO_MANIFEST_DIR")).args([
+        "package",
+        "--no-verify",
+        "--allow-dirty",
+        "--target-dir",
+    ]);
+    done(package.arg(&target).args([
+        "-p",
+        "redlock-types",
+        "-p",
+        "redlock-proto",
+        "-p",
+        "redlock-client",
+    ]));
     let unpacked = |name: &str| -> PathBuf {
         let archive = target.join(format!("package/{name}-{VERSION}.crate"));
         done(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(folder));
@@ -60,15 +72,22 @@ async fn an_external_program_takes_a_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let folder = tempfile::tempdir().unwrap();
-    for (way, dependency) in [("a git URL", by_git()), ("an unpacked package", by_package(folder.path()))] {
+    for (way, dependency) in
+        [("a git URL", by_git()), ("an unpacked package", by_package(folder.path()))]
+    {
         let program = tempfile::tempdir().unwrap();
         fs::create_dir(program.path().join("src")).unwrap();
         fs::write(program.path().join("src/main.rs"), PROGRAM).unwrap();
         let head = "[package]\nname = \"elsewhere\"\nversion = \"0.1.0\"\nedition = \"2024\"\n[workspace]\n[dependencies]";
         let tokio = "tokio = { version = \"1\", features = [\"rt\", \"macros\"] }";
-        fs::write(program.path().join("Cargo.toml"), format!("{head}\n{tokio}\n{dependency}\n")).unwrap();
+        fs::write(program.path().join("Cargo.toml"), format!("{head}\n{tokio}\n{dependency}\n"))
+            .unwrap();
         // Use the dependency versions of the other tests.
-        fs::copy(Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.lock"), program.path().join("Cargo.lock")).unwrap();
+        fs::copy(
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("Cargo.lock"),
+            program.path().join("Cargo.lock"),
+        )
+        .unwrap();
         let cargo = |command: &str| {
             let mut cargo = Command::new(env!("CARGO"));
             cargo.current_dir(program.path()).arg(command).env_remove("CARGO_TARGET_DIR");

@@ -23,7 +23,8 @@ fn file(name: &str) -> PathBuf {
 }
 
 fn promised(name: &str) -> Vec<String> {
-    let lines: Vec<String> = fs::read_to_string(file(name)).unwrap().lines().map(str::to_owned).collect();
+    let lines: Vec<String> =
+        fs::read_to_string(file(name)).unwrap().lines().map(str::to_owned).collect();
     assert!(lines.len() > 5, "{name} is empty");
     lines
 }
@@ -37,10 +38,18 @@ fn contract() -> BTreeSet<String> {
         file.enum_type.iter().for_each(|kind| values(&package, kind, &mut lines));
         for service in &file.service {
             for call in &service.method {
-                let message = |name: &str, streams| format!("{}{}", &name[1..], if streams { " stream" } else { "" });
-                let (request, response) =
-                    (message(call.input_type(), call.client_streaming()), message(call.output_type(), call.server_streaming()));
-                lines.insert(format!("{package}.{} {} {request} {response}", service.name(), call.name()));
+                let message = |name: &str, streams| {
+                    format!("{}{}", &name[1..], if streams { " stream" } else { "" })
+                };
+                let (request, response) = (
+                    message(call.input_type(), call.client_streaming()),
+                    message(call.output_type(), call.server_streaming()),
+                );
+                lines.insert(format!(
+                    "{package}.{} {} {request} {response}",
+                    service.name(),
+                    call.name()
+                ));
             }
         }
     }
@@ -62,13 +71,18 @@ fn fields(parent: &str, message: &DescriptorProto, lines: &mut BTreeSet<String>)
 }
 
 fn values(parent: &str, kind: &EnumDescriptorProto, lines: &mut BTreeSet<String>) {
-    lines.extend(kind.value.iter().map(|value| format!("{parent}.{} {} {}", kind.name(), value.number(), value.name())));
+    lines.extend(
+        kind.value
+            .iter()
+            .map(|value| format!("{parent}.{} {} {}", kind.name(), value.number(), value.name())),
+    );
 }
 
 #[test]
 fn released_rpcs_fields_and_enum_values_are_unchanged() {
     let today = contract();
-    let missing: Vec<String> = promised("contract").into_iter().filter(|line| !today.contains(line)).collect();
+    let missing: Vec<String> =
+        promised("contract").into_iter().filter(|line| !today.contains(line)).collect();
     assert!(missing.is_empty(), "programs depend on these: {missing:#?}");
 }
 
@@ -88,23 +102,32 @@ fn released_flags_are_accepted() {
 
 #[test]
 fn released_metrics_keep_their_type_and_labels() {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md")).unwrap();
+    let page =
+        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/metrics.md")).unwrap();
     for line in promised("metrics") {
         let words: Vec<&str> = line.split(' ').collect();
-        let row = page.lines().find(|row| row.starts_with(&format!("| `{}` | {} |", words[0], words[1])));
+        let row =
+            page.lines().find(|row| row.starts_with(&format!("| `{}` | {} |", words[0], words[1])));
         let row = row.unwrap_or_else(|| panic!("there is no {} {} any more", words[1], words[0]));
         let labels: Vec<&str> = row.split('|').nth(3).unwrap().split(',').map(str::trim).collect();
-        assert!(words[2..].iter().all(|label| labels.contains(label)), "{} had the labels {:?}", words[0], &words[2..]);
+        assert!(
+            words[2..].iter().all(|label| labels.contains(label)),
+            "{} had the labels {:?}",
+            words[0],
+            &words[2..]
+        );
     }
 }
 
 #[test]
 fn every_key_of_a_released_configuration_file_is_read() {
     let path = file("redlockd.toml");
-    let print = redlockd().args(["serve", "--print-config", "--config"]).arg(&path).output().unwrap();
+    let print =
+        redlockd().args(["serve", "--print-config", "--config"]).arg(&path).output().unwrap();
     assert!(print.status.success(), "{}", String::from_utf8_lossy(&print.stderr));
     let print = String::from_utf8(print.stdout).unwrap();
-    let keys = fs::read_to_string(&path).unwrap().lines().filter(|line| line.contains(" = ")).count();
+    let keys =
+        fs::read_to_string(&path).unwrap().lines().filter(|line| line.contains(" = ")).count();
     assert_eq!(
         print.lines().filter(|line| line.contains("  # file ")).count(),
         keys,

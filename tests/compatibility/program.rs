@@ -3,17 +3,31 @@
 use std::time::Duration;
 
 use redlockd::client::{
-    AcquireError, Client, ConnectError, Contended, Lease, LockId, LockRequest, LossReason, Lost, ReleaseError, Released, Token,
-    WithLockError,
+    AcquireError, Client, ConnectError, Contended, Lease, LockId, LockRequest, LossReason, Lost,
+    ReleaseError, Released, Token, WithLockError,
 };
 use redlockd::fenced::{FencedRegister, StaleToken};
 
 pub async fn works(proxy: String) -> Result<(), Box<dyn std::error::Error>> {
     let builder = Client::builder([proxy.clone()]).owner("0.1").patience(Duration::from_secs(20));
-    let client: Client = builder.open_timeout(Duration::from_secs(20)).max_calls(10).max_leases(10).connect().await?;
-    let request: LockRequest = client.lock("orders/42").ttl(Duration::from_secs(60)).wait(Duration::from_secs(20));
-    let lease: Lease = request.max_hold(Duration::from_secs(600)).notice(Duration::from_millis(100)).acquire().await?;
-    assert!(lease.is_valid() && lease.name() == "orders/42" && lease.valid_for() <= Duration::from_secs(60));
+    let client: Client = builder
+        .open_timeout(Duration::from_secs(20))
+        .max_calls(10)
+        .max_leases(10)
+        .connect()
+        .await?;
+    let request: LockRequest =
+        client.lock("orders/42").ttl(Duration::from_secs(60)).wait(Duration::from_secs(20));
+    let lease: Lease = request
+        .max_hold(Duration::from_secs(600))
+        .notice(Duration::from_millis(100))
+        .acquire()
+        .await?;
+    assert!(
+        lease.is_valid()
+            && lease.name() == "orders/42"
+            && lease.valid_for() <= Duration::from_secs(60)
+    );
     assert!(lease.valid_until() > tokio::time::Instant::now());
     let id: LockId = lease.lock_id();
     assert!(!id.as_str().is_empty());
@@ -24,7 +38,10 @@ pub async fn works(proxy: String) -> Result<(), Box<dyn std::error::Error>> {
     let number = redlockd::engine::fencing::Token::new(token.get()).ok_or("no number")?;
     let written: Result<(), StaleToken> = register.write(number, "something");
     written?;
-    assert_eq!((register.read(number)?, register.peek(), register.highest()), ("something", "something", Some(number)));
+    assert_eq!(
+        (register.read(number)?, register.peek(), register.highest()),
+        ("something", "something", Some(number))
+    );
 
     match client.lock("orders/42").owner("another").best_effort_token().acquire().await {
         Err(AcquireError::Contended(Contended { .. })) => {}
@@ -37,7 +54,9 @@ pub async fn works(proxy: String) -> Result<(), Box<dyn std::error::Error>> {
     }
     let released: Result<Released, ReleaseError> = lease.release().await;
     assert_eq!(released?, Released::Freed);
-    let work = client.with_lock(client.lock("orders/43").reentrant(), async |lease: &Lease| lease.token().is_some());
+    let work = client.with_lock(client.lock("orders/43").reentrant(), async |lease: &Lease| {
+        lease.token().is_some()
+    });
     let done: Result<bool, WithLockError> = work.await;
     assert!(done?);
     client.shutdown().await;

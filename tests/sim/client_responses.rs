@@ -18,11 +18,31 @@ use crate::world::session_client::SessionClient;
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let hurried = WorldConfig { node_timeout: Duration::from_millis(50), ..SIZE };
     vec![
-        ScriptedScenario { name: "waiter at another proxy", size: SIZE, script: |stage| boxed(waiter_at_another_proxy(stage)) },
-        ScriptedScenario { name: "writer among readers", size: SIZE, script: |stage| boxed(writer_among_readers(stage)) },
-        ScriptedScenario { name: "multi-name wait", size: SIZE, script: |stage| boxed(multi_name_wait(stage)) },
-        ScriptedScenario { name: "renewal after loss", size: SIZE, script: |stage| boxed(renewal_after_loss(stage)) },
-        ScriptedScenario { name: "bare quorum restart", size: SIZE, script: |stage| boxed(bare_quorum_restart(stage)) },
+        ScriptedScenario {
+            name: "waiter at another proxy",
+            size: SIZE,
+            script: |stage| boxed(waiter_at_another_proxy(stage)),
+        },
+        ScriptedScenario {
+            name: "writer among readers",
+            size: SIZE,
+            script: |stage| boxed(writer_among_readers(stage)),
+        },
+        ScriptedScenario {
+            name: "multi-name wait",
+            size: SIZE,
+            script: |stage| boxed(multi_name_wait(stage)),
+        },
+        ScriptedScenario {
+            name: "renewal after loss",
+            size: SIZE,
+            script: |stage| boxed(renewal_after_loss(stage)),
+        },
+        ScriptedScenario {
+            name: "bare quorum restart",
+            size: SIZE,
+            script: |stage| boxed(bare_quorum_restart(stage)),
+        },
         ScriptedScenario {
             name: "release behind a hung call",
             size: hurried,
@@ -38,7 +58,11 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             size: SIZE,
             script: |stage| boxed(release_on_a_cut_connection(stage)),
         },
-        ScriptedScenario { name: "adoption with a shorter TTL", size: SIZE, script: |stage| boxed(shorter_adoption(stage)) },
+        ScriptedScenario {
+            name: "adoption with a shorter TTL",
+            size: SIZE,
+            script: |stage| boxed(shorter_adoption(stage)),
+        },
     ]
 }
 
@@ -56,7 +80,12 @@ async fn waiter_at_another_proxy(stage: ScenarioDriver) {
         granted = acquire_and_release(&bob, 1) => granted,
         () = stage.world.shared.time.until(due) => None,
     };
-    stage.world.shared.state().history.recoveries.push(RecoveryCheck { name: "bob".to_owned(), asked, granted, due });
+    stage.world.shared.state().history.recoveries.push(RecoveryCheck {
+        name: "bob".to_owned(),
+        asked,
+        granted,
+        due,
+    });
     crowd.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
@@ -65,9 +94,12 @@ async fn writer_among_readers(stage: ScenarioDriver) {
     let crowd = (0..8).map(|number| {
         let caller = Arc::new(Client::new(&stage.world, format!("caller {number}"), 0));
         let holds = Duration::from_millis(20 + 7 * number as u64);
-        tokio::spawn(
-            async move { while acquire_hold_and_release(&caller, number % 2, HoldMode::Shared, holds).await.is_some() {} },
-        )
+        tokio::spawn(async move {
+            while acquire_hold_and_release(&caller, number % 2, HoldMode::Shared, holds)
+                .await
+                .is_some()
+            {}
+        })
     });
     let crowd: Vec<_> = crowd.collect();
     stage.wait(500).await;
@@ -77,16 +109,26 @@ async fn writer_among_readers(stage: ScenarioDriver) {
         granted = acquire_and_release(&bob, 1) => granted,
         () = stage.world.shared.time.until(due) => None,
     };
-    stage.world.shared.state().history.recoveries.push(RecoveryCheck { name: "bob".to_owned(), asked, granted, due });
+    stage.world.shared.state().history.recoveries.push(RecoveryCheck {
+        name: "bob".to_owned(),
+        asked,
+        granted,
+        due,
+    });
     crowd.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
 /// Checks that Bob retains the first of two locks against Carol while he waits, for longer than its
 /// TTL, for Alice to release the second.
 async fn multi_name_wait(stage: ScenarioDriver) {
-    let [alice, bob, carol] = ["alice", "bob", "carol"].map(|name| Arc::new(Client::new(&stage.world, name, 0)));
+    let [alice, bob, carol] =
+        ["alice", "bob", "carol"].map(|name| Arc::new(Client::new(&stage.world, name, 0)));
     let wait = Duration::from_secs(20);
-    let Outcome::Held(held) = alice.acquire(1, &alice.request("orders/43", 10_000, wait), wait, None).await else { return };
+    let Outcome::Held(held) =
+        alice.acquire(1, &alice.request("orders/43", 10_000, wait), wait, None).await
+    else {
+        return;
+    };
     let bobs = tokio::spawn(async move {
         let more = vec![LockName::new("orders/43").expect("a good name")];
         let both = LockRequest { more, ..bob.request("orders/42", 1_000, wait) };
@@ -111,7 +153,12 @@ async fn acquire_and_release(caller: &Arc<Client>, proxy: usize) -> Option<RunTi
     acquire_hold_and_release(caller, proxy, HoldMode::Alone, Duration::ZERO).await
 }
 
-async fn acquire_hold_and_release(caller: &Arc<Client>, proxy: usize, mode: HoldMode, holds: Duration) -> Option<RunTime> {
+async fn acquire_hold_and_release(
+    caller: &Arc<Client>,
+    proxy: usize,
+    mode: HoldMode,
+    holds: Duration,
+) -> Option<RunTime> {
     let wait = Duration::from_secs(20);
     let want = LockRequest { mode, ..caller.request("orders/42", 10_000, wait) };
     let Outcome::Held(held) = caller.acquire(proxy, &want, wait, None).await else { return None };
@@ -134,7 +181,9 @@ async fn renewal_after_loss(stage: ScenarioDriver) {
         until: stage.world.shared.now(),
     };
     let alice = SessionClient::new(Arc::new(Client::new(&stage.world, "alice", 0)), habits);
-    let keeps = tokio::spawn(async move { alice.acquire_and_listen(0, "orders/42", 1_000, Duration::from_secs(4)).await });
+    let keeps = tokio::spawn(async move {
+        alice.acquire_and_listen(0, "orders/42", 1_000, Duration::from_secs(4)).await
+    });
     stage.wait(100).await;
     stage.delay_requests(0, &[0, 1, 2], 1_500);
     let _ = keeps.await;
@@ -172,7 +221,11 @@ async fn bare_quorum_restart(stage: ScenarioDriver) {
 async fn cleanup_after_an_aborted_script(stage: ScenarioDriver) {
     let has_locks = || {
         let (now, state) = (stage.world.shared.now(), stage.world.shared.state());
-        state.sites[0].server.keys(state.sites[0].wall_clock(now)).iter().any(|(key, ..)| key.starts_with("lock:"))
+        state.sites[0]
+            .server
+            .keys(state.sites[0].wall_clock(now))
+            .iter()
+            .any(|(key, ..)| key.starts_with("lock:"))
     };
     // The other nodes fail too, but only after node 0 runs scripts again.
     for site in [1, 2] {
@@ -180,7 +233,8 @@ async fn cleanup_after_an_aborted_script(stage: ScenarioDriver) {
     }
     stage.delay_requests(0, &[1, 2], 500);
     stage.world.shared.state().routes[0][0].fails_one_in = 1;
-    let acquire = |number| stage.spawn_acquire_named(&format!("orders/{number}"), "ann", 0, LONG_TTL_MS);
+    let acquire =
+        |number| stage.spawn_acquire_named(&format!("orders/{number}"), "ann", 0, LONG_TTL_MS);
     // A script can abort before its first write, so send several batches.
     let mut attempts = Vec::new();
     for batch in 0..8 {
@@ -196,7 +250,9 @@ async fn cleanup_after_an_aborted_script(stage: ScenarioDriver) {
 
 /// Resets the connection to node 2 just before that node would run a release.
 async fn release_on_a_cut_connection(stage: ScenarioDriver) {
-    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else { return };
+    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
+        return;
+    };
     // Let the probes and the lease's metadata pass, so that the release is the next call.
     stage.wait(1_400).await;
     stage.world.shared.state().routes[0][2].cuts_one_in = 1;
@@ -208,15 +264,24 @@ async fn release_on_a_cut_connection(stage: ScenarioDriver) {
         let (now, state) = (stage.world.shared.now(), stage.world.shared.state());
         state.sites[2].server.keys(state.sites[2].wall_clock(now))
     };
-    stage.require("no key after the reconnect", !keys.iter().any(|(key, ..)| key.starts_with("lock:")));
+    stage.require(
+        "no key after the reconnect",
+        !keys.iter().any(|(key, ..)| key.starts_with("lock:")),
+    );
 }
 
 /// Checks that adopting a lease with a shorter TTL keeps the validity that its holder already has.
 async fn shorter_adoption(stage: ScenarioDriver) {
-    let Some((_ann, held)) = stage.try_acquire("ann", 0, LONG_TTL_MS).await else { return stage.require("ann's lock", false) };
+    let Some((_ann, held)) = stage.try_acquire("ann", 0, LONG_TTL_MS).await else {
+        return stage.require("ann's lock", false);
+    };
     let groups = &stage.world.proxy(1).coordinator;
-    let mut adoption = groups.adoption(held.granted.id.clone(), Ttl::from_millis(500, Ttl::LONGEST).unwrap(), 1);
-    stage.require("the adoption", groups.adopt(&mut adoption, groups.now()).await.is_ok_and(|lease| lease.held));
+    let mut adoption =
+        groups.adoption(held.granted.id.clone(), Ttl::from_millis(500, Ttl::LONGEST).unwrap(), 1);
+    stage.require(
+        "the adoption",
+        groups.adopt(&mut adoption, groups.now()).await.is_ok_and(|lease| lease.held),
+    );
     stage.wait(2_000).await;
     stage.try_acquire("bob", 1, LONG_TTL_MS).await;
 }

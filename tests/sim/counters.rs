@@ -15,8 +15,16 @@ const KEY: &str = "redlockd:fence:counter";
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     vec![
-        ScriptedScenario { name: "two counters", size: SIZE, script: |stage| boxed(two_counters(stage)) },
-        ScriptedScenario { name: "voters store the block", size: SIZE, script: |stage| boxed(voters_store_the_block(stage)) },
+        ScriptedScenario {
+            name: "two counters",
+            size: SIZE,
+            script: |stage| boxed(two_counters(stage)),
+        },
+        ScriptedScenario {
+            name: "voters store the block",
+            size: SIZE,
+            script: |stage| boxed(voters_store_the_block(stage)),
+        },
         ScriptedScenario {
             name: "recovered nodes store the block",
             size: SIZE,
@@ -27,16 +35,36 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             size: SIZE,
             script: |stage| boxed(one_block_for_one_counter(stage)),
         },
-        ScriptedScenario { name: "block superseded", size: SIZE, script: |stage| boxed(block_superseded(stage)) },
-        ScriptedScenario { name: "block exhausted", size: SIZE, script: |stage| boxed(block_exhausted(stage)) },
-        ScriptedScenario { name: "counter emptied", size: SIZE, script: |stage| boxed(counter_emptied(stage)) },
+        ScriptedScenario {
+            name: "block superseded",
+            size: SIZE,
+            script: |stage| boxed(block_superseded(stage)),
+        },
+        ScriptedScenario {
+            name: "block exhausted",
+            size: SIZE,
+            script: |stage| boxed(block_exhausted(stage)),
+        },
+        ScriptedScenario {
+            name: "counter emptied",
+            size: SIZE,
+            script: |stage| boxed(counter_emptied(stage)),
+        },
         ScriptedScenario {
             name: "quorum counter resync",
             size: WorldConfig { counter: FencingCounterKind::Quorum, ..SIZE },
             script: |stage| boxed(quorum_counter_resync(stage)),
         },
-        ScriptedScenario { name: "delayed token reply", size: SIZE, script: |stage| boxed(delayed_token_reply(stage)) },
-        ScriptedScenario { name: "total data loss", size: SIZE, script: |stage| boxed(total_data_loss(stage)) },
+        ScriptedScenario {
+            name: "delayed token reply",
+            size: SIZE,
+            script: |stage| boxed(delayed_token_reply(stage)),
+        },
+        ScriptedScenario {
+            name: "total data loss",
+            size: SIZE,
+            script: |stage| boxed(total_data_loss(stage)),
+        },
     ]
 }
 
@@ -96,8 +124,10 @@ async fn one_block_for_one_counter(stage: ScenarioDriver) {
             stage.world.shared.state().sites[site].server.delete(KEY);
         }
         // Use different locks, because requests for one lock would be serialized.
-        let (carol, dave) =
-            (stage.spawn_acquire_named("orders/43", "carol", 0, 20), stage.spawn_acquire_named("orders/44", "dave", 1, 20));
+        let (carol, dave) = (
+            stage.spawn_acquire_named("orders/43", "carol", 0, 20),
+            stage.spawn_acquire_named("orders/44", "dave", 1, 20),
+        );
         let _ = (carol.await, dave.await);
         stage.acquire_and_release("alice", 0).await;
         stage.acquire_and_release("bob", 1).await;
@@ -118,7 +148,10 @@ async fn block_superseded(stage: ScenarioDriver) {
     let bob = stage.spawn_acquire_named("orders/43", "bob", 1, LONG_TTL_MS).await;
     stage.wait(50).await;
     stage.stall_requests(0, &[2], None);
-    stage.require("both locks", bob.is_ok_and(|bob| bob.is_some()) && alice.await.is_ok_and(|alice| alice.is_some()));
+    stage.require(
+        "both locks",
+        bob.is_ok_and(|bob| bob.is_some()) && alice.await.is_ok_and(|alice| alice.is_some()),
+    );
 }
 
 /// Makes the designated counter reach the end of its token block.
@@ -127,8 +160,12 @@ async fn block_exhausted(stage: ScenarioDriver) {
     {
         let now = stage.world.shared.now();
         let site = &mut stage.world.shared.state().sites[COUNTER];
-        let stored =
-            site.server.keys(site.wall_clock(now)).into_iter().find(|(key, ..)| key == KEY).and_then(|(_, text, _)| text);
+        let stored = site
+            .server
+            .keys(site.wall_clock(now))
+            .into_iter()
+            .find(|(key, ..)| key == KEY)
+            .and_then(|(_, text, _)| text);
         let text = String::from_utf8(stored.unwrap_or_default()).unwrap_or_default();
         if let [_, run_id, _, end] = text.split(' ').collect::<Vec<_>>()[..] {
             let last = end.parse::<u64>().unwrap_or_default() - 1;

@@ -48,7 +48,11 @@ pub fn random(seed: u64, counter: FencingCounterKind, verbose: bool) -> RunResul
         counter,
         node_timeout: Duration::from_millis(timeout_ms),
         max_ttl: Ttl::from_millis(ttl_ms, Ttl::LONGEST).unwrap(),
-        second: if rng.random_ratio(1, 3) { SecondProxyConfig::OwnKeyPrefix } else { SecondProxyConfig::Same },
+        second: if rng.random_ratio(1, 3) {
+            SecondProxyConfig::OwnKeyPrefix
+        } else {
+            SecondProxyConfig::Same
+        },
         ..SIZE
     };
     let mut plan = FaultPlan::generate(rng, nodes, proxies, Duration::from_secs(20), None);
@@ -71,8 +75,10 @@ fn pick(world: &World, count: usize) -> usize {
 
 /// Returns a random proxy with the same key prefix as the proxy `like`.
 fn proxy_like(world: &World, like: usize) -> usize {
-    let same =
-        Vec::from_iter((0..world.size.proxies).filter(|proxy| world.size.key_prefix(*proxy) == world.size.key_prefix(like)));
+    let same = Vec::from_iter(
+        (0..world.size.proxies)
+            .filter(|proxy| world.size.key_prefix(*proxy) == world.size.key_prefix(like)),
+    );
     same[pick(world, same.len())]
 }
 
@@ -89,9 +95,17 @@ async fn run_client(world: Arc<World>, number: usize) {
         shared.sleep(shared.span(0, 300)).await;
         let proxy = if shared.one_in(5) { proxy_like(&world, home) } else { home };
         let ttl = world.proxy(proxy).coordinator.clamp_ttl(world.size.max_ttl);
-        let mut want = client.request(&lock_name(&world, home, pick(&world, NAMES)), ttl.as_millis(), Duration::ZERO);
+        let mut want = client.request(
+            &lock_name(&world, home, pick(&world, NAMES)),
+            ttl.as_millis(),
+            Duration::ZERO,
+        );
         want.mode = if shared.one_in(6) { HoldMode::Shared } else { HoldMode::Alone };
-        let Outcome::Held(mut held) = client.acquire(proxy, &want, Duration::from_secs(4), None).await else { continue };
+        let Outcome::Held(mut held) =
+            client.acquire(proxy, &want, Duration::from_secs(4), None).await
+        else {
+            continue;
+        };
         client.write(&held).await;
         for _ in 0..pick(&world, 4) {
             shared.sleep(shared.up_to(ttl.as_duration() / 2)).await;
@@ -114,9 +128,14 @@ async fn run_incidents(world: &Arc<World>) {
         // Leases that are granted while the routes to one node drop them are stored on only some nodes.
         let site = pick(world, world.size.nodes);
         let set_filter = |proxy: usize, filter| shared.state().routes[proxy][site].drops = filter;
-        (0..world.size.proxies).for_each(|proxy| set_filter(proxy, Some(is_lease_traffic as OpFilter)));
-        shared.sleep(shared.span(500, 2_000) + shared.up_to(world.size.max_ttl.as_duration() / 2)).await;
-        (0..world.size.proxies).filter(|_| !shared.one_in(4)).for_each(|proxy| set_filter(proxy, None));
+        (0..world.size.proxies)
+            .for_each(|proxy| set_filter(proxy, Some(is_lease_traffic as OpFilter)));
+        shared
+            .sleep(shared.span(500, 2_000) + shared.up_to(world.size.max_ttl.as_duration() / 2))
+            .await;
+        (0..world.size.proxies)
+            .filter(|_| !shared.one_in(4))
+            .for_each(|proxy| set_filter(proxy, None));
         match pick(world, 8) {
             0 | 1 if !has_failed_over => {
                 has_failed_over = true;
@@ -134,12 +153,18 @@ async fn run_incidents(world: &Arc<World>) {
 async fn restart(world: &Arc<World>, node: usize) {
     let shared = &world.shared;
     let site = shared.state().dns[0][node];
-    Fault::Crash { site, down: shared.span(1, 50), keeps: SurvivingData::Nothing }.inject(world).await;
+    Fault::Crash { site, down: shared.span(1, 50), keeps: SurvivingData::Nothing }
+        .inject(world)
+        .await;
     shared.sleep(shared.span(300, 1_500)).await;
     let (proxy, delay) = (pick(world, world.size.proxies), shared.span(2_200, 2_950));
     shared.state().routes[proxy][site].retransmission_delay = delay;
     shared.sleep(shared.span(2_000, 3_000)).await;
-    shared.state().routes.iter_mut().for_each(|routes| routes[site].retransmission_delay = Duration::ZERO);
+    shared
+        .state()
+        .routes
+        .iter_mut()
+        .for_each(|routes| routes[site].retransmission_delay = Duration::ZERO);
 }
 
 /// Promotes stale replicas of some nodes. The old primaries keep serving some proxies, which a
@@ -150,18 +175,25 @@ async fn fail_over(world: &Arc<World>) {
     shared.with_rng(|rng| order.shuffle(rng));
     let (replaced, others) = order.split_at(1 + pick(world, nodes / 2 + 1));
     let (old_side, new_side) = others.split_at(nodes / 2 + 1 - replaced.len());
-    let data = Vec::from_iter(replaced.iter().map(|node| shared.state().sites[*node].server.snapshot()));
+    let data =
+        Vec::from_iter(replaced.iter().map(|node| shared.state().sites[*node].server.snapshot()));
     shared.sleep(shared.span(0, 300)).await;
     // Only the margin protects against a quorum of old primaries, and a list can shrink to those.
     let is_quorum = old_side.is_empty() || shared.state().has_changed_list;
-    let span = shared.up_to(if is_quorum { FAILOVER_MARGIN } else { 2 * (FAILOVER_MARGIN + max_ttl.as_duration()) });
+    let span = shared.up_to(if is_quorum {
+        FAILOVER_MARGIN
+    } else {
+        2 * (FAILOVER_MARGIN + max_ttl.as_duration())
+    });
     replaced.iter().zip(data).for_each(|(node, data)| world.promote_replica(*node, data));
     let is_partitioned = shared.one_in(2);
     for proxy in 0..proxies {
         let stays = shared.one_in(2);
         replaced.iter().filter(|_| !stays).for_each(|node| world.repoint_hostname(proxy, *node));
         for site in if stays { new_side } else { old_side }.iter().filter(|_| is_partitioned) {
-            Fault::Blackhole { proxy, site: *site, requests: true, replies: true, span }.inject(world).await;
+            Fault::Blackhole { proxy, site: *site, requests: true, replies: true, span }
+                .inject(world)
+                .await;
         }
     }
     shared.sleep(span).await;
@@ -174,14 +206,17 @@ async fn fail_over(world: &Arc<World>) {
 /// Sets a list that lacks at most one of the configured nodes.
 async fn change_node_list(world: &Arc<World>) {
     let (nodes, omitted) = (world.size.nodes, pick(world, 2 * world.size.nodes));
-    let names = Vec::from_iter((0..nodes).filter(|node| *node != omitted).map(|node| Arc::from(format!("n{node}"))));
+    let names = Vec::from_iter(
+        (0..nodes).filter(|node| *node != omitted).map(|node| Arc::from(format!("n{node}"))),
+    );
     world.shared.state().has_changed_list = true;
     let groups = world.proxy(pick(world, world.size.proxies)).coordinator.clone();
     crash_during(world, groups.weakest().set_nodes(&names)).await;
 }
 
 async fn change_max_ttl(world: &Arc<World>) {
-    let max_ttl = Ttl::from_millis(world.size.max_ttl.as_millis() >> pick(world, 3), Ttl::LONGEST).unwrap();
+    let max_ttl =
+        Ttl::from_millis(world.size.max_ttl.as_millis() >> pick(world, 3), Ttl::LONGEST).unwrap();
     let groups = world.proxy(pick(world, world.size.proxies)).coordinator.clone();
     crash_during(world, groups.set_max_ttl(max_ttl)).await;
 }
@@ -202,16 +237,31 @@ async fn crash_during(world: &Arc<World>, command: impl Future) {
 async fn require_grants(world: &Arc<World>) {
     let shared = &world.shared;
     // A list change can wait for a quarantine and for two lease times, and the reverse.
-    let limit: RunTime = 6 * world.size.max_ttl.as_duration() + FAILOVER_MARGIN + Duration::from_secs(15);
+    let limit: RunTime =
+        6 * world.size.max_ttl.as_duration() + FAILOVER_MARGIN + Duration::from_secs(15);
     for proxy in 0..2 {
-        let (client, name, asked) = (Arc::new(Client::new(world, "the last", 0)), lock_name(world, proxy, 0), shared.now());
+        let (client, name, asked) =
+            (Arc::new(Client::new(world, "the last", 0)), lock_name(world, proxy, 0), shared.now());
         let mut granted = None;
         while granted.is_none() && shared.now() < asked + limit {
-            match client.acquire(proxy, &client.request(&name, 200, Duration::ZERO), Duration::from_secs(3), None).await {
+            match client
+                .acquire(
+                    proxy,
+                    &client.request(&name, 200, Duration::ZERO),
+                    Duration::from_secs(3),
+                    None,
+                )
+                .await
+            {
                 Outcome::Held(_) => granted = Some(shared.now()),
                 _ => shared.sleep(Duration::from_millis(500)).await,
             }
         }
-        shared.state().history.recoveries.push(RecoveryCheck { name, asked, granted, due: asked + limit });
+        shared.state().history.recoveries.push(RecoveryCheck {
+            name,
+            asked,
+            granted,
+            due: asked + limit,
+        });
     }
 }

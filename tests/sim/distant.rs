@@ -15,15 +15,31 @@ const ONE_WAY: Duration = Duration::from_millis(5);
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let quorum = WorldConfig { counter: FencingCounterKind::Quorum, ..SIZE };
-    let load = |name, size| ScriptedScenario { name, size, script: |stage| boxed(load_with_faults(stage)) };
+    let load = |name, size| ScriptedScenario {
+        name,
+        size,
+        script: |stage| boxed(load_with_faults(stage)),
+    };
     vec![
         load("distant load", SIZE),
         load("distant load, five nodes", WorldConfig { nodes: 5, ..SIZE }),
         load("distant load, quorum counter", quorum),
         load("distant load, quorum counter, five nodes", WorldConfig { nodes: 5, ..quorum }),
-        ScriptedScenario { name: "release behind a resent SET", size: SIZE, script: |stage| boxed(resent_set(stage)) },
-        ScriptedScenario { name: "lost token block", size: SIZE, script: |stage| boxed(lost_token_block(stage)) },
-        ScriptedScenario { name: "base above a used bucket", size: quorum, script: |stage| boxed(raised_base(stage)) },
+        ScriptedScenario {
+            name: "release behind a resent SET",
+            size: SIZE,
+            script: |stage| boxed(resent_set(stage)),
+        },
+        ScriptedScenario {
+            name: "lost token block",
+            size: SIZE,
+            script: |stage| boxed(lost_token_block(stage)),
+        },
+        ScriptedScenario {
+            name: "base above a used bucket",
+            size: quorum,
+            script: |stage| boxed(raised_base(stage)),
+        },
     ]
 }
 
@@ -48,8 +64,9 @@ async fn load_with_faults(stage: ScenarioDriver) {
         let (name, mut grants) = (format!("jobs/{}", number % 6), 0);
         for _ in 0..12 {
             let proxy = usize::from(number == 7);
-            if let Ok(Some((client, held))) =
-                stage.spawn_acquire_named(&name, &format!("worker {number}"), proxy, LONG_TTL_MS).await
+            if let Ok(Some((client, held))) = stage
+                .spawn_acquire_named(&name, &format!("worker {number}"), proxy, LONG_TTL_MS)
+                .await
             {
                 client.release(&held).await;
                 grants += 1;
@@ -63,7 +80,9 @@ async fn load_with_faults(stage: ScenarioDriver) {
         stage.wait(40).await;
         stage.world.shared.state().sites.iter_mut().for_each(|site| site.server.flush_scripts());
         stage.wait(60).await;
-        stage.world.shared.state().sites[stage.world.size.nodes].server.delete("redlockd:fence:counter");
+        stage.world.shared.state().sites[stage.world.size.nodes]
+            .server
+            .delete("redlockd:fence:counter");
         stage.wait(200).await;
         stage.restart_empty(0).await;
     };
@@ -98,7 +117,11 @@ async fn raised_base(stage: ScenarioDriver) {
     stage.acquire_and_release("bob", 1).await;
     stage.wait(100).await;
     for site in 0..stage.world.size.nodes {
-        stage.world.shared.state().sites[site].server.put_field(COUNTERS_KEY, "base", b"4000000000000000");
+        stage.world.shared.state().sites[site].server.put_field(
+            COUNTERS_KEY,
+            "base",
+            b"4000000000000000",
+        );
     }
     stage.acquire_and_release("alice", 0).await;
     stage.acquire_and_release("bob", 1).await;
@@ -109,7 +132,9 @@ async fn raised_base(stage: ScenarioDriver) {
 async fn lost_token_block(stage: ScenarioDriver) {
     move_away(&stage).await;
     for _ in 0..2 {
-        stage.world.shared.state().sites[stage.world.size.nodes].server.delete("redlockd:fence:counter");
+        stage.world.shared.state().sites[stage.world.size.nodes]
+            .server
+            .delete("redlockd:fence:counter");
         stage.acquire_and_release_within(250, "alice", 0).await;
         stage.wait(100).await;
     }

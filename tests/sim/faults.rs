@@ -134,7 +134,13 @@ pub struct FaultPlan(pub Vec<(RunTime, Fault)>);
 impl FaultPlan {
     /// Generates up to nine baseline faults before `until`, plus one to three instances of
     /// `breakage`.
-    pub fn generate(rng: &mut StdRng, nodes: usize, proxies: usize, until: RunTime, breakage: Option<SevereFault>) -> Self {
+    pub fn generate(
+        rng: &mut StdRng,
+        nodes: usize,
+        proxies: usize,
+        until: RunTime,
+        breakage: Option<SevereFault>,
+    ) -> Self {
         let count = rng.random_range(0..10);
         let at = |rng: &mut StdRng| millis(rng, 100, until.as_millis() as u64);
         let mut plan: Vec<(RunTime, Fault)> = Vec::new();
@@ -146,23 +152,37 @@ impl FaultPlan {
             plan.push((at, fault));
             // Empty the counter repeatedly, faster than restarting from the current time could
             // compensate for.
-            if matches!(fault, Fault::Crash { keeps: SurvivingData::Nothing, .. }) && rng.random_bool(0.5) {
+            if matches!(fault, Fault::Crash { keeps: SurvivingData::Nothing, .. })
+                && rng.random_bool(0.5)
+            {
                 let down = Duration::from_millis(5);
                 let again = |n: u32| {
-                    (at + n * Duration::from_millis(150), Fault::Crash { site: nodes, down, keeps: SurvivingData::Nothing })
+                    (
+                        at + n * Duration::from_millis(150),
+                        Fault::Crash { site: nodes, down, keeps: SurvivingData::Nothing },
+                    )
                 };
                 plan.extend((1..8).map(again));
                 // Meanwhile, let writes reach only some of the nodes.
-                for (proxy, site) in (0..proxies).flat_map(|proxy| (0..nodes).map(move |site| (proxy, site))) {
+                for (proxy, site) in
+                    (0..proxies).flat_map(|proxy| (0..nodes).map(move |site| (proxy, site)))
+                {
                     if rng.random_bool(0.5) {
-                        plan.push((at, Fault::Cuts { proxy, site, span: Duration::from_millis(1_200) }));
+                        plan.push((
+                            at,
+                            Fault::Cuts { proxy, site, span: Duration::from_millis(1_200) },
+                        ));
                     }
                 }
             }
             // Model a correlated failure, such as a bad switch, that hits other nodes at the same
             // instant.
             if rng.random_bool(0.2) {
-                plan.extend((0..nodes).filter(|_| rng.random_bool(0.6)).map(|site| (at, fault.on_node(site))));
+                plan.extend(
+                    (0..nodes)
+                        .filter(|_| rng.random_bool(0.6))
+                        .map(|site| (at, fault.on_node(site))),
+                );
             }
         }
         if let Some(breakage) = breakage {
@@ -171,7 +191,9 @@ impl FaultPlan {
                 // Real snapshots may be half an hour old. One second has the same effect here.
                 let saved = happens.saturating_sub(millis(rng, 50, 1_000));
                 plan.extend((0..nodes).map(|site| (saved, Fault::Save { site })));
-                plan.extend(breakage.generate(rng, nodes).into_iter().map(|fault| (happens, fault)));
+                plan.extend(
+                    breakage.generate(rng, nodes).into_iter().map(|fault| (happens, fault)),
+                );
             }
         }
         plan.sort_by_key(|(at, _)| *at);
@@ -183,7 +205,12 @@ impl FaultPlan {
     pub fn slow_down_counter(&mut self, rng: &mut StdRng, nodes: usize, proxies: usize) {
         let far: Vec<usize> = (0..proxies).filter(|_| rng.random_bool(0.5)).collect();
         for proxy in far {
-            let far = Fault::Slow { proxy, site: nodes, by: millis(rng, 5, 40), span: Duration::from_secs(60) };
+            let far = Fault::Slow {
+                proxy,
+                site: nodes,
+                by: millis(rng, 5, 40),
+                span: Duration::from_secs(60),
+            };
             self.0.insert(0, (RunTime::ZERO, far));
         }
     }
@@ -212,7 +239,9 @@ fn tolerated_fault(rng: &mut StdRng, nodes: usize, proxies: usize) -> Fault {
     let span = if rng.random_bool(0.7) { millis(rng, 5, 400) } else { millis(rng, 400, 4_000) };
     match rng.random_range(0..12) {
         // After any data loss, the counter must restart above all tokens that it has issued.
-        0 if site == nodes && rng.random_bool(0.5) => Fault::Crash { site, down: span, keeps: SurvivingData::Nothing },
+        0 if site == nodes && rng.random_bool(0.5) => {
+            Fault::Crash { site, down: span, keeps: SurvivingData::Nothing }
+        }
         0 if site == nodes => Fault::Crash { site, down: span, keeps: SurvivingData::Snapshot },
         0 | 1 => Fault::Crash { site, down: span, keeps: SurvivingData::Everything },
         2 | 3 => Fault::Stop { site, span },
@@ -232,20 +261,30 @@ impl SevereFault {
     fn generate(self, rng: &mut StdRng, nodes: usize) -> Vec<Fault> {
         let mut sites: Vec<usize> = (0..nodes).collect();
         sites.shuffle(rng);
-        let crash = |rng: &mut StdRng, site, keeps| Fault::Crash { site, down: millis(rng, 1, 50), keeps };
-        let leap = |rng: &mut StdRng, site, back| Fault::ClockStep { site, by: millis(rng, 100, 20_000), back };
+        let crash =
+            |rng: &mut StdRng, site, keeps| Fault::Crash { site, down: millis(rng, 1, 50), keeps };
+        let leap = |rng: &mut StdRng, site, back| Fault::ClockStep {
+            site,
+            by: millis(rng, 100, 20_000),
+            back,
+        };
         match self {
             Self::Forgets => vec![crash(rng, sites[0], SurvivingData::Nothing)],
             Self::ForgetsSome => vec![crash(rng, sites[0], SurvivingData::Some)],
             Self::HasOldData => vec![crash(rng, sites[0], SurvivingData::Snapshot)],
-            Self::MajorityForgets => {
-                sites[..nodes / 2 + 1].iter().map(|site| crash(rng, *site, SurvivingData::Nothing)).collect()
-            }
+            Self::MajorityForgets => sites[..nodes / 2 + 1]
+                .iter()
+                .map(|site| crash(rng, *site, SurvivingData::Nothing))
+                .collect(),
             Self::ClockAhead => vec![leap(rng, sites[0], false)],
             Self::ClockBack => vec![leap(rng, sites[0], true)],
-            Self::MajorityAhead => sites[..nodes / 2 + 1].iter().map(|site| leap(rng, *site, false)).collect(),
+            Self::MajorityAhead => {
+                sites[..nodes / 2 + 1].iter().map(|site| leap(rng, *site, false)).collect()
+            }
             Self::LosesKeys => vec![Fault::Delete { site: sites[0] }],
-            Self::MajorityLosesKeys => sites[..nodes / 2 + 1].iter().map(|site| Fault::Delete { site: *site }).collect(),
+            Self::MajorityLosesKeys => {
+                sites[..nodes / 2 + 1].iter().map(|site| Fault::Delete { site: *site }).collect()
+            }
         }
     }
 }
@@ -299,13 +338,21 @@ impl Fault {
                 }
             }
             Self::Blackhole { proxy, site, requests, replies, span } => {
-                let until = shared.fault(route_name(world, proxy, site), format_args!("hole {requests} {replies}"), span);
+                let until = shared.fault(
+                    route_name(world, proxy, site),
+                    format_args!("hole {requests} {replies}"),
+                    span,
+                );
                 let line = &mut shared.state().routes[proxy][site];
                 line.requests_held_until = if requests { until } else { line.requests_held_until };
                 line.replies_held_until = if replies { until } else { line.replies_held_until };
             }
             Self::Slow { proxy, site, by, span } => {
-                let until = shared.fault(route_name(world, proxy, site), format_args!("slower by {by:?}"), span);
+                let until = shared.fault(
+                    route_name(world, proxy, site),
+                    format_args!("slower by {by:?}"),
+                    span,
+                );
                 let line = &mut shared.state().routes[proxy][site];
                 (line.slow, line.slow_until) = (by, until);
             }
@@ -335,7 +382,11 @@ impl Fault {
             Self::KillProxy { proxy, span } => world.replace_proxy(proxy, span).await,
             Self::ClockStep { site, by, back } => {
                 let us = i64::try_from(by.as_micros()).expect("short");
-                shared.fault(server(world, site), format_args!("clock steps by {us} us, back: {back}"), Duration::ZERO);
+                shared.fault(
+                    server(world, site),
+                    format_args!("clock steps by {us} us, back: {back}"),
+                    Duration::ZERO,
+                );
                 let state = &mut *shared.state();
                 state.sites[site].clock.offset_us += if back { -us } else { us };
                 state.set_back += if back { by } else { Duration::ZERO };

@@ -29,23 +29,42 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
     vec![
         scenario("length of a hold", 3, false, |stage| boxed(length_of_a_hold(stage))),
         scenario("hold and restarts", 3, false, |stage| boxed(hold_and_restarts(stage))),
-        scenario("hold and restarts of five nodes", 5, false, |stage| boxed(hold_and_restarts(stage))),
+        scenario("hold and restarts of five nodes", 5, false, |stage| {
+            boxed(hold_and_restarts(stage))
+        }),
         scenario("cancelled hold", 3, false, |stage| boxed(cancelled_hold(stage))),
         scenario("hold repair", 3, false, |stage| boxed(hold_repair(stage))),
-        scenario("hold and a quick rolling restart", 3, false, |stage| boxed(quick_rolling_restart(stage))),
+        scenario("hold and a quick rolling restart", 3, false, |stage| {
+            boxed(quick_rolling_restart(stage))
+        }),
         scenario("shortened hold", 3, false, |stage| boxed(shortened_hold(stage))),
-        scenario("hold replaces a cancelled one", 3, true, |stage| boxed(hold_replaces_a_cancelled_one(stage))),
+        scenario("hold replaces a cancelled one", 3, true, |stage| {
+            boxed(hold_replaces_a_cancelled_one(stage))
+        }),
         scenario("hold on removed nodes", 5, false, |stage| boxed(hold_on_removed_nodes(stage))),
-        scenario("hold moves and is cancelled", 3, true, |stage| boxed(hold_moves_and_is_cancelled(stage))),
-        scenario("stale hold in a destination", 3, true, |stage| boxed(stale_hold_in_a_destination(stage))),
-        scenario("stale hold in a destination of five", 5, true, |stage| boxed(stale_hold_in_a_destination(stage))),
-        scenario("hold after the last copy", 3, true, |stage| boxed(hold_after_the_last_copy(stage))),
+        scenario("hold moves and is cancelled", 3, true, |stage| {
+            boxed(hold_moves_and_is_cancelled(stage))
+        }),
+        scenario("stale hold in a destination", 3, true, |stage| {
+            boxed(stale_hold_in_a_destination(stage))
+        }),
+        scenario("stale hold in a destination of five", 5, true, |stage| {
+            boxed(stale_hold_in_a_destination(stage))
+        }),
+        scenario("hold after the last copy", 3, true, |stage| {
+            boxed(hold_after_the_last_copy(stage))
+        }),
     ]
 }
 
 impl ScenarioDriver {
     /// Acquires a long hold whose requests do not reach the servers `missed`.
-    async fn long_hold(&self, proxy: usize, missed: &[usize], hold_for: Duration) -> Option<LockId> {
+    async fn long_hold(
+        &self,
+        proxy: usize,
+        missed: &[usize],
+        hold_for: Duration,
+    ) -> Option<LockId> {
         let request = LockRequest { hold_for: Some(hold_for), ..self.request("ann", LOCK, TTL_MS) };
         self.without(proxy, missed, self.hold(proxy, &request)).await
     }
@@ -53,9 +72,13 @@ impl ScenarioDriver {
     /// Waits until every plain lease has expired, and requires that the lock is still held.
     async fn require_hold(&self, proxy: usize) {
         self.wait(2 * TTL_MS).await;
-        self.require("no lock for a rival", self.try_acquire("rival", proxy, TTL_MS).await.is_none());
+        self.require(
+            "no lock for a rival",
+            self.try_acquire("rival", proxy, TTL_MS).await.is_none(),
+        );
         let status = self.world.proxy(proxy).coordinator.get(&crate::partial::name(LOCK)).await;
-        let left = status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
+        let left =
+            status.ok().and_then(|status| status.held).map_or(Duration::ZERO, |held| held.left);
         self.require("the time of the hold", left.abs_diff(HOLD) < HOLD / 100);
     }
 
@@ -77,20 +100,27 @@ impl ScenarioDriver {
     /// Returns the lock's value and expiry on each node of the group that starts at `first_site`.
     pub fn copies(&self, first_site: usize) -> Vec<Option<(Vec<u8>, RunTime)>> {
         let (now, state) = (self.world.shared.now(), self.world.shared.state());
-        state.sites[first_site..first_site + self.world.size.nodes].iter().map(|site| site.locks(now).pop()).collect()
+        state.sites[first_site..first_site + self.world.size.nodes]
+            .iter()
+            .map(|site| site.locks(now).pop())
+            .collect()
     }
 
     /// Requires that every node of a group stores the same hold, or that none stores one.
     pub fn require_equal_copies(&self, first_site: usize, is_held: bool) {
         let copies = self.copies(first_site);
-        self.world
-            .shared
-            .note(format_args!("copies: {:?}", Vec::from_iter(copies.iter().map(|copy| copy.as_ref().map(|copy| copy.1)))));
-        let is_equal = |copy: &Option<(Vec<u8>, RunTime)>| match copy.as_ref().zip(copies[0].as_ref()) {
-            // The nodes' clocks run at different rates.
-            Some((copy, first)) => is_held && copy.0 == first.0 && copy.1.abs_diff(first.1) < HOLD / 100,
-            None => !is_held && copy.is_none(),
-        };
+        self.world.shared.note(format_args!(
+            "copies: {:?}",
+            Vec::from_iter(copies.iter().map(|copy| copy.as_ref().map(|copy| copy.1)))
+        ));
+        let is_equal =
+            |copy: &Option<(Vec<u8>, RunTime)>| match copy.as_ref().zip(copies[0].as_ref()) {
+                // The nodes' clocks run at different rates.
+                Some((copy, first)) => {
+                    is_held && copy.0 == first.0 && copy.1.abs_diff(first.1) < HOLD / 100
+                }
+                None => !is_held && copy.is_none(),
+            };
         self.require(
             if is_held { "equal copies of the hold" } else { "no copy of an ended hold" },
             copies.iter().all(is_equal),
@@ -109,8 +139,14 @@ async fn length_of_a_hold(stage: ScenarioDriver) {
     let (sent, hold_for) = (stage.world.shared.now(), Duration::from_secs(20));
     let Some(id) = stage.long_hold(0, &[], hold_for).await else { return };
     let validity = stage.world.proxy(0).check(&id).await.ok().and_then(|lease| lease.validity);
-    stage.require("a validity within max_ttl", validity.is_some_and(|left| left.as_millis() <= TTL_MS));
-    stage.require("the whole hold on a quorum", stage.world.proxy(0).kept_until(&id) >= sent + hold_for);
+    stage.require(
+        "a validity within max_ttl",
+        validity.is_some_and(|left| left.as_millis() <= TTL_MS),
+    );
+    stage.require(
+        "the whole hold on a quorum",
+        stage.world.proxy(0).kept_until(&id) >= sent + hold_for,
+    );
     stage.wait(20_200).await;
     stage.require("a lock after the hold", stage.try_acquire("bob", 1, TTL_MS).await.is_some());
 }
@@ -118,7 +154,10 @@ async fn length_of_a_hold(stage: ScenarioDriver) {
 /// Restarts each node in turn, and then a majority at once, after the job has released its lease.
 async fn hold_and_restarts(stage: ScenarioDriver) {
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
-    stage.require("the release", stage.world.proxy(0).release(&id, HOLD).await == Ok(ReleaseOutcome::Released));
+    stage.require(
+        "the release",
+        stage.world.proxy(0).release(&id, HOLD).await == Ok(ReleaseOutcome::Released),
+    );
     for site in 0..stage.world.size.nodes {
         stage.restart_and_rejoin(site).await;
     }
@@ -170,11 +209,14 @@ async fn shortened_hold(stage: ScenarioDriver) {
     stage.drop_requests(0, &[2], Some(is_lease_traffic));
     stage.stop_holding();
     let span = Duration::from_secs(30);
-    Fault::Blackhole { proxy: 1, site: 2, requests: true, replies: true, span }.inject(&stage.world).await;
+    Fault::Blackhole { proxy: 1, site: 2, requests: true, replies: true, span }
+        .inject(&stage.world)
+        .await;
     let heals = stage.world.shared.now() + span;
     stage.require(
         "the release",
-        stage.world.proxy(0).release(&id, Duration::from_secs(1)).await == Ok(ReleaseOutcome::Released),
+        stage.world.proxy(0).release(&id, Duration::from_secs(1)).await
+            == Ok(ReleaseOutcome::Released),
     );
     stage.world.proxy(0).kill();
     stage.world.shared.time.until(heals - Duration::from_millis(100)).await;
@@ -196,7 +238,8 @@ async fn hold_replaces_a_cancelled_one(stage: ScenarioDriver) {
 /// copies.
 async fn move_and_cancel(stage: &ScenarioDriver, stale: &[usize]) {
     stage.wait_for_voters(0, stage.world.size.nodes).await;
-    let drops_moved_hold = |op: &Op| matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:moved"));
+    let drops_moved_hold =
+        |op: &Op| matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:moved"));
     (0..2).for_each(|proxy| stage.drop_requests(proxy, stale, Some(drops_moved_hold)));
     let Some(id) = stage.long_hold(0, &[], HOLD).await else { return };
     stage.migrate(EU).await;
@@ -225,21 +268,32 @@ async fn stale_hold_in_a_destination(stage: ScenarioDriver) {
     let nodes = stage.world.size.nodes;
     let stale = Vec::from_iter(0..=nodes / 2);
     move_and_cancel(&stage, &stale).await;
-    let reads_holds = |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
-    (0..2).for_each(|proxy| stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds)));
+    let reads_holds =
+        |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
+    (0..2).for_each(|proxy| {
+        stage.drop_requests(proxy, &Vec::from_iter(nodes + 1..=2 * nodes), Some(reads_holds))
+    });
     stage.require("the migration", stage.start_migration(0, PREFIX, DEFAULT_GROUP).await);
     stage.wait(10_000).await;
     let copies = stage.copies(0);
-    stage.require("only the stale copies", (0..nodes).filter(|node| copies[*node].is_some()).eq(stale));
+    stage.require(
+        "only the stale copies",
+        (0..nodes).filter(|node| copies[*node].is_some()).eq(stale),
+    );
 }
 
 /// Grants a hold after the migration has copied the holds, but before the prefix is frozen.
 async fn hold_after_the_last_copy(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
     // Proxy 1 cannot read the hold index, so only proxy 0 advances the migration.
-    let reads_holds = |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
+    let reads_holds =
+        |op: &Op| matches!(op, Op::ReadNotes { key, .. } if &**key == "redlockd:holds");
     stage.drop_requests(1, &BOTH_GROUPS, Some(reads_holds));
-    stage.stall_requests(0, &BOTH_GROUPS, Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains('^'))));
+    stage.stall_requests(
+        0,
+        &BOTH_GROUPS,
+        Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains('^'))),
+    );
     stage.require("the migration", stage.start_migration(0, PREFIX, EU).await);
     stage.wait(TTL_MS + 1_000).await;
     stage.long_hold(1, &[], HOLD).await;

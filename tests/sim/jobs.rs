@@ -36,7 +36,13 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
     };
     let holds = |name, nodes, moves| ScriptedScenario {
         name,
-        size: WorldConfig { nodes, moves, max_ttl: ttl(TTL_MS), node_timeout: Duration::from_millis(50), ..SIZE },
+        size: WorldConfig {
+            nodes,
+            moves,
+            max_ttl: ttl(TTL_MS),
+            node_timeout: Duration::from_millis(50),
+            ..SIZE
+        },
         script: |stage| boxed(random_holds(stage)),
     };
     vec![
@@ -51,19 +57,32 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
 /// Lets a caller next to each node request a new lock, with random distances between the nodes.
 async fn simultaneous_callers(stage: ScenarioDriver) {
     let (shared, nodes) = (&stage.world.shared, stage.world.size.nodes);
-    for (proxy, site) in (0..nodes).flat_map(|proxy| (0..nodes).map(move |site| (proxy, site))).filter(|(a, b)| a != b) {
+    for (proxy, site) in (0..nodes)
+        .flat_map(|proxy| (0..nodes).map(move |site| (proxy, site)))
+        .filter(|(a, b)| a != b)
+    {
         let route = NetworkRoute::fixed(shared.span(2, 60));
         shared.state().routes[proxy][site] = route;
     }
     for round in 0..4 {
         let call = async |proxy| {
             shared.sleep(shared.span(0, 10)).await;
-            let (sent, request) = (shared.now(), stage.request(&format!("caller {proxy}"), &format!("jobs/{round}"), 30_000));
+            let (sent, request) = (
+                shared.now(),
+                stage.request(&format!("caller {proxy}"), &format!("jobs/{round}"), 30_000),
+            );
             let (proxy, cancel) = (stage.world.proxy(proxy), CancelSignal::default());
-            proxy.acquire(&request, &cancel, |served_for, validity| sent + served_for + validity.as_duration()).await
+            proxy
+                .acquire(&request, &cancel, |served_for, validity| {
+                    sent + served_for + validity.as_duration()
+                })
+                .await
         };
         let outcomes = join_all((0..nodes).map(call)).await;
-        stage.require("a winner or an error", outcomes.iter().any(|outcome| !matches!(outcome, Some(Err("contended")))));
+        stage.require(
+            "a winner or an error",
+            outcomes.iter().any(|outcome| !matches!(outcome, Some(Err("contended")))),
+        );
     }
 }
 
@@ -88,13 +107,22 @@ async fn random_holds(stage: ScenarioDriver) {
             rng.random_range(0..=nodes / 2)
         });
         let lets_it_expire = !matches!(expected, Expected::Free) && shared.one_in(4);
-        let span = if lets_it_expire { shared.span(9_000, 10_000) } else { shared.span(1_000, 5_000) };
+        let span =
+            if lets_it_expire { shared.span(9_000, 10_000) } else { shared.span(1_000, 5_000) };
         for (proxy, site) in sites[..missed].iter().flat_map(|site| [(0, *site), (1, *site)]) {
-            Fault::Blackhole { proxy, site, requests: true, replies: true, span }.inject(&stage.world).await;
+            Fault::Blackhole { proxy, site, requests: true, replies: true, span }
+                .inject(&stage.world)
+                .await;
         }
         let heals = shared.now() + span;
         stage.wait(500).await;
-        expected = operate(&stage, expected, if lets_it_expire { SHORT_HOLD } else { HOLD }, &sites[..missed]).await;
+        expected = operate(
+            &stage,
+            expected,
+            if lets_it_expire { SHORT_HOLD } else { HOLD },
+            &sites[..missed],
+        )
+        .await;
         shared.time.until(heals).await;
         if shared.one_in(2) {
             stage.restart_empty(sites[missed]).await;
@@ -102,7 +130,10 @@ async fn random_holds(stage: ScenarioDriver) {
         stage.wait(REPAIR_MS).await;
         if moves && shared.one_in(2) {
             stage.migrate(if first_site == 0 { EU } else { DEFAULT_GROUP }).await;
-            stage.require("no copy in the old group", stage.copies(first_site).iter().all(Option::is_none));
+            stage.require(
+                "no copy in the old group",
+                stage.copies(first_site).iter().all(Option::is_none),
+            );
             first_site = if first_site == 0 { nodes + 1 } else { 0 };
         }
         stage.require_equal_copies(first_site, !matches!(expected, Expected::Free));
@@ -111,20 +142,35 @@ async fn random_holds(stage: ScenarioDriver) {
 
 /// Runs an operation that is possible in the state `expected`. A release or a change keeps the lock
 /// for `keep_for`.
-async fn operate(stage: &ScenarioDriver, expected: Expected, keep_for: Duration, missed: &[usize]) -> Expected {
+async fn operate(
+    stage: &ScenarioDriver,
+    expected: Expected,
+    keep_for: Duration,
+    missed: &[usize],
+) -> Expected {
     let number = usize::from(stage.world.shared.one_in(2));
-    let (proxy, lock, pick) =
-        (stage.world.proxy(number), name(LOCK), stage.world.shared.with_rng(|rng| rng.random_range(0..4)));
+    let (proxy, lock, pick) = (
+        stage.world.proxy(number),
+        name(LOCK),
+        stage.world.shared.with_rng(|rng| rng.random_range(0..4)),
+    );
     let kept = if keep_for == SHORT_HOLD { Expected::Free } else { Expected::Released };
     stage.stop_holding();
-    stage.world.shared.note(format_args!("jobs: operation {pick} through proxy {number} misses {missed:?}"));
+    stage
+        .world
+        .shared
+        .note(format_args!("jobs: operation {pick} through proxy {number} misses {missed:?}"));
     let (is_done, next) = match expected {
         Expected::Free => {
-            let request = LockRequest { hold_for: Some(HOLD), ..stage.request("ann", LOCK, TTL_MS) };
+            let request =
+                LockRequest { hold_for: Some(HOLD), ..stage.request("ann", LOCK, TTL_MS) };
             return stage.hold(number, &request).await.map_or(Expected::Free, Expected::Running);
         }
         _ if pick == 0 => (
-            matches!(proxy.coordinator.revoke(&lock, None, RevokeMode::Now).await, Ok(RevokeOutcome::Deleted(_))),
+            matches!(
+                proxy.coordinator.revoke(&lock, None, RevokeMode::Now).await,
+                Ok(RevokeOutcome::Deleted(_))
+            ),
             Expected::Free,
         ),
         Expected::Running(id) if pick == 1 => {
@@ -132,13 +178,22 @@ async fn operate(stage: &ScenarioDriver, expected: Expected, keep_for: Duration,
             let status = proxy.coordinator.adopt(&mut adoption, proxy.coordinator.now()).await;
             (status.is_ok_and(|status| status.held), Expected::Running(adoption.new))
         }
-        Expected::Running(id) if pick == 2 => {
-            (proxy.release(&id, Duration::ZERO).await == Ok(ReleaseOutcome::Released), Expected::Free)
+        Expected::Running(id) if pick == 2 => (
+            proxy.release(&id, Duration::ZERO).await == Ok(ReleaseOutcome::Released),
+            Expected::Free,
+        ),
+        Expected::Running(id) => {
+            (proxy.release(&id, keep_for).await == Ok(ReleaseOutcome::Released), kept)
         }
-        Expected::Running(id) => (proxy.release(&id, keep_for).await == Ok(ReleaseOutcome::Released), kept),
         Expected::Released => {
             let time = keep_for.mul_f64([1.0, 0.5, 1.5][pick - 1]);
-            (matches!(proxy.coordinator.change_hold(&lock, time).await, Ok(HoldChange::Changed(_))), kept)
+            (
+                matches!(
+                    proxy.coordinator.change_hold(&lock, time).await,
+                    Ok(HoldChange::Changed(_))
+                ),
+                kept,
+            )
         }
     };
     stage.require("the operation", is_done);

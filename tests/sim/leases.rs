@@ -22,14 +22,22 @@ const WAIT: Duration = Duration::from_secs(8);
 pub fn scenarios() -> Vec<ScriptedScenario> {
     let scenario = |name, script| ScriptedScenario { name, size: SIZE, script };
     vec![
-        scenario("missed release and two restarts", |stage| boxed(missed_release_and_two_restarts(stage))),
-        scenario("adoption after a missed release", |stage| boxed(adoption_after_a_missed_release(stage))),
+        scenario("missed release and two restarts", |stage| {
+            boxed(missed_release_and_two_restarts(stage))
+        }),
+        scenario("adoption after a missed release", |stage| {
+            boxed(adoption_after_a_missed_release(stage))
+        }),
         scenario("check of an expiring copy", |stage| boxed(check_of_an_expiring_copy(stage))),
         ScriptedScenario {
             size: WorldConfig { nodes: 5, ..SIZE },
-            ..scenario("adoption by an older proxy", |stage| boxed(adoption_by_an_older_proxy(stage)))
+            ..scenario("adoption by an older proxy", |stage| {
+                boxed(adoption_by_an_older_proxy(stage))
+            })
         },
-        scenario("renewal after a partial revocation", |stage| boxed(renewal_after_a_partial_revocation(stage))),
+        scenario("renewal after a partial revocation", |stage| {
+            boxed(renewal_after_a_partial_revocation(stage))
+        }),
         scenario("minimum hold on fast clocks", |stage| boxed(minimum_hold_on_fast_clocks(stage))),
         scenario("late earlier attempt", |stage| boxed(late_earlier_attempt(stage))),
         scenario("tombstone overflow", |stage| boxed(tombstone_overflow(stage))),
@@ -37,10 +45,18 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         scenario("restart after an adoption", |stage| boxed(restart_after_an_adoption(stage))),
         scenario("revoked subtree", |stage| boxed(revoked_path(stage, true))),
         scenario("revoked path", |stage| boxed(revoked_path(stage, false))),
-        scenario("exclusive retry behind a waiter", |stage| boxed(retry_behind_a_waiter(stage, HoldMode::Alone))),
-        scenario("shared retry behind a waiter", |stage| boxed(retry_behind_a_waiter(stage, HoldMode::Shared))),
-        scenario("second path behind a subtree", |stage| boxed(second_lock_behind_a_writer(stage, true))),
-        scenario("second read behind a writer", |stage| boxed(second_lock_behind_a_writer(stage, false))),
+        scenario("exclusive retry behind a waiter", |stage| {
+            boxed(retry_behind_a_waiter(stage, HoldMode::Alone))
+        }),
+        scenario("shared retry behind a waiter", |stage| {
+            boxed(retry_behind_a_waiter(stage, HoldMode::Shared))
+        }),
+        scenario("second path behind a subtree", |stage| {
+            boxed(second_lock_behind_a_writer(stage, true))
+        }),
+        scenario("second read behind a writer", |stage| {
+            boxed(second_lock_behind_a_writer(stage, false))
+        }),
         scenario("deadlock through a kept key", |stage| boxed(deadlock_through_a_kept_key(stage))),
         scenario("names that become free in turn", |stage| boxed(names_become_free_in_turn(stage))),
         scenario("slow first attempt for a path", |stage| boxed(slow_first_attempt(stage))),
@@ -57,11 +73,22 @@ impl ScenarioDriver {
     }
 
     /// Sends a waiting request whose caller declares that it holds `held`.
-    async fn acquire_while_holding(&self, request: LockRequest, held: &LockId) -> Result<(), AcquireFailure> {
-        let declare =
-            |key: LockId| HeldLease { lease: lease_id(key.value.as_str().as_bytes()), name: key.name, mode: key.mode };
-        let holds = held.parts().unwrap_or_else(|| vec![held.clone()]).into_iter().map(declare).collect();
-        let (groups, about) = (&self.world.proxy(0).coordinator, CallerInfo { holds, refuses: true, ..CallerInfo::default() });
+    async fn acquire_while_holding(
+        &self,
+        request: LockRequest,
+        held: &LockId,
+    ) -> Result<(), AcquireFailure> {
+        let declare = |key: LockId| HeldLease {
+            lease: lease_id(key.value.as_str().as_bytes()),
+            name: key.name,
+            mode: key.mode,
+        };
+        let holds =
+            held.parts().unwrap_or_else(|| vec![held.clone()]).into_iter().map(declare).collect();
+        let (groups, about) = (
+            &self.world.proxy(0).coordinator,
+            CallerInfo { holds, refuses: true, ..CallerInfo::default() },
+        );
         let spec = AcquireSpec { about: Arc::new(about), wait: WAIT, ..request.spec(groups.now()) };
         groups.acquire(spec).await.map(drop)
     }
@@ -70,7 +97,9 @@ impl ScenarioDriver {
 /// Lets node 2 miss a release, and restarts the other nodes in turn. The second resync finds the
 /// tombstone only if the first one copied it.
 async fn missed_release_and_two_restarts(stage: ScenarioDriver) {
-    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else { return };
+    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
+        return;
+    };
     stage.without(0, &[2], stage.release(0, &id)).await;
     for node in [0, 1] {
         stage.restart_and_rejoin(node).await;
@@ -82,23 +111,32 @@ async fn missed_release_and_two_restarts(stage: ScenarioDriver) {
 /// Asks for a lock 20 ms before its minimum hold ends. The nodes' clocks have gained 40 ms by then.
 async fn minimum_hold_on_fast_clocks(stage: ScenarioDriver) {
     stage.world.shared.state().sites.iter_mut().for_each(|site| site.clock.rate_ppm = MAX_RATE_PPM);
-    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else { return };
+    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
+        return;
+    };
     stage.stop_holding();
     let hold = Duration::from_secs(40);
     let ends = stage.world.shared.now() + hold;
     stage.require("the release", stage.world.proxy(0).release(&id, hold).await.is_ok());
     stage.wait_until_just_before(ends - Duration::from_millis(18)).await;
-    stage.require("no lock during the minimum hold", stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_none());
+    stage.require(
+        "no lock during the minimum hold",
+        stage.try_acquire("bob", 1, LONG_TTL_MS).await.is_none(),
+    );
 }
 
 /// Lets a refused adoption rewrite the copy on the node that missed the release, restarts another
 /// node, and repeats the adoption.
 async fn adoption_after_a_missed_release(stage: ScenarioDriver) {
-    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else { return };
+    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
+        return;
+    };
     stage.without(0, &[2], stage.release(0, &id)).await;
     let groups = stage.world.proxy(1).coordinator.clone();
     for attempt in 1..=2 {
-        let adopted = groups.adopt(&mut groups.adoption(id.clone(), ttl(LONG_TTL_MS), attempt), groups.now()).await;
+        let adopted = groups
+            .adopt(&mut groups.adoption(id.clone(), ttl(LONG_TTL_MS), attempt), groups.now())
+            .await;
         stage.require("no adoption of an ended lease", !adopted.is_ok_and(|lease| lease.held));
         stage.wait(20).await;
         stage.restart_and_rejoin(0).await;
@@ -139,27 +177,39 @@ async fn renewal_after_a_partial_revocation(stage: ScenarioDriver) {
     let Some(id) = stage.without(0, &[2], stage.hold(0, &request)).await else { return };
     stage.drop_requests(1, &[1], Some(|op| matches!(op, Op::Revoke { .. })));
     let _ = stage.world.proxy(1).coordinator.revoke(&id.name, None, RevokeMode::RunsOut).await;
-    stage.require("no renewal", !stage.world.proxy(0).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held));
+    stage.require(
+        "no renewal",
+        !stage.world.proxy(0).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held),
+    );
     stage.wait(20).await;
     stage.require("no lock for bob", stage.try_acquire("bob", 0, LONG_TTL_MS).await.is_none());
 }
 
 /// Delivers the second attempt of a request after its third attempt has been granted.
 async fn late_earlier_attempt(stage: ScenarioDriver) {
-    let attempt =
-        |number| LockRequest { request: Some((vec![7; 16], number)), ..stage.request("ann", "orders/42", LONG_TTL_MS) };
+    let attempt = |number| LockRequest {
+        request: Some((vec![7; 16], number)),
+        ..stage.request("ann", "orders/42", LONG_TTL_MS)
+    };
     let Some(id) = stage.hold(0, &attempt(3)).await else { return };
     let groups = stage.world.proxy(1).coordinator.clone();
-    stage.require("no grant for the late attempt", groups.acquire(attempt(2).spec(groups.now())).await.is_err());
-    stage.require("ann's lease", stage.world.proxy(0).check(&id).await.is_ok_and(|lease| lease.held));
+    stage.require(
+        "no grant for the late attempt",
+        groups.acquire(attempt(2).spec(groups.now())).await.is_err(),
+    );
+    stage.require(
+        "ann's lease",
+        stage.world.proxy(0).check(&id).await.is_ok_and(|lease| lease.held),
+    );
 }
 
 /// Replaces the tombstone of a release that node 2 missed with the overflow marker.
 async fn tombstone_overflow(stage: ScenarioDriver) {
-    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else { return };
+    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
+        return;
+    };
     stage.without(0, &[2], stage.release(0, &id)).await;
-    let overflow =
-        "redis.call('DEL', 'redlockd:ended') return redis.call('ZADD', 'redlockd:ended', '9000000000000', 'overflow')";
+    let overflow = "redis.call('DEL', 'redlockd:ended') return redis.call('ZADD', 'redlockd:ended', '9000000000000', 'overflow')";
     let now = stage.world.shared.now();
     for site in &mut stage.world.shared.state().sites[..2] {
         site.server.eval(site.wall_clock(now), overflow, &[]).unwrap();
@@ -173,7 +223,10 @@ async fn delayed_repair(stage: ScenarioDriver) {
     let Some((_ann, held)) = stage.acquire_on_bare_quorum("ann", LONG_TTL_MS).await else { return };
     let id = held.granted.id;
     stage.stall_requests(1, &[2], Some(|op| matches!(op, Op::Repair { .. })));
-    stage.require("the renewal", stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held));
+    stage.require(
+        "the renewal",
+        stage.world.proxy(1).renew(&id, ttl(LONG_TTL_MS)).await.is_ok_and(|lease| lease.held),
+    );
     stage.wait(20).await;
     stage.release(0, &id).await;
     stage.wait(20).await;
@@ -185,7 +238,9 @@ async fn delayed_repair(stage: ScenarioDriver) {
 
 /// Restarts node 0 after an adoption that node 2 missed. The old session then ends.
 async fn restart_after_an_adoption(stage: ScenarioDriver) {
-    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else { return };
+    let Some(id) = stage.hold(0, &stage.request("ann", "orders/42", LONG_TTL_MS)).await else {
+        return;
+    };
     let groups = stage.world.proxy(1).coordinator.clone();
     let mut adoption = groups.adoption(id.clone(), ttl(LONG_TTL_MS), 1);
     let adopted = stage.without(1, &[2], groups.adopt(&mut adoption, groups.now())).await;
@@ -199,7 +254,11 @@ async fn restart_after_an_adoption(stage: ScenarioDriver) {
 
 /// Deletes an adopted lease on `//a/b`, which must also free its subtree and ancestor keys.
 async fn revoked_path(stage: ScenarioDriver, subtree: bool) {
-    let Some(id) = stage.hold(0, &LockRequest { subtree, ..stage.request("ann", "//a/b", LONG_TTL_MS) }).await else { return };
+    let Some(id) =
+        stage.hold(0, &LockRequest { subtree, ..stage.request("ann", "//a/b", LONG_TTL_MS) }).await
+    else {
+        return;
+    };
     let groups = stage.world.proxy(1).coordinator.clone();
     drop(groups.adopt(&mut groups.adoption(id, ttl(LONG_TTL_MS), 1), groups.now()).await);
     stage.stop_holding();
@@ -207,7 +266,12 @@ async fn revoked_path(stage: ScenarioDriver, subtree: bool) {
         stage.require("the revocation", groups.revoke(&name("//a/b"), None, mode).await.is_ok());
     }
     for root in ["//a/b", "//a"] {
-        let Some(id) = stage.hold(0, &LockRequest { subtree: true, ..stage.request("bob", root, 1_000) }).await else { return };
+        let Some(id) = stage
+            .hold(0, &LockRequest { subtree: true, ..stage.request("bob", root, 1_000) })
+            .await
+        else {
+            return;
+        };
         stage.release(0, &id).await;
     }
 }
@@ -232,13 +296,23 @@ async fn retry_behind_a_waiter(stage: ScenarioDriver, mode: HoldMode) {
 
 /// Requests a second lock that is blocked only by a writer who waits for the first one.
 async fn second_lock_behind_a_writer(stage: ScenarioDriver, is_tree: bool) {
-    let (names, mode) = if is_tree { (["//a/x", "//a", "//a/y"], HoldMode::Alone) } else { (["config"; 3], HoldMode::Shared) };
+    let (names, mode) = if is_tree {
+        (["//a/x", "//a", "//a/y"], HoldMode::Alone)
+    } else {
+        (["config"; 3], HoldMode::Shared)
+    };
     let request = |name| LockRequest { mode, ..stage.request("ann", name, LONG_TTL_MS) };
     let Some(id) = stage.hold(0, &request(names[0])).await else { return };
     stage.queue(LockRequest { subtree: is_tree, ..stage.request("bob", names[1], 1_000) }).await;
     let newcomer = stage.world.proxy(1).coordinator.clone();
-    stage.require("no lock for a newcomer", newcomer.acquire(request(names[2]).spec(newcomer.now())).await.is_err());
-    stage.require("ann's second lock", stage.acquire_while_holding(request(names[2]), &id).await.is_ok());
+    stage.require(
+        "no lock for a newcomer",
+        newcomer.acquire(request(names[2]).spec(newcomer.now())).await.is_err(),
+    );
+    stage.require(
+        "ann's second lock",
+        stage.acquire_while_holding(request(names[2]), &id).await.is_ok(),
+    );
 }
 
 /// Lets Ann, who holds `//a/x`, request the name `//a`, which a waiting subtree request has kept.
@@ -253,13 +327,22 @@ async fn deadlock_through_a_kept_key(stage: ScenarioDriver) {
 async fn names_become_free_in_turn(stage: ScenarioDriver) {
     stage.hold(0, &stage.request("ann", "a", 4_000)).await;
     stage.hold(0, &stage.request("bob", "b", 6_000)).await;
-    stage.hold(1, &LockRequest { more: vec![name("b")], wait: WAIT, ..stage.request("cy", "a", 5_000) }).await;
+    stage
+        .hold(
+            1,
+            &LockRequest { more: vec![name("b")], wait: WAIT, ..stage.request("cy", "a", 5_000) },
+        )
+        .await;
 }
 
 /// Delays the first attempt for a path until too little validity is left.
 async fn slow_first_attempt(stage: ScenarioDriver) {
     let groups = stage.world.proxy(0).coordinator.clone();
     stage.delay_requests(0, &[0, 1, 2], 600);
-    let spec = AcquireSpec { wait: WAIT, min_validity_ms: 19_600, ..stage.request("ann", "//a/b", 20_000).spec(groups.now()) };
+    let spec = AcquireSpec {
+        wait: WAIT,
+        min_validity_ms: 19_600,
+        ..stage.request("ann", "//a/b", 20_000).spec(groups.now())
+    };
     stage.require("a second attempt", groups.acquire(spec).await.is_ok());
 }

@@ -15,7 +15,11 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
     // This is the length of the quarantine after a majority loses data.
     let minute = WorldConfig { max_ttl: ttl(LONG_TTL_MS), ..SIZE };
     vec![
-        ScriptedScenario { name: "votes across a restart", size: SIZE, script: |stage| boxed(votes_across_a_restart(stage)) },
+        ScriptedScenario {
+            name: "votes across a restart",
+            size: SIZE,
+            script: |stage| boxed(votes_across_a_restart(stage)),
+        },
         ScriptedScenario {
             name: "renewal across a restart",
             size: SIZE,
@@ -31,14 +35,26 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             size: SIZE,
             script: |stage| boxed(two_servers_behind_a_hostname(stage)),
         },
-        ScriptedScenario { name: "one source node", size: minute, script: |stage| boxed(one_source_node(stage)) },
-        ScriptedScenario { name: "resync restores a lock", size: minute, script: |stage| boxed(resync_restores_a_lock(stage)) },
+        ScriptedScenario {
+            name: "one source node",
+            size: minute,
+            script: |stage| boxed(one_source_node(stage)),
+        },
+        ScriptedScenario {
+            name: "resync restores a lock",
+            size: minute,
+            script: |stage| boxed(resync_restores_a_lock(stage)),
+        },
         ScriptedScenario {
             name: "conflicting values",
             size: WorldConfig { proxies: 3, ..SIZE },
             script: |stage| boxed(conflicting_values(stage)),
         },
-        ScriptedScenario { name: "a promoted replica", size: minute, script: |stage| boxed(a_promoted_replica(stage)) },
+        ScriptedScenario {
+            name: "a promoted replica",
+            size: minute,
+            script: |stage| boxed(a_promoted_replica(stage)),
+        },
         ScriptedScenario {
             name: "largest max_ttl",
             size: WorldConfig { second: SecondProxyConfig::OwnMaxTtl(ttl(1_000)), ..minute },
@@ -46,11 +62,23 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         },
         ScriptedScenario {
             name: "unrelated node list",
-            size: WorldConfig { second: SecondProxyConfig::OtherNodes, max_ttl: ttl(1_000), ..SIZE },
+            size: WorldConfig {
+                second: SecondProxyConfig::OtherNodes,
+                max_ttl: ttl(1_000),
+                ..SIZE
+            },
             script: |stage| boxed(unrelated_node_list(stage)),
         },
-        ScriptedScenario { name: "forward clock step", size: minute, script: |stage| boxed(forward_clock_step(stage)) },
-        ScriptedScenario { name: "suspended proxy", size: minute, script: |stage| boxed(suspended_proxy(stage)) },
+        ScriptedScenario {
+            name: "forward clock step",
+            size: minute,
+            script: |stage| boxed(forward_clock_step(stage)),
+        },
+        ScriptedScenario {
+            name: "suspended proxy",
+            size: minute,
+            script: |stage| boxed(suspended_proxy(stage)),
+        },
     ]
 }
 
@@ -114,7 +142,8 @@ async fn two_servers_behind_a_hostname(stage: ScenarioDriver) {
     stage.wait(500).await;
     stage.delay_requests(0, &[2], 60_000);
     stage.delay_requests(1, &[1], 60_000);
-    let (alice, bob) = (stage.spawn_acquire("alice", 0, LONG_TTL_MS), stage.spawn_acquire("bob", 1, LONG_TTL_MS));
+    let (alice, bob) =
+        (stage.spawn_acquire("alice", 0, LONG_TTL_MS), stage.spawn_acquire("bob", 1, LONG_TTL_MS));
     let _ = (alice.await, bob.await);
 }
 
@@ -185,7 +214,8 @@ async fn unrelated_node_list(stage: ScenarioDriver) {
     stage.world.repoint_hostname(1, 1);
     stage.world.repoint_hostname(1, 2);
     stage.wait_for_voters(1, 2).await;
-    let (alice, bob) = (stage.spawn_acquire("alice", 0, 1_000), stage.spawn_acquire("bob", 1, 1_000));
+    let (alice, bob) =
+        (stage.spawn_acquire("alice", 0, 1_000), stage.spawn_acquire("bob", 1, 1_000));
     let _ = (alice.await, bob.await);
 }
 

@@ -16,18 +16,42 @@ use crate::world::{EU, WorldConfig};
 const LONGEST_MS: u64 = 3_000;
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
-    let size = WorldConfig { moves: true, max_ttl: Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap(), ..SIZE };
+    let size = WorldConfig {
+        moves: true,
+        max_ttl: Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap(),
+        ..SIZE
+    };
     vec![
-        ScriptedScenario { name: "concurrent migrations", size, script: |stage| boxed(concurrent_migrations(stage)) },
-        ScriptedScenario { name: "migration and back", size, script: |stage| boxed(migration_and_back(stage)) },
+        ScriptedScenario {
+            name: "concurrent migrations",
+            size,
+            script: |stage| boxed(concurrent_migrations(stage)),
+        },
+        ScriptedScenario {
+            name: "migration and back",
+            size,
+            script: |stage| boxed(migration_and_back(stage)),
+        },
         ScriptedScenario {
             name: "release during a table change",
             size,
             script: |stage| boxed(release_during_a_table_change(stage)),
         },
-        ScriptedScenario { name: "check during migration", size, script: |stage| boxed(check_during_migration(stage)) },
-        ScriptedScenario { name: "partial adoption", size, script: |stage| boxed(partial_adoption(stage, false)) },
-        ScriptedScenario { name: "partial adoption in one group", size, script: |stage| boxed(partial_adoption(stage, true)) },
+        ScriptedScenario {
+            name: "check during migration",
+            size,
+            script: |stage| boxed(check_during_migration(stage)),
+        },
+        ScriptedScenario {
+            name: "partial adoption",
+            size,
+            script: |stage| boxed(partial_adoption(stage, false)),
+        },
+        ScriptedScenario {
+            name: "partial adoption in one group",
+            size,
+            script: |stage| boxed(partial_adoption(stage, true)),
+        },
     ]
 }
 
@@ -51,7 +75,9 @@ async fn migration_and_back(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(LONGEST_MS).await;
-    let Some((ann, held)) = stage.try_acquire("ann", 0, LONGEST_MS).await else { return stage.require("ann's lock", false) };
+    let Some((ann, held)) = stage.try_acquire("ann", 0, LONGEST_MS).await else {
+        return stage.require("ann's lock", false);
+    };
     stage.wait(1_000).await;
     ann.release(&held).await;
     stage.start_migration(0, "orders/", DEFAULT_GROUP).await;
@@ -80,7 +106,9 @@ async fn release_during_a_table_change(stage: ScenarioDriver) {
 /// beyond the earliest end of the migration.
 async fn check_during_migration(stage: ScenarioDriver) {
     stage.wait_for_voters(0, 3).await;
-    let Some((_ann, held)) = stage.try_acquire("ann", 0, LONGEST_MS).await else { return stage.require("ann's lock", false) };
+    let Some((_ann, held)) = stage.try_acquire("ann", 0, LONGEST_MS).await else {
+        return stage.require("ann's lock", false);
+    };
     let (proxy, ttl) = (stage.world.proxy(0), Ttl::from_millis(LONGEST_MS, Ttl::LONGEST).unwrap());
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(2_500).await;
@@ -100,13 +128,20 @@ async fn partial_adoption(stage: ScenarioDriver, new_group_is_full: bool) {
     stage.wait_for_voters(0, 3).await;
     stage.require("the move", stage.start_migration(0, "orders/", EU).await);
     stage.wait(2_500).await;
-    let (ann, revoked) = (Arc::new(Client::new(&stage.world, "ann", 0)), LockName::new("orders/43").unwrap());
-    let both = LockRequest { more: vec![revoked.clone()], ..ann.request("orders/42", LONGEST_MS, Duration::ZERO) };
+    let (ann, revoked) =
+        (Arc::new(Client::new(&stage.world, "ann", 0)), LockName::new("orders/43").unwrap());
+    let both = LockRequest {
+        more: vec![revoked.clone()],
+        ..ann.request("orders/42", LONGEST_MS, Duration::ZERO)
+    };
     let Outcome::Held(held) = ann.acquire(0, &both, Duration::from_secs(1), None).await else {
         return stage.require("ann's locks", false);
     };
     let (groups, id) = (stage.world.proxy(0).coordinator.clone(), &held.granted.id);
-    stage.require("the revocation", groups.revoke(&revoked, None, RevokeMode::RunsOut).await.is_ok());
+    stage.require(
+        "the revocation",
+        groups.revoke(&revoked, None, RevokeMode::RunsOut).await.is_ok(),
+    );
     (4..7).for_each(|site| stage.set_out_of_memory(site, new_group_is_full));
     let response = groups.adopt(&mut groups.adoption(id.clone(), both.ttl, 1), groups.now()).await;
     let has_time = response.ok().filter(|lease| !lease.held).map(|lease| lease.validity.is_some());

@@ -24,17 +24,30 @@ const DESTINATION: [usize; 3] = [4, 5, 6];
 const DESTINATION_COUNTER: usize = 7;
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
-    let size = WorldConfig { moves: true, max_ttl: ttl(MAX_TTL_MS), counter: FencingCounterKind::Quorum, ..SIZE };
+    let size = WorldConfig {
+        moves: true,
+        max_ttl: ttl(MAX_TTL_MS),
+        counter: FencingCounterKind::Quorum,
+        ..SIZE
+    };
     let scenario = |name, script| ScriptedScenario { name, size, script };
     let long = WorldConfig { max_ttl: ttl(10 * MAX_TTL_MS), ..size };
     vec![
         scenario("copy after the release", |stage| boxed(delayed_copy(stage, false))),
         scenario("copy after the commit", |stage| boxed(delayed_copy(stage, true))),
-        scenario("release with an outdated table", |stage| boxed(release_with_an_outdated_table(stage))),
+        scenario("release with an outdated table", |stage| {
+            boxed(release_with_an_outdated_table(stage))
+        }),
         scenario("list with an outdated table", |stage| boxed(list_with_an_outdated_table(stage))),
-        scenario("acquire with an outdated table", |stage| boxed(acquire_with_an_outdated_table(stage))),
-        scenario("check with an outdated table", |stage| boxed(lease_after_an_unseen_commit(stage, false))),
-        scenario("release after an unseen commit", |stage| boxed(lease_after_an_unseen_commit(stage, true))),
+        scenario("acquire with an outdated table", |stage| {
+            boxed(acquire_with_an_outdated_table(stage))
+        }),
+        scenario("check with an outdated table", |stage| {
+            boxed(lease_after_an_unseen_commit(stage, false))
+        }),
+        scenario("release after an unseen commit", |stage| {
+            boxed(lease_after_an_unseen_commit(stage, true))
+        }),
         scenario("token after the freeze", |stage| boxed(token_after_the_freeze(stage))),
         scenario("abort after the commit", |stage| boxed(abort_after_the_commit(stage))),
         scenario("proxies that keep restarting", |stage| boxed(restarting_proxies(stage))),
@@ -45,7 +58,10 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
             size: WorldConfig { counter: FencingCounterKind::Designated, ..long },
             ..scenario("dead destination counter", |stage| boxed(dead_destination_counter(stage)))
         },
-        ScriptedScenario { size: long, ..scenario("dead destination", |stage| boxed(dead_destination(stage))) },
+        ScriptedScenario {
+            size: long,
+            ..scenario("dead destination", |stage| boxed(dead_destination(stage)))
+        },
     ]
 }
 
@@ -91,7 +107,9 @@ async fn delayed_copy(stage: ScenarioDriver, is_released_after_commit: bool) {
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
     stage.stall_requests(1, &DESTINATION, Some(|op| matches!(op, Op::Half { .. })));
     let (proxy, renewed) = (stage.world.proxy(1), id.clone());
-    tokio::spawn(async move { proxy.coordinator.renew(&renewed, ttl(MAX_TTL_MS), proxy.coordinator.now()).await });
+    tokio::spawn(async move {
+        proxy.coordinator.renew(&renewed, ttl(MAX_TTL_MS), proxy.coordinator.now()).await
+    });
     stage.wait(100).await;
     if is_released_after_commit {
         stage.require_group(0, EU, 2_500).await;
@@ -111,7 +129,10 @@ async fn release_with_an_outdated_table(stage: ScenarioDriver) {
     let meanwhile = async {
         stage.begin().await;
         stage.wait(100).await;
-        stage.require("the copy", stage.world.proxy(0).renew(&id, ttl(MAX_TTL_MS)).await.is_ok_and(|lease| lease.held));
+        stage.require(
+            "the copy",
+            stage.world.proxy(0).renew(&id, ttl(MAX_TTL_MS)).await.is_ok_and(|lease| lease.held),
+        );
     };
     tokio::join!(biased; stage.release(1, &id), meanwhile);
     stage.hold_lock("bob", 0).await;
@@ -123,10 +144,19 @@ async fn list_with_an_outdated_table(stage: ScenarioDriver) {
     stage.wait(MAX_TTL_MS - 500).await;
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
     stage.delay_requests(1, &[0, 1, 2, 4, 5, 6], 1_200);
-    let query = LockPageQuery { prefix: NamePrefix::new(PREFIX).unwrap(), after: None, size: 10, seen_by: None, owner: None };
+    let query = LockPageQuery {
+        prefix: NamePrefix::new(PREFIX).unwrap(),
+        after: None,
+        size: 10,
+        seen_by: None,
+        owner: None,
+    };
     let page = stage.world.proxy(1).coordinator.list(&query).await;
     stage.require_group(1, EU, 0).await;
-    stage.require("the lock in the listing", page.is_ok_and(|page| page.held.iter().any(|held| held.name == id.name)));
+    stage.require(
+        "the lock in the listing",
+        page.is_ok_and(|page| page.held.iter().any(|held| held.name == id.name)),
+    );
 }
 
 /// Lets a commit reach only the destination, which then grants a lease. Proxy 1 checks or releases
@@ -136,7 +166,11 @@ async fn lease_after_an_unseen_commit(stage: ScenarioDriver, releases: bool) {
     stage.wait(MAX_TTL_MS - 500).await;
     stage.stall_requests(1, &DESTINATION, Some(|_| true));
     stage.drop_requests(1, &SOURCE, Some(|op| matches!(op, Op::ReadNotes { .. })));
-    stage.drop_requests(0, &SOURCE, Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains(">eu "))));
+    stage.drop_requests(
+        0,
+        &SOURCE,
+        Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains(">eu "))),
+    );
     stage.require_group(0, EU, 2_000).await;
     let Some(id) = stage.hold_lock("ann", 0).await else { return };
     stage.delay_replies(1, &SOURCE, if releases { 0 } else { 1_500 });
@@ -184,7 +218,11 @@ async fn token_after_the_freeze(stage: ScenarioDriver) {
     stage.wait(MAX_TTL_MS - 500).await;
     let is_ballot = |op: &Op| matches!(op, Op::ReadNotes { .. });
     stage.drop_requests(1, &SOURCE, Some(is_ballot));
-    stage.wait_until(2_000, || stage.world.proxy(0).coordinator.routes().phase(PREFIX) == Some(MigrationPhase::Frozen)).await;
+    stage
+        .wait_until(2_000, || {
+            stage.world.proxy(0).coordinator.routes().phase(PREFIX) == Some(MigrationPhase::Frozen)
+        })
+        .await;
     stage.delay_requests(1, &[0, 1, 2, 4, 5, 6], 200);
     let ann = stage.spawn_acquire("ann", 1, MAX_TTL_MS);
     stage.wait(300).await;
@@ -202,11 +240,18 @@ async fn abort_after_the_commit(stage: ScenarioDriver) {
     stage.begin().await;
     stage.wait(MAX_TTL_MS - 500).await;
     stage.stall_requests(1, &[0, 1, 2, 4, 5, 6], Some(|_| true));
-    stage.drop_requests(0, &SOURCE, Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains(">eu "))));
+    stage.drop_requests(
+        0,
+        &SOURCE,
+        Some(|op| matches!(op, Op::Record { change, .. } if change.new.contains(">eu "))),
+    );
     stage.require_group(0, EU, 2_000).await;
     stage.stall_requests(1, &SOURCE, None);
     let table = stage.world.proxy(1).coordinator.start_migration(PREFIX, DEFAULT_GROUP).await;
-    stage.require("the commit at both proxies", table.is_ok_and(|table| **table.placement_of_prefix(PREFIX).group() == *EU));
+    stage.require(
+        "the commit at both proxies",
+        table.is_ok_and(|table| **table.placement_of_prefix(PREFIX).group() == *EU),
+    );
 }
 
 /// Restarts every proxy more often than the migration takes.
@@ -228,7 +273,10 @@ async fn dead_destination(stage: ScenarioDriver) {
     }
     DESTINATION.into_iter().for_each(|site| stage.pause_server(site));
     stage.require_group(0, DEFAULT_GROUP, 12_000).await;
-    stage.require("ann's renewal", stage.world.proxy(0).renew(&id, ttl(MAX_TTL_MS)).await.is_ok_and(|lease| lease.held));
+    stage.require(
+        "ann's renewal",
+        stage.world.proxy(0).renew(&id, ttl(MAX_TTL_MS)).await.is_ok_and(|lease| lease.held),
+    );
     stage.release(0, &id).await;
     stage.hold_lock("bob", 1).await;
 }

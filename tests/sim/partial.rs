@@ -15,7 +15,11 @@ use crate::world::proxy::LockRequest;
 /// Selects the operations on locks and tombstones, but not membership traffic or resync reads.
 pub fn is_lease_traffic(op: &Op) -> bool {
     let is_hold = matches!(op, Op::Teach { mark, .. } if mark.starts_with("hold:"));
-    let is_write = is_hold || !matches!(op, Op::Scan { .. } | Op::Look { .. } | Op::Teach { .. } | Op::ReadNotes { .. });
+    let is_write = is_hold
+        || !matches!(
+            op,
+            Op::Scan { .. } | Op::Look { .. } | Op::Teach { .. } | Op::ReadNotes { .. }
+        );
     is_write && (op.key().starts_with("lock:") || &**op.key() == "redlockd:ended")
 }
 
@@ -36,11 +40,18 @@ impl ScenarioDriver {
     /// Holds back the proxy's matching requests to `sites`, and all that follow them. `None` lets
     /// them continue.
     pub fn stall_requests(&self, proxy: usize, sites: &[usize], filter: Option<OpFilter>) {
-        sites.iter().for_each(|site| self.world.shared.state().routes[proxy][*site].stalls = filter);
+        sites
+            .iter()
+            .for_each(|site| self.world.shared.state().routes[proxy][*site].stalls = filter);
     }
 
     /// Runs `work` while the proxy's lease traffic does not reach `sites`.
-    pub async fn without<T>(&self, proxy: usize, sites: &[usize], work: impl Future<Output = T>) -> T {
+    pub async fn without<T>(
+        &self,
+        proxy: usize,
+        sites: &[usize],
+        work: impl Future<Output = T>,
+    ) -> T {
         self.drop_requests(proxy, sites, Some(is_lease_traffic));
         let result = work.await;
         self.wait(20).await;
@@ -64,7 +75,9 @@ impl ScenarioDriver {
     /// Acquires a lock that the oracle then regards as held. Records a violation if that fails.
     pub async fn hold(&self, proxy: usize, request: &LockRequest) -> Option<LockId> {
         let client = std::sync::Arc::new(Client::new(&self.world, request.client.clone(), 0));
-        let Outcome::Held(held) = client.acquire(proxy, request, Duration::from_secs(15), None).await else {
+        let Outcome::Held(held) =
+            client.acquire(proxy, request, Duration::from_secs(15), None).await
+        else {
             self.require(&format!("a lock for {}", request.client), false);
             return None;
         };
@@ -76,19 +89,32 @@ impl ScenarioDriver {
     pub fn stop_holding(&self) {
         let now = self.world.shared.now();
         let leases = &mut self.world.shared.state().history.leases;
-        leases.iter_mut().filter_map(|lease| lease.held.as_mut()).for_each(|held| held.until = held.until.min(now));
+        leases
+            .iter_mut()
+            .filter_map(|lease| lease.held.as_mut())
+            .for_each(|held| held.until = held.until.min(now));
     }
 
     /// Releases the only lease, and records a violation unless that succeeds.
     pub async fn release(&self, proxy: usize, id: &LockId) {
         self.stop_holding();
-        self.require("the release", self.world.proxy(proxy).release(id, Duration::ZERO).await == Ok(ReleaseOutcome::Released));
+        self.require(
+            "the release",
+            self.world.proxy(proxy).release(id, Duration::ZERO).await
+                == Ok(ReleaseOutcome::Released),
+        );
     }
 
     /// Records a violation if the lease passes `Check` or can be renewed.
     pub async fn require_ended(&self, proxy: usize, id: &LockId) {
         let proxy = self.world.proxy(proxy);
-        self.require("no Check of an ended lease", !proxy.check(id).await.is_ok_and(|lease| lease.held));
-        self.require("no renewal of an ended lease", !proxy.renew(id, ttl(1_000)).await.is_ok_and(|lease| lease.held));
+        self.require(
+            "no Check of an ended lease",
+            !proxy.check(id).await.is_ok_and(|lease| lease.held),
+        );
+        self.require(
+            "no renewal of an ended lease",
+            !proxy.renew(id, ttl(1_000)).await.is_ok_and(|lease| lease.held),
+        );
     }
 }

@@ -24,7 +24,8 @@ const MIGRATION_DIVISOR: u64 = 4;
 const MIN_RUNS_FOR_COVERAGE: u64 = 100;
 
 /// The counter types. Every seed runs once with each.
-const COUNTER_KINDS: [FencingCounterKind; 2] = [FencingCounterKind::Designated, FencingCounterKind::Quorum];
+const COUNTER_KINDS: [FencingCounterKind; 2] =
+    [FencingCounterKind::Designated, FencingCounterKind::Quorum];
 
 /// Parses the environment variable `name` as a number. Returns `None` if it is unset.
 pub fn env_number(name: &str) -> Option<u64> {
@@ -61,7 +62,10 @@ impl RunStatistics {
         let faults = judged.history.faults.len();
         let RunTotals { grants, losses, refused_writes, .. } = tally;
         let kind = counter.as_str();
-        let line = format!("{seed},{kind},{},{grants},{losses},{refused_writes},{faults}", judged.history.hash());
+        let line = format!(
+            "{seed},{kind},{},{grants},{losses},{refused_writes},{faults}",
+            judged.history.hash()
+        );
         self.seeds.insert((seed, kind), line);
         self.runs += 1;
         self.busy += u64::from(tally.grants >= 10);
@@ -155,9 +159,8 @@ fn run_one(seed: u64, counter: FencingCounterKind, variant: RunVariant) -> RunRe
 
 fn replay(seed: u64, variant: RunVariant) {
     let counter = match std::env::var("SIM_COUNTER") {
-        Ok(kind) => {
-            FencingCounterKind::parse(&kind).unwrap_or_else(|| panic!("SIM_COUNTER={kind}: it is designated or quorum"))
-        }
+        Ok(kind) => FencingCounterKind::parse(&kind)
+            .unwrap_or_else(|| panic!("SIM_COUNTER={kind}: it is designated or quorum")),
         Err(_) => FencingCounterKind::Designated,
     };
     let judged = variant.run(seed, counter, true);
@@ -170,8 +173,10 @@ impl RunStatistics {
     /// Returns a human-readable summary of the statistics.
     fn summary(&self) -> String {
         let RunTotals { grants, writes, refused_writes, .. } = self.tally;
-        let losses: Vec<String> = self.losses.iter().map(|(why, count)| format!("{count} {why}")).collect();
-        let words: Vec<String> = self.words.iter().map(|(said, count)| format!("{count} {said:?}")).collect();
+        let losses: Vec<String> =
+            self.losses.iter().map(|(why, count)| format!("{count} {why}")).collect();
+        let words: Vec<String> =
+            self.words.iter().map(|(said, count)| format!("{count} {said:?}")).collect();
         format!(
             "{} runs, {} with ten grants or more; {grants} leases, {} overlaps; {writes} writes, {refused_writes} stale ones \
              refused, {} taken; {} faults; attempts without a grant: {}; words of sessions: {}",
@@ -190,7 +195,8 @@ impl RunStatistics {
         let directory = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("sim");
         std::fs::create_dir_all(&directory).unwrap();
         let head = "seed,counter,hash,grants,losses,refused_stale_writes,faults".to_owned();
-        let lines: Vec<String> = std::iter::once(head).chain(self.seeds.values().cloned()).collect();
+        let lines: Vec<String> =
+            std::iter::once(head).chain(self.seeds.values().cloned()).collect();
         let file = directory.join(format!("{name}.csv"));
         std::fs::write(&file, lines.join("\n") + "\n").unwrap();
         file
@@ -199,7 +205,8 @@ impl RunStatistics {
     /// Panics if any run had a violation, or if the runs did too little to be meaningful.
     fn assert_passed(&self, breakage: Option<SevereFault>) {
         if let Some((seed, kind, violation)) = self.failed.iter().min() {
-            let replay = breakage.map_or_else(String::new, |breakage| format!(" SIM_BREAKS={breakage:?}"));
+            let replay =
+                breakage.map_or_else(String::new, |breakage| format!(" SIM_BREAKS={breakage:?}"));
             panic!(
                 "SIM_SEED={seed} SIM_COUNTER={kind}{replay}: {violation} ({} of {} runs failed)",
                 self.failed.len(),
@@ -210,11 +217,20 @@ impl RunStatistics {
         if self.runs < MIN_RUNS_FOR_COVERAGE {
             return;
         }
-        assert!(self.busy * 100 >= self.runs * 95, "only {} of {} runs granted ten leases", self.busy, self.runs);
+        assert!(
+            self.busy * 100 >= self.runs * 95,
+            "only {} of {} runs granted ten leases",
+            self.busy,
+            self.runs
+        );
         assert!(self.tally.refused_writes > 0, "no seed refused a stale write");
         assert!(self.tally.losses > 0, "nobody ever lost");
         let occurred = |said| self.words.get(&said).is_some_and(|count| *count > 0);
-        let lost = [ObservedEventKind::Lost { not_held: false }, ObservedEventKind::Lost { not_held: true }].map(occurred);
+        let lost = [
+            ObservedEventKind::Lost { not_held: false },
+            ObservedEventKind::Lost { not_held: true },
+        ]
+        .map(occurred);
         let all = [
             ObservedEventKind::Granted,
             ObservedEventKind::Adopted,
@@ -223,7 +239,11 @@ impl RunStatistics {
             ObservedEventKind::Released,
         ]
         .map(occurred);
-        assert!(lost.contains(&true) && !all.contains(&false), "some session event types never occurred: {:?}", self.words);
+        assert!(
+            lost.contains(&true) && !all.contains(&false),
+            "some session event types never occurred: {:?}",
+            self.words
+        );
     }
 }
 
@@ -288,7 +308,12 @@ fn every_guarantee_holds_while_the_deployment_changes() {
         println!("FAILED SIM_SEED={seed} SIM_COUNTER={kind} SIM_BREAKS=deployment: {violation}");
     }
     assert!(sum.failed.is_empty(), "{} of {} runs failed", sum.failed.len(), sum.runs);
-    assert!(sum.runs < 20 || sum.busy * 2 > sum.runs, "only {} of {} runs granted ten leases", sum.busy, sum.runs);
+    assert!(
+        sum.runs < 20 || sum.busy * 2 > sum.runs,
+        "only {} of {} runs granted ten leases",
+        sum.busy,
+        sum.runs
+    );
 }
 
 /// Mutual exclusion survives data loss and clock steps. Deleting lock keys breaks it, but fencing
@@ -303,9 +328,14 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
         if ["moves", "deployment"].contains(&breaks.as_str()) {
             return;
         }
-        let wanted = SevereFault::ALL.into_iter().find(|(breakage, _)| format!("{breakage:?}") == breaks);
+        let wanted =
+            SevereFault::ALL.into_iter().find(|(breakage, _)| format!("{breakage:?}") == breaks);
         let wanted = wanted.map(|(breakage, _)| breakage);
-        assert!(wanted.is_some() || breaks.is_empty(), "SIM_BREAKS={breaks}: it is one of {:?}", SevereFault::ALL);
+        assert!(
+            wanted.is_some() || breaks.is_empty(),
+            "SIM_BREAKS={breaks}: it is one of {:?}",
+            SevereFault::ALL
+        );
         return wanted.map_or((), |breakage| replay(seed, RunVariant::Faults(Some(breakage))));
     }
     let seeds = wanted_seeds().div_ceil(SEVERE_FAULT_DIVISOR);
@@ -316,8 +346,12 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
     let mut broken = 0;
     for (breakage, what) in SevereFault::ALL {
         let sum = run_some(seeds, RunVariant::Faults(Some(breakage)));
-        let (grants, refused, taken) = (sum.tally.grants, sum.tally.refused_writes, sum.stale_taken);
-        println!("| {what} | {} | {} | {grants} | {} | {refused} | {taken} |", sum.runs, sum.overlapping, sum.overlaps);
+        let (grants, refused, taken) =
+            (sum.tally.grants, sum.tally.refused_writes, sum.stale_taken);
+        println!(
+            "| {what} | {} | {} | {grants} | {} | {refused} | {taken} |",
+            sum.runs, sum.overlapping, sum.overlaps
+        );
         sum.write_csv(&format!("{breakage:?}"));
         sum.assert_passed(Some(breakage));
         broken += if breakage.assumptions() == Assumptions::Broken { sum.overlaps } else { 0 };
@@ -328,7 +362,11 @@ fn quarantine_and_tokens_protect_against_severe_faults() {
 #[test]
 fn a_seed_always_produces_the_same_history() {
     let hashes = || -> Vec<String> {
-        (1..=5).map(|seed| run::random(seed, COUNTER_KINDS[seed as usize % 2], None, false).history.hash()).collect()
+        (1..=5)
+            .map(|seed| {
+                run::random(seed, COUNTER_KINDS[seed as usize % 2], None, false).history.hash()
+            })
+            .collect()
     };
     let here = hashes();
     assert_eq!(here, hashes());
@@ -397,8 +435,12 @@ mod mutants {
     ];
 
     /// The mutants that have an effect only during a prefix migration.
-    const MIGRATION_MUTANTS: [&str; 4] =
-        ["any-table-is-accepted", "moved-counter-is-not-raised", "move-ends-early", "moving-lease-stays-behind"];
+    const MIGRATION_MUTANTS: [&str; 4] = [
+        "any-table-is-accepted",
+        "moved-counter-is-not-raised",
+        "move-ends-early",
+        "moving-lease-stays-behind",
+    ];
 
     /// The mutants that random runs with a changing deployment must detect as two holders, each with a
     /// seed that once did. The search continues with the following seeds.
@@ -427,35 +469,50 @@ mod mutants {
         }
         if let Some((_, first)) = DEPLOYMENT_MUTANTS.iter().find(|(name, _)| *name == mutant) {
             let starts = (*first..first + MAX_DEPLOYMENT_SEEDS).step_by(SEEDS_PER_BATCH as usize);
-            let failed = starts.flat_map(|start| run_all(start, start + SEEDS_PER_BATCH - 1, RunVariant::Deployments).failed);
+            let failed = starts.flat_map(|start| {
+                run_all(start, start + SEEDS_PER_BATCH - 1, RunVariant::Deployments).failed
+            });
             return failed.into_iter().find(|(.., violation)| violation.starts_with("exclusion"));
         }
         if let Some((_, scenario)) = SEED_DEPENDENT.iter().find(|(name, _)| *name == mutant) {
             return crate::scripted::first_failure_of(scenario, most);
         }
-        let known_seed = KNOWN_SEEDS.iter().find(|(name, _)| *name == mutant).map(|(_, seed)| *seed);
-        if let Some(bad) = crate::scripted::first_failure(if known_seed.is_some() { 0 } else { 3 }) {
+        let known_seed =
+            KNOWN_SEEDS.iter().find(|(name, _)| *name == mutant).map(|(_, seed)| *seed);
+        if let Some(bad) = crate::scripted::first_failure(if known_seed.is_some() { 0 } else { 3 })
+        {
             return Some(bad);
         }
         if MIGRATION_MUTANTS.contains(&mutant) {
             let starts = (0..most).step_by(SEEDS_PER_BATCH as usize);
-            let failed = |start| run_all(start + 1, start + SEEDS_PER_BATCH, RunVariant::Migrations).failed.into_iter().min();
+            let failed = |start| {
+                run_all(start + 1, start + SEEDS_PER_BATCH, RunVariant::Migrations)
+                    .failed
+                    .into_iter()
+                    .min()
+            };
             return starts.filter_map(failed).next();
         }
-        let guarded = SevereFault::ALL.into_iter().filter(|(breakage, _)| breakage.assumptions() == Assumptions::Guarded);
+        let guarded = SevereFault::ALL
+            .into_iter()
+            .filter(|(breakage, _)| breakage.assumptions() == Assumptions::Guarded);
         let guarded = guarded.map(|(breakage, _)| breakage);
-        let mut rare =
-            known_seed.into_iter().flat_map(|seed| once(None).chain(guarded.clone().map(Some)).map(move |how| (seed, how)));
-        if let Some(bad) =
-            rare.find_map(|(seed, breakage)| run_all(seed, seed, RunVariant::Faults(breakage)).failed.into_iter().min())
-        {
+        let mut rare = known_seed.into_iter().flat_map(|seed| {
+            once(None).chain(guarded.clone().map(Some)).map(move |how| (seed, how))
+        });
+        if let Some(bad) = rare.find_map(|(seed, breakage)| {
+            run_all(seed, seed, RunVariant::Faults(breakage)).failed.into_iter().min()
+        }) {
             return Some(bad);
         }
         let mut guarded = guarded.cycle();
         let starts = (0..most).step_by(SEEDS_PER_BATCH as usize);
         let blocks = starts.flat_map(|start| [(start, None), (start, guarded.next())]);
         let failed = |(start, breakage)| {
-            run_all(start + 1, start + SEEDS_PER_BATCH, RunVariant::Faults(breakage)).failed.into_iter().min()
+            run_all(start + 1, start + SEEDS_PER_BATCH, RunVariant::Faults(breakage))
+                .failed
+                .into_iter()
+                .min()
         };
         blocks.filter_map(failed).next()
     }
@@ -485,7 +542,9 @@ mod mutants {
                     survivors += 1;
                     println!("SURVIVED {name} seed {seed}    {violation}");
                 }
-                Some((seed, kind, violation)) => println!("caught {name} seed {seed} {kind}    {violation}"),
+                Some((seed, kind, violation)) => {
+                    println!("caught {name} seed {seed} {kind}    {violation}")
+                }
                 None => {
                     survivors += 1;
                     println!("SURVIVED {name} seed {wanted}");

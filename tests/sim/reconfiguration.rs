@@ -32,17 +32,24 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
         size: WorldConfig { counter: FencingCounterKind::Quorum, ..scenario.size },
         ..scenario
     };
-    let resizing = scenario("shrinking and growing", 3, SHORT_TTL_MS, |stage| boxed(shrinking_and_growing(stage)));
-    let random = scenario("random list changes", 3, SHORT_TTL_MS, |stage| boxed(random_list_changes(stage)));
+    let resizing = scenario("shrinking and growing", 3, SHORT_TTL_MS, |stage| {
+        boxed(shrinking_and_growing(stage))
+    });
+    let random =
+        scenario("random list changes", 3, SHORT_TTL_MS, |stage| boxed(random_list_changes(stage)));
     vec![
         scenario("stray proxy", 3, SHORT_TTL_MS, |stage| boxed(stray_proxy(stage))),
         scenario("rollout", 3, SHORT_TTL_MS, |stage| boxed(rollout(stage))),
-        scenario("lease on a removed node", 5, TTL_MS, |stage| boxed(lease_on_a_removed_node(stage))),
+        scenario("lease on a removed node", 5, TTL_MS, |stage| {
+            boxed(lease_on_a_removed_node(stage))
+        }),
         scenario("vote of a removed node", 4, TTL_MS, |stage| boxed(vote_of_a_removed_node(stage))),
         scenario("competing removals", 4, SHORT_TTL_MS, |stage| boxed(competing_removals(stage))),
         scenario("only standby nodes", 3, SHORT_TTL_MS, |stage| boxed(only_standby_nodes(stage))),
         scenario("restart among two", 3, TTL_MS, |stage| boxed(restart_among_two(stage))),
-        scenario("data loss while lowering max_ttl", 3, TTL_MS, |stage| boxed(data_loss_while_lowering(stage))),
+        scenario("data loss while lowering max_ttl", 3, TTL_MS, |stage| {
+            boxed(data_loss_while_lowering(stage))
+        }),
         scenario("lowered max_ttl", 3, TTL_MS, |stage| boxed(lowered_max_ttl(stage))),
         with_quorum_counter("shrinking and growing with the quorum counter", resizing.clone()),
         with_quorum_counter("random list changes with the quorum counter", random.clone()),
@@ -67,7 +74,8 @@ impl Workload {
 impl ScenarioDriver {
     /// Starts a proxy that is configured with the servers at `sites`, and returns its number.
     async fn add_proxy(&self, sites: &[usize]) -> usize {
-        let number = self.world.add_proxy(sites, NetworkRoute::usual(self.world.size.latency)).number;
+        let number =
+            self.world.add_proxy(sites, NetworkRoute::usual(self.world.size.latency)).number;
         self.wait(300).await;
         number
     }
@@ -101,9 +109,13 @@ impl ScenarioDriver {
 
     async fn wait_for_list(&self, proxy: usize, sites: &[usize]) {
         self.eventually(&format!("the list {sites:?}"), || {
-            let (settings, voting) = (self.settings(proxy), self.world.proxy(proxy).coordinator.weakest().voting());
-            let is_stored = sites.iter().all(|site| settings.nodes.contains(&format!("n{site}").into()));
-            is_stored && (settings.nodes.len(), voting, settings.list_change) == (sites.len(), sites.len(), None)
+            let (settings, voting) =
+                (self.settings(proxy), self.world.proxy(proxy).coordinator.weakest().voting());
+            let is_stored =
+                sites.iter().all(|site| settings.nodes.contains(&format!("n{site}").into()));
+            is_stored
+                && (settings.nodes.len(), voting, settings.list_change)
+                    == (sites.len(), sites.len(), None)
         })
         .await;
     }
@@ -120,7 +132,8 @@ impl ScenarioDriver {
         let context = || (Self { world: self.world.clone() }, is_over.clone());
         let ((stage, stops), first) = (context(), proxies[0]);
         let mut tasks = vec![tokio::spawn(async move {
-            let Some((holder, mut held)) = stage.try_acquire("holder", first, SHORT_TTL_MS).await else {
+            let Some((holder, mut held)) = stage.try_acquire("holder", first, SHORT_TTL_MS).await
+            else {
                 return stage.require("a lock for the holder", !must_survive);
             };
             while !stops.load(Ordering::Relaxed) {
@@ -144,7 +157,9 @@ impl ScenarioDriver {
                 while !stops.load(Ordering::Relaxed) {
                     stage.wait(stage.world.shared.with_rng(|rng| rng.random_range(100..600))).await;
                     stage.try_acquire("rival", proxy, SHORT_TTL_MS).await;
-                    if let Some((client, held)) = stage.spawn_acquire_named("jobs", "worker", proxy, 500).await.unwrap() {
+                    if let Some((client, held)) =
+                        stage.spawn_acquire_named("jobs", "worker", proxy, 500).await.unwrap()
+                    {
                         stage.wait(100).await;
                         client.release(&held).await;
                     }
@@ -158,7 +173,10 @@ impl ScenarioDriver {
 /// Runs a proxy that lacks one node's address beside correctly configured ones.
 async fn stray_proxy(stage: ScenarioDriver) {
     let stray = stage.add_proxy(&[0, 1]).await;
-    stage.require("a lock at the stray proxy", stage.try_acquire("ann", stray, SHORT_TTL_MS).await.is_some());
+    stage.require(
+        "a lock at the stray proxy",
+        stage.try_acquire("ann", stray, SHORT_TTL_MS).await.is_some(),
+    );
     stage.wait(13_000).await;
     stage.require("the same list", stage.settings(0).nodes.len() == 3);
 }
@@ -190,30 +208,45 @@ async fn random_list_changes(stage: ScenarioDriver) {
     proxies.push(stage.add_proxy(&FIVE[..4]).await);
     let (workload, shared) = (stage.start_workload(&proxies, false), &stage.world.shared);
     for _ in 0..10 {
-        let (proxy, count) = shared.with_rng(|rng| (*proxies.choose(rng).unwrap(), rng.random_range(1..=5)));
-        let sites: Vec<usize> = shared.with_rng(|rng| FIVE.choose_multiple(rng, count).copied().collect());
+        let (proxy, count) =
+            shared.with_rng(|rng| (*proxies.choose(rng).unwrap(), rng.random_range(1..=5)));
+        let sites: Vec<usize> =
+            shared.with_rng(|rng| FIVE.choose_multiple(rng, count).copied().collect());
         match shared.with_rng(|rng| rng.random_range(0..5)) {
             0 => stage.restart_empty(sites[0]).await,
-            1 => drop(stage.delay_requests(proxy, &sites, shared.with_rng(|rng| rng.random_range(100..4_000)))),
+            1 => drop(stage.delay_requests(
+                proxy,
+                &sites,
+                shared.with_rng(|rng| rng.random_range(100..4_000)),
+            )),
             _ => drop(stage.set_nodes(proxy, &sites).await),
         }
         shared.sleep(shared.up_to(Duration::from_secs(3))).await;
     }
     stage.wait(4_000).await;
-    stage.eventually("a quorum", || stage.world.proxy(proxies[0]).coordinator.ready().is_ok()).await;
+    stage
+        .eventually("a quorum", || stage.world.proxy(proxies[0]).coordinator.ready().is_ok())
+        .await;
     stage.change_nodes(proxies[0], &FIVE[..3]).await;
     workload.stop().await;
 }
 
 /// Removes node 4 of five while a lease is only on nodes 0, 1 and 4.
 async fn lease_on_a_removed_node(stage: ScenarioDriver) {
-    let Some(id) = stage.without(0, &[2, 3], stage.hold(0, &stage.request("ann", "orders/42", TTL_MS))).await else { return };
+    let Some(id) =
+        stage.without(0, &[2, 3], stage.hold(0, &stage.request("ann", "orders/42", TTL_MS))).await
+    else {
+        return;
+    };
     stage.change_nodes(0, &[0, 1, 2, 3]).await;
     let proxy = stage.world.proxy(0);
     stage.require("the renewal", proxy.renew(&id, ttl(TTL_MS)).await.is_ok_and(|lease| lease.held));
     stage.pause_server(4);
     stage.wait(20).await;
-    stage.require("a renewal without that node", proxy.renew(&id, ttl(TTL_MS)).await.is_ok_and(|lease| lease.held));
+    stage.require(
+        "a renewal without that node",
+        proxy.renew(&id, ttl(TTL_MS)).await.is_ok_and(|lease| lease.held),
+    );
 }
 
 /// Removes node 3 of four. It still votes for the previous list, but is no part of a new quorum.
@@ -231,7 +264,8 @@ async fn competing_removals(stage: ScenarioDriver) {
     (0..2).for_each(|proxy| stage.world.proxy(proxy).kill());
     let changes_list = |op: &Op| matches!(op, Op::Record { change, .. } if !change.new.ends_with(" nodes=n0,n1,n2,n3"));
     let [first, second] = [([0, 2, 3], [1, 2]), ([1, 2, 3], [0, 3])].map(|(sites, other_half)| {
-        let proxy = stage.world.add_proxy(&sites, NetworkRoute::usual(stage.world.size.latency)).number;
+        let proxy =
+            stage.world.add_proxy(&sites, NetworkRoute::usual(stage.world.size.latency)).number;
         stage.stall_requests(proxy, &other_half, Some(changes_list));
         proxy
     });
@@ -241,7 +275,10 @@ async fn competing_removals(stage: ScenarioDriver) {
             stage.stall_requests(second, &[3], None);
         }
         stage.wait(200).await;
-        drop((stage.spawn_acquire("ann", first, SHORT_TTL_MS), stage.spawn_acquire("bob", second, SHORT_TTL_MS)));
+        drop((
+            stage.spawn_acquire("ann", first, SHORT_TTL_MS),
+            stage.spawn_acquire("bob", second, SHORT_TTL_MS),
+        ));
     }
     stage.wait(2_000).await;
 }
@@ -256,7 +293,8 @@ async fn only_standby_nodes(stage: ScenarioDriver) {
     stage.delay_requests(0, &[2], 60_000);
     stage.restart_empty(2).await;
     let workload = stage.start_workload(&[0], true);
-    let isolated = stage.world.add_proxy(&FIVE, NetworkRoute::usual(stage.world.size.latency)).number;
+    let isolated =
+        stage.world.add_proxy(&FIVE, NetworkRoute::usual(stage.world.size.latency)).number;
     stage.delay_requests(isolated, &[0, 1], 60_000);
     // This covers the wait for the unreachable node, the quarantine and a takeover of the recovery.
     stage.wait(12_000).await;
@@ -278,9 +316,15 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
     // Other proxies keep the quarantine as long as their configuration.
     let short = stage.world.add_proxy_with_max_ttl(ttl(1_000));
     stage.without(0, &[2], stage.hold(0, &stage.request("ann", "orders/42", TTL_MS))).await;
-    stage.require("the command", stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok());
+    stage.require(
+        "the command",
+        stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok(),
+    );
     stage.wait(1_500).await;
-    stage.require("no longer lease", stage.spawn_acquire_named("other", "eve", 1, TTL_MS).await.unwrap().is_none());
+    stage.require(
+        "no longer lease",
+        stage.spawn_acquire_named("other", "eve", 1, TTL_MS).await.unwrap().is_none(),
+    );
     [0, 1].into_iter().for_each(|proxy| stage.world.proxy(proxy).kill());
     stage.restart_empty(0).await;
     stage.restart_empty(1).await;
@@ -291,13 +335,28 @@ async fn data_loss_while_lowering(stage: ScenarioDriver) {
 /// Lowers `max_ttl`, which shortens the next quarantine, and raises it again.
 async fn lowered_max_ttl(stage: ScenarioDriver) {
     let short = stage.world.add_proxy_with_max_ttl(ttl(1_000)).number;
-    stage.require("the command", stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok());
-    stage.eventually("the lower value", || stage.settings(short).max_ttl == Duration::from_secs(1)).await;
+    stage.require(
+        "the command",
+        stage.world.proxy(0).coordinator.set_max_ttl(ttl(1_000)).await.is_ok(),
+    );
+    stage
+        .eventually("the lower value", || stage.settings(short).max_ttl == Duration::from_secs(1))
+        .await;
     [0, 1].into_iter().for_each(|proxy| stage.world.proxy(proxy).kill());
     stage.restart_empty(0).await;
     stage.restart_empty(1).await;
     stage.wait(3_500).await;
-    stage.require("a lock after a short quarantine", stage.try_acquire("bob", short, 1_000).await.is_some());
-    stage.require("the second command", stage.world.proxy(short).coordinator.set_max_ttl(ttl(TTL_MS)).await.is_ok());
-    stage.eventually("the higher value", || stage.settings(short).grant_limit == Duration::from_millis(TTL_MS)).await;
+    stage.require(
+        "a lock after a short quarantine",
+        stage.try_acquire("bob", short, 1_000).await.is_some(),
+    );
+    stage.require(
+        "the second command",
+        stage.world.proxy(short).coordinator.set_max_ttl(ttl(TTL_MS)).await.is_ok(),
+    );
+    stage
+        .eventually("the higher value", || {
+            stage.settings(short).grant_limit == Duration::from_millis(TTL_MS)
+        })
+        .await;
 }

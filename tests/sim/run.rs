@@ -59,7 +59,15 @@ impl RunConfig {
         let (hurry, crowd) = (kind == 1, kind == 8 && breakage.is_none());
         let habits = match kind {
             // Use long TTLs, so that leaked keys are still present at the end.
-            0 => Workload { names: 12, ttls: vec![20_000], rests_ms: 300, holds_ms: 700, crowd: false, loses_one_in, until },
+            0 => Workload {
+                names: 12,
+                ttls: vec![20_000],
+                rests_ms: 300,
+                holds_ms: 700,
+                crowd: false,
+                loses_one_in,
+                until,
+            },
             // Change holders rapidly, while some proxies have a slow route to the counter.
             1 => {
                 proxies = proxies.max(2);
@@ -78,11 +86,24 @@ impl RunConfig {
             _ if crowd => {
                 proxies = proxies.max(2);
                 let until = until / 2;
-                Workload { names: 1, ttls: vec![3_000], rests_ms: 2, holds_ms: 1, crowd, loses_one_in: 0, until }
+                Workload {
+                    names: 1,
+                    ttls: vec![3_000],
+                    rests_ms: 2,
+                    holds_ms: 1,
+                    crowd,
+                    loses_one_in: 0,
+                    until,
+                }
             }
             _ => {
-                let ttls: &[&[u64]] =
-                    &[&[300, 1_000], &[500, 2_000], &[200, 600, 3_000], &[1_000, 1_000, 1_000, 15_000], &[400]];
+                let ttls: &[&[u64]] = &[
+                    &[300, 1_000],
+                    &[500, 2_000],
+                    &[200, 600, 3_000],
+                    &[1_000, 1_000, 1_000, 15_000],
+                    &[400],
+                ];
                 let ttls = ttls.choose(rng).expect("some").to_vec();
                 Workload {
                     names: rng.random_range(1..=4),
@@ -118,7 +139,14 @@ impl RunConfig {
         };
         let clients = rng.random_range(4..=7);
         let revokes = rng.random_ratio(1, 3) && !crowd;
-        Self { size, clients: if crowd { 3 * clients } else { clients }, holders, habits, revokes, plan }
+        Self {
+            size,
+            clients: if crowd { 3 * clients } else { clients },
+            holders,
+            habits,
+            revokes,
+            plan,
+        }
     }
 }
 
@@ -129,7 +157,12 @@ fn longest_ttl(habits: &Workload, holders: usize) -> u64 {
 }
 
 /// Executes the random run for `seed`, optionally with a severe fault.
-pub fn random(seed: u64, counter: FencingCounterKind, breakage: Option<SevereFault>, verbose: bool) -> RunResult {
+pub fn random(
+    seed: u64,
+    counter: FencingCounterKind,
+    breakage: Option<SevereFault>,
+    verbose: bool,
+) -> RunResult {
     run(seed, RunConfig::new(seed, counter, breakage), breakage, verbose)
 }
 
@@ -149,15 +182,21 @@ fn run(seed: u64, draw: RunConfig, breakage: Option<SevereFault>, verbose: bool)
         let RunConfig { clients, holders, habits, revokes, plan, .. } = draw;
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..clients {
-            let client = Arc::new(Client::new(&world, format!("client {number}"), habits.loses_one_in));
+            let client =
+                Arc::new(Client::new(&world, format!("client {number}"), habits.loses_one_in));
             tasks.spawn(client.run(habits.clone()));
         }
         for number in 0..holders {
-            let client = Arc::new(Client::new(&world, format!("holder {number}"), habits.loses_one_in));
+            let client =
+                Arc::new(Client::new(&world, format!("holder {number}"), habits.loses_one_in));
             tasks.spawn(SessionClient::new(client, habits.clone()).run());
         }
         if revokes {
-            tasks.spawn(world::operator::revoke_randomly(world.clone(), habits.names, habits.until));
+            tasks.spawn(world::operator::revoke_randomly(
+                world.clone(),
+                habits.names,
+                habits.until,
+            ));
         }
         if world.size.moves {
             tasks.spawn(world::operator::migrate_prefixes(world.clone(), habits.until));
@@ -178,7 +217,11 @@ pub fn simulate<F: Future<Output = ()>>(
     verbose: bool,
     scenario: impl FnOnce(Arc<World>) -> F,
 ) -> RunResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("a runtime");
     let history = runtime.block_on(async {
         let world = World::new(seed, size, verbose);
         tokio::select! {
@@ -216,10 +259,18 @@ pub async fn settle(world: &Arc<World>, names: &[String], longest_ttl: Duration)
     for name in names {
         let client = Arc::new(Client::new(world, "the last", 0));
         let wait = longest_ttl + longest_ttl / 100 + RETRY_ALLOWANCE;
-        let (asked, proxy) = (shared.now(), shared.with_rng(|rng| rng.random_range(0..world.size.proxies)));
-        let outcome = client.acquire(proxy, &client.request(name, 400, wait), wait + RETRY_ALLOWANCE, None).await;
+        let (asked, proxy) =
+            (shared.now(), shared.with_rng(|rng| rng.random_range(0..world.size.proxies)));
+        let outcome = client
+            .acquire(proxy, &client.request(name, 400, wait), wait + RETRY_ALLOWANCE, None)
+            .await;
         let granted = matches!(outcome, Outcome::Held(_)).then(|| shared.now());
-        let recovery = RecoveryCheck { name: name.clone(), asked, granted, due: asked + wait + RETRY_ALLOWANCE };
+        let recovery = RecoveryCheck {
+            name: name.clone(),
+            asked,
+            granted,
+            due: asked + wait + RETRY_ALLOWANCE,
+        };
         shared.state().history.recoveries.push(recovery);
         if let Outcome::Held(held) = outcome {
             client.write(&held).await;
@@ -235,9 +286,21 @@ fn record_leftovers(world: &World) {
         for (key, value, _) in site.server.keys(site.wall_clock(now)) {
             let value = String::from_utf8_lossy(&value.unwrap_or_default()).into_owned();
             if key.starts_with("lock:") && !state.owned.contains(&value) {
-                let moved = world.size.moves.then_some("its lock has moved to another group of nodes since");
-                let excused = state.excused.get(&(site.number, value)).copied().or(moved).map(ToString::to_string);
-                state.history.leftovers.push(LeftoverKey { node: format!("node {}", site.number), key, excused });
+                let moved = world
+                    .size
+                    .moves
+                    .then_some("its lock has moved to another group of nodes since");
+                let excused = state
+                    .excused
+                    .get(&(site.number, value))
+                    .copied()
+                    .or(moved)
+                    .map(ToString::to_string);
+                state.history.leftovers.push(LeftoverKey {
+                    node: format!("node {}", site.number),
+                    key,
+                    excused,
+                });
             }
         }
     }

@@ -38,17 +38,18 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// violation.
 fn run_scenario<F: Future<Output = ()>>(scenario: impl Fn(Arc<World>) -> F) -> Vec<History> {
     let both = [FencingCounterKind::Designated, FencingCounterKind::Quorum];
-    let histories = SEEDS.flat_map(|seed| both.map(|counter| (seed, counter))).map(|(seed, counter)| {
-        let (scenario, size) = (&scenario, WorldConfig { counter, ..SIZE });
-        let judged = simulate(seed, size, Assumptions::Hold, false, |world| async move {
-            // Wait until every proxy has connected.
-            world.shared.sleep(seconds(1)).await;
-            scenario(world.clone()).await;
-            settle(&world, &[NAME.to_owned()], seconds(15)).await;
+    let histories =
+        SEEDS.flat_map(|seed| both.map(|counter| (seed, counter))).map(|(seed, counter)| {
+            let (scenario, size) = (&scenario, WorldConfig { counter, ..SIZE });
+            let judged = simulate(seed, size, Assumptions::Hold, false, |world| async move {
+                // Wait until every proxy has connected.
+                world.shared.sleep(seconds(1)).await;
+                scenario(world.clone()).await;
+                settle(&world, &[NAME.to_owned()], seconds(15)).await;
+            });
+            assert!(judged.violations.is_empty(), "seed {seed}: {:#?}", judged.violations);
+            judged.history
         });
-        assert!(judged.violations.is_empty(), "seed {seed}: {:#?}", judged.violations);
-        judged.history
-    });
     histories.collect()
 }
 
@@ -72,7 +73,10 @@ async fn acquire(client: &Arc<Client>, proxy: usize, ttl_ms: u64) -> HeldLease {
 
 /// Returns the reference time until which the client may rely on its lease.
 fn valid_until(world: &World, held: &HeldLease) -> RunTime {
-    world.shared.state().history.leases[held.granted.lease].held.expect("its client knows of it").until
+    world.shared.state().history.leases[held.granted.lease]
+        .held
+        .expect("its client knows of it")
+        .until
 }
 
 fn token(held: &HeldLease) -> u64 {
@@ -132,7 +136,10 @@ fn renewals_on_a_minority_do_not_extend_a_lease() {
         let (value, now) = (held.granted.id.value.as_str(), world.shared.now());
         let is_hers = |stored: &str| stored == value;
         let key = format!("lock:{NAME}");
-        let keeps = world.shared.state().sites[..5].iter().filter(|site| site.keeps_until(&key, is_hers, now) > now).count();
+        let keeps = world.shared.state().sites[..5]
+            .iter()
+            .filter(|site| site.keeps_until(&key, is_hers, now) > now)
+            .count();
         assert_eq!(keeps, 2, "the minority keeps the old lease");
         assert!(!alice.may_use(&held), "by her own clock");
         assert!(bob.write(&taken).await);
@@ -166,14 +173,17 @@ fn a_retry_through_another_proxy_survives_the_cancelled_attempt() {
         let alice = client(&world, "alice");
         for site in 0..5 {
             let line = &mut world.shared.state().routes[0][site];
-            (line.slow, line.slow_until) = (Duration::from_millis(20), world.shared.time.now() + seconds(5));
+            (line.slow, line.slow_until) =
+                (Duration::from_millis(20), world.shared.time.now() + seconds(5));
         }
         let mut want = alice.request(NAME, 10_000, Duration::ZERO);
         want.request = Some((b"a request id of 16+ bytes".to_vec(), 1));
         let hurried = alice.acquire(0, &want, Duration::from_millis(12), None).await;
         assert!(matches!(hurried, Outcome::NoAnswer));
         want.request = Some((b"a request id of 16+ bytes".to_vec(), 2));
-        let Outcome::Held(held) = alice.acquire(1, &want, seconds(5), None).await else { panic!("the retry is refused") };
+        let Outcome::Held(held) = alice.acquire(1, &want, seconds(5), None).await else {
+            panic!("the retry is refused")
+        };
         world.shared.sleep(seconds(2)).await;
         assert!(alice.may_use(&held), "the oracle sees to it that a quorum keeps it");
         assert!(world.proxy(1).kept_until(&held.granted.id) >= valid_until(&world, &held));
@@ -203,7 +213,12 @@ fn a_revoked_lease_blocks_the_lock_until_it_expires_or_is_released() {
                 assert_eq!(alice.release(&held).await, Some(ReleaseOutcome::Released));
             }
             let next = acquire(&bob, 1, 5_000).await;
-            assert_eq!(gives_back, world.shared.now() - asked < seconds(1), "after {:?}", world.shared.now() - asked);
+            assert_eq!(
+                gives_back,
+                world.shared.now() - asked < seconds(1),
+                "after {:?}",
+                world.shared.now() - asked
+            );
             assert!(gives_back || world.shared.now() >= promised);
             assert_eq!(bob.release(&next).await, Some(ReleaseOutcome::Released));
         }
@@ -217,7 +232,10 @@ fn a_minimum_hold_delays_the_next_grant() {
         let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
         let held = acquire(&alice, 0, 9_000).await;
         let (asked, keep_for) = (world.shared.now(), seconds(5));
-        assert_eq!(alice.release_with_minimum_hold(&held, keep_for).await, Some(ReleaseOutcome::Released));
+        assert_eq!(
+            alice.release_with_minimum_hold(&held, keep_for).await,
+            Some(ReleaseOutcome::Released)
+        );
         assert_eq!(alice.release(&held).await, Some(ReleaseOutcome::NotHeld), "she has it no more");
         let next = acquire(&bob, 1, 5_000).await;
         let waited = world.shared.now() - asked;
@@ -228,7 +246,10 @@ fn a_minimum_hold_delays_the_next_grant() {
         // A minimum hold never outlasts the original lease.
         let held = acquire(&alice, 0, 2_000).await;
         let ends = valid_until(&world, &held);
-        assert_eq!(alice.release_with_minimum_hold(&held, seconds(9)).await, Some(ReleaseOutcome::Released));
+        assert_eq!(
+            alice.release_with_minimum_hold(&held, seconds(9)).await,
+            Some(ReleaseOutcome::Released)
+        );
         let next = acquire(&bob, 1, 5_000).await;
         assert!(world.shared.now() < ends + seconds(3));
         assert_eq!(bob.release(&next).await, Some(ReleaseOutcome::Released));
@@ -249,7 +270,10 @@ fn an_immediate_revocation_allows_two_holders() {
             assert!(alice.may_use(&held) && bob.may_use(&next));
             assert!(token(&held) < token(&next));
         });
-        assert!(judged.violations.iter().any(|violation| violation.invariant == "exclusion"), "seed {seed}");
+        assert!(
+            judged.violations.iter().any(|violation| violation.invariant == "exclusion"),
+            "seed {seed}"
+        );
     }
 }
 
@@ -259,7 +283,10 @@ fn a_delayed_response_shortens_the_lease() {
     run_scenario(|world| async move {
         let (alice, bob) = (client(&world, "alice"), client(&world, "bob"));
         let want = alice.request(NAME, 10_000, Duration::ZERO);
-        let Outcome::Held(held) = alice.acquire(0, &want, WAIT_TIMEOUT, Some(seconds(8))).await else { panic!("refused") };
+        let Outcome::Held(held) = alice.acquire(0, &want, WAIT_TIMEOUT, Some(seconds(8))).await
+        else {
+            panic!("refused")
+        };
         let left = valid_until(&world, &held) - world.shared.now();
         assert!(left > seconds(1) && left < seconds(2), "{left:?} of 10 s");
         assert!(alice.may_use(&held));
@@ -268,7 +295,10 @@ fn a_delayed_response_shortens_the_lease() {
         bob.release(&next).await;
 
         let want = alice.request(NAME, 5_000, Duration::ZERO);
-        let Outcome::Held(held) = alice.acquire(0, &want, WAIT_TIMEOUT, Some(seconds(8))).await else { panic!("refused") };
+        let Outcome::Held(held) = alice.acquire(0, &want, WAIT_TIMEOUT, Some(seconds(8))).await
+        else {
+            panic!("refused")
+        };
         assert!(!alice.may_use(&held), "it was over before she knew of it");
     });
 }

@@ -19,7 +19,8 @@ use crate::run::simulate;
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::{SecondProxyConfig, World, WorldConfig};
 use crate::{
-    client_responses, counters, distant, holds, jobs, leases, membership, migration, migration_faults, reconfiguration,
+    client_responses, counters, distant, holds, jobs, leases, membership, migration,
+    migration_faults, reconfiguration,
 };
 
 /// A TTL that outlasts every scenario. An attempt with this TTL waits six seconds for votes.
@@ -61,13 +62,20 @@ impl ScriptedScenario {
         });
         judged.history.lines().iter().filter(|_| verbose).for_each(|line| println!("{line}"));
         let has_long_timeout = self.size.node_timeout >= Duration::from_secs(1);
-        let counts = |violation: &Violation| ["exclusion", "tokens", "recovery", "words"].contains(&violation.invariant);
+        let counts = |violation: &Violation| {
+            ["exclusion", "tokens", "recovery", "words"].contains(&violation.invariant)
+        };
         judged.violations.into_iter().find(|violation| !has_long_timeout || counts(violation))
     }
 }
 
 fn all() -> Vec<ScriptedScenario> {
-    let basic = [membership::scenarios(), counters::scenarios(), client_responses::scenarios(), migration::scenarios()];
+    let basic = [
+        membership::scenarios(),
+        counters::scenarios(),
+        client_responses::scenarios(),
+        migration::scenarios(),
+    ];
     [
         basic.concat(),
         leases::scenarios(),
@@ -84,15 +92,19 @@ fn all() -> Vec<ScriptedScenario> {
 pub fn first_failure(seeds: u64) -> Option<(u64, &'static str, String)> {
     let scenarios = all();
     // Most failures show with any seed, so every scenario runs once before any runs twice.
-    let mut runs = (1..=seeds).flat_map(|seed| scenarios.iter().map(move |scenario| (scenario, seed)));
-    runs.find_map(|(scenario, seed)| Some((seed, scenario.name, scenario.violation(seed, false)?.to_string())))
+    let mut runs =
+        (1..=seeds).flat_map(|seed| scenarios.iter().map(move |scenario| (scenario, seed)));
+    runs.find_map(|(scenario, seed)| {
+        Some((seed, scenario.name, scenario.violation(seed, false)?.to_string()))
+    })
 }
 
 /// Like [`first_failure`], but runs only the scenario with this name.
 #[cfg(feature = "mutants")]
 pub fn first_failure_of(name: &str, seeds: u64) -> Option<(u64, &'static str, String)> {
     let scenario = all().into_iter().find(|scenario| scenario.name == name)?;
-    (1..=seeds).find_map(|seed| Some((seed, scenario.name, scenario.violation(seed, false)?.to_string())))
+    (1..=seeds)
+        .find_map(|seed| Some((seed, scenario.name, scenario.violation(seed, false)?.to_string())))
 }
 
 /// Runs all scripted scenarios. `SIM_STORY="one source node" SIM_SEED=3` runs a single one and
@@ -100,11 +112,18 @@ pub fn first_failure_of(name: &str, seeds: u64) -> Option<(u64, &'static str, St
 #[test]
 fn every_scripted_scenario_passes() {
     let Ok(name) = std::env::var("SIM_STORY") else { return assert_eq!(first_failure(10), None) };
-    let scenario =
-        all().into_iter().find(|scenario| scenario.name == name).unwrap_or_else(|| panic!("SIM_STORY={name}: there is none"));
+    let scenario = all()
+        .into_iter()
+        .find(|scenario| scenario.name == name)
+        .unwrap_or_else(|| panic!("SIM_STORY={name}: there is none"));
     match env_number("SIM_SEEDS") {
         Some(seeds) => {
-            assert_eq!(Vec::from_iter((1..=seeds).filter_map(|seed| Some((seed, scenario.violation(seed, false)?)))), [])
+            assert_eq!(
+                Vec::from_iter(
+                    (1..=seeds).filter_map(|seed| Some((seed, scenario.violation(seed, false)?)))
+                ),
+                []
+            )
         }
         None => assert_eq!(scenario.violation(env_number("SIM_SEED").unwrap_or(1), true), None),
     }
@@ -128,7 +147,9 @@ impl ScenarioDriver {
     /// Holds back the proxy's requests to `sites` for `ms`. Returns the time at which they arrive.
     pub fn delay_requests(&self, proxy: usize, sites: &[usize], ms: u64) -> RunTime {
         let until = self.world.shared.now() + Duration::from_millis(ms);
-        sites.iter().for_each(|site| self.world.shared.state().routes[proxy][*site].requests_held_until = until);
+        sites.iter().for_each(|site| {
+            self.world.shared.state().routes[proxy][*site].requests_held_until = until
+        });
         until
     }
 
@@ -136,7 +157,11 @@ impl ScenarioDriver {
     pub async fn restart_empty(&self, site: usize) {
         let wires = self.world.shared.state().sites[site].crash();
         for wire in wires {
-            wire.cut(&self.world.shared, &self.world.proxy(wire.proxy).gate, "connection reset by a server that died");
+            wire.cut(
+                &self.world.shared,
+                &self.world.proxy(wire.proxy).gate,
+                "connection reset by a server that died",
+            );
         }
         self.wait(1).await;
         self.world.shared.state().sites[site].restart(|_| false);
@@ -144,7 +169,8 @@ impl ScenarioDriver {
 
     /// Pauses a server for five minutes, so that it responds to no proxy.
     pub fn pause_server(&self, site: usize) {
-        self.world.shared.state().sites[site].paused_until = self.world.shared.now() + Duration::from_secs(300);
+        self.world.shared.state().sites[site].paused_until =
+            self.world.shared.now() + Duration::from_secs(300);
     }
 
     /// Sets whether a server rejects writes because it has reached `maxmemory`.
@@ -167,11 +193,18 @@ impl ScenarioDriver {
     /// Holds back the replies from `sites` to the proxy for `ms`.
     pub fn delay_replies(&self, proxy: usize, sites: &[usize], ms: u64) {
         let until = self.world.shared.now() + Duration::from_millis(ms);
-        sites.iter().for_each(|site| self.world.shared.state().routes[proxy][*site].replies_held_until = until);
+        sites.iter().for_each(|site| {
+            self.world.shared.state().routes[proxy][*site].replies_held_until = until
+        });
     }
 
     /// Starts acquiring the default lock in the background.
-    pub fn spawn_acquire(&self, who: &str, proxy: usize, ttl_ms: u64) -> JoinHandle<Option<(Arc<Client>, HeldLease)>> {
+    pub fn spawn_acquire(
+        &self,
+        who: &str,
+        proxy: usize,
+        ttl_ms: u64,
+    ) -> JoinHandle<Option<(Arc<Client>, HeldLease)>> {
         self.spawn_acquire_named(NAME, who, proxy, ttl_ms)
     }
 
@@ -194,19 +227,33 @@ impl ScenarioDriver {
     }
 
     /// Acquires the default lock. Returns `None` if it is not granted.
-    pub async fn try_acquire(&self, who: &str, proxy: usize, ttl_ms: u64) -> Option<(Arc<Client>, HeldLease)> {
+    pub async fn try_acquire(
+        &self,
+        who: &str,
+        proxy: usize,
+        ttl_ms: u64,
+    ) -> Option<(Arc<Client>, HeldLease)> {
         self.spawn_acquire(who, proxy, ttl_ms).await.ok().flatten()
     }
 
     /// Records a violation named `what` unless the condition is true.
     pub fn require(&self, what: &str, is_so: bool) {
         let now = self.world.shared.now();
-        let recovery = RecoveryCheck { name: what.to_owned(), asked: now, granted: is_so.then_some(now), due: now };
+        let recovery = RecoveryCheck {
+            name: what.to_owned(),
+            asked: now,
+            granted: is_so.then_some(now),
+            due: now,
+        };
         self.world.shared.state().history.recoveries.push(recovery);
     }
 
     /// Acquires the default lock on nodes 0 and 1 only, as after a split vote.
-    pub async fn acquire_on_bare_quorum(&self, who: &str, ttl_ms: u64) -> Option<(Arc<Client>, HeldLease)> {
+    pub async fn acquire_on_bare_quorum(
+        &self,
+        who: &str,
+        ttl_ms: u64,
+    ) -> Option<(Arc<Client>, HeldLease)> {
         self.set_out_of_memory(2, true);
         let taken = self.try_acquire(who, 0, ttl_ms).await;
         self.wait(20).await;
@@ -217,7 +264,8 @@ impl ScenarioDriver {
 
     /// Retries until the default lock is granted, and then releases it.
     pub async fn acquire_and_release(&self, who: &str, proxy: usize) {
-        let ttl_ms = if self.world.size.moves { self.world.size.max_ttl.as_millis() } else { LONG_TTL_MS };
+        let ttl_ms =
+            if self.world.size.moves { self.world.size.max_ttl.as_millis() } else { LONG_TTL_MS };
         for _ in 0..2_000 {
             if let Some((client, held)) = self.try_acquire(who, proxy, ttl_ms).await {
                 client.release(&held).await;
@@ -232,7 +280,12 @@ impl ScenarioDriver {
         let asked = self.world.shared.now();
         self.acquire_and_release(who, proxy).await;
         let (granted, due) = (Some(self.world.shared.now()), asked + Duration::from_millis(ms));
-        self.world.shared.state().history.recoveries.push(RecoveryCheck { name: who.to_owned(), asked, granted, due });
+        self.world.shared.state().history.recoveries.push(RecoveryCheck {
+            name: who.to_owned(),
+            asked,
+            granted,
+            due,
+        });
     }
 
     /// Suspends a proxy's host for `ms`, during which its monotonic clock stops.

@@ -34,7 +34,10 @@ impl Certificates {
     /// Issues a certificate for `name` and writes it and its private key to the given paths.
     pub fn sign(&self, name: &str, cert: &Path, key: &Path) {
         let key_pair = KeyPair::generate().unwrap();
-        let signed = CertificateParams::new([name.to_owned()]).unwrap().signed_by(&key_pair, &self.issuer).unwrap();
+        let signed = CertificateParams::new([name.to_owned()])
+            .unwrap()
+            .signed_by(&key_pair, &self.issuer)
+            .unwrap();
         std::fs::write(cert, signed.pem()).unwrap();
         std::fs::write(key, key_pair.serialize_pem()).unwrap();
     }

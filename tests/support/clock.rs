@@ -31,7 +31,10 @@ impl FakeWallClock {
     /// Returns the environment variables that make a server use this clock.
     pub fn environment(&self) -> Vec<(String, String)> {
         let value = |path: &PathBuf| path.to_str().unwrap().to_owned();
-        vec![("LD_PRELOAD".to_owned(), value(clock_library())), ("CLOCK_OFFSET_FILE".to_owned(), value(&self.path))]
+        vec![
+            ("LD_PRELOAD".to_owned(), value(clock_library())),
+            ("CLOCK_OFFSET_FILE".to_owned(), value(&self.path)),
+        ]
     }
 }
 
@@ -42,9 +45,16 @@ fn clock_library() -> &'static PathBuf {
         let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
         // Servers of another test run may have the library mapped, so replace it by an atomic
         // rename.
-        let (new, library) = (directory.join(format!("clock-{}.so", std::process::id())), directory.join("clock.so"));
+        let (new, library) = (
+            directory.join(format!("clock-{}.so", std::process::id())),
+            directory.join("clock.so"),
+        );
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/clock.c");
-        let status = Command::new("cc").args(["-shared", "-fPIC", "-O2", "-Wall", "-o"]).arg(&new).arg(source).status();
+        let status = Command::new("cc")
+            .args(["-shared", "-fPIC", "-O2", "-Wall", "-o"])
+            .arg(&new)
+            .arg(source)
+            .status();
         assert!(status.expect("a C compiler").success(), "{source} does not compile");
         std::fs::rename(new, &library).unwrap();
         library

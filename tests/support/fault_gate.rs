@@ -67,7 +67,11 @@ impl FaultGate {
                     let _ = client.set_zero_linger();
                     continue;
                 }
-                let Ok(server) = TcpStream::connect(("127.0.0.1", target_port.load(Ordering::Relaxed))).await else { continue };
+                let Ok(server) =
+                    TcpStream::connect(("127.0.0.1", target_port.load(Ordering::Relaxed))).await
+                else {
+                    continue;
+                };
                 client.set_nodelay(true).unwrap();
                 server.set_nodelay(true).unwrap();
                 let mut valve = valve.clone();
@@ -153,9 +157,12 @@ struct ReplyDropped;
 impl ConnectionRelay {
     async fn relay(mut self, mut client: TcpStream, mut server: TcpStream) {
         let reset = {
-            let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
-            let requests = pump(from_client, to_server, self.hold.clone(), |hold| hold.requests, None);
-            let replies = pump(from_server, to_client, self.hold, |hold| hold.replies, Some(&self.swallow));
+            let ((from_client, to_client), (from_server, to_server)) =
+                (client.split(), server.split());
+            let requests =
+                pump(from_client, to_server, self.hold.clone(), |hold| hold.requests, None);
+            let replies =
+                pump(from_server, to_client, self.hold, |hold| hold.replies, Some(&self.swallow));
             tokio::select! {
                 biased;
                 _ = self.cut.changed() => *self.cut.borrow() == DisconnectMode::Reset,
@@ -185,7 +192,9 @@ async fn pump(
         if delay > Duration::ZERO {
             tokio::time::sleep(delay).await;
         }
-        if hold.wait_for(|hold| !held(hold)).await.is_err() || to.write_all(&buffer[..length]).await.is_err() {
+        if hold.wait_for(|hold| !held(hold)).await.is_err()
+            || to.write_all(&buffer[..length]).await.is_err()
+        {
             break;
         }
     }

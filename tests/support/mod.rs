@@ -34,7 +34,10 @@ pub mod old_version;
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls `condition` until it returns `Some`. Panics after `TEST_TIMEOUT`, naming `what`.
-pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, condition: impl FnMut() -> F) -> T {
+pub async fn until<T, F: Future<Output = Option<T>>>(
+    what: &str,
+    condition: impl FnMut() -> F,
+) -> T {
     until_within(TEST_TIMEOUT, what, condition).await
 }
 
@@ -113,7 +116,11 @@ impl Process {
             if let Some(status) = self.exit_status() {
                 return status;
             }
-            assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for process {} to exit", self.id());
+            assert!(
+                started.elapsed() < TEST_TIMEOUT,
+                "timed out waiting for process {} to exit",
+                self.id()
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -149,19 +156,30 @@ impl Redis {
     }
 
     /// Starts a server with additional environment variables.
-    pub fn start_with_env(options: &[&str], client: &[&str], environment: Vec<(String, String)>) -> Self {
+    pub fn start_with_env(
+        options: &[&str],
+        client: &[&str],
+        environment: Vec<(String, String)>,
+    ) -> Self {
         Self::start_custom(Path::new("redis-server"), options, client, environment)
     }
 
-    fn start_custom(program: &Path, options: &[&str], client: &[&str], environment: Vec<(String, String)>) -> Self {
+    fn start_custom(
+        program: &Path,
+        options: &[&str],
+        client: &[&str],
+        environment: Vec<(String, String)>,
+    ) -> Self {
         let mut directory = tempfile::tempdir().unwrap();
         let options: Vec<String> = options.iter().map(ToString::to_string).collect();
         loop {
             let port = free_port();
             let process = launch(program, port, directory.path(), &options, &environment);
             let client = client.iter().map(ToString::to_string).collect();
-            let (program, options, environment) = (program.to_owned(), options.clone(), environment.clone());
-            let mut redis = Self { process, port, program, options, environment, directory, client };
+            let (program, options, environment) =
+                (program.to_owned(), options.clone(), environment.clone());
+            let mut redis =
+                Self { process, port, program, options, environment, directory, client };
             if redis.wait_until_started() {
                 return redis;
             }
@@ -181,7 +199,9 @@ impl Redis {
             if self.try_cli(&["PING"]).is_some_and(|answer| answer == "PONG") {
                 // Another test's server may have taken the port, and answer before ours has ended.
                 let ours = format!("process_id:{}", self.process.id());
-                return self.try_cli(&["INFO", "server"]).is_some_and(|info| info.lines().any(|line| line.trim() == ours));
+                return self
+                    .try_cli(&["INFO", "server"])
+                    .is_some_and(|info| info.lines().any(|line| line.trim() == ours));
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -207,12 +227,16 @@ impl Redis {
             .args(args)
             .output()
             .expect("redis-cli");
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
     }
 
     /// Runs a command with `redis-cli` and returns its output.
     pub fn cli(&self, args: &[&str]) -> String {
-        self.try_cli(args).unwrap_or_else(|| panic!("redis-cli {args:?} failed on port {}", self.port))
+        self.try_cli(args)
+            .unwrap_or_else(|| panic!("redis-cli {args:?} failed on port {}", self.port))
     }
 
     /// Writes a membership record for a cluster of `nodes` nodes, so that the node can vote without
@@ -244,7 +268,11 @@ impl Redis {
 
     /// Returns all lock keys stored on the server, including their `lock:` prefix.
     pub fn keys(&self) -> Vec<String> {
-        self.cli(&["KEYS", "lock:*"]).lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
+        self.cli(&["KEYS", "lock:*"])
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Returns the remaining TTL of a lock's key in milliseconds, or `None` if the key does not
@@ -264,7 +292,10 @@ impl Redis {
     /// Writes of lease metadata are subtracted. The proxy writes that metadata when a lease is a
     /// second old, and at most once a minute.
     pub fn lock_set_count(&self) -> u64 {
-        let notes = || self.cli(&["KEYS", "redlockd:about:*"]).lines().filter(|line| !line.is_empty()).count() as u64;
+        let notes = || {
+            self.cli(&["KEYS", "redlockd:about:*"]).lines().filter(|line| !line.is_empty()).count()
+                as u64
+        };
         loop {
             let (before, sets) = (notes(), self.command_count("set"));
             if notes() == before {
@@ -278,7 +309,9 @@ impl Redis {
     pub fn command_count(&self, command: &str) -> u64 {
         let stats = self.cli(&["INFO", "commandstats"]);
         let head = format!("cmdstat_{command}:calls=");
-        let calls = stats.lines().find_map(|line| line.strip_prefix(&head)?.split(',').next()?.parse().ok());
+        let calls = stats
+            .lines()
+            .find_map(|line| line.strip_prefix(&head)?.split(',').next()?.parse().ok());
         calls.unwrap_or_default()
     }
 
@@ -306,11 +339,21 @@ impl Redis {
         self.process.kill();
         let started = Instant::now();
         loop {
-            self.process = launch(&self.program, self.port, self.directory.path(), &self.options, &self.environment);
+            self.process = launch(
+                &self.program,
+                self.port,
+                self.directory.path(),
+                &self.options,
+                &self.environment,
+            );
             if self.wait_until_started() {
                 return;
             }
-            assert!(started.elapsed() < TEST_TIMEOUT, "cannot restart the server: port {} is still in use", self.port);
+            assert!(
+                started.elapsed() < TEST_TIMEOUT,
+                "cannot restart the server: port {} is still in use",
+                self.port
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -320,16 +363,33 @@ impl Redis {
         self.process.kill();
         for entry in std::fs::read_dir(self.directory.path()).unwrap() {
             let path = entry.unwrap().path();
-            if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.unwrap();
+            if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }
+                .unwrap();
         }
         self.restart();
     }
 }
 
-fn launch(program: &Path, port: u16, directory: &Path, options: &[String], environment: &[(String, String)]) -> Process {
+fn launch(
+    program: &Path,
+    port: u16,
+    directory: &Path,
+    options: &[String],
+    environment: &[(String, String)],
+) -> Process {
     let mut command = Command::new(program);
     command.envs(environment.iter().map(|(name, value)| (name, value)));
-    command.args(["--bind", "127.0.0.1", "--daemonize", "no", "--maxmemory-policy", "noeviction", "--dir"]).arg(directory);
+    command
+        .args([
+            "--bind",
+            "127.0.0.1",
+            "--daemonize",
+            "no",
+            "--maxmemory-policy",
+            "noeviction",
+            "--dir",
+        ])
+        .arg(directory);
     if !options.iter().any(|option| option == "--port") {
         command.args(["--port", &port.to_string()]);
     }
@@ -374,7 +434,10 @@ impl Cluster {
     }
 
     fn start_with_max_ttl(nodes: usize, max_ttl_ms: u64) -> Self {
-        let cluster = Self { nodes: (0..nodes).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&DURABLE) };
+        let cluster = Self {
+            nodes: (0..nodes).map(|_| Redis::start(&[])).collect(),
+            fence: Redis::start(&DURABLE),
+        };
         cluster.nodes.iter().for_each(|node| node.seed_membership_with_max_ttl(nodes, max_ttl_ms));
         cluster
     }
@@ -405,7 +468,9 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_redlockd");
 
 fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("REDLOCK") || name.starts_with("OTEL_")) {
+    for (name, _) in std::env::vars()
+        .filter(|(name, _)| name.starts_with("REDLOCK") || name.starts_with("OTEL_"))
+    {
         command.env_remove(name);
     }
     command
@@ -442,7 +507,11 @@ async fn serve(
             command.args([flag, &address.to_string()]);
         }
     }
-    command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(std::fs::File::create(log).unwrap());
+    command
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(std::fs::File::create(log).unwrap());
     let mut process = Process::spawn(&mut command);
     let mut lines = BufReader::new(process.stdout()).lines();
     // Read on another thread: this one may run the gates that the proxy's startup checks go
@@ -470,7 +539,8 @@ impl Proxy {
     pub async fn start_all_voting(cluster: &Cluster, flags: &[&str]) -> Self {
         let proxy = Self::start(cluster, flags).await;
         let all = u32::try_from(cluster.nodes.len()).unwrap();
-        until("every node to vote", || async { (proxy.nodes().await.voting == all).then_some(()) }).await;
+        until("every node to vote", || async { (proxy.nodes().await.voting == all).then_some(()) })
+            .await;
         proxy
     }
 
@@ -487,7 +557,8 @@ impl Proxy {
 
     /// Starts a proxy from another binary. A restart switches it to the binary under test.
     pub async fn start_version(program: &Path, cluster: &Cluster) -> Self {
-        Self::start_version_with(program, &cluster.urls(), &["--fencing-url", &cluster.fence.url()]).await
+        Self::start_version_with(program, &cluster.urls(), &["--fencing-url", &cluster.fence.url()])
+            .await
     }
 
     /// Starts another version like [`Self::start_version`], with these node URLs and flags.
@@ -501,14 +572,18 @@ impl Proxy {
     pub async fn start_measured(program: Option<&Path>, cluster: &Cluster, flags: &[&str]) -> Self {
         let fence = cluster.fence.url();
         let flags = [&["--fencing-url", &fence], flags].concat();
-        let proxy = Self::launch(program.unwrap_or(Path::new(PROGRAM)), &cluster.urls(), &flags).await;
+        let proxy =
+            Self::launch(program.unwrap_or(Path::new(PROGRAM)), &cluster.urls(), &flags).await;
         proxy.wait_for_readyz().await;
         proxy
     }
 
     /// Waits until `/readyz` succeeds, which works whether or not the gRPC port uses TLS.
     async fn wait_for_readyz(&self) {
-        until("the proxy to be ready", || async { (self.http_get("/readyz").await.0 == 200).then_some(()) }).await;
+        until("the proxy to be ready", || async {
+            (self.http_get("/readyz").await.0 == 200).then_some(())
+        })
+        .await;
     }
 
     async fn launch(program: &Path, urls: &[String], flags: &[&str]) -> Self {
@@ -530,7 +605,8 @@ impl Proxy {
         args.extend(flags.iter().map(ToString::to_string));
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let serving = serve(program, &args, [any, any], &log).await;
-        let (process, grpc, http) = serving.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(&log).unwrap()));
+        let (process, grpc, http) =
+            serving.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(&log).unwrap()));
         Self { process, grpc, http, program: program.into(), args, log, _directory: directory }
     }
 
@@ -539,18 +615,27 @@ impl Proxy {
         assert!(self.process.exit_status().is_some(), "the proxy at {} has not ended", self.grpc);
         let started = Instant::now();
         loop {
-            if let Some((process, _, _)) = serve(&self.program, &self.args, [self.grpc, self.http], &self.log).await {
+            if let Some((process, _, _)) =
+                serve(&self.program, &self.args, [self.grpc, self.http], &self.log).await
+            {
                 self.process = process;
                 return;
             }
             // An unrelated outgoing connection may briefly occupy the port.
-            assert!(started.elapsed() < TEST_TIMEOUT, "the proxy failed to restart: {}", self.log());
+            assert!(
+                started.elapsed() < TEST_TIMEOUT,
+                "the proxy failed to restart: {}",
+                self.log()
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     pub async fn ready(&self) {
-        until("the proxy to be ready", || async { (self.http_get("/readyz").await.0 == 200).then_some(()) }).await;
+        until("the proxy to be ready", || async {
+            (self.http_get("/readyz").await.0 == 200).then_some(())
+        })
+        .await;
     }
 
     pub fn url(&self) -> String {
@@ -591,15 +676,19 @@ impl Proxy {
     /// exactly as `/metrics` prints them.
     pub async fn metric(&self, series: &str) -> f64 {
         let (_, text) = self.http_get("/metrics").await;
-        let line = text.lines().find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')));
+        let line = text
+            .lines()
+            .find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')));
         line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_default()
     }
 
     /// Waits until the proxy has no running tasks, in-flight requests or pending node operations.
     pub async fn idle(&self) {
         until("the proxy to be idle", || async {
-            let busy = self.metric("redlock_tasks").await + self.metric("redlock_inflight_requests").await;
-            let pending: u32 = self.nodes().await.nodes.iter().map(|node| node.queued + node.in_flight).sum();
+            let busy =
+                self.metric("redlock_tasks").await + self.metric("redlock_inflight_requests").await;
+            let pending: u32 =
+                self.nodes().await.nodes.iter().map(|node| node.queued + node.in_flight).sum();
             (busy == 0.0 && pending == 0).then_some(())
         })
         .await;
@@ -608,8 +697,13 @@ impl Proxy {
     /// Returns the sum of all series of metric `name` whose line contains `label`.
     pub async fn metric_sum(&self, name: &str, label: &str) -> f64 {
         let (_, text) = self.http_get("/metrics").await;
-        let series = text.lines().filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
-        series.filter(|line| line.contains(label)).filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+        let series = text
+            .lines()
+            .filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
+        series
+            .filter(|line| line.contains(label))
+            .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+            .sum()
     }
 
     /// Returns the proxy's status for the node at `index`.
@@ -624,7 +718,8 @@ impl Proxy {
 
     /// Returns the proxy's resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         line.trim().trim_end_matches(" kB").parse().unwrap()
     }
@@ -657,16 +752,27 @@ pub fn std_duration(duration: Option<prost_types::Duration>) -> Duration {
 
 /// Builds an acquire request for `name` with a TTL of 10 s and the owner `test`.
 pub fn request_for(name: &str) -> proto::AcquireRequest {
-    proto::AcquireRequest { name: name.to_owned(), ttl: seconds(10), owner: "test".to_owned(), ..Default::default() }
+    proto::AcquireRequest {
+        name: name.to_owned(),
+        ttl: seconds(10),
+        owner: "test".to_owned(),
+        ..Default::default()
+    }
 }
 
 /// Calls `Acquire` and returns its outcome. Panics on a gRPC error.
-pub async fn acquire(client: &mut LockServiceClient<Channel>, request: proto::AcquireRequest) -> Outcome {
+pub async fn acquire(
+    client: &mut LockServiceClient<Channel>,
+    request: proto::AcquireRequest,
+) -> Outcome {
     client.acquire(request).await.unwrap().into_inner().outcome.unwrap()
 }
 
 /// Calls `Acquire` and returns the grant. Panics on any other outcome.
-pub async fn granted(client: &mut LockServiceClient<Channel>, request: proto::AcquireRequest) -> proto::Granted {
+pub async fn granted(
+    client: &mut LockServiceClient<Channel>,
+    request: proto::AcquireRequest,
+) -> proto::Granted {
     match acquire(client, request).await {
         Outcome::Granted(granted) => granted,
         Outcome::Contended(contended) => panic!("contended: {contended:?}"),
@@ -674,7 +780,10 @@ pub async fn granted(client: &mut LockServiceClient<Channel>, request: proto::Ac
 }
 
 /// Calls `Acquire` and returns the `Contended` response. Panics on any other outcome.
-pub async fn contended(client: &mut LockServiceClient<Channel>, request: proto::AcquireRequest) -> proto::Contended {
+pub async fn contended(
+    client: &mut LockServiceClient<Channel>,
+    request: proto::AcquireRequest,
+) -> proto::Contended {
     match acquire(client, request).await {
         Outcome::Contended(contended) => contended,
         Outcome::Granted(_) => panic!("granted"),
@@ -688,13 +797,19 @@ pub fn token(granted: &proto::Granted) -> u64 {
     }
 }
 
-pub async fn release(client: &mut LockServiceClient<Channel>, lock_id: &str) -> proto::ReleaseOutcome {
+pub async fn release(
+    client: &mut LockServiceClient<Channel>,
+    lock_id: &str,
+) -> proto::ReleaseOutcome {
     let request = proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() };
     client.release(request).await.unwrap().into_inner().outcome()
 }
 
 /// Calls `Acquire` and returns its error status. Panics if the call succeeds.
-pub async fn acquire_error(client: &mut LockServiceClient<Channel>, request: proto::AcquireRequest) -> Status {
+pub async fn acquire_error(
+    client: &mut LockServiceClient<Channel>,
+    request: proto::AcquireRequest,
+) -> Status {
     match client.acquire(request).await {
         Err(status) => status,
         Ok(answer) => panic!("expected an error, got {:?}", answer.into_inner()),
@@ -710,7 +825,10 @@ pub async fn renew(
     client.renew(request).await.unwrap().into_inner().outcome.unwrap()
 }
 
-pub async fn check(client: &mut LockServiceClient<Channel>, lock_id: &str) -> proto::check_response::Outcome {
+pub async fn check(
+    client: &mut LockServiceClient<Channel>,
+    lock_id: &str,
+) -> proto::check_response::Outcome {
     let request = proto::CheckRequest { lock_id: lock_id.to_owned() };
     client.check(request).await.unwrap().into_inner().outcome.unwrap()
 }
@@ -720,7 +838,11 @@ pub async fn is_held(client: &mut LockServiceClient<Channel>, lock_id: &str) -> 
 }
 
 pub async fn get(client: &mut LockServiceClient<Channel>, name: &str) -> proto::GetResponse {
-    client.get(proto::GetRequest { name: name.to_owned(), ..Default::default() }).await.unwrap().into_inner()
+    client
+        .get(proto::GetRequest { name: name.to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner()
 }
 
 /// Asserts that `text` contains every one of `fragments`.
@@ -761,5 +883,11 @@ impl From<Output> for CommandOutput {
 
 /// Runs a `redlockd` client command against `proxy` and captures its output.
 pub fn run(proxy: &Proxy, args: &[&str]) -> CommandOutput {
-    redlockd().args(args).args(["--server", &proxy.url()]).stdin(Stdio::null()).output().unwrap().into()
+    redlockd()
+        .args(args)
+        .args(["--server", &proxy.url()])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap()
+        .into()
 }

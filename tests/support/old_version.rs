@@ -9,7 +9,9 @@ pub fn program() -> PathBuf {
 
 /// Returns whether this is the first version, which has only exclusive locks and no resync.
 pub fn is_first() -> bool {
-    std::env::var("OLD_COMMIT").expect("OLD_COMMIT must be set; run make prove-upgrade").starts_with("362faa5")
+    std::env::var("OLD_COMMIT")
+        .expect("OLD_COMMIT must be set; run make prove-upgrade")
+        .starts_with("362faa5")
 }
 
 /// Returns whether the old version has long holds.

@@ -12,8 +12,7 @@ use crate::work::Workload;
 /// The maximum difference between a count and its baseline, as a percentage of the baseline.
 pub const TOLERANCE_PERCENT: u64 = 5;
 
-const FILE_HEADER: &str =
-    "# Baseline instruction counts from callgrind. `make micro` checks them and `make micro-renew`\n# updates them.\n";
+const FILE_HEADER: &str = "# Baseline instruction counts from callgrind. `make micro` checks them and `make micro-renew`\n# updates them.\n";
 
 /// The baseline instruction counts, as stored in `instructions.toml`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
@@ -29,10 +28,16 @@ impl InstructionBaseline {
     /// Reads the baseline from a TOML file.
     pub fn read(path: &Path) -> Result<Self, String> {
         let text = fs::read_to_string(path).map_err(|error| {
-            format!("cannot read baseline file {}: {error}; run `make micro-renew` to create it", path.display())
+            format!(
+                "cannot read baseline file {}: {error}; run `make micro-renew` to create it",
+                path.display()
+            )
         })?;
         toml::from_str(&text).map_err(|error| {
-            format!("invalid baseline file {}: {error}; run `make micro-renew` to regenerate it", path.display())
+            format!(
+                "invalid baseline file {}: {error}; run `make micro-renew` to regenerate it",
+                path.display()
+            )
         })
     }
 
@@ -65,7 +70,8 @@ impl BaselineComparison {
     /// Returns whether a baseline exists and the count is within the tolerance of it.
     pub fn is_within_tolerance(&self) -> bool {
         // Integer arithmetic keeps the boundary exact: 950 is within 5% of 1,000.
-        let is_close = |stored: u64| self.counted.abs_diff(stored) * 100 <= stored * TOLERANCE_PERCENT;
+        let is_close =
+            |stored: u64| self.counted.abs_diff(stored) * 100 <= stored * TOLERANCE_PERCENT;
         self.stored.is_some_and(|stored| stored > 0 && is_close(stored))
     }
 }
@@ -76,7 +82,11 @@ impl fmt::Display for BaselineComparison {
         write!(f, "{:>8} instructions {}, ", counted, work.unit())?;
         match (self.stored, self.change()) {
             (Some(stored), Some(change)) => {
-                let word = if self.is_within_tolerance() { "ok" } else { "NOT within 5 % of the baseline" };
+                let word = if self.is_within_tolerance() {
+                    "ok"
+                } else {
+                    "NOT within 5 % of the baseline"
+                };
                 write!(f, "baseline {stored}: {:+.2} %, {word}", change * 100.0)
             }
             _ => write!(f, "baseline NOT FOUND; run `make micro-renew` to store one"),
@@ -93,7 +103,9 @@ pub fn advice(stored: &InstructionBaseline, compiler: &str) -> String {
          baseline. Commit it with your change and explain why. "
         .to_owned();
     text += &if stored.compiler == compiler {
-        format!("The baseline was built with the same compiler ({compiler}), so the cause is in the code or in Cargo.lock.")
+        format!(
+            "The baseline was built with the same compiler ({compiler}), so the cause is in the code or in Cargo.lock."
+        )
     } else {
         format!(
             "A different compiler can change the counts: the baseline was built with {}, and this build with \
@@ -117,9 +129,12 @@ mod tests {
         for good in [950, 1_000, 1_050] {
             assert!(comparison(good, Some(1_000)).is_within_tolerance(), "{good}");
         }
-        for bad in
-            [comparison(949, Some(1_000)), comparison(1_051, Some(1_000)), comparison(1_000, None), comparison(1_000, Some(0))]
-        {
+        for bad in [
+            comparison(949, Some(1_000)),
+            comparison(1_051, Some(1_000)),
+            comparison(1_000, None),
+            comparison(1_000, Some(0)),
+        ] {
             assert!(!bad.is_within_tolerance(), "{bad}");
             assert!(bad.to_string().contains("NOT"), "{bad}");
         }
@@ -130,9 +145,16 @@ mod tests {
     fn baseline_round_trips_through_a_file() {
         let folder = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = folder.path().join("figures.toml");
-        let missing = InstructionBaseline::read(&path).expect_err("reading a missing baseline file should fail");
-        assert!(missing.contains("figures.toml") && missing.contains("make micro-renew"), "{missing}");
-        let figures = InstructionBaseline { compiler: "rustc 1".to_owned(), instructions: [("codec".to_owned(), 17)].into() };
+        let missing = InstructionBaseline::read(&path)
+            .expect_err("reading a missing baseline file should fail");
+        assert!(
+            missing.contains("figures.toml") && missing.contains("make micro-renew"),
+            "{missing}"
+        );
+        let figures = InstructionBaseline {
+            compiler: "rustc 1".to_owned(),
+            instructions: [("codec".to_owned(), 17)].into(),
+        };
         figures.write(&path).expect("failed to write the baseline file");
         assert_eq!(InstructionBaseline::read(&path), Ok(figures.clone()));
         assert!(advice(&figures, "rustc 1").contains("the same"));

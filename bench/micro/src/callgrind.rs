@@ -11,19 +11,27 @@ const ITERATIONS: u32 = 4_096;
 
 /// glibc settings that disable optional CPU features, so that memory copies execute the same
 /// instructions on every machine.
-const PORTABLE_GLIBC_TUNABLES: &str = "glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX2,-AVX,-ERMS,-FSRM,-BMI2,-RTM,-MOVBE";
+const PORTABLE_GLIBC_TUNABLES: &str =
+    "glibc.cpu.hwcaps=-AVX512F,-AVX512VL,-AVX512BW,-AVX2,-AVX,-ERMS,-FSRM,-BMI2,-RTM,-MOVBE";
 
 /// An error message that explains why callgrind produced no instruction count.
 pub type CallgrindError = String;
 
 /// Runs `work` under callgrind and returns the mean instruction count per iteration.
 pub fn instructions_per_iteration(program: &Path, work: Workload) -> Result<f64, CallgrindError> {
-    let folder =
-        tempfile::tempdir().map_err(|error| format!("cannot create a temporary directory for callgrind's output: {error}"))?;
+    let folder = tempfile::tempdir().map_err(|error| {
+        format!("cannot create a temporary directory for callgrind's output: {error}")
+    })?;
     let out = folder.path().join("callgrind.out");
     let mut command = Command::new("valgrind");
-    command.args(["--tool=callgrind", "--error-exitcode=99"]).arg(format!("--callgrind-out-file={}", out.display()));
-    command.arg(format!("--toggle-collect={COUNTED}")).arg(program).args(["run", work.name(), &ITERATIONS.to_string()]);
+    command
+        .args(["--tool=callgrind", "--error-exitcode=99"])
+        .arg(format!("--callgrind-out-file={}", out.display()));
+    command.arg(format!("--toggle-collect={COUNTED}")).arg(program).args([
+        "run",
+        work.name(),
+        &ITERATIONS.to_string(),
+    ]);
     // Clear the environment, because its size shifts the stack address and changes the count.
     command
         .env_clear()
@@ -48,7 +56,9 @@ pub fn instructions_per_iteration(program: &Path, work: Workload) -> Result<f64,
                  function name",
             work.name()
         )),
-        None => Err(format!("callgrind output file {} has no `totals: NUMBER` line", out.display())),
+        None => {
+            Err(format!("callgrind output file {} has no `totals: NUMBER` line", out.display()))
+        }
     }
 }
 
@@ -63,7 +73,10 @@ mod tests {
 
     #[test]
     fn parses_the_instruction_total() {
-        assert_eq!(parse_total("version: 1\nevents: Ir\nfn=(1) main\n4 5\n\ntotals: 123456\n"), Some(123_456));
+        assert_eq!(
+            parse_total("version: 1\nevents: Ir\nfn=(1) main\n4 5\n\ntotals: 123456\n"),
+            Some(123_456)
+        );
         assert_eq!(parse_total("events: Ir\n"), None);
     }
 }

@@ -79,7 +79,8 @@ fn main() -> ExitCode {
 }
 
 fn count(work: Workload) -> Result<u64, String> {
-    let program = std::env::current_exe().map_err(|error| format!("cannot determine the path of this executable: {error}"))?;
+    let program = std::env::current_exe()
+        .map_err(|error| format!("cannot determine the path of this executable: {error}"))?;
     // Fractions of an instruction are insignificant.
     callgrind::instructions_per_iteration(&program, work).map(|count| count.round() as u64)
 }
@@ -100,7 +101,8 @@ fn check(path: &Path) -> Result<bool, String> {
 }
 
 fn renew(path: &Path) -> Result<(), String> {
-    let mut figures = InstructionBaseline { compiler: COMPILER.to_owned(), ..InstructionBaseline::default() };
+    let mut figures =
+        InstructionBaseline { compiler: COMPILER.to_owned(), ..InstructionBaseline::default() };
     for work in Workload::ALL {
         let counted = count(work)?;
         println!("{counted:>8} instructions {}", work.unit());

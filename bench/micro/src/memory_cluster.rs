@@ -63,12 +63,22 @@ impl MemoryCluster {
         let env: Arc<dyn Env> = Arc::new(FixedEnv::default());
         let names: Vec<Arc<str>> = (1..=NODES).map(|number| format!("n{number}").into()).collect();
         let metrics = Arc::new(
-            Registry::new().expect("the built-in histogram buckets are valid").metrics(&names, Some(&Arc::from("fence"))),
+            Registry::new()
+                .expect("the built-in histogram buckets are valid")
+                .metrics(&names, Some(&Arc::from("fence"))),
         );
         let quorum = Quorum::of(NODES).expect("the benchmark's node count is valid");
         let membership = SharedMembershipState::new(cluster(&names), quorum, env.now(), 0);
         let links: Vec<Arc<NodeLink>> = (0..NODES)
-            .map(|node| link(node, &names, &env, metrics.node(node), Some(MembershipHandle::new(&membership, node))))
+            .map(|node| {
+                link(
+                    node,
+                    &names,
+                    &env,
+                    metrics.node(node),
+                    Some(MembershipHandle::new(&membership, node)),
+                )
+            })
             .collect();
         let counter = counter(&links, &names, &env, &metrics, membership, quorum);
         links.iter().for_each(run_link);
@@ -105,7 +115,11 @@ impl MemoryCluster {
             trace: Trace::default(),
             half: Default::default(),
         };
-        let grant = self.coordinator.acquire(spec).await.expect("acquiring an uncontended lock should succeed");
+        let grant = self
+            .coordinator
+            .acquire(spec)
+            .await
+            .expect("acquiring an uncontended lock should succeed");
         let id = grant.lock_id();
         assert!(grant.answer().is_some(), "the lease cannot expire while the clock is paused");
         grant.delivered();
@@ -138,7 +152,15 @@ fn link(
     let address = if membership.is_some() { names[index].clone() } else { "fence".into() };
     let node = Box::new(MemoryNode::new(&address, &names.join(",")));
     let timing = LinkConfig::new(TIMEOUT, ttl(300_000).as_duration());
-    Arc::new(NodeLink::new(index, address, node, timing, env.clone(), Box::new(NodeObserver::new(events)), membership))
+    Arc::new(NodeLink::new(
+        index,
+        address,
+        node,
+        timing,
+        env.clone(),
+        Box::new(NodeObserver::new(events)),
+        membership,
+    ))
 }
 
 fn counter(
@@ -149,10 +171,22 @@ fn counter(
     membership: Arc<SharedMembershipState>,
     quorum: Quorum,
 ) -> FencingCounter {
-    let fence = link(0, names, env, metrics.fence().expect("metrics for the token counter were registered"), None);
+    let fence = link(
+        0,
+        names,
+        env,
+        metrics.fence().expect("metrics for the token counter were registered"),
+        None,
+    );
     run_link(&fence);
     let blocks = TokenBlockAllocator::new(links.to_vec(), quorum, env.clone());
-    FencingCounter::Designated(DesignatedCounter::new(fence, blocks, membership, env.clone(), metrics.clone()))
+    FencingCounter::Designated(DesignatedCounter::new(
+        fence,
+        blocks,
+        membership,
+        env.clone(),
+        metrics.clone(),
+    ))
 }
 
 fn run_link(link: &Arc<NodeLink>) {

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use futures::future::BoxFuture;
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, NodeTimestamp, Op, PubSubConnection, ServerInfo,
-    ServerSettings,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, NodeTimestamp, Op,
+    PubSubConnection, ServerInfo, ServerSettings,
 };
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::membership::ReplicationInfo;
@@ -50,7 +50,13 @@ impl MemoryNode {
         );
         let data = Mutex::new(Keyspace { token: 1_000, ..Keyspace::default() });
         let block = format!("{BLOCK_END} fence").into();
-        Self(Arc::new(MemoryServer { run_id: run_id.into(), record: record.into(), block, started: Instant::now(), data }))
+        Self(Arc::new(MemoryServer {
+            run_id: run_id.into(),
+            record: record.into(),
+            block,
+            started: Instant::now(),
+            data,
+        }))
     }
 
     fn run(&self, batch: &[&Op]) -> BatchReplies {
@@ -59,7 +65,13 @@ impl MemoryNode {
         // The node's clock advances at the same rate as the proxy's.
         let micros = (WALL_CLOCK + self.0.started.elapsed()).as_micros();
         let time = NodeTimestamp { micros: u64::try_from(micros).unwrap_or(u64::MAX) };
-        BatchReplies { time, earlier: Vec::new(), record: self.0.record.clone(), block: self.0.block.clone(), replies }
+        BatchReplies {
+            time,
+            earlier: Vec::new(),
+            record: self.0.record.clone(),
+            block: self.0.block.clone(),
+            replies,
+        }
     }
 }
 
@@ -110,13 +122,20 @@ impl Connection for MemoryNode {
             role: "master".into(),
             cluster: false,
             loading: false,
-            replication: ReplicationInfo { replid: self.0.run_id.clone(), ..ReplicationInfo::default() },
+            replication: ReplicationInfo {
+                replid: self.0.run_id.clone(),
+                ..ReplicationInfo::default()
+            },
             settings: ServerSettings::default(),
         };
         Box::pin(async { Ok(probe) })
     }
 
-    fn call<'a>(&'a self, batch: &'a [&'a Op], _: BatchRoundTripLimit) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+    fn call<'a>(
+        &'a self,
+        batch: &'a [&'a Op],
+        _: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async { Ok(self.run(batch)) })
     }
 

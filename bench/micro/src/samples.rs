@@ -6,7 +6,9 @@ use futures::FutureExt as _;
 use redlockd_cluster::node::lua_scripts::Scripts;
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
-use redlockd_cluster::node::{BatchReplies, BatchRoundTripLimit, ConnectionError, Key, Op, ReleaseNotification};
+use redlockd_cluster::node::{
+    BatchReplies, BatchRoundTripLimit, ConnectionError, Key, Op, ReleaseNotification,
+};
 use redlockd_engine::lease::{LockValue, Ttl};
 
 /// Builds a typical batch of a busy proxy, with `ops_per_kind` releases and as many acquires.
@@ -15,7 +17,11 @@ pub fn batch(ops_per_kind: usize) -> Vec<Op> {
     let value = |number: usize| LockValue::new(number as u128, None, None);
     let ttl = Ttl::from_millis(10_000, Ttl::LONGEST).expect("10 s is a valid TTL");
     let wake = Some(ReleaseNotification { sender: "proxy".into() });
-    let releases = (0..ops_per_kind).map(|number| Op::Release { key: key(number), value: value(number), wake: wake.clone() });
+    let releases = (0..ops_per_kind).map(|number| Op::Release {
+        key: key(number),
+        value: value(number),
+        wake: wake.clone(),
+    });
     let sets = (ops_per_kind..2 * ops_per_kind).map(|number| Op::Acquire {
         key: key(number),
         value: value(number),
@@ -50,12 +56,15 @@ impl CannedConnection {
     /// Creates a connection whose reply matches a [`batch`] of the same size.
     pub fn new(ops_per_kind: usize) -> Self {
         let planner = PipelinePlanner::new(
-            Arc::new(Scripts::with_hasher(|_| "0123456789abcdef0123456789abcdef01234567".to_owned())),
+            Arc::new(Scripts::with_hasher(|_| {
+                "0123456789abcdef0123456789abcdef01234567".to_owned()
+            })),
             true,
         );
         // A connection sends native commands only after the batch script has returned the record.
         let script_reply = format!("*4\r\n{TIME}${}\r\n{RECORD}\r\n$0\r\n\r\n", RECORD.len());
-        let connection = Self { planner, reply: script_reply.into_bytes(), outgoing: Mutex::default() };
+        let connection =
+            Self { planner, reply: script_reply.into_bytes(), outgoing: Mutex::default() };
         connection.call(&[]).expect("the prepared reply should decode");
         Self { reply: reply(ops_per_kind), ..connection }
     }
@@ -65,7 +74,11 @@ impl CannedConnection {
         self.planner
             .call(self, batch, BatchRoundTripLimit::RoundTrips)
             .now_or_never()
-            .unwrap_or_else(|| Err(ConnectionError::Closed("the in-memory call did not complete immediately".into())))
+            .unwrap_or_else(|| {
+                Err(ConnectionError::Closed(
+                    "the in-memory call did not complete immediately".into(),
+                ))
+            })
     }
 }
 
@@ -99,12 +112,23 @@ mod tests {
         let exchange = CannedConnection::new(3);
         // The first call sends the script's source. Later calls use `EVALSHA`.
         assert!(exchange.call(&batch.iter().collect::<Vec<_>>()).is_ok());
-        let BatchReplies { replies, .. } =
-            exchange.call(&batch.iter().collect::<Vec<_>>()).expect("the prepared reply should decode");
+        let BatchReplies { replies, .. } = exchange
+            .call(&batch.iter().collect::<Vec<_>>())
+            .expect("the prepared reply should decode");
         let (released, set) = (Reply::Released { heard: Some(0) }, Reply::Yes);
-        assert_eq!(replies, [[released.clone(), released.clone(), released], [set.clone(), set.clone(), set]].concat());
-        let sent = String::from_utf8(exchange.outgoing.into_inner().expect("the output buffer's mutex is not poisoned"))
-            .expect("the encoded commands are valid UTF-8");
-        assert_eq!((sent.matches("EVALSHA").count(), sent.matches("SET\r\n").count()), (1, 3), "{sent}");
+        assert_eq!(
+            replies,
+            [[released.clone(), released.clone(), released], [set.clone(), set.clone(), set]]
+                .concat()
+        );
+        let sent = String::from_utf8(
+            exchange.outgoing.into_inner().expect("the output buffer's mutex is not poisoned"),
+        )
+        .expect("the encoded commands are valid UTF-8");
+        assert_eq!(
+            (sent.matches("EVALSHA").count(), sent.matches("SET\r\n").count()),
+            (1, 3),
+            "{sent}"
+        );
     }
 }

@@ -97,7 +97,10 @@ async fn run_client(cluster: Arc<MemoryCluster>, number: usize, times: usize) {
     let (name, mut last) = (name(number), 0);
     for _ in 0..times {
         let token = cluster.acquire_and_release(&name).await;
-        assert!(token > last, "fencing token {token} is not greater than the previous token {last}");
+        assert!(
+            token > last,
+            "fencing token {token} is not greater than the previous token {last}"
+        );
         last = token;
     }
 }
@@ -107,7 +110,8 @@ fn codec(times: usize) {
     let batch: Vec<_> = batch.iter().collect();
     counted(&mut || {
         for _ in 0..times {
-            let replies = exchange.call(black_box(&batch)).expect("the prepared reply should decode");
+            let replies =
+                exchange.call(black_box(&batch)).expect("the prepared reply should decode");
             assert_eq!(black_box(replies).replies.len(), batch.len());
         }
     });
@@ -123,7 +127,8 @@ mod tests {
             work.run(300);
             assert_eq!(work.name().parse(), Ok(work));
         }
-        let error = "nothing".parse::<Workload>().expect_err("an unknown workload name should be rejected");
+        let error =
+            "nothing".parse::<Workload>().expect_err("an unknown workload name should be rejected");
         assert!(error.contains("nothing") && error.contains("codec"), "{error}");
     }
 }

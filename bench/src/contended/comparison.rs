@@ -19,8 +19,15 @@ const WARM_UP_DIVISOR: u32 = 4;
 
 const NAME: &str = "contended/targets";
 
-const COLUMNS: [&str; 7] =
-    ["target", "grants/s", "min..max", "wait p50 ms", "p99 ms", "max ms", "grants per client, max / min"];
+const COLUMNS: [&str; 7] = [
+    "target",
+    "grants/s",
+    "min..max",
+    "wait p50 ms",
+    "p99 ms",
+    "max ms",
+    "grants per client, max / min",
+];
 
 /// The measurement windows of one lock implementation.
 struct TargetWindows {
@@ -30,11 +37,15 @@ struct TargetWindows {
 
 /// Measures redlockd, etcd and rslock in alternating windows and reports the results.
 pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> Result<(), Error> {
-    let mut redlockd =
-        LockContenders::new(NAME, unary::clients::<H2Client>(&[bench.servers.proxy()], WAITERS, LOCK_OPTIONS).await?);
+    let mut redlockd = LockContenders::new(
+        NAME,
+        unary::clients::<H2Client>(&[bench.servers.proxy()], WAITERS, LOCK_OPTIONS).await?,
+    );
     let mut etcd = LockContenders::new(NAME, etcd::clients(server, WAITERS).await?);
-    let mut rslock = LockContenders::new(NAME, rslock::clients(&bench.servers.urls(), WAITERS, LOCK_OPTIONS)?);
-    let mut targets = ["redlockd", "etcd", "rslock"].map(|name| TargetWindows { name, rounds: vec![] });
+    let mut rslock =
+        LockContenders::new(NAME, rslock::clients(&bench.servers.urls(), WAITERS, LOCK_OPTIONS)?);
+    let mut targets =
+        ["redlockd", "etcd", "rslock"].map(|name| TargetWindows { name, rounds: vec![] });
     for round in 0..=bench.rounds {
         let [ours, etcds, rslocks] = &mut targets;
         ours.window(bench, &mut redlockd, round).await?;
@@ -42,7 +53,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
         rslocks.window(bench, &mut rslock, round).await?;
         if round > 0 {
             let rates: Vec<String> = targets.iter().map(TargetWindows::last_rate_label).collect();
-            eprintln!("{WAITERS} waiters, round {round} of {}: grants/s: {}", bench.rounds, rates.join(", "));
+            eprintln!(
+                "{WAITERS} waiters, round {round} of {}: grants/s: {}",
+                bench.rounds,
+                rates.join(", ")
+            );
         }
     }
     bench.check_no_leftover_keys().await?;
@@ -56,8 +71,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, server: &EtcdServer) -> R
 }
 
 fn figures([redlockd, etcd, rslock]: &[TargetWindows; 3]) -> [GoalMetric; 3] {
-    let figure =
-        |what: &str, aim, measured| GoalMetric { description: format!("{WAITERS} waiters: {what}"), goal: aim, measured };
+    let figure = |what: &str, aim, measured| GoalMetric {
+        description: format!("{WAITERS} waiters: {what}"),
+        goal: aim,
+        measured,
+    };
     let rates = ratio(&redlockd.rounds, &etcd.rounds, ContentionStats::grants_per_s);
     let p99 = redlockd.waits().percentile_ms(99) / rslock.waits().percentile_ms(99);
     [
@@ -87,7 +105,11 @@ impl TargetWindows {
     }
 
     fn last_rate_label(&self) -> String {
-        format!("{} {:.0}", self.name, self.rounds.last().map_or(f64::NAN, ContentionStats::grants_per_s))
+        format!(
+            "{} {:.0}",
+            self.name,
+            self.rounds.last().map_or(f64::NAN, ContentionStats::grants_per_s)
+        )
     }
 
     /// Returns the wait times from all windows.
@@ -97,7 +119,9 @@ impl TargetWindows {
 
     /// Returns each client's grant count, summed over all windows.
     fn grants(&self) -> Vec<u64> {
-        (0..WAITERS).map(|client| self.rounds.iter().filter_map(|stats| stats.grants.get(client)).sum()).collect()
+        (0..WAITERS)
+            .map(|client| self.rounds.iter().filter_map(|stats| stats.grants.get(client)).sum())
+            .collect()
     }
 
     fn cells(&self) -> Vec<String> {
@@ -105,7 +129,15 @@ impl TargetWindows {
         let ((least, most), waits) = (min_max(rates()), self.waits());
         let [p50, p99, max] = [50, 99, 100].map(|percent| number(waits.percentile_ms(percent)));
         let (name, range) = (self.name.to_owned(), format!("{least:.0}..{most:.0}"));
-        vec![name, format!("{:.0}", median(rates())), range, p50, p99, max, number(max_min_ratio(&self.grants()))]
+        vec![
+            name,
+            format!("{:.0}", median(rates())),
+            range,
+            p50,
+            p99,
+            max,
+            number(max_min_ratio(&self.grants())),
+        ]
     }
 }
 
@@ -130,7 +162,8 @@ mod tests {
         // Machine noise slows both redlockd and etcd in the second window.
         let mut redlockd = target("redlockd", [40, 4], 1000);
         redlockd.rounds[0].grants[3] = 51;
-        let figures = figures(&[redlockd, target("etcd", [10, 1], 7000), target("rslock", [50, 50], 20_000)]);
+        let figures =
+            figures(&[redlockd, target("etcd", [10, 1], 7000), target("rslock", [50, 50], 20_000)]);
         let measured: Vec<String> = figures.iter().map(|figure| number(figure.measured)).collect();
         assert_eq!(measured, ["4.01", "0.050", "1.25"]);
     }

@@ -43,9 +43,14 @@ struct HolderCrashTest {
 pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<(), Error> {
     let servers = bench.servers;
     let other = servers.start_extra_proxy().await?;
-    let waiter_clients = [H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.url()).await?];
+    let waiter_clients =
+        [H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.url()).await?];
     let name = "contended/holder".to_owned();
-    let mut scene = HolderCrashTest { name, links: servers.connect_to_nodes().await?, checker: SafetyChecker::default() };
+    let mut scene = HolderCrashTest {
+        name,
+        links: servers.connect_to_nodes().await?,
+        checker: SafetyChecker::default(),
+    };
     let mut timings = WAITER_LOCATIONS.map(|_| TrialTimings::default());
     eprintln!(
         "simulating {trials} holder crashes with a waiter on {}, and {trials} with a waiter on {}",
@@ -61,20 +66,31 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
         }
     }
     bench.check_no_leftover_keys().await?;
-    let title = format!("Delay until the next grant after a crashed holder's {TTL:?} lease expires on a quorum of nodes");
-    let rows = WAITER_LOCATIONS.iter().zip(&timings).map(|(place, trials)| trials.cells(place)).collect();
-    let figures: Vec<GoalMetric> = WAITER_LOCATIONS.iter().zip(&timings).map(|(place, trials)| trials.figure(place)).collect();
+    let title = format!(
+        "Delay until the next grant after a crashed holder's {TTL:?} lease expires on a quorum of nodes"
+    );
+    let rows =
+        WAITER_LOCATIONS.iter().zip(&timings).map(|(place, trials)| trials.cells(place)).collect();
+    let figures: Vec<GoalMetric> =
+        WAITER_LOCATIONS.iter().zip(&timings).map(|(place, trials)| trials.figure(place)).collect();
     bench.report.add(ResultTable { title, head: COLUMNS.to_vec(), rows }, figures);
     Ok(())
 }
 
 impl HolderCrashTest {
     /// Acquires the lock, drops the holder without releasing it, and times the waiter's grant.
-    async fn trial(&mut self, holder: H2Client, waiter_client: H2Client, trials: &mut TrialTimings) -> Result<(), String> {
+    async fn trial(
+        &mut self,
+        holder: H2Client,
+        waiter_client: H2Client,
+        trials: &mut TrialTimings,
+    ) -> Result<(), String> {
         let to_message = |failure: OperationError| failure.message;
         let mut holder = UnaryClient::new(holder, LockOptions { ttl: TTL, wait: WAIT_TIMEOUT });
         let (_never_released, lease) = holder.acquire(&self.name).await.map_err(to_message)?;
-        self.checker.record_grant(0, Instant::now(), lease).map_err(|violation| violation.to_string())?;
+        self.checker
+            .record_grant(0, Instant::now(), lease)
+            .map_err(|violation| violation.to_string())?;
         let free = self.free_at().await.map_err(|error| error.to_string())?;
         drop(holder);
         let mut waiter = UnaryClient::new(waiter_client, LOCK_OPTIONS);
@@ -110,7 +126,9 @@ impl HolderCrashTest {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        quorum_end(ends).ok_or_else(|| "cannot determine when the lease expires: no Redis nodes are configured".into())
+        quorum_end(ends).ok_or_else(|| {
+            "cannot determine when the lease expires: no Redis nodes are configured".into()
+        })
     }
 }
 
@@ -123,14 +141,25 @@ fn quorum_end(mut ends: Vec<Instant>) -> Option<Instant> {
 
 impl TrialTimings {
     fn cells(&self, place: &str) -> Vec<String> {
-        let (delays, waits) = (LatencySamples::new(self.delays_us.clone()), LatencySamples::new(self.waits_us.clone()));
+        let (delays, waits) = (
+            LatencySamples::new(self.delays_us.clone()),
+            LatencySamples::new(self.waits_us.clone()),
+        );
         let [median, max] = [50, 100].map(|percent| number(delays.percentile_ms(percent)));
-        vec![place.to_owned(), self.delays_us.len().to_string(), median, max, number(waits.percentile_ms(100))]
+        vec![
+            place.to_owned(),
+            self.delays_us.len().to_string(),
+            median,
+            max,
+            number(waits.percentile_ms(100)),
+        ]
     }
 
     fn figure(&self, place: &str) -> GoalMetric {
         let measured = LatencySamples::new(self.delays_us.clone()).percentile_ms(50);
-        let what = format!("median delay from a crashed holder's lease expiry to the grant, waiter on {place}, ms");
+        let what = format!(
+            "median delay from a crashed holder's lease expiry to the grant, waiter on {place}, ms"
+        );
         GoalMetric { description: what, goal: GoalThreshold::Below(100.0), measured }
     }
 }
@@ -149,7 +178,8 @@ mod tests {
 
     #[test]
     fn metric_is_the_median_delay() {
-        let trials = TrialTimings { delays_us: vec![90_000, 30_000, 500_000], waits_us: vec![300_000; 3] };
+        let trials =
+            TrialTimings { delays_us: vec![90_000, 30_000, 500_000], waits_us: vec![300_000; 3] };
         assert_eq!(trials.cells("X"), ["X", "3", "90.0", "500.0", "300.0"]);
         assert_eq!(trials.figure("X").measured, 90.0);
     }

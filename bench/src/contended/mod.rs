@@ -58,7 +58,12 @@ enum ContentionTest {
 #[derive(Args, Debug)]
 pub struct ContendedArgs {
     /// Run only these benchmarks
-    #[arg(long, value_delimiter = ',', default_value = "targets,commands,proxies,holder,told,kinds", value_name = "PARTS")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "targets,commands,proxies,holder,told,kinds",
+        value_name = "PARTS"
+    )]
     parts: Vec<ContentionTest>,
     /// Duration of each measurement window [default: 3s; with --quick: 500ms]
     #[arg(long, value_parser = parse_window_length)]
@@ -97,8 +102,12 @@ impl ContendedArgs {
 /// Must be called from the main thread, because it starts server processes.
 pub async fn run(args: &ContendedArgs, servers: &BenchServers) -> Result<u64, Error> {
     servers.wait_until_ready().await?;
-    let mut bench =
-        ContentionRunner { servers, window: args.window(), rounds: args.rounds, report: ContentionReport::default() };
+    let mut bench = ContentionRunner {
+        servers,
+        window: args.window(),
+        rounds: args.rounds,
+        report: ContentionReport::default(),
+    };
     if args.parts.contains(&ContentionTest::Targets) {
         let etcd = EtcdServer::start(&args.etcd).await?;
         comparison::measure(&mut bench, &etcd).await?;
@@ -146,7 +155,9 @@ impl ContentionRunner<'_> {
     async fn check_no_leftover_keys(&mut self) -> Result<(), Error> {
         let left = self.servers.count_leftover_keys("").await?;
         if left > 0 {
-            self.report.record_failure(format!("{left} lock keys remained on the Redis nodes after all locks were released"));
+            self.report.record_failure(format!(
+                "{left} lock keys remained on the Redis nodes after all locks were released"
+            ));
         }
         Ok(())
     }
@@ -171,17 +182,31 @@ mod tests {
     #[test]
     fn explicit_flags_override_quick_defaults() {
         let full = parse(&[]).unwrap();
-        assert_eq!((full.window(), full.rounds, full.trials(), full.parts.len()), (Duration::from_secs(3), 5, 20, 6));
+        assert_eq!(
+            (full.window(), full.rounds, full.trials(), full.parts.len()),
+            (Duration::from_secs(3), 5, 20, 6)
+        );
         let quick = parse(&["--quick"]).unwrap();
-        assert_eq!((quick.window(), quick.rounds, quick.trials()), (Duration::from_millis(500), 5, 5));
-        let chosen = parse(&["--quick", "--window", "1s", "--trials", "7", "--parts", "holder,targets"]).unwrap();
+        assert_eq!(
+            (quick.window(), quick.rounds, quick.trials()),
+            (Duration::from_millis(500), 5, 5)
+        );
+        let chosen =
+            parse(&["--quick", "--window", "1s", "--trials", "7", "--parts", "holder,targets"])
+                .unwrap();
         assert_eq!((chosen.window(), chosen.trials()), (Duration::from_secs(1), 7));
         assert_eq!(chosen.parts, [ContentionTest::Holder, ContentionTest::Targets]);
     }
 
     #[test]
     fn invalid_arguments_are_rejected() {
-        for args in [["--rounds", "0"], ["--trials", "0"], ["--window", "1ms"], ["--threads", "0"], ["--parts", "all"]] {
+        for args in [
+            ["--rounds", "0"],
+            ["--trials", "0"],
+            ["--window", "1ms"],
+            ["--threads", "0"],
+            ["--parts", "all"],
+        ] {
             assert!(parse(&args).is_err(), "{args:?}");
         }
     }

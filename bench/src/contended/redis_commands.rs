@@ -44,7 +44,10 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
     let mut queues = Vec::new();
     for waiters in WAITERS {
         let clients = unary::clients::<H2Client>(&proxies, waiters, LOCK_OPTIONS).await?;
-        queues.push((LockContenders::new(&format!("contended/commands/{waiters}"), clients), Vec::new()));
+        queues.push((
+            LockContenders::new(&format!("contended/commands/{waiters}"), clients),
+            Vec::new(),
+        ));
     }
     for round in 1..=bench.rounds {
         for (line, counts) in &mut queues {
@@ -59,25 +62,47 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
         let last = queues.iter().zip(WAITERS).map(|((_, counts), waiters)| {
             format!(
                 "{waiters} waiters: {}",
-                number(counts.last().map_or(f64::NAN, |count: &CommandCount| count.commands_per_grant()))
+                number(
+                    counts
+                        .last()
+                        .map_or(f64::NAN, |count: &CommandCount| count.commands_per_grant())
+                )
             )
         });
-        eprintln!("round {round} of {}: Redis commands per grant: {}", bench.rounds, last.collect::<Vec<_>>().join(", "));
+        eprintln!(
+            "round {round} of {}: Redis commands per grant: {}",
+            bench.rounds,
+            last.collect::<Vec<_>>().join(", ")
+        );
     }
     bench.check_no_leftover_keys().await?;
     let counts = queues.into_iter().map(|(_, counts)| counts).collect::<Vec<_>>();
-    let rows = counts.iter().zip(WAITERS).map(|(counts, waiters)| cells(waiters, counts, bench.window)).collect();
-    let title = format!("Redis commands executed on the {} nodes, including commands inside Lua scripts", links.len());
+    let rows = counts
+        .iter()
+        .zip(WAITERS)
+        .map(|(counts, waiters)| cells(waiters, counts, bench.window))
+        .collect();
+    let title = format!(
+        "Redis commands executed on the {} nodes, including commands inside Lua scripts",
+        links.len()
+    );
     bench.report.add(ResultTable { title, head: COLUMNS.to_vec(), rows }, [figure(&counts)]);
     Ok(())
 }
 
 /// Counts grants and Redis commands during one window while the clients are running.
-async fn count(links: &mut [RedisAdminClient], checker: Arc<SafetyChecker>, window: Duration) -> Result<CommandCount, Error> {
+async fn count(
+    links: &mut [RedisAdminClient],
+    checker: Arc<SafetyChecker>,
+    window: Duration,
+) -> Result<CommandCount, Error> {
     tokio::time::sleep(QUEUE_FILL_TIME).await;
     let (grants, commands) = (checker.grants(), commands(links).await?);
     tokio::time::sleep(window).await;
-    Ok(CommandCount { grants: (checker.grants() - grants) as f64, commands: (self::commands(links).await? - commands) as f64 })
+    Ok(CommandCount {
+        grants: (checker.grants() - grants) as f64,
+        commands: (self::commands(links).await? - commands) as f64,
+    })
 }
 
 /// Returns the total number of commands that the nodes have executed since they started.
@@ -94,8 +119,9 @@ fn commands_per_grant(counts: &[CommandCount]) -> f64 {
 }
 
 fn cells(waiters: usize, counts: &[CommandCount], window: Duration) -> Vec<String> {
-    let per_second =
-        |figure: fn(&CommandCount) -> f64| format!("{:.0}", median(counts.iter().map(figure)) / window.as_secs_f64());
+    let per_second = |figure: fn(&CommandCount) -> f64| {
+        format!("{:.0}", median(counts.iter().map(figure)) / window.as_secs_f64())
+    };
     vec![
         waiters.to_string(),
         per_second(|count| count.grants),
@@ -106,7 +132,8 @@ fn cells(waiters: usize, counts: &[CommandCount], window: Duration) -> Vec<Strin
 
 fn figure(counts: &[Vec<CommandCount>]) -> GoalMetric {
     let [short, long] = WAITERS;
-    let [few, many] = [0, 1].map(|line| counts.get(line).map_or(f64::NAN, |counts| commands_per_grant(counts)));
+    let [few, many] =
+        [0, 1].map(|line| counts.get(line).map_or(f64::NAN, |counts| commands_per_grant(counts)));
     let what = format!("Redis commands per grant, {long} waiters vs. {short} waiters");
     GoalMetric { description: what, goal: GoalThreshold::AtMost(1.3), measured: many / few }
 }

@@ -32,9 +32,12 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     let servers = bench.servers;
     let other = servers.start_extra_proxy().await?;
     let mut links = servers.connect_to_nodes().await?;
-    let (holder, waiter) = (H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.url()).await?);
+    let (holder, waiter) =
+        (H2Client::connect(&servers.proxy()).await?, H2Client::connect(other.url()).await?);
     let mut clients = [holder, waiter].map(|rpc_client| UnaryClient::new(rpc_client, LOCK_OPTIONS));
-    eprintln!("timing {trials} releases on another proxy with pub/sub notifications, and {trials} without");
+    eprintln!(
+        "timing {trials} releases on another proxy with pub/sub notifications, and {trials} without"
+    );
     let (checker, mut rows, mut delays) = (SafetyChecker::default(), Vec::new(), Vec::new());
     for (what, rule) in [("enabled", "+publish"), ("disabled (PUBLISH denied)", "-publish")] {
         apply_acl_rule(&mut links, rule).await?;
@@ -52,7 +55,11 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     }
     apply_acl_rule(&mut links, "+publish").await?;
     bench.check_no_leftover_keys().await?;
-    let figure = |what: &str, aim, measured| GoalMetric { description: what.to_owned(), goal: aim, measured };
+    let figure = |what: &str, aim, measured| GoalMetric {
+        description: what.to_owned(),
+        goal: aim,
+        measured,
+    };
     let figures = vec![
         figure(
             "median delay from a release on another proxy to the grant, with notifications, ms",
@@ -65,7 +72,9 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
             delays[1].1,
         ),
     ];
-    let title = format!("Delay until the next grant after a lock is held for {HOLD:?} and released on another proxy");
+    let title = format!(
+        "Delay until the next grant after a lock is held for {HOLD:?} and released on another proxy"
+    );
     bench.report.add(ResultTable { title, head: COLUMNS.to_vec(), rows }, figures);
     Ok(())
 }
@@ -79,9 +88,14 @@ async fn apply_acl_rule(links: &mut [RedisAdminClient], rule: &str) -> Result<()
 }
 
 /// Runs one trial and returns the time from the release to the waiter's grant, in microseconds.
-async fn trial([holder, waiter]: &mut [UnaryClient; 2], checker: &SafetyChecker) -> Result<u32, String> {
-    let (to_message, violation) =
-        (|failure: OperationError| failure.message, |violation: SafetyViolation| violation.to_string());
+async fn trial(
+    [holder, waiter]: &mut [UnaryClient; 2],
+    checker: &SafetyChecker,
+) -> Result<u32, String> {
+    let (to_message, violation) = (
+        |failure: OperationError| failure.message,
+        |violation: SafetyViolation| violation.to_string(),
+    );
     let (held, lease) = holder.acquire(NAME).await.map_err(to_message)?;
     checker.record_grant(0, Instant::now(), lease).map_err(violation)?;
     let release = async {

@@ -118,10 +118,20 @@ mod tests {
 
     #[test]
     fn only_below_thresholds_exclude_their_bound() {
-        assert!(GoalThreshold::AtLeast(3.0).is_met_by(3.0) && !GoalThreshold::AtLeast(3.0).is_met_by(2.9));
-        assert!(GoalThreshold::AtMost(1.1).is_met_by(1.1) && !GoalThreshold::AtMost(1.1).is_met_by(1.2));
-        assert!(GoalThreshold::Below(100.0).is_met_by(99.9) && !GoalThreshold::Below(100.0).is_met_by(100.0));
-        for aim in [GoalThreshold::AtLeast(1.0), GoalThreshold::AtMost(1.0), GoalThreshold::Below(1.0)] {
+        assert!(
+            GoalThreshold::AtLeast(3.0).is_met_by(3.0)
+                && !GoalThreshold::AtLeast(3.0).is_met_by(2.9)
+        );
+        assert!(
+            GoalThreshold::AtMost(1.1).is_met_by(1.1) && !GoalThreshold::AtMost(1.1).is_met_by(1.2)
+        );
+        assert!(
+            GoalThreshold::Below(100.0).is_met_by(99.9)
+                && !GoalThreshold::Below(100.0).is_met_by(100.0)
+        );
+        for aim in
+            [GoalThreshold::AtLeast(1.0), GoalThreshold::AtMost(1.0), GoalThreshold::Below(1.0)]
+        {
             assert!(!aim.is_met_by(f64::NAN), "NaN never meets a goal");
         }
     }
@@ -129,9 +139,16 @@ mod tests {
     #[test]
     fn report_shows_goal_and_measured_value() {
         let mut report = ContentionReport::default();
-        let table =
-            ResultTable { title: "T".to_owned(), head: vec!["a", "b"], rows: vec![vec!["long".to_owned(), "1".to_owned()]] };
-        let figure = GoalMetric { description: "ratio".to_owned(), goal: GoalThreshold::AtMost(1.5), measured: 1.234 };
+        let table = ResultTable {
+            title: "T".to_owned(),
+            head: vec!["a", "b"],
+            rows: vec![vec!["long".to_owned(), "1".to_owned()]],
+        };
+        let figure = GoalMetric {
+            description: "ratio".to_owned(),
+            goal: GoalThreshold::AtMost(1.5),
+            measured: 1.234,
+        };
         report.add(table, [figure]);
         let text = "T\n\n| a    |   b |\n| ---- | --: |\n| long |   1 |\n\nGoals\n\n| metric |        goal | measured |     \
              |\n| ------ | ----------: | -------: | --: |\n| ratio  | at most 1.5 |     1.23 | met |\n";

@@ -56,20 +56,27 @@ impl Bar {
 
 /// Draws a bar chart in which all bars start at zero and use the same scale.
 pub fn draw(page: &mut HtmlBuilder, title: &str, bars: &[Bar]) {
-    let max_chars = |text: fn(&Bar) -> &str| bars.iter().map(|bar| text(bar).chars().count()).max().unwrap_or_default() as f64;
+    let max_chars = |text: fn(&Bar) -> &str| {
+        bars.iter().map(|bar| text(bar).chars().count()).max().unwrap_or_default() as f64
+    };
     let left = 8.0 + MAX_CHAR_WIDTH * max_chars(|bar| &bar.name);
     let available_width = WIDTH - left - 10.0 - MAX_CHAR_WIDTH * max_chars(|bar| &bar.text);
     let longest = bars.iter().map(Bar::extent).fold(0.0, f64::max);
     let scale = if longest > 0.0 { available_width / longest } else { 0.0 };
-    let view = format!("0 0 {} {}", SvgLength(WIDTH), SvgLength(ROW_HEIGHT * bars.len() as f64 + 4.0));
-    page.tag("svg", &[("class", &"plot"), ("viewBox", &view), ("role", &"img"), ("aria-label", &title)], |svg| {
-        for (number, bar) in bars.iter().enumerate() {
-            let top = ROW_HEIGHT * number as f64 + 4.0;
-            label(svg, "end", (left - 6.0, top + 15.0), &bar.name);
-            draw_bar(svg, bar, left, top, scale);
-        }
-        draw_line(svg, "axis", (left, 0.0), (left, ROW_HEIGHT * bars.len() as f64));
-    });
+    let view =
+        format!("0 0 {} {}", SvgLength(WIDTH), SvgLength(ROW_HEIGHT * bars.len() as f64 + 4.0));
+    page.tag(
+        "svg",
+        &[("class", &"plot"), ("viewBox", &view), ("role", &"img"), ("aria-label", &title)],
+        |svg| {
+            for (number, bar) in bars.iter().enumerate() {
+                let top = ROW_HEIGHT * number as f64 + 4.0;
+                label(svg, "end", (left - 6.0, top + 15.0), &bar.name);
+                draw_bar(svg, bar, left, top, scale);
+            }
+            draw_line(svg, "axis", (left, 0.0), (left, ROW_HEIGHT * bars.len() as f64));
+        },
+    );
 }
 
 fn draw_bar(svg: &mut HtmlBuilder, bar: &Bar, left: f64, top: f64, scale: f64) {
@@ -79,7 +86,16 @@ fn draw_bar(svg: &mut HtmlBuilder, bar: &Bar, left: f64, top: f64, scale: f64) {
         svg.tag("g", &[("class", &part.class)], |group| {
             group.leaf("title", &[], &part.tooltip);
             let (x, top, width) = (SvgLength(x), SvgLength(top), SvgLength(width));
-            group.void("rect", &[("class", &"bar"), ("x", &x), ("y", &top), ("width", &width), ("height", &BAR_HEIGHT)]);
+            group.void(
+                "rect",
+                &[
+                    ("class", &"bar"),
+                    ("x", &x),
+                    ("y", &top),
+                    ("width", &width),
+                    ("height", &BAR_HEIGHT),
+                ],
+            );
         });
         x += width;
     }

@@ -39,17 +39,21 @@ impl ReportArgs {
         let page = super::page(&parse(&text).map_err(|error| format!("{input}: {error}"))?);
         let out = self.out.display();
         if let Some(folder) = self.out.parent() {
-            fs::create_dir_all(folder).map_err(|error| format!("cannot create directory {}: {error}", folder.display()))?;
+            fs::create_dir_all(folder).map_err(|error| {
+                format!("cannot create directory {}: {error}", folder.display())
+            })?;
         }
-        fs::write(&self.out, page).map_err(|error| format!("cannot write {out}: {error}; select another file with --out"))?;
+        fs::write(&self.out, page).map_err(|error| {
+            format!("cannot write {out}: {error}; select another file with --out")
+        })?;
         println!("{out}");
         Ok(())
     }
 }
 
 fn parse(text: &str) -> Result<BenchResults, String> {
-    let head: VersionHeader =
-        serde_json::from_str(text).map_err(|error| format!("not a redlockd-bench results file: {error}"))?;
+    let head: VersionHeader = serde_json::from_str(text)
+        .map_err(|error| format!("not a redlockd-bench results file: {error}"))?;
     if head.version != VERSION {
         return Err(format!(
             "the results file has format version {}, but this redlockd-bench supports version {VERSION}. Create \
@@ -57,7 +61,8 @@ fn parse(text: &str) -> Result<BenchResults, String> {
             head.version
         ));
     }
-    serde_json::from_str(text).map_err(|error| format!("the results file is incomplete or invalid: {error}"))
+    serde_json::from_str(text)
+        .map_err(|error| format!("the results file is incomplete or invalid: {error}"))
 }
 
 #[cfg(test)]
@@ -71,10 +76,16 @@ mod tests {
     #[test]
     fn writes_the_report_to_the_output_path() {
         let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let (input, out) = (folder.path().join("results.json"), folder.path().join("new/report.html"));
-        fs::write(&input, include_str!("../../tests/sample-results.json")).expect("failed to write the sample results");
+        let (input, out) =
+            (folder.path().join("results.json"), folder.path().join("new/report.html"));
+        fs::write(&input, include_str!("../../tests/sample-results.json"))
+            .expect("failed to write the sample results");
         args(input, out.clone()).run().expect("the sample results should produce a report");
-        assert!(fs::read_to_string(out).expect("failed to read the generated report").starts_with("<!DOCTYPE html>"));
+        assert!(
+            fs::read_to_string(out)
+                .expect("failed to read the generated report")
+                .starts_with("<!DOCTYPE html>")
+        );
     }
 
     #[test]
@@ -83,8 +94,12 @@ mod tests {
         let error_for = |text: Option<&str>| {
             let input = folder.path().join("r.json");
             let _ = fs::remove_file(&input);
-            text.into_iter().for_each(|text| fs::write(&input, text).expect("failed to write the test input"));
-            args(input, folder.path().join("report.html")).run().expect_err("invalid input should be rejected").to_string()
+            text.into_iter()
+                .for_each(|text| fs::write(&input, text).expect("failed to write the test input"));
+            args(input, folder.path().join("report.html"))
+                .run()
+                .expect_err("invalid input should be rejected")
+                .to_string()
         };
         let cases = [
             (None, "--in"),

@@ -96,12 +96,21 @@ impl LineChart {
         let left = 10.0 + MAX_CHAR_SIZE.0 * self.y.max_label_chars() as f64;
         let frame = ChartLayout { plot: self, size, left };
         let view = format!("0 0 {} {}", SvgLength(size.width), SvgLength(size.height));
-        page.tag("svg", &[("class", &"plot"), ("viewBox", &view), ("role", &"img"), ("aria-label", &self.title)], |svg| {
-            frame.bands(svg);
-            frame.axes(svg);
-            frame.mark(svg);
-            self.lines.iter().for_each(|line| frame.line(svg, line));
-        });
+        page.tag(
+            "svg",
+            &[
+                ("class", &"plot"),
+                ("viewBox", &view),
+                ("role", &"img"),
+                ("aria-label", &self.title),
+            ],
+            |svg| {
+                frame.bands(svg);
+                frame.axes(svg);
+                frame.mark(svg);
+                self.lines.iter().for_each(|line| frame.line(svg, line));
+            },
+        );
     }
 
     /// Draws a small and a wide version of the chart. CSS shows the one that fits the screen.
@@ -178,7 +187,8 @@ impl ChartLayout<'_> {
         };
         let x = self.x(*value);
         draw_line(svg, "mark", (x, MARGIN_TOP), (x, self.bottom()));
-        let (anchor, x) = if x > self.size.width / 2.0 { ("end", x - 5.0) } else { ("start", x + 5.0) };
+        let (anchor, x) =
+            if x > self.size.width / 2.0 { ("end", x - 5.0) } else { ("start", x + 5.0) };
         label(svg, anchor, (x, MARGIN_TOP + MAX_CHAR_SIZE.1), text);
     }
 
@@ -189,7 +199,9 @@ impl ChartLayout<'_> {
             for stretch in line.points.chunk_by(joined) {
                 let places: Vec<String> = stretch
                     .iter()
-                    .map(|point| format!("{},{}", SvgLength(self.x(point.x)), SvgLength(self.y(point.y))))
+                    .map(|point| {
+                        format!("{},{}", SvgLength(self.x(point.x)), SvgLength(self.y(point.y)))
+                    })
                     .collect();
                 group.void("polyline", &[("class", &"line"), ("points", &places.join(" "))]);
             }
@@ -215,7 +227,13 @@ impl ChartLayout<'_> {
 pub fn draw_line(svg: &mut HtmlBuilder, class: &str, (x1, y1): (f64, f64), (x2, y2): (f64, f64)) {
     svg.void(
         "line",
-        &[("class", &class), ("x1", &SvgLength(x1)), ("y1", &SvgLength(y1)), ("x2", &SvgLength(x2)), ("y2", &SvgLength(y2))],
+        &[
+            ("class", &class),
+            ("x1", &SvgLength(x1)),
+            ("y1", &SvgLength(y1)),
+            ("x2", &SvgLength(x2)),
+            ("y2", &SvgLength(y2)),
+        ],
     );
 }
 

@@ -22,6 +22,9 @@ mod tests {
 
     #[test]
     fn lengths_are_short_and_always_numbers() {
-        assert_eq!([12.04, 3.25, f64::NAN].map(|length| SvgLength(length).to_string()), ["12", "3.2", "0"]);
+        assert_eq!(
+            [12.04, 3.25, f64::NAN].map(|length| SvgLength(length).to_string()),
+            ["12", "3.2", "0"]
+        );
     }
 }

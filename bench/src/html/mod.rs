@@ -39,17 +39,25 @@ fn page(results: &BenchResults) -> String {
     let targets = rows.chain(results.timelines.iter().map(|timeline| timeline.target.as_str()));
     let report = HtmlReport {
         results,
-        palette: StylePalette::new(targets.chain(results.open_loop.iter().map(|open| open.target.as_str()))),
+        palette: StylePalette::new(
+            targets.chain(results.open_loop.iter().map(|open| open.target.as_str())),
+        ),
     };
     let mut markup = HtmlBuilder::default();
     markup.tag("html", &[("lang", &"en")], |html| {
         html.tag("head", &[], |head| {
             head.void("meta", &[("charset", &"utf-8")]);
-            head.void("meta", &[("name", &"viewport"), ("content", &"width=device-width, initial-scale=1")]);
+            head.void(
+                "meta",
+                &[("name", &"viewport"), ("content", &"width=device-width, initial-scale=1")],
+            );
             head.leaf(
                 "title",
                 &[],
-                format_args!("redlockd benchmark report, {}", numbers::format_timestamp(&results.run.started)),
+                format_args!(
+                    "redlockd benchmark report, {}",
+                    numbers::format_timestamp(&results.run.started)
+                ),
             );
             head.style(STYLE);
         });

@@ -36,7 +36,11 @@ pub fn format_significant(number: f64) -> String {
 
 /// Formats a number with about three significant digits, followed by `unit` unless that is empty.
 pub fn with_unit(number: f64, unit: &str) -> String {
-    if unit.is_empty() { format_significant(number) } else { format!("{} {unit}", format_significant(number)) }
+    if unit.is_empty() {
+        format_significant(number)
+    } else {
+        format!("{} {unit}", format_significant(number))
+    }
 }
 
 /// Formats a number with about three significant digits, or returns a dash for `None`.
@@ -56,7 +60,9 @@ pub fn format_ratio(number: Option<f64>) -> String {
 pub fn format_duration(seconds: f64) -> String {
     match seconds {
         _ if !seconds.is_finite() => MISSING_VALUE.to_owned(),
-        _ if seconds >= 119.5 => format!("{:.0} min {:.0} s", (seconds.round() / 60.0).floor(), seconds.round() % 60.0),
+        _ if seconds >= 119.5 => {
+            format!("{:.0} min {:.0} s", (seconds.round() / 60.0).floor(), seconds.round() % 60.0)
+        }
         _ => format!("{} s", format_significant(seconds)),
     }
 }
@@ -69,7 +75,8 @@ pub fn kib_to_mib(kib: f64) -> f64 {
 /// Shortens an RFC 3339 UTC timestamp to the form `2026-11-23 14:02 UTC`. Returns any other input
 /// unchanged.
 pub fn format_timestamp(text: &str) -> String {
-    let is_utc = text.len() >= 17 && text.is_ascii() && text.as_bytes()[10] == b'T' && text.ends_with('Z');
+    let is_utc =
+        text.len() >= 17 && text.is_ascii() && text.as_bytes()[10] == b'T' && text.ends_with('Z');
     if is_utc { format!("{} {} UTC", &text[..10], &text[11..16]) } else { text.to_owned() }
 }
 
@@ -79,13 +86,25 @@ mod tests {
 
     #[test]
     fn numbers_are_short_and_grouped() {
-        let cases = [(0.0, "0"), (0.0416, "0.042"), (0.416, "0.416"), (1.5174, "1.52"), (12.345, "12.3"), (99.97, "100")];
-        for (number, text) in
-            cases.into_iter().chain([(999.6, "1,000"), (31_234.4, "31,234"), (-1_234_567.0, "\u{2212}1,234,567")])
-        {
+        let cases = [
+            (0.0, "0"),
+            (0.0416, "0.042"),
+            (0.416, "0.416"),
+            (1.5174, "1.52"),
+            (12.345, "12.3"),
+            (99.97, "100"),
+        ];
+        for (number, text) in cases.into_iter().chain([
+            (999.6, "1,000"),
+            (31_234.4, "31,234"),
+            (-1_234_567.0, "\u{2212}1,234,567"),
+        ]) {
             assert_eq!(format_significant(number), text);
         }
-        assert_eq!([format_significant(f64::NAN), format_optional(None), format_ratio(None)], [MISSING_VALUE; 3]);
+        assert_eq!(
+            [format_significant(f64::NAN), format_optional(None), format_ratio(None)],
+            [MISSING_VALUE; 3]
+        );
         assert_eq!(format_ratio(Some(1.347)), "1.35");
         assert_eq!(
             [format_duration(3.0), format_duration(333.3), format_duration(119.9)],

@@ -70,9 +70,14 @@ impl ChartAxis {
         let to = if to > from { to } else { from + 1.0 };
         let step = round_step((to - from) / 5.0);
         let (first, last) = ((from / step).floor(), (to / step - 1e-9).ceil());
-        let ticks: Vec<f64> = (0..=(last - first) as u32).map(|number| (first + f64::from(number)) * step).collect();
+        let ticks: Vec<f64> =
+            (0..=(last - first) as u32).map(|number| (first + f64::from(number)) * step).collect();
         let scale = AxisScale::Linear { from: first * step, to: last * step };
-        Self { title: title.into(), scale, ticks: ticks.into_iter().map(|tick| (tick, tick_text(tick, step))).collect() }
+        Self {
+            title: title.into(),
+            scale,
+            ticks: ticks.into_iter().map(|tick| (tick, tick_text(tick, step))).collect(),
+        }
     }
 
     /// Creates a linear axis from exactly `from` to `to`, with ticks at round numbers in between.
@@ -86,14 +91,19 @@ impl ChartAxis {
     /// Creates a logarithmic axis that covers all the given values. Ignores values that are not
     /// positive.
     pub fn log(title: impl Into<String>, values: impl IntoIterator<Item = f64>) -> Self {
-        let values: Vec<f64> = values.into_iter().filter(|value| value.is_finite() && *value > 0.0).collect();
+        let values: Vec<f64> =
+            values.into_iter().filter(|value| value.is_finite() && *value > 0.0).collect();
         let min = values.iter().copied().fold(f64::INFINITY, f64::min);
         let max = values.iter().copied().fold(0.0, f64::max);
         let (min, max) = if values.is_empty() { (0.1, 1.0) } else { (min, max) };
-        let candidates: Vec<f64> = (-6..9).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power))).collect();
+        let candidates: Vec<f64> = (-6..9)
+            .flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power)))
+            .collect();
         let from = candidates.iter().copied().rfind(|value| *value <= min).unwrap_or(min);
-        let to = candidates.iter().copied().find(|value| *value >= max && *value > from).unwrap_or(max);
-        let mut ticks: Vec<f64> = candidates.into_iter().filter(|value| (from..=to).contains(value)).collect();
+        let to =
+            candidates.iter().copied().find(|value| *value >= max && *value > from).unwrap_or(max);
+        let mut ticks: Vec<f64> =
+            candidates.into_iter().filter(|value| (from..=to).contains(value)).collect();
         if ticks.len() > 8 {
             ticks.retain(|tick| tick.log10().fract().abs() < 1e-9);
         }
@@ -104,7 +114,8 @@ impl ChartAxis {
     /// Creates a logarithmic axis with a tick at each of the given values, which must be in
     /// ascending order.
     pub fn log_with_ticks(title: impl Into<String>, values: &[f64]) -> Self {
-        let (from, to) = (values.first().copied().unwrap_or(1.0), values.last().copied().unwrap_or(1.0));
+        let (from, to) =
+            (values.first().copied().unwrap_or(1.0), values.last().copied().unwrap_or(1.0));
         let ticks = values.iter().map(|value| (*value, format_tick(*value))).collect();
         Self { title: title.into(), scale: AxisScale::Log { from, to }, ticks }
     }
@@ -112,7 +123,11 @@ impl ChartAxis {
     /// Creates a percentile axis from 0 to 99.99.
     pub fn percentiles() -> Self {
         let ticks = [0.0, 50.0, 90.0, 99.0, 99.9, 99.99].map(|tick| (tick, format!("{tick}")));
-        Self { title: "percentile".to_owned(), scale: AxisScale::Nines { to: 99.99 }, ticks: ticks.to_vec() }
+        Self {
+            title: "percentile".to_owned(),
+            scale: AxisScale::Nines { to: 99.99 },
+            ticks: ticks.to_vec(),
+        }
     }
 
     /// Returns the number of characters in the longest tick label.
@@ -124,16 +139,28 @@ impl ChartAxis {
 /// Rounds `step` up to 1, 2 or 5 times a power of ten.
 fn round_step(step: f64) -> f64 {
     let power = 10_f64.powf(step.log10().floor());
-    [1.0, 2.0, 5.0, 10.0].map(|digit| digit * power).into_iter().find(|round| *round >= step * (1.0 - 1e-9)).unwrap_or(step)
+    [1.0, 2.0, 5.0, 10.0]
+        .map(|digit| digit * power)
+        .into_iter()
+        .find(|round| *round >= step * (1.0 - 1e-9))
+        .unwrap_or(step)
 }
 
 fn tick_text(tick: f64, step: f64) -> String {
-    if step >= 1.0 { super::numbers::format_integer(tick) } else { format!("{tick:.*}", (-step.log10()).ceil() as usize) }
+    if step >= 1.0 {
+        super::numbers::format_integer(tick)
+    } else {
+        format!("{tick:.*}", (-step.log10()).ceil() as usize)
+    }
 }
 
 /// Formats a tick value without trailing zeros.
 fn format_tick(tick: f64) -> String {
-    if tick >= 1_000.0 { format_significant(tick) } else { format!("{}", (tick * 1e6).round() / 1e6) }
+    if tick >= 1_000.0 {
+        format_significant(tick)
+    } else {
+        format!("{}", (tick * 1e6).round() / 1e6)
+    }
 }
 
 #[cfg(test)]
@@ -149,17 +176,30 @@ mod tests {
         let axis = ChartAxis::from_zero("pairs/s", [1_500.0, 38_000.0, f64::NAN]);
         assert_eq!(axis.scale, AxisScale::Linear { from: 0.0, to: 40_000.0 });
         assert_eq!(texts(&axis), ["0", "10,000", "20,000", "30,000", "40,000"]);
-        assert_eq!(texts(&ChartAxis::from_zero("ratio", [0.9])), ["0.0", "0.2", "0.4", "0.6", "0.8", "1.0"]);
+        assert_eq!(
+            texts(&ChartAxis::from_zero("ratio", [0.9])),
+            ["0.0", "0.2", "0.4", "0.6", "0.8", "1.0"]
+        );
         assert_eq!(ChartAxis::from_zero("nothing", []).ticks.len(), 6);
-        assert_eq!(texts(&ChartAxis::log("ms", [0.3, 27.0])), ["0.2", "0.5", "1", "2", "5", "10", "20", "50"]);
-        assert_eq!(texts(&ChartAxis::log("ms", [0.15, 2_700.0])), ["0.1", "1", "10", "100", "1,000"]);
+        assert_eq!(
+            texts(&ChartAxis::log("ms", [0.3, 27.0])),
+            ["0.2", "0.5", "1", "2", "5", "10", "20", "50"]
+        );
+        assert_eq!(
+            texts(&ChartAxis::log("ms", [0.15, 2_700.0])),
+            ["0.1", "1", "10", "100", "1,000"]
+        );
         assert_eq!(texts(&ChartAxis::log("ms", [])).len(), 4);
     }
 
     #[test]
     fn values_map_to_axis_positions() {
         let near = |scale: AxisScale, value, place: f64| {
-            assert!((scale.position(value) - place).abs() < 1e-9, "{scale:?} {value}: {}", scale.position(value));
+            assert!(
+                (scale.position(value) - place).abs() < 1e-9,
+                "{scale:?} {value}: {}",
+                scale.position(value)
+            );
         };
         near(AxisScale::Linear { from: 10.0, to: 20.0 }, 15.0, 0.5);
         near(AxisScale::Linear { from: 10.0, to: 20.0 }, 25.0, 1.0);

@@ -24,7 +24,8 @@ impl StylePalette {
     pub fn new<'a>(targets: impl IntoIterator<Item = &'a str>) -> Self {
         let mut others = Vec::new();
         for target in targets {
-            if !FIXED_STYLE_TARGETS.contains(&target) && !others.iter().any(|other| other == target) {
+            if !FIXED_STYLE_TARGETS.contains(&target) && !others.iter().any(|other| other == target)
+            {
                 others.push(target.to_owned());
             }
         }
@@ -34,7 +35,10 @@ impl StylePalette {
     /// Returns the series style of `target`.
     pub fn for_target(&self, target: &str) -> SeriesStyle {
         let known = FIXED_STYLE_TARGETS.iter().position(|known| *known == target);
-        let other = || self.others.iter().position(|other| other == target).unwrap_or_default() + FIXED_STYLE_TARGETS.len();
+        let other = || {
+            self.others.iter().position(|other| other == target).unwrap_or_default()
+                + FIXED_STYLE_TARGETS.len()
+        };
         SeriesStyle(known.unwrap_or_else(other) % STYLE_COUNT)
     }
 }
@@ -70,9 +74,16 @@ pub fn legend<'a>(page: &mut HtmlBuilder, names: impl IntoIterator<Item = (&'a s
             list.tag("li", &[("class", &style.class())], |item| {
                 item.tag(
                     "svg",
-                    &[("viewBox", &"0 0 14 14"), ("width", &14), ("height", &14), ("aria-hidden", &"true")],
+                    &[
+                        ("viewBox", &"0 0 14 14"),
+                        ("width", &14),
+                        ("height", &14),
+                        ("aria-hidden", &"true"),
+                    ],
                     |svg| {
-                        svg.tag("g", &[("class", &"points")], |points| style.draw_marker(points, 7.0, 7.0));
+                        svg.tag("g", &[("class", &"points")], |points| {
+                            style.draw_marker(points, 7.0, 7.0)
+                        });
                     },
                 );
                 item.text(name);

@@ -6,11 +6,14 @@ use super::markup::HtmlBuilder;
 pub fn draw(page: &mut HtmlBuilder, columns: &[&str], rows: &[Vec<String>]) {
     page.tag("div", &[("class", &"scroll"), ("tabindex", &"0")], |page| {
         page.tag("table", &[], |table| {
-            table
-                .tag("thead", &[], |head| head.tag("tr", &[], |row| columns.iter().for_each(|text| row.leaf("th", &[], text))));
+            table.tag("thead", &[], |head| {
+                head.tag("tr", &[], |row| columns.iter().for_each(|text| row.leaf("th", &[], text)))
+            });
             table.tag("tbody", &[], |body| {
                 for cells in rows {
-                    body.tag("tr", &[], |row| cells.iter().for_each(|text| row.leaf("td", &[], text)));
+                    body.tag("tr", &[], |row| {
+                        cells.iter().for_each(|text| row.leaf("td", &[], text))
+                    });
                 }
             });
         });

@@ -3,10 +3,13 @@
 use roxmltree::{Document, ParsingOptions};
 
 use super::*;
-use crate::results::{ErrorCount, PerformanceGoal, Timeline, TimelineEvent, TimelineEventKind, TimelineSample};
+use crate::results::{
+    ErrorCount, PerformanceGoal, Timeline, TimelineEvent, TimelineEventKind, TimelineSample,
+};
 
 fn sample() -> BenchResults {
-    serde_json::from_str(include_str!("../../tests/sample-results.json")).expect("the sample results should parse")
+    serde_json::from_str(include_str!("../../tests/sample-results.json"))
+        .expect("the sample results should parse")
 }
 
 /// Renders the report, parses it as XML and passes it to `inspect`. Panics if the markup is not
@@ -14,15 +17,16 @@ fn sample() -> BenchResults {
 fn with_parsed_report<T>(results: &BenchResults, inspect: impl FnOnce(&Document<'_>) -> T) -> T {
     let page = page(results);
     let options = ParsingOptions { allow_dtd: true, ..ParsingOptions::default() };
-    let document = Document::parse_with_options(&page, options).unwrap_or_else(|error| panic!("{error}\n{page}"));
+    let document = Document::parse_with_options(&page, options)
+        .unwrap_or_else(|error| panic!("{error}\n{page}"));
     inspect(&document)
 }
 
 /// Returns all text content of the document except the style sheet.
 fn text_content(document: &Document<'_>) -> String {
-    let texts = document
-        .descendants()
-        .filter(|node| node.is_text() && node.parent().is_none_or(|parent| !parent.has_tag_name("style")));
+    let texts = document.descendants().filter(|node| {
+        node.is_text() && node.parent().is_none_or(|parent| !parent.has_tag_name("style"))
+    });
     texts.filter_map(|node| node.text()).collect::<Vec<_>>().join("\n")
 }
 
@@ -56,7 +60,11 @@ fn everything_in_the_sample_is_on_its_page() {
         ] {
             assert!(words.contains(text), "{text} is not on the page");
         }
-        assert!(count(document, "svg") > 15 && count(document, "polyline") > 20 && count(document, "table") > 2);
+        assert!(
+            count(document, "svg") > 15
+                && count(document, "polyline") > 20
+                && count(document, "table") > 2
+        );
     });
 }
 
@@ -64,21 +72,36 @@ fn everything_in_the_sample_is_on_its_page() {
 fn first_table_lists_the_goals() {
     let results = sample();
     with_parsed_report(&results, |document| {
-        let table = document.descendants().find(|node| node.has_tag_name("table")).expect("the report should contain a table");
-        let rows: Vec<_> = table.descendants().filter(|node| node.has_tag_name("tr")).skip(1).collect();
+        let table = document
+            .descendants()
+            .find(|node| node.has_tag_name("table"))
+            .expect("the report should contain a table");
+        let rows: Vec<_> =
+            table.descendants().filter(|node| node.has_tag_name("tr")).skip(1).collect();
         assert_eq!(rows.len(), results.aims.len());
         let cells = |row: &roxmltree::Node<'_, '_>| {
             let cells = row.children().filter(|node| node.has_tag_name("td"));
             cells
-                .map(|cell| cell.descendants().filter_map(|node| node.text().filter(|_| node.is_text())).collect::<String>())
+                .map(|cell| {
+                    cell.descendants()
+                        .filter_map(|node| node.text().filter(|_| node.is_text()))
+                        .collect::<String>()
+                })
                 .collect::<Vec<_>>()
         };
         let first = &results.aims[0];
-        let figures = [first.floor, first.aim, first.measured]
-            .map(|figure| format!("{:.2}", figure.expect("the first sample goal has both thresholds and a measurement")));
+        let figures = [first.floor, first.aim, first.measured].map(|figure| {
+            format!(
+                "{:.2}",
+                figure.expect("the first sample goal has both thresholds and a measurement")
+            )
+        });
         let shown = cells(&rows[0]);
         assert_eq!(shown[0], first.what);
-        assert!(figures.iter().zip(&shown[1..]).all(|(figure, cell)| cell.contains(figure)), "{shown:?}");
+        assert!(
+            figures.iter().zip(&shown[1..]).all(|(figure, cell)| cell.contains(figure)),
+            "{shown:?}"
+        );
         assert_eq!(shown[4], "\u{2713} requirement met");
     });
 }
@@ -86,7 +109,9 @@ fn first_table_lists_the_goals() {
 #[test]
 fn report_is_self_contained() {
     let page = page(&sample());
-    for outside in ["://", "src=", "href=", "url(", "@import", "<script", "<link", "<iframe", "<img"] {
+    for outside in
+        ["://", "src=", "href=", "url(", "@import", "<script", "<link", "<iframe", "<img"]
+    {
         assert!(!page.contains(outside), "{outside}");
     }
     assert!(page.contains("prefers-color-scheme: dark") && page.contains("width=device-width"));
@@ -97,15 +122,26 @@ fn result_strings_are_escaped() {
     let injection = "<script>alert(\"1\")</script>&amp;";
     let mut results = sample();
     let text = || injection.to_owned();
-    (results.run.command, results.run.machine.cpu_model, results.run.started) = (text(), text(), text());
-    results.aims.push(PerformanceGoal { what: text(), unit: text(), measured: Some(1.0), ..PerformanceGoal::default() });
+    (results.run.command, results.run.machine.cpu_model, results.run.started) =
+        (text(), text(), text());
+    results.aims.push(PerformanceGoal {
+        what: text(),
+        unit: text(),
+        measured: Some(1.0),
+        ..PerformanceGoal::default()
+    });
     results.checks.lies.push(text());
     (results.checks.overlaps, results.rows[0].target) = (1, text());
     results.rows[0].errors.push(ErrorCount { kind: text(), count: 1, example: text() });
     (results.timelines[0].title, results.timelines[0].target) = (text(), text());
-    results.timelines[0].marks.push(TimelineEvent { at_s: 4.0, kind: TimelineEventKind::FaultBegins, what: text() });
+    results.timelines[0].marks.push(TimelineEvent {
+        at_s: 4.0,
+        kind: TimelineEventKind::FaultBegins,
+        what: text(),
+    });
     (results.faults[0].what, results.run.ended_early) = (text(), Some(text()));
-    let knee = results.open_loop[0].knee.as_mut().expect("the sample results contain a saturation point");
+    let knee =
+        results.open_loop[0].knee.as_mut().expect("the sample results contain a saturation point");
     (knee.rule, results.open_loop[0].arrivals) = (text(), text());
     with_parsed_report(&results, |document| {
         assert_eq!(count(document, "script"), 0);
@@ -131,11 +167,15 @@ fn report_handles_missing_and_non_finite_values() {
     results.faults[0].after = None;
     results.faults[0].ended_s = None;
     let sample = TimelineSample { at_s: 3.0, ..TimelineSample::default() };
-    results.timelines = vec![Timeline { title: "one".to_owned(), samples: vec![sample], ..Timeline::default() }];
+    results.timelines =
+        vec![Timeline { title: "one".to_owned(), samples: vec![sample], ..Timeline::default() }];
     let page = with_parsed_report(&results, |document| {
         document.descendants().for_each(|node| {
             for attribute in node.attributes() {
-                assert!(!attribute.value().contains("NaN") && !attribute.value().contains("inf"), "{attribute:?}");
+                assert!(
+                    !attribute.value().contains("NaN") && !attribute.value().contains("inf"),
+                    "{attribute:?}"
+                );
             }
         });
         text_content(document)
@@ -147,8 +187,11 @@ fn report_handles_missing_and_non_finite_values() {
 fn fault_band_extends_to_fault_end_or_plot_end() {
     let rects = |results: &BenchResults| {
         with_parsed_report(results, |document| {
-            let bands = document.descendants().filter(|node| node.attribute("class") == Some("band"));
-            let rects = bands.flat_map(|band| band.descendants().filter(|node| node.has_tag_name("rect")).collect::<Vec<_>>());
+            let bands =
+                document.descendants().filter(|node| node.attribute("class") == Some("band"));
+            let rects = bands.flat_map(|band| {
+                band.descendants().filter(|node| node.has_tag_name("rect")).collect::<Vec<_>>()
+            });
             rects
                 .map(|rect| {
                     rect.attribute("width")
@@ -165,7 +208,8 @@ fn fault_band_extends_to_fault_end_or_plot_end() {
         .find(|timeline| !timeline.marks.is_empty())
         .expect("the sample results contain a timeline with a fault");
     let ended = marked.marks.clone();
-    let open = ended.iter().filter(|mark| mark.kind == TimelineEventKind::FaultBegins).cloned().collect();
+    let open =
+        ended.iter().filter(|mark| mark.kind == TimelineEventKind::FaultBegins).cloned().collect();
     let with_end = rects(&results);
     let marked = results
         .timelines
@@ -198,7 +242,9 @@ fn targets_without_nodes_or_proxies_join_the_main_comparison() {
         })
     };
     assert_eq!(bars(&results), bars(&sample()));
-    with_parsed_report(&results, |document| assert!(!text_content(document).contains("Other setups")));
+    with_parsed_report(&results, |document| {
+        assert!(!text_content(document).contains("Other setups"))
+    });
 }
 
 #[test]
@@ -225,7 +271,10 @@ fn other_setups_get_their_own_charts() {
         ] {
             assert!(words.contains(text), "{text} is not on the page");
         }
-        assert!(words.contains("1,000,000 other locks held"), "the setup description should include the number of held locks");
+        assert!(
+            words.contains("1,000,000 other locks held"),
+            "the setup description should include the number of held locks"
+        );
         let of_the_comparison = words.matches("Comparison with").count();
         assert_eq!(of_the_comparison, 3, "expected one comparison chart per client count");
     });

@@ -110,14 +110,26 @@ pub struct LoadArgs {
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_window_length)]
     pub interval: Duration,
     /// Pause a Redis node with SIGSTOP at time AT and resume it after LENGTH, for example 15s+60s
-    #[arg(long, value_name = "AT+LENGTH", help_heading = "Fault injection (temporary servers only)")]
+    #[arg(
+        long,
+        value_name = "AT+LENGTH",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
     pub stop_node: Option<FaultTiming>,
     /// Kill a Redis node at time AT and continue the load for LENGTH
-    #[arg(long, value_name = "AT+LENGTH", help_heading = "Fault injection (temporary servers only)")]
+    #[arg(
+        long,
+        value_name = "AT+LENGTH",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
     pub kill_node: Option<FaultTiming>,
     /// Slow down a Redis node from time AT for LENGTH, by pausing it for --slow-by after every 2 ms
     /// of running
-    #[arg(long, value_name = "AT+LENGTH", help_heading = "Fault injection (temporary servers only)")]
+    #[arg(
+        long,
+        value_name = "AT+LENGTH",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
     pub slow_node: Option<FaultTiming>,
     /// Length of each pause with --slow-node, which is the maximum added response delay
     #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = humantime::parse_duration, requires = "slow_node",
@@ -158,7 +170,12 @@ pub struct LoadArgs {
 
 /// Parses a window length, which must be between 100 ms and 24 hours.
 pub fn parse_window_length(text: &str) -> Result<Duration, String> {
-    parse_duration_in_range(text, "the duration", Duration::from_millis(100), Duration::from_secs(86_400))
+    parse_duration_in_range(
+        text,
+        "the duration",
+        Duration::from_millis(100),
+        Duration::from_secs(86_400),
+    )
 }
 
 fn ttl(text: &str) -> Result<Duration, String> {
@@ -173,10 +190,19 @@ fn hold(text: &str) -> Result<Duration, String> {
     parse_duration_in_range(text, "the hold time", Duration::ZERO, Duration::from_secs(86_400))
 }
 
-fn parse_duration_in_range(text: &str, what: &str, min: Duration, max: Duration) -> Result<Duration, String> {
+fn parse_duration_in_range(
+    text: &str,
+    what: &str,
+    min: Duration,
+    max: Duration,
+) -> Result<Duration, String> {
     let length = humantime::parse_duration(text).map_err(|error| error.to_string())?;
     let [from, to] = [min, max].map(humantime::format_duration);
-    if (min..=max).contains(&length) { Ok(length) } else { Err(format!("{what} must be between {from} and {to}")) }
+    if (min..=max).contains(&length) {
+        Ok(length)
+    } else {
+        Err(format!("{what} must be between {from} and {to}"))
+    }
 }
 
 fn rates(text: &str) -> Result<RatePlan, String> {
@@ -240,7 +266,8 @@ impl LoadArgs {
     /// Returns whether the token counter configuration is known, so that the `direct` target can
     /// use the same counter as the proxies.
     fn token_counter_is_known(&self) -> bool {
-        let named = !self.named.nodes.is_empty() && (self.named.fencing_url.is_some() || self.servers.quorum_counter);
+        let named = !self.named.nodes.is_empty()
+            && (self.named.fencing_url.is_some() || self.servers.quorum_counter);
         !self.named.any() || named
     }
 
@@ -251,7 +278,11 @@ impl LoadArgs {
     }
 
     fn fault(&self) -> Option<FaultPlan> {
-        let kinds = [(FaultKind::Stop, self.stop_node), (FaultKind::Kill, self.kill_node), (FaultKind::Slow, self.slow_node)];
+        let kinds = [
+            (FaultKind::Stop, self.stop_node),
+            (FaultKind::Kill, self.kill_node),
+            (FaultKind::Slow, self.slow_node),
+        ];
         let (kind, when) = kinds.into_iter().find_map(|(kind, when)| Some((kind, when?)))?;
         Some(FaultPlan { kind, nodes: self.fault_nodes.into(), when, delay: self.slow_by })
     }
@@ -262,8 +293,10 @@ impl LoadArgs {
         let (targets, clients) = (self.targets().len() as u32, self.clients().len() as u32);
         // Each window also waits for the cycles that started just before its end.
         let wait = if self.names.is_contended() { self.wait } else { Duration::ZERO };
-        let with_overrun = |length: Duration| if length.is_zero() { length } else { length + wait + self.hold };
-        let (window, warm_up) = (with_overrun(settings.window), with_overrun(settings.warm_up.max(settings.ramp)));
+        let with_overrun =
+            |length: Duration| if length.is_zero() { length } else { length + wait + self.hold };
+        let (window, warm_up) =
+            (with_overrun(settings.window), with_overrun(settings.warm_up.max(settings.ramp)));
         let per_target = match (self.fault(), &self.rate) {
             (Some(fault), _) => (with_overrun(fault.length()) + warm_up) * clients,
             (None, Some(RatePlan::Steps(rates))) => window * rates.len() as u32 + warm_up,
@@ -324,7 +357,9 @@ impl LoadArgs {
 
     fn check_fault(&self, plan: &FaultPlan) -> Result<(), Error> {
         if self.named.any() {
-            return Err("cannot inject faults into external servers; remove --server and --nodes".into());
+            return Err(
+                "cannot inject faults into external servers; remove --server and --nodes".into()
+            );
         }
         if plan.nodes > self.start_nodes.into() {
             let (nodes, failing) = (self.start_nodes, plan.nodes);
@@ -336,7 +371,10 @@ impl LoadArgs {
         match &self.rate {
             None => Ok(()),
             Some(RatePlan::Steps(rates)) if rates.len() == 1 => Ok(()),
-            Some(_) => Err("a fault test has a single measurement window; pass exactly one number to --rate".into()),
+            Some(_) => Err(
+                "a fault test has a single measurement window; pass exactly one number to --rate"
+                    .into(),
+            ),
         }
     }
 
@@ -344,12 +382,19 @@ impl LoadArgs {
     /// called from the main thread.
     pub fn start(&self) -> Result<BenchServers, Error> {
         completion::check_output_file(self.json.as_deref())?;
-        if self.named.any() { BenchServers::external(&self.servers, &self.named) } else { self.start_servers() }
+        if self.named.any() {
+            BenchServers::external(&self.servers, &self.named)
+        } else {
+            self.start_servers()
+        }
     }
 
     /// Starts a new set of temporary servers. Must be called from the main thread.
     fn start_servers(&self) -> Result<BenchServers, Error> {
-        BenchServers::start(&self.servers, ClusterSize { nodes: self.start_nodes, proxies: self.start_proxies.into() })
+        BenchServers::start(
+            &self.servers,
+            ClusterSize { nodes: self.start_nodes, proxies: self.start_proxies.into() },
+        )
     }
 }
 
@@ -363,7 +408,11 @@ pub async fn run(args: &LoadArgs, servers: &BenchServers) -> Result<u64, EarlyEx
     completion::finish(bench, ended, args.json.as_deref(), args.strict)
 }
 
-async fn measure(args: &LoadArgs, servers: &BenchServers, bench: &mut BenchRunner) -> Result<(), Error> {
+async fn measure(
+    args: &LoadArgs,
+    servers: &BenchServers,
+    bench: &mut BenchRunner,
+) -> Result<(), Error> {
     servers.wait_until_ready().await?;
     let targets = args.targets();
     if targets.contains(&BenchTarget::Etcd) {
@@ -394,7 +443,12 @@ async fn measure(args: &LoadArgs, servers: &BenchServers, bench: &mut BenchRunne
 }
 
 /// Runs the fault test for every combination of client count and target.
-async fn faults(args: &LoadArgs, servers: &BenchServers, bench: &mut BenchRunner, plan: &FaultPlan) -> Result<(), Error> {
+async fn faults(
+    args: &LoadArgs,
+    servers: &BenchServers,
+    bench: &mut BenchRunner,
+    plan: &FaultPlan,
+) -> Result<(), Error> {
     let rate = match &args.rate {
         Some(RatePlan::Steps(rates)) => rates.first().map(|rate| (*rate, args.arrivals)),
         _ => None,
@@ -433,8 +487,14 @@ mod tests {
     #[test]
     fn explicit_flags_override_defaults() {
         let default = parse(&[]).unwrap();
-        assert_eq!((default.window(), default.clients(), default.targets().len()), (Duration::from_secs(3), vec![64], 6));
-        assert_eq!(default.estimated_duration(), Duration::from_secs(54) + 6 * Duration::from_millis(750));
+        assert_eq!(
+            (default.window(), default.clients(), default.targets().len()),
+            (Duration::from_secs(3), vec![64], 6)
+        );
+        assert_eq!(
+            default.estimated_duration(),
+            Duration::from_secs(54) + 6 * Duration::from_millis(750)
+        );
         let quick = parse(&["--quick", "--clients", "8,9", "--targets", "unary"]).unwrap();
         assert_eq!((quick.window(), quick.clients()), (Duration::from_secs(1), vec![8, 9]));
         assert_eq!(quick.estimated_duration(), Duration::from_millis(6500));
@@ -449,21 +509,49 @@ mod tests {
 
     #[test]
     fn hold_and_wait_times_extend_the_estimate() {
-        let length =
-            |args: &[&str]| parse(&[args, &["--targets", "unary", "--warm-up", "0s"]].concat()).unwrap().estimated_duration();
+        let length = |args: &[&str]| {
+            parse(&[args, &["--targets", "unary", "--warm-up", "0s"]].concat())
+                .unwrap()
+                .estimated_duration()
+        };
         let seconds = Duration::from_secs;
         assert_eq!(length(&["--hold", "40s"]), seconds(3 * 43));
-        assert_eq!(length(&["--wait", "5s"]), seconds(9), "clients never wait for uncontended locks");
+        assert_eq!(
+            length(&["--wait", "5s"]),
+            seconds(9),
+            "clients never wait for uncontended locks"
+        );
         assert_eq!(length(&["--wait", "5s", "--names", "one", "--hold", "1s"]), seconds(3 * 9));
         assert_eq!(length(&["--rate", "find", "--quick"]), seconds(12));
     }
 
     #[test]
     fn parses_fault_flags() {
-        let args = parse(&["--slow-node", "2s+3s", "--slow-by", "7ms", "--fault-nodes", "2", "--targets", "unary"]).unwrap();
+        let args = parse(&[
+            "--slow-node",
+            "2s+3s",
+            "--slow-by",
+            "7ms",
+            "--fault-nodes",
+            "2",
+            "--targets",
+            "unary",
+        ])
+        .unwrap();
         let when = FaultTiming { at: Duration::from_secs(2), lasts: Duration::from_secs(3) };
-        assert_eq!(args.fault(), Some(FaultPlan { kind: FaultKind::Slow, nodes: 2, when, delay: Duration::from_millis(7) }));
-        assert!(parse(&["--slow-node", "2s+3s", "--kill-node", "2s+3s"]).is_err(), "only one fault flag is allowed");
+        assert_eq!(
+            args.fault(),
+            Some(FaultPlan {
+                kind: FaultKind::Slow,
+                nodes: 2,
+                when,
+                delay: Duration::from_millis(7)
+            })
+        );
+        assert!(
+            parse(&["--slow-node", "2s+3s", "--kill-node", "2s+3s"]).is_err(),
+            "only one fault flag is allowed"
+        );
     }
 
     #[test]
@@ -493,7 +581,16 @@ mod tests {
             &["--server", "http://h:1", "--yes-load", "h", "--window", "1h"],
             &["--names", "one", "--targets", "etcd"],
             &["--server", "http://h:1", "--yes-load", "h", "--rate", "find"],
-            &["--server", "http://h:1", "--nodes", "redis://h:2", "--yes-load", "h", "--targets", "direct"],
+            &[
+                "--server",
+                "http://h:1",
+                "--nodes",
+                "redis://h:2",
+                "--yes-load",
+                "h",
+                "--targets",
+                "direct",
+            ],
             &["--rate", "find", "--kill-node", "1s+1s"],
             &["--rate", "500", "--clients", "1,2"],
             &["--rate", "500,1000", "--stop-node", "1s+1s"],
@@ -509,18 +606,29 @@ mod tests {
     fn default_targets_depend_on_the_external_servers() {
         let args = parse(&["--server", "http://h:1", "--yes-load", "h"]).unwrap();
         assert_eq!(args.targets(), [BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream]);
-        let args = parse(&["--nodes", "redis://h:1", "--yes-load", "h", "--quorum-counter"]).unwrap();
+        let args =
+            parse(&["--nodes", "redis://h:1", "--yes-load", "h", "--quorum-counter"]).unwrap();
         assert_eq!(
             args.targets(),
-            [BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream, BenchTarget::Direct, BenchTarget::Rslock]
+            [
+                BenchTarget::Unary,
+                BenchTarget::Tonic,
+                BenchTarget::Stream,
+                BenchTarget::Direct,
+                BenchTarget::Rslock
+            ]
         );
-        let args = parse(&["--server", "http://h:1", "--nodes", "redis://h:1", "--yes-load", "h"]).unwrap();
+        let args = parse(&["--server", "http://h:1", "--nodes", "redis://h:1", "--yes-load", "h"])
+            .unwrap();
         assert_eq!(
             args.targets(),
             [BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream, BenchTarget::Rslock],
             "direct should be omitted if the token counter is unknown"
         );
-        let refused = parse(&["--server", "http://h:1", "--yes-load", "h", "--rounds", "50"]).unwrap().check().unwrap_err();
+        let refused = parse(&["--server", "http://h:1", "--yes-load", "h", "--rounds", "50"])
+            .unwrap()
+            .check()
+            .unwrap_err();
         assert!(refused.to_string().contains("--at-most"), "{refused}");
     }
 }

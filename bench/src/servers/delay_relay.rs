@@ -22,7 +22,9 @@ impl DelayRelay {
         let relay = Self { address: listener.local_addr()?, is_stopped: Arc::default() };
         let is_stopped = relay.is_stopped.clone();
         thread::spawn(move || {
-            for client in listener.incoming().take_while(|_| !is_stopped.load(Ordering::Relaxed)).flatten() {
+            for client in
+                listener.incoming().take_while(|_| !is_stopped.load(Ordering::Relaxed)).flatten()
+            {
                 // After an error, the client sees its connection close.
                 drop(connect(client, server, round_trip / 2));
             }

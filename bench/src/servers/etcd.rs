@@ -107,7 +107,10 @@ impl EtcdServer {
     /// Starts etcd and waits until it accepts requests. Must be called from the main thread; see
     /// [`ChildGuard::spawn_server`].
     pub async fn start(args: &EtcdArgs) -> Result<Self, Error> {
-        let directory = TempDirectory::create(args.etcd_data.as_deref().unwrap_or(&std::env::temp_dir()), "redlockd-bench")?;
+        let directory = TempDirectory::create(
+            args.etcd_data.as_deref().unwrap_or(&std::env::temp_dir()),
+            "redlockd-bench",
+        )?;
         let addresses = free_addresses(2)?;
         let mut command = command(&args.etcd, directory.path(), addresses[0], addresses[1])?;
         let process = ChildGuard::spawn_server(&mut command).map_err(|error| {
@@ -140,7 +143,9 @@ impl EtcdServer {
     async fn wait_until_ready(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         loop {
-            let probe = async { self.grant_lease(&mut H2Client::connect(&self.url()).await?, STARTUP_TIMEOUT).await };
+            let probe = async {
+                self.grant_lease(&mut H2Client::connect(&self.url()).await?, STARTUP_TIMEOUT).await
+            };
             let Err(error) = probe.await else { return Ok(()) };
             if self.process.has_exited() || started.elapsed() > STARTUP_TIMEOUT {
                 let log = std::fs::read_to_string(log(self.directory.path())).unwrap_or_default();
@@ -170,11 +175,18 @@ fn log(directory: &Path) -> PathBuf {
     directory.join("log")
 }
 
-fn command(program: &Path, directory: &Path, client: SocketAddr, peer: SocketAddr) -> Result<Command, Error> {
+fn command(
+    program: &Path,
+    directory: &Path,
+    client: SocketAddr,
+    peer: SocketAddr,
+) -> Result<Command, Error> {
     let mut command = Command::new(program);
     // Remove etcd's environment variables, so that the benchmark measures the default
     // configuration.
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ETCD_"))
+    {
         command.env_remove(name);
     }
     let [client, peer] = [client, peer].map(|address| format!("http://{address}"));

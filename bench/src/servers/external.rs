@@ -55,7 +55,11 @@ impl ExternalServerArgs {
         for url in &self.server {
             check_scheme(url, &["http"])?;
         }
-        if self.server.is_empty() && !self.nodes.is_empty() && self.fencing_url.is_none() && !quorum_counter {
+        if self.server.is_empty()
+            && !self.nodes.is_empty()
+            && self.fencing_url.is_none()
+            && !quorum_counter
+        {
             return Err("--nodes requires a fencing token counter; specify its Redis server with --fencing-url, or pass \
                  --quorum-counter to issue tokens from the lock nodes"
                 .into());
@@ -75,16 +79,23 @@ impl ExternalServerArgs {
 }
 
 fn check_scheme(url: &str, allowed: &[&str]) -> Result<(), Error> {
-    let parsed = Url::parse(url).map_err(|error| format!("invalid URL {}: {error}", mask_passwords(url)))?;
+    let parsed =
+        Url::parse(url).map_err(|error| format!("invalid URL {}: {error}", mask_passwords(url)))?;
     match allowed.contains(&parsed.scheme()) {
         true => Ok(()),
-        false => Err(format!("invalid URL {}: it must start with {}://", mask_passwords(url), allowed.join(":// or ")).into()),
+        false => Err(format!(
+            "invalid URL {}: it must start with {}://",
+            mask_passwords(url),
+            allowed.join(":// or ")
+        )
+        .into()),
     }
 }
 
 /// Returns the host of `url` in the form that `--yes-load` must match.
 fn host(url: &str) -> Result<String, Error> {
-    let parsed = Url::parse(url).map_err(|error| format!("invalid URL {}: {error}", mask_passwords(url)))?;
+    let parsed =
+        Url::parse(url).map_err(|error| format!("invalid URL {}: {error}", mask_passwords(url)))?;
     let host = parsed.host_str().unwrap_or_default();
     // Remove the brackets around an IPv6 address.
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -101,14 +112,20 @@ mod tests {
 
     fn external_args(server: &[&str], nodes: &[&str], yes: &[&str]) -> ExternalServerArgs {
         let owned = |texts: &[&str]| texts.iter().map(ToString::to_string).collect();
-        ExternalServerArgs { server: owned(server), nodes: owned(nodes), yes_load: owned(yes), ..ExternalServerArgs::default() }
+        ExternalServerArgs {
+            server: owned(server),
+            nodes: owned(nodes),
+            yes_load: owned(yes),
+            ..ExternalServerArgs::default()
+        }
     }
 
     #[test]
     fn every_host_must_be_confirmed() {
         let servers = ["http://proxy.example:50051", "http://10.0.0.7:50051"];
         assert!(external_args(&servers, &[], &["proxy.example", "10.0.0.7"]).check(false).is_ok());
-        let error = external_args(&servers, &[], &["proxy.example"]).check(false).unwrap_err().to_string();
+        let error =
+            external_args(&servers, &[], &["proxy.example"]).check(false).unwrap_err().to_string();
         assert!(error.contains("--yes-load 10.0.0.7"), "{error}");
         assert!(
             external_args(&servers, &[], &["example", "10.0.0"]).check(false).is_err(),
@@ -116,7 +133,10 @@ mod tests {
         );
         for loopback in ["http://127.0.0.1:50051", "http://localhost:50051", "http://[::1]:50051"] {
             let error = external_args(&[loopback], &[], &[]).check(false).unwrap_err().to_string();
-            assert!(error.contains("--yes-load"), "loopback hosts also require confirmation: {error}");
+            assert!(
+                error.contains("--yes-load"),
+                "loopback hosts also require confirmation: {error}"
+            );
         }
         assert!(external_args(&["http://[::1]:50051"], &[], &["::1"]).check(false).is_ok());
     }
@@ -127,18 +147,32 @@ mod tests {
         let error = external_args(&[], &nodes, &["r2"]).check(true).unwrap_err().to_string();
         assert!(error.contains("--yes-load r1") && !error.contains("secret"), "{error}");
         assert!(external_args(&[], &nodes, &["r1", "r2"]).check(true).is_ok());
-        assert!(external_args(&[], &nodes, &["r1", "r2"]).check(false).unwrap_err().to_string().contains("--fencing-url"));
-        let fenced =
-            ExternalServerArgs { fencing_url: Some("redis://f".to_owned()), ..external_args(&[], &nodes, &["r1", "r2"]) };
+        assert!(
+            external_args(&[], &nodes, &["r1", "r2"])
+                .check(false)
+                .unwrap_err()
+                .to_string()
+                .contains("--fencing-url")
+        );
+        let fenced = ExternalServerArgs {
+            fencing_url: Some("redis://f".to_owned()),
+            ..external_args(&[], &nodes, &["r1", "r2"])
+        };
         assert!(fenced.check(false).unwrap_err().to_string().contains("--yes-load f"));
     }
 
     #[test]
     fn invalid_urls_are_rejected() {
-        for (server, nodes) in
-            [("redis://r1", "redis://r1"), ("http://r1", "http://r1"), ("r1:50051", "redis://r1"), ("http://r1", "rediss://r1")]
-        {
-            assert!(external_args(&[server], &[nodes], &["r1"]).check(true).is_err(), "{server} {nodes}");
+        for (server, nodes) in [
+            ("redis://r1", "redis://r1"),
+            ("http://r1", "http://r1"),
+            ("r1:50051", "redis://r1"),
+            ("http://r1", "rediss://r1"),
+        ] {
+            assert!(
+                external_args(&[server], &[nodes], &["r1"]).check(true).is_err(),
+                "{server} {nodes}"
+            );
         }
     }
 }

@@ -114,12 +114,19 @@ impl BenchServers {
         Self::start_at(args, ClusterSize::default(), Some(round_trip))
     }
 
-    fn start_at(args: &ServersArgs, size: ClusterSize, round_trip: Option<Duration>) -> Result<Self, Error> {
+    fn start_at(
+        args: &ServersArgs,
+        size: ClusterSize,
+        round_trip: Option<Duration>,
+    ) -> Result<Self, Error> {
         let cluster = dev::start(size.nodes, !args.quorum_counter, args.redis_server.as_deref())?;
         let mut relays = Vec::new();
         let mut url = |server: &Server| -> Result<String, Error> {
             let Some(round_trip) = round_trip else { return Ok(server.url()) };
-            let relay = DelayRelay::start(server.url().trim_start_matches("redis://").parse()?, round_trip)?;
+            let relay = DelayRelay::start(
+                server.url().trim_start_matches("redis://").parse()?,
+                round_trip,
+            )?;
             let url = format!("redis://{}", relay.address());
             relays.push(relay);
             Ok(url)
@@ -149,7 +156,11 @@ impl BenchServers {
             program: args.program()?,
             nodes: external.nodes.clone(),
             fencing_url: external.fencing_url.clone(),
-            serve: [vec!["--nodes-key-prefix".to_owned(), external.key_prefix.clone()], args.serve.clone()].concat(),
+            serve: [
+                vec!["--nodes-key-prefix".to_owned(), external.key_prefix.clone()],
+                args.serve.clone(),
+            ]
+            .concat(),
         };
         let proxies = if external.server.is_empty() { vec![launcher.start()?] } else { vec![] };
         Ok(Self {
@@ -220,12 +231,15 @@ impl BenchServers {
     pub fn processes(&self) -> Vec<ServerProcess> {
         let process = |name: String, kind, pid| ServerProcess { name, kind, pid };
         let proxies = self.proxies.iter().enumerate();
-        let proxies = proxies.map(|(i, proxy)| process(format!("proxy {}", i + 1), ServerKind::Proxy, proxy.pid()));
+        let proxies = proxies
+            .map(|(i, proxy)| process(format!("proxy {}", i + 1), ServerKind::Proxy, proxy.pid()));
         let cluster = self.cluster.iter();
         let nodes = cluster.clone().flat_map(|cluster| cluster.nodes.iter().enumerate());
-        let nodes = nodes.map(|(i, node)| process(format!("node {}", i + 1), ServerKind::Redis, node.pid()));
+        let nodes = nodes
+            .map(|(i, node)| process(format!("node {}", i + 1), ServerKind::Redis, node.pid()));
         let fences = cluster.filter_map(|cluster| cluster.fence.as_ref());
-        let fences = fences.map(|fence| process("fence".to_owned(), ServerKind::Redis, fence.pid()));
+        let fences =
+            fences.map(|fence| process("fence".to_owned(), ServerKind::Redis, fence.pid()));
         proxies.chain(nodes).chain(fences).collect()
     }
 
@@ -241,7 +255,9 @@ impl BenchServers {
     /// nodes are external or there are too few.
     pub fn node_pids(&self, count: usize) -> Result<Vec<Pid>, Error> {
         let Some(cluster) = &self.cluster else {
-            return Err("cannot inject faults into external servers; remove --server and --nodes".into());
+            return Err(
+                "cannot inject faults into external servers; remove --server and --nodes".into()
+            );
         };
         if count > cluster.nodes.len() {
             return Err(format!(
@@ -250,7 +266,8 @@ impl BenchServers {
             )
             .into());
         }
-        let pids = cluster.nodes.iter().take(count).map(|node| Ok(Pid::from_raw(node.pid().try_into()?)));
+        let pids =
+            cluster.nodes.iter().take(count).map(|node| Ok(Pid::from_raw(node.pid().try_into()?)));
         pids.collect()
     }
 
@@ -291,9 +308,14 @@ impl BenchServers {
 
     fn is_dead(&self, url: &str) -> bool {
         let nodes = self.cluster.iter().flat_map(|cluster| &cluster.nodes);
-        let mut pids = nodes.filter(|node| node.url() == url).filter_map(|node| i32::try_from(node.pid()).ok());
+        let mut pids = nodes
+            .filter(|node| node.url() == url)
+            .filter_map(|node| i32::try_from(node.pid()).ok());
         // A killed node remains a zombie until the cluster is dropped and reaps it.
-        pids.any(|pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).map_or(true, |stat| is_zombie(&stat)))
+        pids.any(|pid| {
+            std::fs::read_to_string(format!("/proc/{pid}/stat"))
+                .map_or(true, |stat| is_zombie(&stat))
+        })
     }
 }
 
@@ -342,6 +364,8 @@ mod tests {
 
     #[test]
     fn detects_zombie_processes() {
-        assert!(is_zombie("7 (redis-server) Z 1 7") && is_zombie("") && !is_zombie("7 (a) Z (b) S 1 7"));
+        assert!(
+            is_zombie("7 (redis-server) Z 1 7") && is_zombie("") && !is_zombie("7 (a) Z (b) S 1 7")
+        );
     }
 }

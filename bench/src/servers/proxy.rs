@@ -40,7 +40,11 @@ impl ProxyLauncher {
     pub fn start(&self) -> Result<ProxyProcess, Error> {
         let mut process = ChildGuard::spawn_server(&mut self.command())?;
         let Some((url, stdout)) = read_listen_url(&mut process) else {
-            return Err(format!("`{} serve` failed to start; see its error output above", self.program.display()).into());
+            return Err(format!(
+                "`{} serve` failed to start; see its error output above",
+                self.program.display()
+            )
+            .into());
         };
         Ok(ProxyProcess { process, url, _stdout: stdout })
     }
@@ -49,10 +53,20 @@ impl ProxyLauncher {
         let mut command = Command::new(&self.program);
         // Remove redlockd's environment variables, so that only explicit arguments change the
         // default configuration.
-        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("REDLOCKD_")) {
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("REDLOCKD_"))
+        {
             command.env_remove(name);
         }
-        command.args(["serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--log-level", "error"]);
+        command.args([
+            "serve",
+            "--listen",
+            "127.0.0.1:0",
+            "--metrics-listen",
+            "127.0.0.1:0",
+            "--log-level",
+            "error",
+        ]);
         command.args(self.arguments()).stdout(Stdio::piped());
         command
     }
@@ -64,8 +78,13 @@ impl ProxyLauncher {
             Some(url) => ["--fencing-url", url],
             None => ["--fencing-counter", "quorum"],
         };
-        let nodes = ["--nodes-urls", &self.nodes.join(","), "--nodes-bootstrap", "now"].map(str::to_owned);
-        nodes.into_iter().chain(counter.map(str::to_owned)).chain(self.serve.iter().cloned()).collect()
+        let nodes =
+            ["--nodes-urls", &self.nodes.join(","), "--nodes-bootstrap", "now"].map(str::to_owned);
+        nodes
+            .into_iter()
+            .chain(counter.map(str::to_owned))
+            .chain(self.serve.iter().cloned())
+            .collect()
     }
 }
 
@@ -105,12 +124,14 @@ pub async fn wait_until_ready(url: &str) -> Result<(), Error> {
 /// Returns `None` if the request fails.
 pub async fn nodes_up(url: &str) -> Option<(usize, usize)> {
     let mut caller = H2Client::connect(url).await.ok()?;
-    let ListNodesResponse { nodes, .. } = caller.call(LIST_NODES, ListNodesRequest {}).await.ok()?;
+    let ListNodesResponse { nodes, .. } =
+        caller.call(LIST_NODES, ListNodesRequest {}).await.ok()?;
     Some((nodes.iter().filter(|node| node.state() == NodeState::Up).count(), nodes.len()))
 }
 
 fn describe_nodes(nodes: &ListNodesResponse) -> String {
-    let descriptions = nodes.nodes.iter().map(|node| format!("{} {:?} {}", node.node, node.state(), node.detail));
+    let descriptions =
+        nodes.nodes.iter().map(|node| format!("{} {:?} {}", node.node, node.state(), node.detail));
     descriptions.collect::<Vec<_>>().join(", ")
 }
 
@@ -119,7 +140,8 @@ fn read_listen_url(process: &mut ChildGuard) -> Option<(String, BufReader<ChildS
     let mut stdout = BufReader::new(process.stdout.take()?);
     let mut line = String::new();
     stdout.read_line(&mut line).ok()?;
-    let address: std::net::SocketAddr = line.split_whitespace().find_map(|word| word.parse().ok())?;
+    let address: std::net::SocketAddr =
+        line.split_whitespace().find_map(|word| word.parse().ok())?;
     Some((format!("http://{address}"), stdout))
 }
 

@@ -74,14 +74,19 @@ impl RedisAdminClient {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(REQUEST_TIMEOUT))
             .set_response_timeout(Some(REQUEST_TIMEOUT));
-        let client = redis::Client::open(url).map_err(|error| format!("invalid Redis URL {}: {error}", mask_passwords(url)))?;
+        let client = redis::Client::open(url)
+            .map_err(|error| format!("invalid Redis URL {}: {error}", mask_passwords(url)))?;
         let connection = client.get_multiplexed_async_connection_with_config(&config).await;
-        let connection = connection.map_err(|error| format!("{}: cannot connect: {error}", mask_passwords(url)))?;
+        let connection = connection
+            .map_err(|error| format!("{}: cannot connect: {error}", mask_passwords(url)))?;
         Ok(Self { url: mask_passwords(url), connection })
     }
 
     async fn query<T: FromRedisValue>(&mut self, command: &Cmd) -> Result<T, Error> {
-        command.query_async(&mut self.connection).await.map_err(|error| format!("{}: {error}", self.url).into())
+        command
+            .query_async(&mut self.connection)
+            .await
+            .map_err(|error| format!("{}: {error}", self.url).into())
     }
 
     /// Fetches the server's cumulative command and traffic counters.
@@ -91,8 +96,9 @@ impl RedisAdminClient {
         for section in ["stats", "commandstats"] {
             info += &self.query::<String>(redis::cmd("INFO").arg(section)).await?;
         }
-        RedisCounters::from_info(&info)
-            .ok_or_else(|| format!("{}: the INFO response has no command or traffic counters", self.url).into())
+        RedisCounters::from_info(&info).ok_or_else(|| {
+            format!("{}: the INFO response has no command or traffic counters", self.url).into()
+        })
     }
 
     /// Returns the server's product name (`redis` or `valkey`) and its version.
@@ -115,7 +121,13 @@ impl RedisAdminClient {
     pub async fn count_keys(&mut self, pattern: &str) -> Result<u64, Error> {
         let (mut cursor, mut found) = (0, HashSet::new());
         loop {
-            let step = redis::cmd("SCAN").arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(SCAN_COUNT).clone();
+            let step = redis::cmd("SCAN")
+                .arg(cursor)
+                .arg("MATCH")
+                .arg(pattern)
+                .arg("COUNT")
+                .arg(SCAN_COUNT)
+                .clone();
             let (next, keys): (u64, Vec<Vec<u8>>) = self.query(&step).await?;
             // `SCAN` can return a key more than once, so collect the keys in a set.
             found.extend(keys);
@@ -161,10 +173,16 @@ mod tests {
     #[test]
     fn parses_counters_from_info() {
         let counters = RedisCounters::from_info(INFO).unwrap();
-        assert_eq!(counters, RedisCounters { commands: 700, scripts: 32, bytes_in: 50, bytes_out: 60 });
+        assert_eq!(
+            counters,
+            RedisCounters { commands: 700, scripts: 32, bytes_in: 50, bytes_out: 60 }
+        );
         assert_eq!(RedisCounters::from_info("# Stats\r\n"), None);
         let later = counters.plus(RedisCounters { commands: 10, ..RedisCounters::default() });
-        assert_eq!(later.since(counters), RedisCounters { commands: 10, ..RedisCounters::default() });
+        assert_eq!(
+            later.since(counters),
+            RedisCounters { commands: 10, ..RedisCounters::default() }
+        );
     }
 
     #[test]

@@ -19,7 +19,9 @@ const CLIENTS: usize = 8;
 ///
 /// The time that the proxy, the relay and the servers need is included.
 pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
-    for (quorum_counter, goal) in [(false, GoalId::RoundTripsDesignated), (true, GoalId::RoundTripsQuorum)] {
+    for (quorum_counter, goal) in
+        [(false, GoalId::RoundTripsDesignated), (true, GoalId::RoundTripsQuorum)]
+    {
         let mut args = suite.args.servers.clone();
         args.quorum_counter = quorum_counter;
         let servers = BenchServers::start_distant(&args, ROUND_TRIP)?;
@@ -27,9 +29,12 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         let side = suite.bench.prepare_target(BenchTarget::Unary, &servers, CLIENTS).await?;
         let side = suite.bench.run_interleaved(vec![side], CLIENTS).await?.remove(0);
         let latencies_ms = side.windows.iter().filter_map(|window| window.stats.acquire.mean_ms());
-        let round_trips: Vec<f64> = latencies_ms.map(|ms| ms / (ROUND_TRIP.as_secs_f64() * 1_000.0)).collect();
+        let round_trips: Vec<f64> =
+            latencies_ms.map(|ms| ms / (ROUND_TRIP.as_secs_f64() * 1_000.0)).collect();
         let (least, most) = min_max(round_trips.iter().copied());
-        suite.goals.set(goal, (!round_trips.is_empty()).then(|| [median(round_trips), least, most]));
+        suite
+            .goals
+            .set(goal, (!round_trips.is_empty()).then(|| [median(round_trips), least, most]));
         suite.bench.finish_target(side);
         suite.bench.check_no_leftover_keys(&servers).await?;
     }

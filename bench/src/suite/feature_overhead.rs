@@ -53,7 +53,10 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     tokio::time::timeout(FIRST_TRACE_TIMEOUT, has_traces.changed())
         .await
         .map_err(|_| "the proxy exported no traces during the benchmark; increase --window")??;
-    suite.goals.set(GoalId::AllOn, ratio(&sides[1].windows, &sides[0].windows, |window| Some(window.cycles_per_s())));
+    suite.goals.set(
+        GoalId::AllOn,
+        ratio(&sides[1].windows, &sides[0].windows, |window| Some(window.cycles_per_s())),
+    );
     // Omit the baseline's row, because the target comparison already reports it.
     suite.bench.finish_target(sides.remove(0));
     suite.bench.add_rows(sides, CLIENTS, "access control, audit log and tracing");
@@ -65,7 +68,10 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 
 /// Acts as a mock OTLP collector: discards each gRPC request and replies with an empty success
 /// response.
-async fn serve_mock_collector(stream: TcpStream, collected: &watch::Sender<()>) -> Result<(), Error> {
+async fn serve_mock_collector(
+    stream: TcpStream,
+    collected: &watch::Sender<()>,
+) -> Result<(), Error> {
     let mut connection = h2::server::handshake(stream).await?;
     while let Some((request, mut respond)) = connection.accept().await.transpose()? {
         let (mut body, collected) = (request.into_body(), collected.clone());
@@ -73,10 +79,15 @@ async fn serve_mock_collector(stream: TcpStream, collected: &watch::Sender<()>) 
             while let Some(data) = body.data().await {
                 body.flow_control().release_capacity(data?.len())?;
             }
-            let mut response =
-                respond.send_response(Response::builder().header("content-type", "application/grpc").body(())?, false)?;
+            let mut response = respond.send_response(
+                Response::builder().header("content-type", "application/grpc").body(())?,
+                false,
+            )?;
             response.send_data(Bytes::from_static(&[0; 5]), false)?;
-            response.send_trailers(HeaderMap::from_iter([(tonic::Status::GRPC_STATUS, HeaderValue::from(0))]))?;
+            response.send_trailers(HeaderMap::from_iter([(
+                tonic::Status::GRPC_STATUS,
+                HeaderValue::from(0),
+            )]))?;
             collected.send_replace(());
             Ok::<(), Error>(())
         });

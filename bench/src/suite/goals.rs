@@ -52,20 +52,111 @@ use GoalId::*;
 type GoalDefinition = (GoalId, &'static str, &'static str, GoalDirection, Option<f64>, Option<f64>);
 
 const GOALS: [GoalDefinition; 37] = [
-    (StreamBare64, "throughput ratio, stream vs. bare Redis commands, 64 clients", "", Higher, Some(0.6), Some(0.75)),
-    (StreamBare256, "throughput ratio, stream vs. bare Redis commands, 256 clients", "", Higher, Some(0.6), Some(0.75)),
-    (StreamTonic64, "throughput ratio, stream vs. unary calls from tonic, 64 clients", "", Higher, Some(2.0), None),
-    (StreamTonicCpu64, "CPU per cycle ratio, stream vs. unary calls from tonic, 64 clients", "", Lower, Some(0.5), None),
-    (UnaryRslock64, "throughput ratio, unary vs. rslock, 64 clients", "", Higher, Some(1.0), Some(1.2)),
-    (UnaryRslock256, "throughput ratio, unary vs. rslock, 256 clients", "", Higher, Some(1.2), Some(1.5)),
-    (DirectBare64, "throughput ratio, coordinator vs. bare Redis commands, 64 clients", "", Higher, Some(0.75), Some(0.9)),
-    (ThreadsUnary, "proxy CPU per cycle ratio, 2 threads vs. 1, unary, 256 clients", "", Lower, Some(1.33), None),
-    (ThreadsStream, "proxy CPU per cycle ratio, 2 threads vs. 1, two streams, 256 clients", "", Lower, Some(1.33), None),
-    (AllOn, "throughput ratio, access control, audit log and 1% tracing on vs. off, stream", "", Higher, Some(0.9), Some(0.95)),
+    (
+        StreamBare64,
+        "throughput ratio, stream vs. bare Redis commands, 64 clients",
+        "",
+        Higher,
+        Some(0.6),
+        Some(0.75),
+    ),
+    (
+        StreamBare256,
+        "throughput ratio, stream vs. bare Redis commands, 256 clients",
+        "",
+        Higher,
+        Some(0.6),
+        Some(0.75),
+    ),
+    (
+        StreamTonic64,
+        "throughput ratio, stream vs. unary calls from tonic, 64 clients",
+        "",
+        Higher,
+        Some(2.0),
+        None,
+    ),
+    (
+        StreamTonicCpu64,
+        "CPU per cycle ratio, stream vs. unary calls from tonic, 64 clients",
+        "",
+        Lower,
+        Some(0.5),
+        None,
+    ),
+    (
+        UnaryRslock64,
+        "throughput ratio, unary vs. rslock, 64 clients",
+        "",
+        Higher,
+        Some(1.0),
+        Some(1.2),
+    ),
+    (
+        UnaryRslock256,
+        "throughput ratio, unary vs. rslock, 256 clients",
+        "",
+        Higher,
+        Some(1.2),
+        Some(1.5),
+    ),
+    (
+        DirectBare64,
+        "throughput ratio, coordinator vs. bare Redis commands, 64 clients",
+        "",
+        Higher,
+        Some(0.75),
+        Some(0.9),
+    ),
+    (
+        ThreadsUnary,
+        "proxy CPU per cycle ratio, 2 threads vs. 1, unary, 256 clients",
+        "",
+        Lower,
+        Some(1.33),
+        None,
+    ),
+    (
+        ThreadsStream,
+        "proxy CPU per cycle ratio, 2 threads vs. 1, two streams, 256 clients",
+        "",
+        Lower,
+        Some(1.33),
+        None,
+    ),
+    (
+        AllOn,
+        "throughput ratio, access control, audit log and 1% tracing on vs. off, stream",
+        "",
+        Higher,
+        Some(0.9),
+        Some(0.95),
+    ),
     (UnaryEtcd64, "throughput ratio, unary vs. etcd, 64 clients", "", Higher, Some(2.0), Some(2.5)),
-    (StreamEtcd64, "throughput ratio, stream vs. etcd, 64 clients", "", Higher, Some(5.0), Some(6.0)),
-    (HungRate, "one hung node of five vs. healthy: throughput ratio, unary, 64 clients", "", Higher, Some(0.9), Some(0.95)),
-    (HungP99, "one hung node of five vs. healthy: acquire p99 ratio, unary, 64 clients", "", Lower, Some(1.5), Some(1.2)),
+    (
+        StreamEtcd64,
+        "throughput ratio, stream vs. etcd, 64 clients",
+        "",
+        Higher,
+        Some(5.0),
+        Some(6.0),
+    ),
+    (
+        HungRate,
+        "one hung node of five vs. healthy: throughput ratio, unary, 64 clients",
+        "",
+        Higher,
+        Some(0.9),
+        Some(0.95),
+    ),
+    (
+        HungP99,
+        "one hung node of five vs. healthy: acquire p99 ratio, unary, 64 clients",
+        "",
+        Lower,
+        Some(1.5),
+        Some(1.2),
+    ),
     (
         HungStreamRate,
         "one hung node of five vs. healthy: throughput ratio, stream, 64 clients",
@@ -82,11 +173,46 @@ const GOALS: [GoalDefinition; 37] = [
         Some(1.5),
         Some(1.2),
     ),
-    (HeldUnary, "throughput ratio, a million held locks vs. ten, unary, 64 clients", "", Higher, Some(0.7), Some(0.85)),
-    (HeldStream, "throughput ratio, a million held locks vs. ten, stream, 64 clients", "", Higher, Some(0.7), Some(0.85)),
-    (HeldMemory, "extra proxy memory with a million unary locks held instead of ten", "MB", Lower, None, Some(1.0)),
-    (LeaseMemory, "proxy memory per lease, with 50,000 leases in 4 sessions", "bytes", Lower, Some(400.0), None),
-    (SessionMemory, "proxy memory with 100,000 sessions that hold one lease each", "MB", Lower, Some(2000.0), None),
+    (
+        HeldUnary,
+        "throughput ratio, a million held locks vs. ten, unary, 64 clients",
+        "",
+        Higher,
+        Some(0.7),
+        Some(0.85),
+    ),
+    (
+        HeldStream,
+        "throughput ratio, a million held locks vs. ten, stream, 64 clients",
+        "",
+        Higher,
+        Some(0.7),
+        Some(0.85),
+    ),
+    (
+        HeldMemory,
+        "extra proxy memory with a million unary locks held instead of ten",
+        "MB",
+        Lower,
+        None,
+        Some(1.0),
+    ),
+    (
+        LeaseMemory,
+        "proxy memory per lease, with 50,000 leases in 4 sessions",
+        "bytes",
+        Lower,
+        Some(400.0),
+        None,
+    ),
+    (
+        SessionMemory,
+        "proxy memory with 100,000 sessions that hold one lease each",
+        "MB",
+        Lower,
+        Some(2000.0),
+        None,
+    ),
     (
         LeasesEnd,
         "slowdown of another client's median cycle while 4 sessions with 100,000 leases close",
@@ -95,9 +221,23 @@ const GOALS: [GoalDefinition; 37] = [
         Some(3.0),
         None,
     ),
-    (SessionsEnd, "slowdown of another client's median cycle while 100,000 sessions close", "", Lower, Some(3.0), None),
+    (
+        SessionsEnd,
+        "slowdown of another client's median cycle while 100,000 sessions close",
+        "",
+        Lower,
+        Some(3.0),
+        None,
+    ),
     (IdleMemory, "idle proxy memory", "MB", Lower, Some(25.0), None),
-    (HungMemory, "proxy memory growth under load with a hung node, after the first minute", "MB", Lower, None, Some(1.0)),
+    (
+        HungMemory,
+        "proxy memory growth under load with a hung node, after the first minute",
+        "MB",
+        Lower,
+        None,
+        Some(1.0),
+    ),
     (
         NodesUnary,
         "proxy CPU per cycle for each added node, unary (scaled to 73 us per rslock cycle)",
@@ -130,8 +270,22 @@ const GOALS: [GoalDefinition; 37] = [
         None,
         Some(1.05),
     ),
-    (Rate5000, "acquire p99 from the scheduled start, unary, at 5000 cycles/s", "ms", Lower, Some(20.0), None),
-    (OverUnary, "throughput ratio, at twice the saturation rate vs. at that rate, unary", "", Higher, Some(0.9), Some(0.95)),
+    (
+        Rate5000,
+        "acquire p99 from the scheduled start, unary, at 5000 cycles/s",
+        "ms",
+        Lower,
+        Some(20.0),
+        None,
+    ),
+    (
+        OverUnary,
+        "throughput ratio, at twice the saturation rate vs. at that rate, unary",
+        "",
+        Higher,
+        Some(0.9),
+        Some(0.95),
+    ),
     (
         AfterUnary,
         "throughput ratio at the saturation rate, 5 s after vs. before an overload, unary",
@@ -140,7 +294,14 @@ const GOALS: [GoalDefinition; 37] = [
         Some(0.9),
         Some(1.0),
     ),
-    (OverStream, "throughput ratio, at twice the saturation rate vs. at that rate, stream", "", Higher, Some(0.9), Some(0.95)),
+    (
+        OverStream,
+        "throughput ratio, at twice the saturation rate vs. at that rate, stream",
+        "",
+        Higher,
+        Some(0.9),
+        Some(0.95),
+    ),
     (
         AfterStream,
         "throughput ratio at the saturation rate, 5 s after vs. before an overload, stream",
@@ -222,14 +383,21 @@ mod tests {
         goals.set(StreamEtcd64, None);
         goals.set_single(IdleMemory, Some(12.0));
         let list = goals.into_results();
-        let measured: Vec<(&str, Option<f64>)> =
-            list.iter().filter(|aim| aim.measured.is_some()).map(|aim| (aim.unit.as_str(), aim.measured)).collect();
+        let measured: Vec<(&str, Option<f64>)> = list
+            .iter()
+            .filter(|aim| aim.measured.is_some())
+            .map(|aim| (aim.unit.as_str(), aim.measured))
+            .collect();
         assert_eq!(measured, [("", Some(2.2)), ("MB", Some(12.0))]);
         assert!(list.iter().all(|aim| aim.floor.or(aim.aim).is_some()));
         for (key, ..) in GOALS {
             let mut goals = GoalTable::default();
             goals.set_single(key, Some(1.0));
-            assert_eq!(goals.into_results().iter().filter(|aim| aim.measured.is_some()).count(), 1, "{key:?}");
+            assert_eq!(
+                goals.into_results().iter().filter(|aim| aim.measured.is_some()).count(),
+                1,
+                "{key:?}"
+            );
         }
     }
 }

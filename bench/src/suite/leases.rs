@@ -35,8 +35,12 @@ pub async fn memory(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     suite.bench.log(&format!("acquiring {count} locks in {SESSIONS} sessions"));
     let client_count = ACQUIRE_CONCURRENCY.min(count);
     let sessions = vec![servers.proxy(); SESSIONS as usize];
-    let clients =
-        stream::clients(&sessions, client_count as usize, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO }).await?;
+    let clients = stream::clients(
+        &sessions,
+        client_count as usize,
+        LockOptions { ttl: LONG_TTL, wait: Duration::ZERO },
+    )
+    .await?;
     let clients = acquire_all(clients, 0..count, AfterAcquire::Release).await?;
     let before = idle_memory_kib(&servers).await;
     // Keep the clients alive, so that their sessions stay open while memory is measured.

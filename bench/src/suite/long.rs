@@ -85,17 +85,26 @@ pub async fn held(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
     if suite.args.held >= MIN_HELD_LOCKS_FOR_GOAL {
         for (pair, key) in sides.chunks(2).zip([GoalId::HeldUnary, GoalId::HeldStream]) {
-            suite
-                .goals
-                .set(key, ratio(&pair[1].windows, &pair[0].windows, |window: &WindowResult| Some(window.cycles_per_s())));
+            suite.goals.set(
+                key,
+                ratio(&pair[1].windows, &pair[0].windows, |window: &WindowResult| {
+                    Some(window.cycles_per_s())
+                }),
+            );
         }
         // Both proxies have served the same workload, so the difference is due to the held locks.
-        let memory = |(servers, _): &(BenchServers, u64)| proxy_resident_kib(&servers.processes()).map(megabytes);
+        let memory = |(servers, _): &(BenchServers, u64)| {
+            proxy_resident_kib(&servers.processes()).map(megabytes)
+        };
         if let [Some(few), Some(many)] = [memory(&clusters[0]), memory(&clusters[1])] {
             suite.goals.set_single(GoalId::HeldMemory, Some(many - few));
         }
     }
-    suite.bench.add_rows(sides, CLIENTS, &format!("{} held locks vs. {BASELINE_HELD_LOCKS}", suite.args.held));
+    suite.bench.add_rows(
+        sides,
+        CLIENTS,
+        &format!("{} held locks vs. {BASELINE_HELD_LOCKS}", suite.args.held),
+    );
     for (servers, _) in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
     }
@@ -106,7 +115,8 @@ pub async fn held(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 async fn hold(servers: &BenchServers, count: u64) -> Result<(), Error> {
     let client_count = ACQUIRE_CONCURRENCY.min(count);
     let terms = LockOptions { ttl: LONG_TTL, wait: Duration::ZERO };
-    let clients = unary::clients::<H2Client>(&servers.proxies(), client_count as usize, terms).await?;
+    let clients =
+        unary::clients::<H2Client>(&servers.proxies(), client_count as usize, terms).await?;
     let mut tasks = JoinSet::new();
     for (first, mut client) in (0..).zip(clients) {
         tasks.spawn(async move {
@@ -137,7 +147,9 @@ pub async fn nodes(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         }
     }
     // Run rslock as a reference for the current speed of the machine.
-    for servers in clusters.iter().filter(|servers| servers.urls().len() == usize::from(DEFAULT_NODE_COUNT)) {
+    for servers in
+        clusters.iter().filter(|servers| servers.urls().len() == usize::from(DEFAULT_NODE_COUNT))
+    {
         sides.push(suite.bench.prepare_target(BenchTarget::Rslock, servers, CLIENTS).await?);
     }
     let settings = suite.bench.settings.clone();
@@ -146,7 +158,9 @@ pub async fn nodes(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
     suite.bench.settings = settings;
     if let Some((rslock, sides)) = sides.split_last() {
-        for (of_target, key) in sides.chunks(NODE_COUNTS.len()).zip([GoalId::NodesUnary, GoalId::NodesStream]) {
+        for (of_target, key) in
+            sides.chunks(NODE_COUNTS.len()).zip([GoalId::NodesUnary, GoalId::NodesStream])
+        {
             suite.goals.set(key, cpu_per_added_node(of_target, rslock));
         }
     }
@@ -162,12 +176,16 @@ pub async fn nodes(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 ///
 /// Scales the values to a machine on which an rslock cycle takes [`REFERENCE_RSLOCK_CPU_US`].
 fn cpu_per_added_node(sides: &[TargetRun<'_>], rslock: &TargetRun<'_>) -> Option<[f64; 3]> {
-    let rounds = sides.iter().chain([rslock]).map(|side| side.windows.len()).min()? / SLICES_PER_ROUND as usize;
+    let rounds = sides.iter().chain([rslock]).map(|side| side.windows.len()).min()?
+        / SLICES_PER_ROUND as usize;
     let slope_of = |round| {
-        let point =
-            |side: &TargetRun<'_>| Some((f64::from(side.setup.nodes), mean_cost_in_round(side, round, proxy_us_per_pair)?));
+        let point = |side: &TargetRun<'_>| {
+            Some((f64::from(side.setup.nodes), mean_cost_in_round(side, round, proxy_us_per_pair)?))
+        };
         let speed = REFERENCE_RSLOCK_CPU_US
-            / mean_cost_in_round(rslock, round, |part, processes| cpu_us_per_pair(part, BenchTarget::Rslock, processes))?;
+            / mean_cost_in_round(rslock, round, |part, processes| {
+                cpu_us_per_pair(part, BenchTarget::Rslock, processes)
+            })?;
         Some(speed * slope(&sides.iter().map(point).collect::<Option<Vec<_>>>()?)?)
     };
     let slopes: Vec<f64> = (0..rounds).filter_map(slope_of).collect();
@@ -192,7 +210,10 @@ fn mean_cost_in_round(
 /// equal.
 fn slope(points: &[(f64, f64)]) -> Option<f64> {
     let count = points.len() as f64;
-    let (x, y) = (points.iter().map(|(x, _)| x).sum::<f64>() / count, points.iter().map(|(_, y)| y).sum::<f64>() / count);
+    let (x, y) = (
+        points.iter().map(|(x, _)| x).sum::<f64>() / count,
+        points.iter().map(|(_, y)| y).sum::<f64>() / count,
+    );
     let covariance: f64 = points.iter().map(|(px, py)| (px - x) * (py - y)).sum();
     let variance: f64 = points.iter().map(|(px, _)| (px - x).powi(2)).sum();
     (variance > 0.0).then_some(covariance / variance)
@@ -204,27 +225,36 @@ pub async fn proxies(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let args = with_long_ttl(&suite.args.servers);
     let mut clusters = Vec::new();
     for (proxies, waiters) in [(1, 0), (PROXIES, 0), (PROXIES, 1)] {
-        let servers = BenchServers::start(&args, ClusterSize { nodes: DEFAULT_NODE_COUNT, proxies })?;
+        let servers =
+            BenchServers::start(&args, ClusterSize { nodes: DEFAULT_NODE_COUNT, proxies })?;
         servers.wait_until_ready().await?;
         clusters.push((servers, waiters));
     }
-    let (_, waiting) = (hold(&clusters[2].0, 1).await?, spawn_remote_waiters(&clusters[2].0).await?);
+    let (_, waiting) =
+        (hold(&clusters[2].0, 1).await?, spawn_remote_waiters(&clusters[2].0).await?);
     let mut sides = Vec::new();
     for (servers, waiters) in &clusters {
         // Send all load to the first proxy.
-        let mut side = suite.bench.prepare_target_at(BenchTarget::Unary, servers, &[servers.proxy()], CLIENTS).await?;
+        let mut side = suite
+            .bench
+            .prepare_target_at(BenchTarget::Unary, servers, &[servers.proxy()], CLIENTS)
+            .await?;
         (side.setup.proxies, side.setup.waiters) = (servers.proxies().len() as u32, *waiters);
         sides.push(side);
     }
     let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
     drop(waiting);
     let (without, with) = (&sides[1], &sides[2]);
-    suite
-        .goals
-        .set(GoalId::ProxiesRate, ratio(&with.windows, &without.windows, |window: &WindowResult| Some(window.cycles_per_s())));
+    suite.goals.set(
+        GoalId::ProxiesRate,
+        ratio(&with.windows, &without.windows, |window: &WindowResult| Some(window.cycles_per_s())),
+    );
     let cpu = |side: &TargetRun<'_>| {
         let processes = side.servers.processes();
-        let windows = side.windows.iter().map(|window| cpu_us_per_pair(window, BenchTarget::Unary, &processes));
+        let windows = side
+            .windows
+            .iter()
+            .map(|window| cpu_us_per_pair(window, BenchTarget::Unary, &processes));
         windows.collect::<Option<Vec<f64>>>().unwrap_or_default()
     };
     suite.goals.set(GoalId::ProxiesCpu, ratio(&cpu(with), &cpu(without), |cpu| Some(*cpu)));
@@ -260,10 +290,14 @@ pub async fn hung(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result
     let Some(fault) = suite.bench.results.faults.last() else { return Ok(()) };
     suite.goals.set_single(GoalId::HungRate, Some(fault.throughput_ratio));
     suite.goals.set_single(GoalId::HungP99, Some(fault.p99_ratio));
-    let samples = suite.bench.results.timelines.last().map_or(&[][..], |timeline| &timeline.samples);
+    let samples =
+        suite.bench.results.timelines.last().map_or(&[][..], |timeline| &timeline.samples);
     let from_s = fault.began_s + healthy_phase.as_secs_f64();
     if healthy_phase == HEALTHY_PHASE_LENGTH {
-        suite.goals.set_single(GoalId::HungMemory, memory_growth_mb(samples, from_s, fault.ended_s.unwrap_or(f64::INFINITY)));
+        suite.goals.set_single(
+            GoalId::HungMemory,
+            memory_growth_mb(samples, from_s, fault.ended_s.unwrap_or(f64::INFINITY)),
+        );
     }
     Ok(())
 }
@@ -271,7 +305,10 @@ pub async fn hung(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result
 /// Returns the change in the proxy's resident memory between two times, in megabytes. Negative if
 /// the memory shrank.
 fn memory_growth_mb(samples: &[TimelineSample], from_s: f64, to_s: f64) -> Option<f64> {
-    let mut within = samples.iter().filter(|sample| (from_s..=to_s).contains(&sample.at_s)).map(|sample| sample.proxy_rss_kib);
+    let mut within = samples
+        .iter()
+        .filter(|sample| (from_s..=to_s).contains(&sample.at_s))
+        .map(|sample| sample.proxy_rss_kib);
     let first = within.next()??;
     let last = within.next_back()??;
     Some(megabytes(last) - megabytes(first))
@@ -283,7 +320,9 @@ mod tests {
 
     #[test]
     fn slope_is_the_least_squares_fit() {
-        let close = |measured: Option<f64>, expected: f64| assert!((measured.unwrap() - expected).abs() < 1e-9, "{measured:?}");
+        let close = |measured: Option<f64>, expected: f64| {
+            assert!((measured.unwrap() - expected).abs() < 1e-9, "{measured:?}")
+        };
         close(slope(&[(1.0, 10.0), (3.0, 14.0), (5.0, 18.0)]), 2.0);
         close(slope(&[(1.0, 10.0), (3.0, 10.0), (5.0, 10.0)]), 0.0);
         close(slope(&[(1.0, 11.0), (3.0, 11.0), (5.0, 17.0)]), 1.5);
@@ -292,7 +331,8 @@ mod tests {
 
     #[test]
     fn memory_growth_uses_only_samples_in_range() {
-        let sample = |at_s, kib| TimelineSample { at_s, proxy_rss_kib: kib, ..TimelineSample::default() };
+        let sample =
+            |at_s, kib| TimelineSample { at_s, proxy_rss_kib: kib, ..TimelineSample::default() };
         let samples = [
             sample(1.0, Some(1000)),
             sample(2.0, Some(10_000)),

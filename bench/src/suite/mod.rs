@@ -129,7 +129,11 @@ impl SuiteArgs {
     /// Rejects environment variables that would configure only the `direct` target and distort the
     /// comparison.
     pub fn check(&self) -> Result<(), Error> {
-        if self.parts().contains(&SuiteBenchmark::Compare) { direct::check_environment() } else { Ok(()) }
+        if self.parts().contains(&SuiteBenchmark::Compare) {
+            direct::check_environment()
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks that the results file is writable before the suite starts.
@@ -185,7 +189,11 @@ struct SuiteRunner<'a> {
 ///
 /// Must be called from the main thread, because it starts server processes.
 pub async fn run(args: &SuiteArgs) -> Result<u64, EarlyExit> {
-    let mut suite = SuiteRunner { args, bench: BenchRunner::new(args.settings(), args.threads), goals: GoalTable::default() };
+    let mut suite = SuiteRunner {
+        args,
+        bench: BenchRunner::new(args.settings(), args.threads),
+        goals: GoalTable::default(),
+    };
     let ended = completion::run_until_stopped(suite.measure(&args.parts()), None).await;
     suite.bench.results.aims = suite.goals.into_results();
     completion::finish(suite.bench, ended, args.json.as_deref(), true)
@@ -193,7 +201,12 @@ pub async fn run(args: &SuiteArgs) -> Result<u64, EarlyExit> {
 
 impl SuiteRunner<'_> {
     async fn measure(&mut self, parts: &[SuiteBenchmark]) -> Result<(), Error> {
-        let standard = [SuiteBenchmark::Compare, SuiteBenchmark::Hung, SuiteBenchmark::Rates, SuiteBenchmark::LongHung];
+        let standard = [
+            SuiteBenchmark::Compare,
+            SuiteBenchmark::Hung,
+            SuiteBenchmark::Rates,
+            SuiteBenchmark::LongHung,
+        ];
         if parts.iter().any(|part| standard.contains(part)) {
             self.run_on_default_cluster(parts).await?;
         }

@@ -34,7 +34,13 @@ pub async fn overload(
         .and_then(|open| open.knee.as_ref())
         .map(|saturation_rate| saturation_rate.pairs_per_s);
     let Some(saturation_rate) = saturation_rate else { return Ok(()) };
-    let [before, during] = achieved_rates(suite, servers, target, [saturation_rate, OVERLOAD_FACTOR * saturation_rate]).await?;
+    let [before, during] = achieved_rates(
+        suite,
+        servers,
+        target,
+        [saturation_rate, OVERLOAD_FACTOR * saturation_rate],
+    )
+    .await?;
     tokio::time::sleep(RECOVERY_PAUSE).await;
     let [after] = achieved_rates(suite, servers, target, [saturation_rate]).await?;
     suite.goals.set_single(keys.0, before.zip(during).map(|(before, during)| during / before));
@@ -50,7 +56,13 @@ async fn achieved_rates<const N: usize>(
     target: BenchTarget,
     rates: [f64; N],
 ) -> Result<[Option<f64>; N], Error> {
-    suite.bench.open_loop(target, servers, &open_loop_settings(RatePlan::Steps(rates.to_vec()))).await?;
-    let steps = suite.bench.results.open_loop.last().map(|open| open.steps.as_slice()).unwrap_or_default();
-    Ok(std::array::from_fn(|at| steps.get(at).map(|step| step.achieved_per_s).filter(|achieved_rates| *achieved_rates > 0.0)))
+    suite
+        .bench
+        .open_loop(target, servers, &open_loop_settings(RatePlan::Steps(rates.to_vec())))
+        .await?;
+    let steps =
+        suite.bench.results.open_loop.last().map(|open| open.steps.as_slice()).unwrap_or_default();
+    Ok(std::array::from_fn(|at| {
+        steps.get(at).map(|step| step.achieved_per_s).filter(|achieved_rates| *achieved_rates > 0.0)
+    }))
 }

@@ -35,7 +35,10 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     }
     let (shorter, longer) = (count(suite, GROUPS[0]).await?, count(suite, GROUPS[1]).await?);
     let cycles = (GROUPS[1] - GROUPS[0]) * u32::from(CYCLES_PER_GROUP);
-    suite.goals.set_single(GoalId::QuorumCounterInstructions, Some((longer - shorter) / f64::from(cycles)));
+    suite.goals.set_single(
+        GoalId::QuorumCounterInstructions,
+        Some((longer - shorter) / f64::from(cycles)),
+    );
     Ok(())
 }
 
@@ -44,33 +47,56 @@ async fn count(suite: &SuiteRunner<'_>, groups: u32) -> Result<f64, Error> {
     let folder = tempfile::tempdir()?;
     let (socket, output) = (folder.path().join("redis.sock"), folder.path().join("callgrind.out"));
     let mut command = Command::new("valgrind");
-    command.args(["--quiet", "--tool=callgrind"]).arg(format!("--callgrind-out-file={}", output.display()));
+    command
+        .args(["--quiet", "--tool=callgrind"])
+        .arg(format!("--callgrind-out-file={}", output.display()));
     command
         .arg(suite.args.servers.redis_program())
         .args(["--port", "0", "--save", "", "--hz", "1", "--unixsocket"])
         .arg(&socket);
-    let mut server = ChildGuard::spawn_server(command.current_dir(folder.path()).stdout(Stdio::null()))?;
+    let mut server =
+        ChildGuard::spawn_server(command.current_dir(folder.path()).stdout(Stdio::null()))?;
     wait_until("start", || socket.exists()).await?;
     let address = RedisAddress::parse(&format!("redis+unix://{}", socket.display()))?;
     let connection = RedisNode::new(&address, None, SERVER_TIMEOUT, true).connect().await?;
     connection.probe().await?;
-    let initialize = Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "".into(), base: 1 << 50, numbers: "".into() };
+    let initialize = Op::LiftCounters {
+        key: COUNTERS_KEY.into(),
+        mark: "".into(),
+        base: 1 << 50,
+        numbers: "".into(),
+    };
     call(&*connection, &[initialize]).await?;
     for _ in 0..groups {
         run_group(&*connection).await?;
     }
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(server.id().try_into()?), nix::sys::signal::Signal::SIGTERM)?;
+    nix::sys::signal::kill(
+        nix::unistd::Pid::from_raw(server.id().try_into()?),
+        nix::sys::signal::Signal::SIGTERM,
+    )?;
     wait_until("exit", || server.has_exited()).await?;
     let text = std::fs::read_to_string(&output)?;
-    let total = text.lines().find_map(|line| line.strip_prefix("totals:")).ok_or("callgrind reported no instruction count")?;
+    let total = text
+        .lines()
+        .find_map(|line| line.strip_prefix("totals:"))
+        .ok_or("callgrind reported no instruction count")?;
     Ok(total.trim().parse()?)
 }
 
 async fn run_group(connection: &dyn Connection) -> Result<(), Error> {
     let cycle = |bucket| {
-        let (key, value) = (Key::from(format!("lock:bench/{bucket}")), LockValue::new(rand::random(), None, None));
-        let acquire = Op::Acquire { key: key.clone(), value: value.clone(), ttl: Ttl::LONGEST, bucket: Some(bucket) };
-        (acquire, Op::Release { key, value, wake: Some(ReleaseNotification { sender: "bench".into() }) })
+        let (key, value) =
+            (Key::from(format!("lock:bench/{bucket}")), LockValue::new(rand::random(), None, None));
+        let acquire = Op::Acquire {
+            key: key.clone(),
+            value: value.clone(),
+            ttl: Ttl::LONGEST,
+            bucket: Some(bucket),
+        };
+        (
+            acquire,
+            Op::Release { key, value, wake: Some(ReleaseNotification { sender: "bench".into() }) },
+        )
     };
     let (acquires, releases): (Vec<Op>, Vec<Op>) = (0..CYCLES_PER_GROUP).map(cycle).unzip();
     call(connection, &acquires).await?;
@@ -79,9 +105,16 @@ async fn run_group(connection: &dyn Connection) -> Result<(), Error> {
 
 /// Sends one batch, and fails unless every operation succeeds.
 async fn call(connection: &dyn Connection, ops: &[Op]) -> Result<(), Error> {
-    let replies = connection.call(&Vec::from_iter(ops), BatchRoundTripLimit::RoundTrips).await?.replies;
-    match replies.iter().find(|reply| !matches!(reply, Reply::Yes | Reply::Counted { .. } | Reply::Released { .. })) {
-        Some(reply) => Err(format!("an operation failed while Redis instructions were counted: {reply:?}").into()),
+    let replies =
+        connection.call(&Vec::from_iter(ops), BatchRoundTripLimit::RoundTrips).await?.replies;
+    match replies
+        .iter()
+        .find(|reply| !matches!(reply, Reply::Yes | Reply::Counted { .. } | Reply::Released { .. }))
+    {
+        Some(reply) => {
+            Err(format!("an operation failed while Redis instructions were counted: {reply:?}")
+                .into())
+        }
         None => Ok(()),
     }
 }
@@ -90,7 +123,10 @@ async fn wait_until(event: &str, mut has_happened: impl FnMut() -> bool) -> Resu
     let started = Instant::now();
     while !has_happened() {
         if started.elapsed() > SERVER_TIMEOUT {
-            return Err(format!("the Redis server under valgrind did not {event} within {SERVER_TIMEOUT:?}").into());
+            return Err(format!(
+                "the Redis server under valgrind did not {event} within {SERVER_TIMEOUT:?}"
+            )
+            .into());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -39,19 +39,24 @@ pub async fn measure_close_slowdown<S>(
     let baseline = time_cycles_during(servers, idle).await?;
     // Allow a margin, because this node may lack 1% of the leases and other keys are created and
     // deleted concurrently.
-    let (key_threshold, began) = (node.key_count().await?.saturating_sub(leases) + leases / 100 + 10, Instant::now());
+    let (key_threshold, began) =
+        (node.key_count().await?.saturating_sub(leases) + leases / 100 + 10, Instant::now());
     let end = async {
         drop(sessions);
         while node.key_count().await? > key_threshold {
             if began.elapsed() > RELEASE_TIMEOUT {
-                return Err("timed out waiting for the proxy to release the leases of the closed sessions".into());
+                return Err(
+                    "timed out waiting for the proxy to release the leases of the closed sessions"
+                        .into(),
+                );
             }
             tokio::time::sleep(KEY_POLL_INTERVAL).await;
         }
         Ok(())
     };
     let during_close = time_cycles_during(servers, end).await?;
-    let (took, [baseline, during_close]) = (began.elapsed(), [baseline, during_close].map(median_and_longest));
+    let (took, [baseline, during_close]) =
+        (began.elapsed(), [baseline, during_close].map(median_and_longest));
     suite.bench.log(&format!(
         "{leases} leases were released in {took:.1?}; another client's cycles took {:.2?} (median) and {:.2?} \
          (max) during that time, and {:.2?} and {:.2?} before",
@@ -74,7 +79,8 @@ async fn time_cycles_during(
     servers: &BenchServers,
     work: impl Future<Output = Result<(), Error>>,
 ) -> Result<Vec<Duration>, Error> {
-    let (proxy, (started_tx, started_rx), (running_tx, running_rx)) = (servers.proxy(), oneshot::channel(), oneshot::channel());
+    let (proxy, (started_tx, started_rx), (running_tx, running_rx)) =
+        (servers.proxy(), oneshot::channel(), oneshot::channel());
     let caller = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(run_probe_client(proxy, started_tx, running_tx))
@@ -92,8 +98,13 @@ async fn run_probe_client(
     started_tx: oneshot::Sender<()>,
     running_tx: oneshot::Sender<()>,
 ) -> Result<Vec<Duration>, Error> {
-    let mut client =
-        unary::clients::<H2Client>(&[proxy], 1, LockOptions { ttl: DEFAULT_TTL, wait: Duration::ZERO }).await?.swap_remove(0);
+    let mut client = unary::clients::<H2Client>(
+        &[proxy],
+        1,
+        LockOptions { ttl: DEFAULT_TTL, wait: Duration::ZERO },
+    )
+    .await?
+    .swap_remove(0);
     let _ = started_tx.send(());
     let mut times = Vec::new();
     while times.is_empty() || !running_tx.is_closed() {

@@ -35,14 +35,25 @@ pub async fn memory(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     tokio::time::sleep(SETTLE_TIME).await;
     let count = suite.args.sessions;
     let (proxy, connections) = (servers.proxy(), count.div_ceil(SESSIONS_PER_CONNECTION));
-    suite.bench.log(&format!("opening {count} sessions on {connections} connections and acquiring one lock in each"));
-    let open =
-        |first: u64| open_sessions(&proxy, first * SESSIONS_PER_CONNECTION..count.min((first + 1) * SESSIONS_PER_CONNECTION));
-    let sessions: Vec<Vec<SessionClient>> =
-        stream::iter(0..connections).map(open).buffer_unordered(CONNECT_CONCURRENCY).try_collect().await?;
+    suite.bench.log(&format!(
+        "opening {count} sessions on {connections} connections and acquiring one lock in each"
+    ));
+    let open = |first: u64| {
+        open_sessions(
+            &proxy,
+            first * SESSIONS_PER_CONNECTION..count.min((first + 1) * SESSIONS_PER_CONNECTION),
+        )
+    };
+    let sessions: Vec<Vec<SessionClient>> = stream::iter(0..connections)
+        .map(open)
+        .buffer_unordered(CONNECT_CONCURRENCY)
+        .try_collect()
+        .await?;
     tokio::time::sleep(SETTLE_TIME).await;
     let memory = proxy_resident_kib(&servers.processes()).map(megabytes);
-    suite.bench.log(&format!("proxy memory with all sessions open: {:.0} MB", memory.unwrap_or_default()));
+    suite
+        .bench
+        .log(&format!("proxy memory with all sessions open: {:.0} MB", memory.unwrap_or_default()));
     let slowdown = measure_close_slowdown(suite, &servers, sessions, count).await?;
     if count >= MIN_SESSIONS_FOR_GOAL {
         suite.goals.set_single(GoalId::SessionsEnd, Some(slowdown));
@@ -51,8 +62,12 @@ pub async fn memory(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-async fn open_sessions(proxy: &str, numbers: std::ops::Range<u64>) -> Result<Vec<SessionClient>, Error> {
-    let (channel, terms) = (channel(proxy).await?, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO });
+async fn open_sessions(
+    proxy: &str,
+    numbers: std::ops::Range<u64>,
+) -> Result<Vec<SessionClient>, Error> {
+    let (channel, terms) =
+        (channel(proxy).await?, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO });
     let mut sessions = Vec::new();
     for number in numbers {
         let mut session = SessionClient::open(channel.clone(), terms).await?;

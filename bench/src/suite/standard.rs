@@ -43,7 +43,9 @@ const MAX_IN_FLIGHT: usize = 1024;
 /// Measures the memory of a proxy that has not served any lock requests.
 pub async fn measure_idle_memory(suite: &mut SuiteRunner<'_>, servers: &BenchServers) {
     tokio::time::sleep(SETTLE_TIME).await;
-    suite.goals.set_single(GoalId::IdleMemory, proxy_resident_kib(&servers.processes()).map(megabytes));
+    suite
+        .goals
+        .set_single(GoalId::IdleMemory, proxy_resident_kib(&servers.processes()).map(megabytes));
 }
 
 /// Converts KiB to megabytes of 1,000,000 bytes, the unit that the goals use.
@@ -67,9 +69,18 @@ pub async fn compare(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Res
     Ok(())
 }
 
-fn record_goals(suite: &mut SuiteRunner<'_>, sides: &[TargetRun<'_>], clients: usize, processes: &[ServerProcess]) {
-    let windows = |target| sides.iter().find(|side| side.target == target).map_or(&[][..], |side| &side.windows);
-    let rate = |one, other| ratio(windows(one), windows(other), |window: &WindowResult| Some(window.cycles_per_s()));
+fn record_goals(
+    suite: &mut SuiteRunner<'_>,
+    sides: &[TargetRun<'_>],
+    clients: usize,
+    processes: &[ServerProcess],
+) {
+    let windows = |target| {
+        sides.iter().find(|side| side.target == target).map_or(&[][..], |side| &side.windows)
+    };
+    let rate = |one, other| {
+        ratio(windows(one), windows(other), |window: &WindowResult| Some(window.cycles_per_s()))
+    };
     let goals = &mut suite.goals;
     match clients {
         64 => {
@@ -80,10 +91,18 @@ fn record_goals(suite: &mut SuiteRunner<'_>, sides: &[TargetRun<'_>], clients: u
             goals.set(GoalId::UnaryEtcd64, rate(BenchTarget::Unary, BenchTarget::Etcd));
             goals.set(GoalId::StreamEtcd64, rate(BenchTarget::Stream, BenchTarget::Etcd));
             let cpu = |target| {
-                let of_window = move |window: &WindowResult| cpu_us_per_pair(window, target, processes);
-                windows(target).iter().map(of_window).collect::<Option<Vec<f64>>>().unwrap_or_default()
+                let of_window =
+                    move |window: &WindowResult| cpu_us_per_pair(window, target, processes);
+                windows(target)
+                    .iter()
+                    .map(of_window)
+                    .collect::<Option<Vec<f64>>>()
+                    .unwrap_or_default()
             };
-            goals.set(GoalId::StreamTonicCpu64, ratio(&cpu(BenchTarget::Stream), &cpu(BenchTarget::Tonic), |cpu| Some(*cpu)));
+            goals.set(
+                GoalId::StreamTonicCpu64,
+                ratio(&cpu(BenchTarget::Stream), &cpu(BenchTarget::Tonic), |cpu| Some(*cpu)),
+            );
         }
         256 => {
             goals.set(GoalId::StreamBare256, rate(BenchTarget::Stream, BenchTarget::Bare));
@@ -102,7 +121,8 @@ pub async fn hung(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result
     ] {
         suite.bench.fault(target, servers, CLIENTS, &plan, None).await?;
         let fault = suite.bench.results.faults.last();
-        let (throughput, latency) = (fault.map(|fault| fault.throughput_ratio), fault.map(|fault| fault.p99_ratio));
+        let (throughput, latency) =
+            (fault.map(|fault| fault.throughput_ratio), fault.map(|fault| fault.p99_ratio));
         suite.goals.set_single(rate, throughput);
         suite.goals.set_single(p99, latency);
     }
@@ -112,7 +132,12 @@ pub async fn hung(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result
 /// Returns a plan that pauses one node for `lasts`, with a healthy phase of the given length before
 /// and after.
 pub fn hang_one_node(lasts: Duration, healthy_phase: Duration) -> FaultPlan {
-    FaultPlan { kind: FaultKind::Stop, nodes: 1, when: FaultTiming { at: healthy_phase, lasts }, delay: Duration::ZERO }
+    FaultPlan {
+        kind: FaultKind::Stop,
+        nodes: 1,
+        when: FaultTiming { at: healthy_phase, lasts },
+        delay: Duration::ZERO,
+    }
 }
 
 /// Returns the suite's open-loop settings: Poisson arrivals and a p99 latency limit of 100 ms.
@@ -131,7 +156,14 @@ pub async fn rates(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Resul
     // Use a longer window to collect enough samples for the 99.9th percentile.
     let window = suite.bench.settings.window;
     suite.bench.settings.window = 4 * window;
-    suite.bench.open_loop(BenchTarget::Unary, servers, &open_loop_settings(RatePlan::Steps(vec![REQUIRED_RATE]))).await?;
+    suite
+        .bench
+        .open_loop(
+            BenchTarget::Unary,
+            servers,
+            &open_loop_settings(RatePlan::Steps(vec![REQUIRED_RATE])),
+        )
+        .await?;
     suite.bench.settings.window = window;
     let step = suite.bench.results.open_loop.last().and_then(|open| open.steps.first());
     suite.goals.set_single(GoalId::Rate5000, step.map(|step| step.acquire.p99_ms));
@@ -140,7 +172,10 @@ pub async fn rates(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Resul
         (BenchTarget::Stream, (GoalId::OverStream, GoalId::AfterStream)),
     ];
     for (target, keys) in targets {
-        suite.bench.open_loop(target, servers, &open_loop_settings(RatePlan::Search(SEARCH_START_RATE))).await?;
+        suite
+            .bench
+            .open_loop(target, servers, &open_loop_settings(RatePlan::Search(SEARCH_START_RATE)))
+            .await?;
         overload(suite, servers, target, keys).await?;
     }
     Ok(())

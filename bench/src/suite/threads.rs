@@ -23,10 +23,15 @@ pub async fn compare_thread_counts(suite: &mut SuiteRunner<'_>) -> Result<(), Er
         servers.wait_until_ready().await?;
         clusters.push((servers, threads));
     }
-    for (target, key) in [(BenchTarget::Unary, GoalId::ThreadsUnary), (BenchTarget::Stream, GoalId::ThreadsStream)] {
+    for (target, key) in
+        [(BenchTarget::Unary, GoalId::ThreadsUnary), (BenchTarget::Stream, GoalId::ThreadsStream)]
+    {
         let mut sides = Vec::new();
         for (servers, threads) in &clusters {
-            let mut side = suite.bench.prepare_target_at(target, servers, &[servers.proxy(), servers.proxy()], CLIENTS).await?;
+            let mut side = suite
+                .bench
+                .prepare_target_at(target, servers, &[servers.proxy(), servers.proxy()], CLIENTS)
+                .await?;
             (side.setup.proxies, side.setup.threads) = (1, *threads);
             sides.push(side);
         }

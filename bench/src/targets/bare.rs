@@ -10,7 +10,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::redis::RedisNode;
-use redlockd_cluster::node::{BatchRoundTripLimit, Connection, Key, Node, Op, ReleaseNotification, ServerInfo};
+use redlockd_cluster::node::{
+    BatchRoundTripLimit, Connection, Key, Node, Op, ReleaseNotification, ServerInfo,
+};
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::quorum::Quorum;
 use redlockd_engine::reply::Reply;
@@ -61,7 +63,11 @@ struct VoteCount {
 }
 
 /// Creates `count` clients that share one connection to each Redis server.
-pub async fn clients(servers: &BenchServers, count: usize, terms: LockOptions) -> Result<Vec<BareClient>, Error> {
+pub async fn clients(
+    servers: &BenchServers,
+    count: usize,
+    terms: LockOptions,
+) -> Result<Vec<BareClient>, Error> {
     let ttl = Ttl::from_millis(terms.ttl.as_millis() as u64, Ttl::LONGEST)
         .ok_or("--ttl is outside the range that target bare supports")?;
     let fence = servers.fencing_url().ok_or(
@@ -76,27 +82,35 @@ pub async fn clients(servers: &BenchServers, count: usize, terms: LockOptions) -
         tokio::spawn(send_batches(connect(&url, true).await?.0, posted));
         nodes.push(node);
     }
-    let quorum =
-        Quorum::of(nodes.len()).ok_or("target bare has no valid set of Redis nodes; check --nodes or --start-nodes")?.size();
-    let (prefix, wake) = (servers.key_prefix().to_owned(), ReleaseNotification { sender: "bare".into() });
+    let quorum = Quorum::of(nodes.len())
+        .ok_or("target bare has no valid set of Redis nodes; check --nodes or --start-nodes")?
+        .size();
+    let (prefix, wake) =
+        (servers.key_prefix().to_owned(), ReleaseNotification { sender: "bare".into() });
     let connections = Arc::new(NodeConnections { nodes, counter, quorum, prefix, wake });
     Ok((0..count).map(|_| BareClient { connections: connections.clone(), terms, ttl }).collect())
 }
 
 async fn connect(url: &str, votes: bool) -> Result<(Box<dyn Connection>, ServerInfo), Error> {
-    let connection = RedisNode::new(&RedisAddress::parse(url)?, None, CONNECT_TIMEOUT, votes).connect().await?;
+    let connection =
+        RedisNode::new(&RedisAddress::parse(url)?, None, CONNECT_TIMEOUT, votes).connect().await?;
     let probe = connection.probe().await?;
     Ok((connection, probe))
 }
 
 /// Sends all queued operations to a node as one batch, with one batch in flight at a time.
-async fn send_batches(connection: Box<dyn Connection>, mut posted: mpsc::UnboundedReceiver<PendingOperation>) {
+async fn send_batches(
+    connection: Box<dyn Connection>,
+    mut posted: mpsc::UnboundedReceiver<PendingOperation>,
+) {
     let mut batch = Vec::new();
     while posted.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let ops: Vec<&Op> = batch.iter().map(|sent| &sent.op).collect();
         // On an error, stop without counting the batch. Operations that needed this node's reply
         // never complete.
-        let Ok(answer) = connection.call(&ops, BatchRoundTripLimit::RoundTrips).await else { return };
+        let Ok(answer) = connection.call(&ops, BatchRoundTripLimit::RoundTrips).await else {
+            return;
+        };
         for (sent, reply) in batch.drain(..).zip(answer.replies) {
             sent.count.record_reply(&reply);
         }
@@ -120,12 +134,21 @@ async fn issue_tokens(
         let count = batch.len();
         let last = loop {
             let tokens = Op::Tokens { key: key.clone(), count };
-            match connection.call(&[&tokens], BatchRoundTripLimit::RoundTrips).await.map(|mut answer| answer.replies.pop()) {
+            match connection
+                .call(&[&tokens], BatchRoundTripLimit::RoundTrips)
+                .await
+                .map(|mut answer| answer.replies.pop())
+            {
                 Ok(Some(Reply::Tokens { last, .. })) => break last,
                 Ok(_) => end += TOKEN_BLOCK_SIZE,
                 Err(_) => return,
             }
-            let block = Op::GiveBlock { key: key.clone(), count: 0, end, replid: probe.replication.replid.clone() };
+            let block = Op::GiveBlock {
+                key: key.clone(),
+                count: 0,
+                end,
+                replid: probe.replication.replid.clone(),
+            };
             if connection.call(&[&block], BatchRoundTripLimit::RoundTrips).await.is_err() {
                 return;
             }
@@ -139,7 +162,9 @@ async fn issue_tokens(
 
 impl VoteCount {
     fn record_reply(&self, reply: &Reply) {
-        if matches!(reply, Reply::Yes | Reply::Released { .. }) && self.votes_needed.load(Ordering::Relaxed) > 0 {
+        if matches!(reply, Reply::Yes | Reply::Released { .. })
+            && self.votes_needed.load(Ordering::Relaxed) > 0
+        {
             self.votes_needed.fetch_sub(1, Ordering::Relaxed);
         }
         self.replies_pending.fetch_sub(1, Ordering::Relaxed);
@@ -149,17 +174,25 @@ impl VoteCount {
     }
 
     fn is_decided(&self) -> bool {
-        self.votes_needed.load(Ordering::Relaxed) == 0 || self.replies_pending.load(Ordering::Relaxed) == 0
+        self.votes_needed.load(Ordering::Relaxed) == 0
+            || self.replies_pending.load(Ordering::Relaxed) == 0
     }
 }
 
 impl NodeConnections {
     /// Sends `op` to all nodes and returns whether it succeeded on a quorum.
     async fn broadcast(&self, op: Op) -> bool {
-        let (missing, unanswered) = (AtomicUsize::new(self.quorum), AtomicUsize::new(self.nodes.len()));
-        let count = Arc::new(VoteCount { votes_needed: missing, replies_pending: unanswered, changed: Notify::new() });
+        let (missing, unanswered) =
+            (AtomicUsize::new(self.quorum), AtomicUsize::new(self.nodes.len()));
+        let count = Arc::new(VoteCount {
+            votes_needed: missing,
+            replies_pending: unanswered,
+            changed: Notify::new(),
+        });
         // A node whose task has exited never replies.
-        self.nodes.iter().for_each(|node| drop(node.send(PendingOperation { op: op.clone(), count: count.clone() })));
+        self.nodes.iter().for_each(|node| {
+            drop(node.send(PendingOperation { op: op.clone(), count: count.clone() }))
+        });
         while !count.is_decided() {
             count.changed.notified().await;
         }
@@ -173,22 +206,36 @@ impl LockClient for BareClient {
     async fn acquire(&mut self, name: &str) -> Result<(Self::Held, ObservedLease), OperationError> {
         let (sent, key) = (Instant::now(), Key::from(format!("{}{name}", self.connections.prefix)));
         let value = LockValue::new(rand::random(), None, None);
-        let op = Op::Acquire { key: key.clone(), value: value.clone(), ttl: self.ttl, bucket: None };
+        let op =
+            Op::Acquire { key: key.clone(), value: value.clone(), ttl: self.ttl, bucket: None };
         if !self.connections.broadcast(op).await {
-            return Err(OperationError::new("acquire: refused", format!("acquire: lock {name} is held by another client")));
+            return Err(OperationError::new(
+                "acquire: refused",
+                format!("acquire: lock {name} is held by another client"),
+            ));
         }
         let (answer, token) = oneshot::channel();
         drop(self.connections.counter.send(answer));
         let token = token.await.map_err(|_| {
-            OperationError::new("acquire: unavailable", "acquire: the connection to the token counter was lost")
+            OperationError::new(
+                "acquire: unavailable",
+                "acquire: the connection to the token counter was lost",
+            )
         })?;
         Ok(((key, value), ObservedLease { expires_at: sent + self.terms.ttl, token: Some(token) }))
     }
 
     async fn release(&mut self, (key, value): Self::Held) -> Result<(), OperationError> {
-        match self.connections.broadcast(Op::Release { key, value, wake: Some(self.connections.wake.clone()) }).await {
+        match self
+            .connections
+            .broadcast(Op::Release { key, value, wake: Some(self.connections.wake.clone()) })
+            .await
+        {
             true => Ok(()),
-            false => Err(OperationError::new("release: not held", "release: the lock was not held on a quorum of nodes")),
+            false => Err(OperationError::new(
+                "release: not held",
+                "release: the lock was not held on a quorum of nodes",
+            )),
         }
     }
 }

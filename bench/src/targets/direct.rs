@@ -42,7 +42,11 @@ pub struct DirectClient {
 
 /// Starts a coordinator, configured with the `redlockd serve` arguments in `serve`, and creates
 /// `count` clients for it.
-pub async fn clients(serve: &[String], count: usize, terms: LockOptions) -> Result<Vec<DirectClient>, Error> {
+pub async fn clients(
+    serve: &[String],
+    count: usize,
+    terms: LockOptions,
+) -> Result<Vec<DirectClient>, Error> {
     let embedded = Arc::new(EmbeddedCoordinator::start(serve).await?);
     Ok((0..count).map(|_| DirectClient { embedded: embedded.clone(), terms }).collect())
 }
@@ -92,9 +96,13 @@ fn configures_proxy(variable: &str) -> bool {
 fn config(serve: &[String]) -> Result<Config, Error> {
     let words = ["redlockd", "serve"].into_iter().chain(serve.iter().map(String::as_str));
     let Command::Serve(args) = Cli::try_parse_from(words)?.command else {
-        return Err("the arguments for target direct did not parse as a `redlockd serve` command".into());
+        return Err(
+            "the arguments for target direct did not parse as a `redlockd serve` command".into()
+        );
     };
-    let words = |errors: Vec<ConfigError>| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+    let words = |errors: Vec<ConfigError>| {
+        errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
+    };
     args.layers().resolve().map_err(|errors| words(errors).into())
 }
 
@@ -113,9 +121,13 @@ impl LockClient for DirectClient {
     async fn acquire(&mut self, name: &str) -> Result<(LockId, ObservedLease), OperationError> {
         let coordinator = &self.embedded.coordinator;
         let (sent, received) = (Instant::now(), coordinator.now());
-        let grant = coordinator.acquire(spec(name, self.terms, received)?).await.map_err(failure)?;
+        let grant =
+            coordinator.acquire(spec(name, self.terms, received)?).await.map_err(failure)?;
         let Some((validity, served_for)) = grant.answer() else {
-            return Err(OperationError::new("acquire: too late", "acquire: the lease expired before the grant was returned"));
+            return Err(OperationError::new(
+                "acquire: too late",
+                "acquire: the lease expired before the grant was returned",
+            ));
         };
         let Ok(token) = &grant.token else {
             return Err(OperationError::invalid_response(format!(
@@ -123,7 +135,10 @@ impl LockClient for DirectClient {
                 grant.token
             )));
         };
-        let lease = ObservedLease { expires_at: sent + served_for + validity.as_duration(), token: Some(token.get()) };
+        let lease = ObservedLease {
+            expires_at: sent + served_for + validity.as_duration(),
+            token: Some(token.get()),
+        };
         if validity.as_duration() > self.terms.ttl {
             return Err(OperationError::invalid_response(format!(
                 "acquire: the grant's validity of {validity:?} exceeds the requested TTL of {:?}",
@@ -138,19 +153,28 @@ impl LockClient for DirectClient {
     async fn release(&mut self, id: LockId) -> Result<(), OperationError> {
         match self.embedded.coordinator.release_unless_revoked(&id).await {
             Ok(ReleaseOutcome::Released) => Ok(()),
-            Ok(ReleaseOutcome::NotHeld) => {
-                Err(OperationError::new("release: not held", "release: the lease had already expired or been lost"))
+            Ok(ReleaseOutcome::NotHeld) => Err(OperationError::new(
+                "release: not held",
+                "release: the lease had already expired or been lost",
+            )),
+            Err(no_quorum) => {
+                Err(OperationError::new("release: unavailable", format!("release: {no_quorum:?}")))
             }
-            Err(no_quorum) => Err(OperationError::new("release: unavailable", format!("release: {no_quorum:?}"))),
         }
     }
 }
 
-fn spec(name: &str, terms: LockOptions, received: tokio::time::Instant) -> Result<AcquireSpec, OperationError> {
+fn spec(
+    name: &str,
+    terms: LockOptions,
+    received: tokio::time::Instant,
+) -> Result<AcquireSpec, OperationError> {
     let invalid_argument = |what: String| OperationError::new("acquire: invalid argument", what);
     let name = LockName::new(name).map_err(|error| invalid_argument(error.to_string()))?;
     let ttl = Ttl::from_millis(terms.ttl.as_millis() as u64, Ttl::LONGEST);
-    let ttl = ttl.ok_or_else(|| invalid_argument(format!("TTL {:?} is outside the supported range", terms.ttl)))?;
+    let ttl = ttl.ok_or_else(|| {
+        invalid_argument(format!("TTL {:?} is outside the supported range", terms.ttl))
+    })?;
     Ok(AcquireSpec {
         bundle: None,
         about: std::sync::Arc::default(),
@@ -173,8 +197,12 @@ fn spec(name: &str, terms: LockOptions, received: tokio::time::Instant) -> Resul
 fn failure(failure: AcquireFailure) -> OperationError {
     let kind = match &failure {
         AcquireFailure::Contended { .. } => "acquire: contended",
-        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => "acquire: resource exhausted",
-        AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_) | AcquireFailure::Draining => "acquire: unavailable",
+        AcquireFailure::LineFull(_) | AcquireFailure::Overloaded { .. } => {
+            "acquire: resource exhausted"
+        }
+        AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_) | AcquireFailure::Draining => {
+            "acquire: unavailable"
+        }
         AcquireFailure::TooLate { .. } => "acquire: too late",
         AcquireFailure::Deadline => "acquire: deadline exceeded",
         AcquireFailure::Circle(_) => "acquire: aborted",

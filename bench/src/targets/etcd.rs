@@ -31,7 +31,11 @@ pub async fn clients(etcd: &EtcdServer, count: usize) -> Result<Vec<EtcdLockClie
     let mut clients = Vec::new();
     for mut caller in connect_clients::<H2Client>(&etcd.url(), count).await? {
         let ends = Instant::now() + LEASE_TTL;
-        clients.push(EtcdLockClient { lease: etcd.grant_lease(&mut caller, LEASE_TTL).await?, caller, expires_at: ends });
+        clients.push(EtcdLockClient {
+            lease: etcd.grant_lease(&mut caller, LEASE_TTL).await?,
+            caller,
+            expires_at: ends,
+        });
     }
     Ok(clients)
 }
@@ -47,13 +51,15 @@ impl LockClient for EtcdLockClient {
         // Use the store revision as the fencing token, because it increases with every lock and
         // unlock.
         let revision = response.header.and_then(|header| u64::try_from(header.revision).ok());
-        let revision =
-            revision.ok_or_else(|| OperationError::invalid_response("lock: the etcd response has no store revision"))?;
+        let revision = revision.ok_or_else(|| {
+            OperationError::invalid_response("lock: the etcd response has no store revision")
+        })?;
         Ok((response.key, ObservedLease { expires_at: self.expires_at, token: Some(revision) }))
     }
 
     async fn release(&mut self, key: Vec<u8>) -> Result<(), OperationError> {
-        let response: Result<UnlockResponse, _> = self.caller.call(UNLOCK, UnlockRequest { key }).await;
+        let response: Result<UnlockResponse, _> =
+            self.caller.call(UNLOCK, UnlockRequest { key }).await;
         response.map(drop).map_err(|status| OperationError::from_status("unlock", &status))
     }
 }

@@ -21,8 +21,13 @@ pub struct RslockClient {
 /// With a wait timeout, the clients repeat the library's default retry policy: three attempts with
 /// a random pause of up to 200 ms after each. Without one, they make a single attempt, because a
 /// retry would hide the failure.
-pub fn clients(nodes: &[String], count: usize, terms: LockOptions) -> Result<Vec<RslockClient>, Error> {
-    let nodes: Vec<Node> = nodes.iter().map(|url| Node::open(url.as_str())).collect::<Result<_, _>>()?;
+pub fn clients(
+    nodes: &[String],
+    count: usize,
+    terms: LockOptions,
+) -> Result<Vec<RslockClient>, Error> {
+    let nodes: Vec<Node> =
+        nodes.iter().map(|url| Node::open(url.as_str())).collect::<Result<_, _>>()?;
     let mut manager = LockManager::from_clients(nodes);
     if terms.wait.is_zero() {
         manager.set_retry(1, Duration::from_millis(1));
@@ -39,11 +44,16 @@ impl LockClient for RslockClient {
         loop {
             match self.manager.lock(key.as_str(), self.terms.ttl).await {
                 Ok(lock) if lock.validity_time == 0 => {
-                    return Err(OperationError::invalid_response("lock: rslock returned a lock with a validity of 0 ms"));
+                    return Err(OperationError::invalid_response(
+                        "lock: rslock returned a lock with a validity of 0 ms",
+                    ));
                 }
                 Ok(lock) => {
                     let validity = Duration::from_millis(lock.validity_time as u64);
-                    return Ok((lock, ObservedLease { expires_at: Instant::now() + validity, token: None }));
+                    return Ok((
+                        lock,
+                        ObservedLease { expires_at: Instant::now() + validity, token: None },
+                    ));
                 }
                 Err(error) if started.elapsed() >= self.terms.wait => {
                     return Err(OperationError::new("lock: not taken", format!("lock: {error}")));

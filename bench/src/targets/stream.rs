@@ -10,8 +10,8 @@ use redlockd::proto::session_granted::Fencing;
 use redlockd::proto::session_request::Message as ClientMessage;
 use redlockd::proto::session_response::Message as ProxyMessage;
 use redlockd::proto::{
-    SessionAcquire, SessionFailed, SessionGranted, SessionKeepAlive, SessionRelease, SessionRenewed, SessionRequest,
-    SessionResponse,
+    SessionAcquire, SessionFailed, SessionGranted, SessionKeepAlive, SessionRelease,
+    SessionRenewed, SessionRequest, SessionResponse,
 };
 use tokio::sync::{mpsc, oneshot};
 use tonic::transport::Channel;
@@ -34,12 +34,18 @@ pub struct SessionClient {
 }
 
 /// Opens one session per proxy and distributes `count` clients among them.
-pub async fn clients(proxies: &[String], count: usize, terms: LockOptions) -> Result<Vec<SessionClient>, Error> {
+pub async fn clients(
+    proxies: &[String],
+    count: usize,
+    terms: LockOptions,
+) -> Result<Vec<SessionClient>, Error> {
     let mut sessions = Vec::new();
     for proxy in proxies {
         sessions.push(SharedSession::open(channel(proxy).await?, terms).await?);
     }
-    Ok((0..count).map(|i| SessionClient { session: sessions[i % sessions.len()].clone(), terms }).collect())
+    Ok((0..count)
+        .map(|i| SessionClient { session: sessions[i % sessions.len()].clone(), terms })
+        .collect())
 }
 
 impl SessionClient {
@@ -78,7 +84,9 @@ struct PendingRequest {
 impl SharedSession {
     async fn open(channel: Channel, terms: LockOptions) -> Result<Arc<Self>, Error> {
         let (requests, messages) = mpsc::unbounded_channel();
-        let next = async |mut messages: mpsc::UnboundedReceiver<_>| Some((messages.recv().await?, messages));
+        let next = async |mut messages: mpsc::UnboundedReceiver<_>| {
+            Some((messages.recv().await?, messages))
+        };
         let messages = futures::stream::unfold(messages, next);
         let responses = LockServiceClient::new(channel).session(messages).await?.into_inner();
         let session = Arc::new(Self(Mutex::new(SessionState::new(requests))));
@@ -92,7 +100,10 @@ impl SharedSession {
     }
 
     /// Sends an acquire request and returns the lease number with the proxy's response.
-    async fn acquire(&self, acquire: SessionAcquire) -> Result<(u64, SessionResponse), OperationError> {
+    async fn acquire(
+        &self,
+        acquire: SessionAcquire,
+    ) -> Result<(u64, SessionResponse), OperationError> {
         let (lease, answer) = {
             let mut state = self.lock();
             let lease = state.send(ClientMessage::Acquire(acquire))?;
@@ -108,24 +119,35 @@ impl SharedSession {
             if let Some(lost) = state.lost.remove(&lease) {
                 return Err(lost);
             }
-            let seq = state.send(ClientMessage::Release(SessionRelease { lease, ..Default::default() }))?;
+            let seq = state
+                .send(ClientMessage::Release(SessionRelease { lease, ..Default::default() }))?;
             state.register_request(lease, seq)
         };
         answer.await.map_err(|_| self.close_reason())
     }
 
     fn close_reason(&self) -> OperationError {
-        self.lock()
-            .ended
-            .clone()
-            .unwrap_or_else(|| OperationError::new("session: ended", "session: the stream closed before the response arrived"))
+        self.lock().ended.clone().unwrap_or_else(|| {
+            OperationError::new(
+                "session: ended",
+                "session: the stream closed before the response arrived",
+            )
+        })
     }
 }
 
 impl SessionState {
     fn new(requests: mpsc::UnboundedSender<SessionRequest>) -> Self {
         let (waiting, lost, renewed) = (HashMap::new(), HashMap::new(), HashMap::new());
-        Self { requests, seq: 0, pending: waiting, lost, renewed, keep_alives: VecDeque::new(), ended: None }
+        Self {
+            requests,
+            seq: 0,
+            pending: waiting,
+            lost,
+            renewed,
+            keep_alives: VecDeque::new(),
+            ended: None,
+        }
     }
 
     fn keep_alive(&mut self) -> Result<(), OperationError> {
@@ -141,7 +163,8 @@ impl SessionState {
     /// Records a lease's new expiry. Times the renewal from the latest keep-alive at or before the
     /// message that the proxy acknowledged.
     fn renew(&mut self, acked_seq: u64, since_ack: Duration, renewed: &SessionRenewed) {
-        let validity = renewed.validity.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default();
+        let validity =
+            renewed.validity.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default();
         let sent = self.keep_alives.iter().rev().find(|(seq, _)| *seq <= acked_seq);
         // Ignore renewals of a lease whose release is already in flight.
         if let Some((_, sent)) = sent.filter(|_| !self.pending.contains_key(&renewed.lease)) {
@@ -177,14 +200,18 @@ impl SessionState {
             },
             Some(ProxyMessage::Lost(lost)) => {
                 if !self.pending.contains_key(&lost.lease) {
-                    let failure = OperationError::new("lease: lost", format!("lease: lost: {}", lost.detail));
+                    let failure =
+                        OperationError::new("lease: lost", format!("lease: lost: {}", lost.detail));
                     self.lost.insert(lost.lease, failure);
                     return;
                 }
                 lost.lease
             }
-            Some(ProxyMessage::Renewed(renewed)) => return self.renew(response.acked_seq, since_ack(&response), renewed),
-            Some(ProxyMessage::Opened(_) | ProxyMessage::AtRisk(_) | ProxyMessage::Draining(_)) | None => return,
+            Some(ProxyMessage::Renewed(renewed)) => {
+                return self.renew(response.acked_seq, since_ack(&response), renewed);
+            }
+            Some(ProxyMessage::Opened(_) | ProxyMessage::AtRisk(_) | ProxyMessage::Draining(_))
+            | None => return,
         };
         if let Some(waiting) = self.pending.remove(&lease) {
             // The send fails only if the client is no longer waiting.
@@ -208,7 +235,9 @@ async fn read_responses(mut responses: Streaming<SessionResponse>, session: Weak
                 state.handle_response(response);
                 continue;
             }
-            Ok(None) => OperationError::new("session: ended", "session: the proxy closed the stream"),
+            Ok(None) => {
+                OperationError::new("session: ended", "session: the proxy closed the stream")
+            }
             Err(status) => OperationError::from_status("session", &status),
         };
         state.ended = Some(failure);
@@ -239,7 +268,10 @@ impl LockClient for SessionClient {
         match answer.message {
             Some(ProxyMessage::Granted(granted)) => {
                 let (token, validity) = parse_grant(&granted, self.terms)?;
-                Ok((lease, ObservedLease { expires_at: sent + served_for + validity, token: Some(token) }))
+                Ok((
+                    lease,
+                    ObservedLease { expires_at: sent + served_for + validity, token: Some(token) },
+                ))
             }
             other => Err(response_error("acquire", other)),
         }
@@ -261,7 +293,10 @@ fn since_ack(response: &SessionResponse) -> Duration {
     response.since_ack.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default()
 }
 
-fn parse_grant(granted: &SessionGranted, terms: LockOptions) -> Result<(u64, Duration), OperationError> {
+fn parse_grant(
+    granted: &SessionGranted,
+    terms: LockOptions,
+) -> Result<(u64, Duration), OperationError> {
     let Some(Fencing::FencingToken(token)) = granted.fencing else {
         return Err(OperationError::invalid_response(format!(
             "acquire: expected a fencing token in the grant, got {:?}",
@@ -276,11 +311,15 @@ fn response_error(operation: &'static str, message: Option<ProxyMessage>) -> Ope
         Some(ProxyMessage::Contended(contended)) => {
             OperationError::new("acquire: contended", format!("acquire: {contended:?}"))
         }
-        Some(ProxyMessage::Lost(lost)) => OperationError::new("lease: lost", format!("lease: lost: {}", lost.detail)),
+        Some(ProxyMessage::Lost(lost)) => {
+            OperationError::new("lease: lost", format!("lease: lost: {}", lost.detail))
+        }
         Some(ProxyMessage::Failed(SessionFailed { code, message, .. })) => {
             OperationError::from_code(operation, Code::from_i32(code as i32), &message)
         }
-        other => OperationError::invalid_response(format!("{operation}: unexpected session response {other:?}")),
+        other => OperationError::invalid_response(format!(
+            "{operation}: unexpected session response {other:?}"
+        )),
     }
 }
 
@@ -307,16 +346,32 @@ mod tests {
             let lease = state.send(ClientMessage::Acquire(SessionAcquire::default())).unwrap();
             (lease, state.register_request(lease, lease))
         });
-        assert_eq!((sent.try_recv().unwrap().seq, sent.try_recv().unwrap().seq), (1, 2), "sequence numbers should increase");
-        state.handle_response(response(ProxyMessage::Granted(SessionGranted { lease: second.0, ..SessionGranted::default() })));
+        assert_eq!(
+            (sent.try_recv().unwrap().seq, sent.try_recv().unwrap().seq),
+            (1, 2),
+            "sequence numbers should increase"
+        );
+        state.handle_response(response(ProxyMessage::Granted(SessionGranted {
+            lease: second.0,
+            ..SessionGranted::default()
+        })));
         let (mut first_answer, mut second_answer) = (first.1, second.1);
-        assert!(matches!(second_answer.try_recv().unwrap().message, Some(ProxyMessage::Granted(_))));
-        state.handle_response(response(ProxyMessage::Failed(SessionFailed { request: first.0, ..SessionFailed::default() })));
+        assert!(matches!(
+            second_answer.try_recv().unwrap().message,
+            Some(ProxyMessage::Granted(_))
+        ));
+        state.handle_response(response(ProxyMessage::Failed(SessionFailed {
+            request: first.0,
+            ..SessionFailed::default()
+        })));
         assert!(matches!(first_answer.try_recv().unwrap().message, Some(ProxyMessage::Failed(_))));
 
-        let seq = state.send(ClientMessage::Release(SessionRelease { lease: second.0, ..Default::default() })).unwrap();
+        let seq = state
+            .send(ClientMessage::Release(SessionRelease { lease: second.0, ..Default::default() }))
+            .unwrap();
         let mut answer = state.register_request(second.0, seq);
-        let released = SessionReleased { lease: second.0, outcome: ReleaseOutcome::Released.into() };
+        let released =
+            SessionReleased { lease: second.0, outcome: ReleaseOutcome::Released.into() };
         state.handle_response(response(ProxyMessage::Released(released)));
         assert!(matches!(answer.try_recv().unwrap().message, Some(ProxyMessage::Released(_))));
         assert!(state.pending.is_empty());
@@ -326,7 +381,9 @@ mod tests {
     fn failed_release_is_matched_by_sequence_number() {
         let (mut state, _sent) = state();
         let lease = state.send(ClientMessage::Acquire(SessionAcquire::default())).unwrap();
-        let seq = state.send(ClientMessage::Release(SessionRelease { lease, ..Default::default() })).unwrap();
+        let seq = state
+            .send(ClientMessage::Release(SessionRelease { lease, ..Default::default() }))
+            .unwrap();
         let mut answer = state.register_request(lease, seq);
         state.handle_response(response(ProxyMessage::Failed(SessionFailed {
             request: seq,
@@ -360,7 +417,10 @@ mod tests {
         };
         let lease = state.send(ClientMessage::Acquire(SessionAcquire::default())).unwrap();
         state.handle_response(renewal(lease));
-        assert!(state.renewed.is_empty(), "a renewal cannot be timed without an earlier keep-alive");
+        assert!(
+            state.renewed.is_empty(),
+            "a renewal cannot be timed without an earlier keep-alive"
+        );
         state.keep_alive().unwrap();
         let first = state.keep_alives[0];
         state.keep_alive().unwrap();

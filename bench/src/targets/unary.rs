@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use redlockd::proto::acquire_response::Outcome;
 use redlockd::proto::granted::Fencing;
 use redlockd::proto::{
-    AcquireRequest, AcquireResponse, Granted, ReleaseOutcome, ReleaseRequest, ReleaseResponse, proto_duration,
+    AcquireRequest, AcquireResponse, Granted, ReleaseOutcome, ReleaseRequest, ReleaseResponse,
+    proto_duration,
 };
 
 use crate::Error;
@@ -27,13 +28,20 @@ pub struct UnaryClient<C = H2Client> {
 }
 
 /// Connects `count` clients and distributes them evenly among the proxies.
-pub async fn clients<C: RpcClient>(proxies: &[String], count: usize, terms: LockOptions) -> Result<Vec<UnaryClient<C>>, Error> {
+pub async fn clients<C: RpcClient>(
+    proxies: &[String],
+    count: usize,
+    terms: LockOptions,
+) -> Result<Vec<UnaryClient<C>>, Error> {
     let mut per_proxy = Vec::new();
     for proxy in proxies {
         per_proxy.push(connect_clients(proxy, count.div_ceil(proxies.len())).await?.into_iter());
     }
     let next_connection = |i: usize| per_proxy[i % proxies.len()].next();
-    Ok((0..count).filter_map(next_connection).map(|caller| UnaryClient::new(caller, terms)).collect())
+    Ok((0..count)
+        .filter_map(next_connection)
+        .map(|caller| UnaryClient::new(caller, terms))
+        .collect())
 }
 
 /// Creates `clients` RPC clients for the server at `url`, with one connection for every 64 of them.
@@ -56,7 +64,12 @@ impl<C> UnaryClient<C> {
 /// Builds the acquire request that both unary calls and sessions use.
 pub fn request(name: &str, terms: LockOptions) -> AcquireRequest {
     let wait = (!terms.wait.is_zero()).then(|| proto_duration(terms.wait));
-    AcquireRequest { name: name.to_owned(), ttl: Some(proto_duration(terms.ttl)), wait, ..AcquireRequest::default() }
+    AcquireRequest {
+        name: name.to_owned(),
+        ttl: Some(proto_duration(terms.ttl)),
+        wait,
+        ..AcquireRequest::default()
+    }
 }
 
 impl<C: RpcClient> LockClient for UnaryClient<C> {
@@ -65,16 +78,25 @@ impl<C: RpcClient> LockClient for UnaryClient<C> {
 
     async fn acquire(&mut self, name: &str) -> Result<(String, ObservedLease), OperationError> {
         let sent = Instant::now();
-        let response: Result<AcquireResponse, _> = self.caller.call(ACQUIRE, request(name, self.terms)).await;
-        let response = response.map_err(|status| OperationError::from_status("acquire", &status))?;
+        let response: Result<AcquireResponse, _> =
+            self.caller.call(ACQUIRE, request(name, self.terms)).await;
+        let response =
+            response.map_err(|status| OperationError::from_status("acquire", &status))?;
         let grant = granted(response.outcome, self.terms)?;
-        Ok((grant.lock_id, ObservedLease { expires_at: sent + grant.served_for + grant.validity, token: Some(grant.token) }))
+        Ok((
+            grant.lock_id,
+            ObservedLease {
+                expires_at: sent + grant.served_for + grant.validity,
+                token: Some(grant.token),
+            },
+        ))
     }
 
     async fn release(&mut self, lock_id: String) -> Result<(), OperationError> {
         let response: Result<ReleaseResponse, _> =
             self.caller.call(RELEASE, ReleaseRequest { lock_id, ..Default::default() }).await;
-        let response = response.map_err(|status| OperationError::from_status("release", &status))?;
+        let response =
+            response.map_err(|status| OperationError::from_status("release", &status))?;
         check_released(response.outcome())
     }
 }
@@ -94,9 +116,14 @@ fn granted(outcome: Option<Outcome>, terms: LockOptions) -> Result<ValidatedGran
     let granted = match outcome {
         Some(Outcome::Granted(granted)) => granted,
         Some(Outcome::Contended(contended)) => {
-            return Err(OperationError::new("acquire: contended", format!("acquire: {contended:?}")));
+            return Err(OperationError::new(
+                "acquire: contended",
+                format!("acquire: {contended:?}"),
+            ));
         }
-        None => return Err(OperationError::invalid_response("acquire: the response has no outcome")),
+        None => {
+            return Err(OperationError::invalid_response("acquire: the response has no outcome"));
+        }
     };
     let Granted { lock_id, fencing, validity, served_for, .. } = granted;
     let Some(Fencing::FencingToken(token)) = fencing else {
@@ -107,12 +134,17 @@ fn granted(outcome: Option<Outcome>, terms: LockOptions) -> Result<ValidatedGran
     let validity = check_validity(validity, terms)?;
     match served_for.and_then(|time| Duration::try_from(time).ok()) {
         Some(served_for) => Ok(ValidatedGrant { lock_id, token, validity, served_for }),
-        None => Err(OperationError::invalid_response("acquire: the grant has no valid served_for duration")),
+        None => Err(OperationError::invalid_response(
+            "acquire: the grant has no valid served_for duration",
+        )),
     }
 }
 
 /// Returns a grant's validity. Fails unless it is positive and at most the requested TTL.
-pub fn check_validity(validity: Option<prost_types::Duration>, terms: LockOptions) -> Result<Duration, OperationError> {
+pub fn check_validity(
+    validity: Option<prost_types::Duration>,
+    terms: LockOptions,
+) -> Result<Duration, OperationError> {
     match validity.and_then(|time| Duration::try_from(time).ok()) {
         Some(validity) if validity > Duration::ZERO && validity <= terms.ttl => Ok(validity),
         validity => Err(OperationError::invalid_response(format!(
@@ -126,10 +158,13 @@ pub fn check_validity(validity: Option<prost_types::Duration>, terms: LockOption
 pub fn check_released(outcome: ReleaseOutcome) -> Result<(), OperationError> {
     match outcome {
         ReleaseOutcome::Released => Ok(()),
-        ReleaseOutcome::NotHeld => {
-            Err(OperationError::new("release: not held", "release: the lease had already expired or been lost"))
+        ReleaseOutcome::NotHeld => Err(OperationError::new(
+            "release: not held",
+            "release: the lease had already expired or been lost",
+        )),
+        ReleaseOutcome::Unspecified => {
+            Err(OperationError::invalid_response("release: the response has no outcome"))
         }
-        ReleaseOutcome::Unspecified => Err(OperationError::invalid_response("release: the response has no outcome")),
     }
 }
 
@@ -140,8 +175,15 @@ mod tests {
     const TERMS: LockOptions = LockOptions { ttl: Duration::from_secs(1), wait: Duration::ZERO };
 
     fn grant(validity_ms: u64, fencing: Option<Fencing>) -> Option<Outcome> {
-        let [validity, served_for] = [validity_ms, 1].map(|ms| Some(proto_duration(Duration::from_millis(ms))));
-        Some(Outcome::Granted(Granted { lock_id: "id".to_owned(), fencing, validity, served_for, ..Granted::default() }))
+        let [validity, served_for] =
+            [validity_ms, 1].map(|ms| Some(proto_duration(Duration::from_millis(ms))));
+        Some(Outcome::Granted(Granted {
+            lock_id: "id".to_owned(),
+            fencing,
+            validity,
+            served_for,
+            ..Granted::default()
+        }))
     }
 
     #[test]

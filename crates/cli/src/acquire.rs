@@ -79,7 +79,9 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
                 true => output::lines(&granted.lock_id).map_err(CliError::output),
                 false => {
                     let slot = args.lock.slots.map(|_| granted.slot);
-                    args.client.try_print(granted_json(&args.names, slot, &granted), || granted_text(&name, slot, &granted))
+                    args.client.try_print(granted_json(&args.names, slot, &granted), || {
+                        granted_text(&name, slot, &granted)
+                    })
                 }
             };
             if written.as_ref().is_ok_and(|written| *written == WriteOutcome::Yes) {
@@ -87,7 +89,9 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
             }
             // Without the lock ID the caller could never release the lock, so release it here.
             let release = proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() };
-            args.client.call(async |calls| LockServiceClient::new(calls).release(release.clone()).await).await?;
+            args.client
+                .call(async |calls| LockServiceClient::new(calls).release(release.clone()).await)
+                .await?;
             Err(written.err().unwrap_or_else(|| {
                 CliError::output(
                     "standard output was closed before the lock ID could be printed; the lock was released".to_owned(),
@@ -95,7 +99,9 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
             }))
         }
         Outcome::Contended(_) if args.quiet => Ok(ExitCode::CONFLICT),
-        Outcome::Contended(contended) => Ok(print_contended(&args.client, &args.names, &contended).await),
+        Outcome::Contended(contended) => {
+            Ok(print_contended(&args.client, &args.names, &contended).await)
+        }
     }
 }
 
@@ -115,13 +121,17 @@ pub(crate) async fn send_acquire(
     let mut send = async |calls| {
         attempt += 1;
         // A takeover needs a wait, even at the last proxy.
-        let wait = Some(proto_duration(left().min(slice.get()).max(wait.min(Duration::from_millis(1)))));
+        let wait =
+            Some(proto_duration(left().min(slice.get()).max(wait.min(Duration::from_millis(1)))));
         let waited = (attempt > 1).then(|| proto_duration(clock::now() - began));
-        LockServiceClient::new(calls).acquire(proto::AcquireRequest { attempt, wait, waited, ..request.clone() }).await
+        LockServiceClient::new(calls)
+            .acquire(proto::AcquireRequest { attempt, wait, waited, ..request.clone() })
+            .await
     };
     loop {
         let (sent, is_last) = (clock::now(), left() <= slice.get());
-        let outcome = client.call_from(proxy, left(), WAIT_SLICE + REQUEST_TIMEOUT, &mut send).await;
+        let outcome =
+            client.call_from(proxy, left(), WAIT_SLICE + REQUEST_TIMEOUT, &mut send).await;
         // A proxy ends a wait early if it has become pointless.
         let goes_on = !is_last && !left().is_zero() && clock::now() - sent >= slice.get() / 2;
         match outcome.map(|(index, response)| (index, response.outcome)) {
@@ -141,25 +151,39 @@ fn request_id() -> [u8; 16] {
 }
 
 /// Prints who holds the lock that was requested under `names`, and returns the exit code.
-pub(crate) async fn print_contended(client: &ClientArgs, names: &[String], contended: &proto::Contended) -> ExitCode {
+pub(crate) async fn print_contended(
+    client: &ClientArgs,
+    names: &[String],
+    contended: &proto::Contended,
+) -> ExitCode {
     let mut hold_left = from_proto(contended.hold_left);
     if hold_left.is_some() && client.output == OutputFormat::Text {
-        let hold =
-            hold_lookup::find(&client.servers, if contended.name.is_empty() { &names[0] } else { &contended.name }).await;
-        hold_left = hold.filter(|hold| hold.owner == contended.owner).map(|hold| hold.left).or(hold_left);
+        let hold = hold_lookup::find(
+            &client.servers,
+            if contended.name.is_empty() { &names[0] } else { &contended.name },
+        )
+        .await;
+        hold_left =
+            hold.filter(|hold| hold.owner == contended.owner).map(|hold| hold.left).or(hold_left);
     }
     client.print(contended_json(&names[0], contended), || {
         let (name, owner) = (names.join(", "), owner_label(&contended.owner));
         let name = text::name(if contended.name.is_empty() { &name } else { &contended.name });
         let terms = match hold_left {
             Some(left) => format!(" {}", hold_terms(left, &contended.reason)),
-            None => format!("; expires in {} unless renewed", format_proto_duration(contended.retry_after)),
+            None => format!(
+                "; expires in {} unless renewed",
+                format_proto_duration(contended.retry_after)
+            ),
         };
         let line = match contended.place_in_line {
             0 => String::new(),
             before => format!("; waiters ahead of you in the queue: {before}"),
         };
-        format!("contended: {name} is held by {owner}{}{terms}{line}", other_holders(contended.holders as usize))
+        format!(
+            "contended: {name} is held by {owner}{}{terms}{line}",
+            other_holders(contended.holders as usize)
+        )
     });
     ExitCode::CONFLICT
 }
@@ -190,7 +214,9 @@ fn granted_json(names: &[String], slot: Option<u32>, granted: &proto::Granted) -
         .optional("slot", slot);
     let object = match &granted.fencing {
         Some(Fencing::FencingToken(token)) => object.field("fencing_token", *token),
-        Some(Fencing::NoToken(why)) => object.field("no_token", JsonObject::new().text("reason", &why.reason)),
+        Some(Fencing::NoToken(why)) => {
+            object.field("no_token", JsonObject::new().text("reason", &why.reason))
+        }
         None => object,
     };
     object.millis("validity_ms", granted.validity).millis("served_for_ms", granted.served_for)
@@ -249,8 +275,14 @@ mod tests {
             contended_json("a", &proto::Contended::default()),
             r#"{"outcome":"contended","name":"a","owner":"","retry_after_ms":0,"place_in_line":0}"#,
         );
-        let mut contended = proto::Contended { name: "b".into(), owner: "ann".into(), holders: 2, ..Default::default() };
-        (contended.retry_after, contended.expected_wait, contended.place_in_line) = (ms(5), ms(6), 3);
+        let mut contended = proto::Contended {
+            name: "b".into(),
+            owner: "ann".into(),
+            holders: 2,
+            ..Default::default()
+        };
+        (contended.retry_after, contended.expected_wait, contended.place_in_line) =
+            (ms(5), ms(6), 3);
         assert_json(
             contended_json("a", &contended),
             r#"{"outcome":"contended","name":"b","owner":"ann","retry_after_ms":5,"place_in_line":3,"holders":2,

@@ -14,9 +14,11 @@ use crate::output;
 
 /// Arguments of `redlockd nodes confirm-stopped`.
 #[derive(Args, Debug)]
-#[command(after_help = "After a failover, a node does not vote until a majority of the other nodes has recorded the new \
+#[command(
+    after_help = "After a failover, a node does not vote until a majority of the other nodes has recorded the new \
     server. If they are unreachable, stop the old server and run this command. The node then votes after limits.max_ttl. \
-    If the old server still runs, two clients can hold the same lock.")]
+    If the old server still runs, two clients can hold the same lock."
+)]
 pub(crate) struct ConfirmStoppedArgs {
     /// Node that has failed over, by name, address or URL
     node: String,
@@ -31,11 +33,17 @@ pub(crate) struct ConfirmStoppedArgs {
 }
 
 /// Runs `redlockd nodes confirm-stopped`.
-pub(crate) async fn run(ConfirmStoppedArgs { node, group, reason, client }: ConfirmStoppedArgs) -> Result<ExitCode, CliError> {
+pub(crate) async fn run(
+    ConfirmStoppedArgs { node, group, reason, client }: ConfirmStoppedArgs,
+) -> Result<ExitCode, CliError> {
     let channel = client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-    let result = RecoveryServiceClient::new(channel).confirm_stopped(ConfirmStoppedRequest { node, group, reason }).await;
+    let result = RecoveryServiceClient::new(channel)
+        .confirm_stopped(ConfirmStoppedRequest { node, group, reason })
+        .await;
     let explain = |status: Status| match status.code() {
-        Code::Unimplemented => Status::failed_precondition("this proxy is too old for the command; use an upgraded proxy"),
+        Code::Unimplemented => Status::failed_precondition(
+            "this proxy is too old for the command; use an upgraded proxy",
+        ),
         _ => status,
     };
     let response = result.map_err(explain)?.into_inner();
@@ -47,8 +55,11 @@ pub(crate) async fn run(ConfirmStoppedArgs { node, group, reason, client }: Conf
             .field("quarantine_left_ms", left_ms)
             .into()])
     } else {
-        let result =
-            if response.was_waiting { "confirmed" } else { "nothing to confirm: the node is not waiting for an old server" };
+        let result = if response.was_waiting {
+            "confirmed"
+        } else {
+            "nothing to confirm: the node is not waiting for an old server"
+        };
         let votes = left.map(|left| format!("; the node votes again in {}", format_duration(left)));
         output::lines(&format!("{result}{}", votes.unwrap_or_default()))
     };

@@ -32,7 +32,10 @@ pub struct GetArgs {
 /// Prints the holders and waiters of a lock, and its state on each node.
 pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
     let request = GetRequest { name: args.name.clone(), slots: args.slots.unwrap_or_default() };
-    let response = args.client.call(async |calls| LockServiceClient::new(calls).get(request.clone()).await).await?;
+    let response = args
+        .client
+        .call(async |calls| LockServiceClient::new(calls).get(request.clone()).await)
+        .await?;
     if let Some(slots) = args.slots.filter(|slots| *slots > 1) {
         return print_semaphore(&args, slots, response);
     }
@@ -46,7 +49,11 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
             State::Held(_) if !holders.is_empty() => {
                 let head = format!("held: {name}, shared by {}", holders.len());
                 std::iter::once(head)
-                    .chain(holders.iter().flat_map(|holder| holder_rows(SHARED_HOLDERS, &[""], holder)))
+                    .chain(
+                        holders
+                            .iter()
+                            .flat_map(|holder| holder_rows(SHARED_HOLDERS, &[""], holder)),
+                    )
                     .collect()
             }
             State::Held(holder) => exclusive_holder_lines(&name, holder, &votes),
@@ -60,19 +67,35 @@ pub async fn run(args: GetArgs) -> Result<ExitCode, CliError> {
 }
 
 /// Prints the holder of each occupied semaphore slot.
-fn print_semaphore(args: &GetArgs, slots: u32, response: GetResponse) -> Result<ExitCode, CliError> {
+fn print_semaphore(
+    args: &GetArgs,
+    slots: u32,
+    response: GetResponse,
+) -> Result<ExitCode, CliError> {
     let fields = semaphore_json(&args.name, slots, &response);
     let GetResponse { state, holders, waiters, line, votes, .. } = response;
     // Only an older proxy that ignored `slots` returns per-node votes here.
     if !votes.is_empty() {
-        let text = "this proxy version does not support semaphores; use a newer proxy or omit --slots".to_owned();
+        let text =
+            "this proxy version does not support semaphores; use a newer proxy or omit --slots"
+                .to_owned();
         return Err(CliError { text, code: ExitCode::UNAVAILABLE });
     }
     let outcome = outcome_name(state.as_ref());
     args.client.try_print(fields, || {
-        let head = format!("{outcome}: {}, {} of {slots} semaphore slots are taken", text::name(&args.name), holders.len());
-        let holders = holders.iter().flat_map(|holder| holder_rows(SLOTS, &[&format!("  slot {}", holder.slot)], holder));
-        std::iter::once(head).chain(holders).chain(wait_queue_lines(waiters, &line)).collect::<Vec<_>>().join("\n")
+        let head = format!(
+            "{outcome}: {}, {} of {slots} semaphore slots are taken",
+            text::name(&args.name),
+            holders.len()
+        );
+        let holders = holders
+            .iter()
+            .flat_map(|holder| holder_rows(SLOTS, &[&format!("  slot {}", holder.slot)], holder));
+        std::iter::once(head)
+            .chain(holders)
+            .chain(wait_queue_lines(waiters, &line))
+            .collect::<Vec<_>>()
+            .join("\n")
     })?;
     Ok(ExitCode::DONE)
 }
@@ -104,8 +127,11 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
         lines.push(below(&format!("revoked: {REVOKED_NOTICE}")));
     }
     if let Some(left) = hold_left {
-        let by =
-            if holder.identity.is_empty() { String::new() } else { format!(", set by {}", text::visible(&holder.identity)) };
+        let by = if holder.identity.is_empty() {
+            String::new()
+        } else {
+            format!(", set by {}", text::visible(&holder.identity))
+        };
         lines.push(below(&format!("hold: unavailable until {}{by}", end_time(left))));
         // Older proxies do not report whether the lease was released.
         lines.extend(holder.hold_ends_in.map(|_| below(lease_state(holder))));
@@ -116,7 +142,8 @@ fn exclusive_holder_lines(name: &str, holder: &Holder, votes: &[NodeVote]) -> Ve
 
 const SHARED_HOLDERS: Table = Table::wrapping(&[(1, Alignment::Left), (30, Alignment::Left)]);
 const SLOTS: Table = Table::wrapping(&[(10, Alignment::Left), (24, Alignment::Left)]);
-const VOTES: Table = Table::wrapping(&[(26, Alignment::Left), (8, Alignment::Left), (7, Alignment::Right)]);
+const VOTES: Table =
+    Table::wrapping(&[(26, Alignment::Left), (8, Alignment::Left), (7, Alignment::Right)]);
 
 /// Formats a table row and detail lines for one holder of a shared lock or semaphore.
 ///
@@ -138,11 +165,26 @@ fn lease_metadata_lines(indent: usize, holder: &Holder) -> Vec<String> {
     if holder.held_for.is_none() {
         return Vec::new();
     }
-    let from = if holder.peer.is_empty() { String::new() } else { format!(", requested from {}", holder.peer) };
-    let since = format!("held for {}, via proxy {}{from}", format_proto_duration(holder.held_for), holder.proxy);
-    let renewed = holder.renewed_ago.map(|ago| format!("last renewed {} ago", format_proto_duration(Some(ago))));
-    let reason = (!holder.reason.is_empty()).then(|| format!("reason: {}", text::visible(&holder.reason)));
-    std::iter::once(since).chain(renewed).chain(reason).map(|line| indented(indent, &line)).collect()
+    let from = if holder.peer.is_empty() {
+        String::new()
+    } else {
+        format!(", requested from {}", holder.peer)
+    };
+    let since = format!(
+        "held for {}, via proxy {}{from}",
+        format_proto_duration(holder.held_for),
+        holder.proxy
+    );
+    let renewed = holder
+        .renewed_ago
+        .map(|ago| format!("last renewed {} ago", format_proto_duration(Some(ago))));
+    let reason =
+        (!holder.reason.is_empty()).then(|| format!("reason: {}", text::visible(&holder.reason)));
+    std::iter::once(since)
+        .chain(renewed)
+        .chain(reason)
+        .map(|line| indented(indent, &line))
+        .collect()
 }
 
 /// Formats a summary of the locks held above and below a hierarchical lock name such as `//a/b`.
@@ -156,9 +198,9 @@ fn subtree_lines(leases_below: u32, tree: Option<&TreeHolder>) -> Vec<String> {
         more => Some(format!("{more} locks are held on names nested under this lock's name")),
     };
     let above = tree.into_iter().flat_map(|TreeHolder { name, holder }| {
-        let lines = holder
-            .iter()
-            .flat_map(|holder| exclusive_holder_lines(&format!("{} and its subtree", text::name(name)), holder, &[]));
+        let lines = holder.iter().flat_map(|holder| {
+            exclusive_holder_lines(&format!("{} and its subtree", text::name(name)), holder, &[])
+        });
         lines.collect::<Vec<_>>()
     });
     below.into_iter().chain(above).map(|line| self::below(&line)).collect()
@@ -175,7 +217,10 @@ fn lock_json(name: &str, response: &GetResponse) -> JsonObject {
         .text("outcome", outcome_name(state.as_ref()))
         .text("name", name)
         .merge(holder.map(holder_json))
-        .optional("shared_by", (!holders.is_empty()).then(|| Vec::from_iter(holders.iter().map(holder_json))))
+        .optional(
+            "shared_by",
+            (!holders.is_empty()).then(|| Vec::from_iter(holders.iter().map(holder_json))),
+        )
         .unless_default("leases_below", *leases_below)
         .optional("tree", tree.as_ref().map(tree_json))
         .field("waiters", *waiters)
@@ -188,7 +233,10 @@ fn semaphore_json(name: &str, slots: u32, response: &GetResponse) -> JsonObject 
         .text("outcome", outcome_name(response.state.as_ref()))
         .text("name", name)
         .field("slots", slots)
-        .list("holders", response.holders.iter().map(|holder| holder_json(holder).field("slot", holder.slot)))
+        .list(
+            "holders",
+            response.holders.iter().map(|holder| holder_json(holder).field("slot", holder.slot)),
+        )
         .field("waiters", response.waiters)
         .list("line", response.line.iter().map(waiter_json))
 }
@@ -203,7 +251,8 @@ fn wait_queue_lines(here: u32, line: &[Waiter]) -> Vec<String> {
     let head = (here > 0).then(|| format!("clients waiting at this proxy: {here}"));
     let more = line.len().saturating_sub(MAX_WAITERS_SHOWN);
     let more = (more > 0).then(|| format!("and {more} more waiters; see `redlockd waits`"));
-    let shown = line.iter().take(MAX_WAITERS_SHOWN).map(|waiter| format!("waits: {}", waiter_text(waiter)));
+    let shown =
+        line.iter().take(MAX_WAITERS_SHOWN).map(|waiter| format!("waits: {}", waiter_text(waiter)));
     head.into_iter().chain(shown).chain(more).map(|line| below(&line)).collect()
 }
 

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use redlock_proto::operator_service_client::OperatorServiceClient;
-use redlock_proto::{GroupStatus, ListNodesRequest, ListNodesResponse, MoveNamesRequest, PendingChange, Route, StoredSettings};
+use redlock_proto::{
+    GroupStatus, ListNodesRequest, ListNodesResponse, MoveNamesRequest, PendingChange, Route,
+    StoredSettings,
+};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -35,11 +38,13 @@ pub struct GroupsArgs {
 #[derive(Debug, Subcommand)]
 enum GroupsSubcommand {
     /// Move all locks whose names start with a prefix to another node group
-    #[command(after_help = "The migration takes as long as the maximum lease duration (limits.max_ttl) and continues if this \
+    #[command(
+        after_help = "The migration takes as long as the maximum lease duration (limits.max_ttl) and continues if this \
              command is interrupted. No lease is lost. Until the migration completes, acquiring an affected lock \
              requires a quorum in both the old and the new node group. To abort it, move the prefix to its old group. The \
              proxies also abort it if the new group fails. After a migration, add the prefix to the new group \
-             in the proxy configuration, because a new cluster reads its initial prefixes from there.")]
+             in the proxy configuration, because a new cluster reads its initial prefixes from there."
+    )]
     Move(MoveArgs),
 }
 
@@ -70,7 +75,8 @@ pub async fn run(args: GroupsArgs) -> Result<ExitCode, CliError> {
         return move_names(args).await;
     }
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-    let response = OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
+    let response =
+        OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
     if args.client.output == OutputFormat::Json {
         let lines = response.groups.iter().map(|group| group_json(group, &response.routes).into());
         return output::objects(lines).map(|_| ExitCode::DONE).map_err(CliError::output);
@@ -87,7 +93,9 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
         match client.move_names(request.clone()).await {
             Ok(answer) => break answer.into_inner().route.unwrap_or_default(),
             Err(status) => {
-                let Some(pause) = retry_delay(&status).filter(|_| !args.no_wait) else { return Err(status.into()) };
+                let Some(pause) = retry_delay(&status).filter(|_| !args.no_wait) else {
+                    return Err(status.into());
+                };
                 output::note(format_args!("waiting: {}", status.message()));
                 tokio::time::sleep(pause + POLL_INTERVAL).await;
             }
@@ -109,7 +117,11 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
         while !route.moves_to.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
             let response = client.list_nodes(ListNodesRequest {}).await?.into_inner();
-            route = response.routes.into_iter().find(|route| route.prefix == prefix).unwrap_or_default();
+            route = response
+                .routes
+                .into_iter()
+                .find(|route| route.prefix == prefix)
+                .unwrap_or_default();
         }
     }
     let destination = if route.moves_to.is_empty() { &route.group } else { &route.moves_to };
@@ -122,11 +134,16 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
         .into());
     }
     if args.client.output == OutputFormat::Json {
-        return output::objects([route_json(&route).into()]).map(|_| ExitCode::DONE).map_err(CliError::output);
+        return output::objects([route_json(&route).into()])
+            .map(|_| ExitCode::DONE)
+            .map_err(CliError::output);
     }
     let message = match &*route.moves_to {
         "" => format!("locks with prefix {prefix:?} are in group {group}"),
-        to => format!("locks with prefix {prefix:?} are migrating from group {} to group {to}", route.group),
+        to => format!(
+            "locks with prefix {prefix:?} are migrating from group {} to group {to}",
+            route.group
+        ),
     };
     output::lines(&message).map(|_| ExitCode::DONE).map_err(CliError::output)
 }
@@ -135,23 +152,33 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
 ///
 /// Returns `None` for any other error.
 fn retry_delay(status: &Status) -> Option<Duration> {
-    status.get_details_retry_info()?.retry_delay.filter(|_| status.code() == Code::FailedPrecondition)
+    status
+        .get_details_retry_info()?
+        .retry_delay
+        .filter(|_| status.code() == Code::FailedPrecondition)
 }
 
-const TABLE: Table = Table::wrapping(&[(20, Alignment::Left), (12, Alignment::Left), (24, Alignment::Left)]);
+const TABLE: Table =
+    Table::wrapping(&[(20, Alignment::Left), (12, Alignment::Left), (24, Alignment::Left)]);
 
 fn groups_text(response: &ListNodesResponse) -> String {
     let mut lines = vec![TABLE.row(&["GROUP", "VOTING", "LOCKS"])];
     for group in &response.groups {
         let state = if group.not_ready.is_empty() { "granted" } else { "not granted" };
-        lines.push(TABLE.row(&[&group.name, &format!("{} of {}", group.voting, group.nodes), state]));
+        lines.push(TABLE.row(&[
+            &group.name,
+            &format!("{} of {}", group.voting, group.nodes),
+            state,
+        ]));
         lines.extend(group.not_ready.iter().map(|why| format!("  {}", wrapped(why, 2))));
     }
     lines.push("PREFIXES".to_owned());
-    lines.extend(response.routes.iter().map(|Route { prefix, group, moves_to }| match &**moves_to {
-        "" => format!("{prefix} in {group}"),
-        to => format!("{prefix} migrating from {group} to {to}"),
-    }));
+    lines.extend(response.routes.iter().map(
+        |Route { prefix, group, moves_to }| match &**moves_to {
+            "" => format!("{prefix} in {group}"),
+            to => format!("{prefix} migrating from {group} to {to}"),
+        },
+    ));
     lines.push("locks that match none of these prefixes belong to the default group".to_owned());
     lines.join("\n")
 }
@@ -169,7 +196,9 @@ fn group_json(group: &GroupStatus, routes: &[Route]) -> JsonObject {
 
 fn settings_json(settings: &StoredSettings) -> JsonObject {
     let change_json = |change: &PendingChange| {
-        JsonObject::new().text("waiting_for", &change.waiting_for).optional("left_ms", change.left.map(millis))
+        JsonObject::new()
+            .text("waiting_for", &change.waiting_for)
+            .optional("left_ms", change.left.map(millis))
     };
     JsonObject::new()
         .field("nodes", settings.nodes.as_slice())
@@ -183,7 +212,10 @@ fn settings_json(settings: &StoredSettings) -> JsonObject {
 }
 
 fn route_json(route: &Route) -> JsonObject {
-    JsonObject::new().text("prefix", &route.prefix).text("group", &route.group).text("moves_to", &route.moves_to)
+    JsonObject::new()
+        .text("prefix", &route.prefix)
+        .text("group", &route.group)
+        .text("moves_to", &route.moves_to)
 }
 
 #[cfg(test)]
@@ -193,9 +225,19 @@ mod tests {
 
     #[test]
     fn group_json_is_stable() {
-        let group =
-            GroupStatus { name: "eu".into(), quorum: 2, voting: 1, nodes: 3, not_ready: vec!["why".into()], settings: None };
-        let route = |group: &str| Route { prefix: "p/".into(), group: group.into(), moves_to: "asia".into() };
+        let group = GroupStatus {
+            name: "eu".into(),
+            quorum: 2,
+            voting: 1,
+            nodes: 3,
+            not_ready: vec!["why".into()],
+            settings: None,
+        };
+        let route = |group: &str| Route {
+            prefix: "p/".into(),
+            group: group.into(),
+            moves_to: "asia".into(),
+        };
         assert_json(
             group_json(&group, &[route("eu"), route("us")]),
             r#"{"group":"eu","quorum":2,"voting":1,"nodes":3,"not_ready":["why"],

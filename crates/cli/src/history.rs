@@ -11,7 +11,10 @@ use redlock_proto::{HistoryEvent, HistoryEventKind, HistoryRequest, HistoryRespo
 use redlock_types::text;
 
 use super::table::{Alignment, Table};
-use super::{CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, clock, day, time_of_day, wall_clock};
+use super::{
+    CliError, ClientArgs, ExitCode, OutputFormat, REQUEST_TIMEOUT, clock, day, time_of_day,
+    wall_clock,
+};
 use crate::format::history::{EventText, describe_event, kind_name};
 use crate::format::holder::owner_label;
 use crate::json::JsonObject;
@@ -46,11 +49,14 @@ fn parse_since(text: &str, now: SystemTime) -> Result<SystemTime, String> {
         return Ok(now.checked_sub(ago).unwrap_or(SystemTime::UNIX_EPOCH));
     }
     match humantime::parse_rfc3339_weak(text) {
-        Ok(time) if time > now => {
-            Err(format!("the time is in the future; it is now {}", humantime::format_rfc3339_seconds(now)))
-        }
+        Ok(time) if time > now => Err(format!(
+            "the time is in the future; it is now {}",
+            humantime::format_rfc3339_seconds(now)
+        )),
         Ok(time) => Ok(time),
-        Err(_) => Err("use a duration such as 15m, or a UTC time such as 2026-12-23T03:35:00Z".to_owned()),
+        Err(_) => {
+            Err("use a duration such as 15m, or a UTC time such as 2026-12-23T03:35:00Z".to_owned())
+        }
     }
 }
 
@@ -75,17 +81,24 @@ struct TimedEvent<'a> {
 /// Prints the merged history of all proxies that respond. Fails only if none responds.
 pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
     let scope = args.name.clone().map(Scope::Name).or(args.prefix.clone().map(Scope::Prefix));
-    let request = HistoryRequest { scope, limit: args.limit.unwrap_or(if args.since.is_some() { 1_000 } else { 100 }) };
+    let request = HistoryRequest {
+        scope,
+        limit: args.limit.unwrap_or(if args.since.is_some() { 1_000 } else { 100 }),
+    };
     let proxies = args.client.connect_all(REQUEST_TIMEOUT).await?;
     let answers = join_all(proxies.into_iter().map(|(proxy, calls)| {
         let request = request.clone();
         async move {
-            let calls = calls.map_err(|why| (proxy.clone(), CliError { text: why, code: ExitCode::UNAVAILABLE }))?;
+            let calls = calls.map_err(|why| {
+                (proxy.clone(), CliError { text: why, code: ExitCode::UNAVAILABLE })
+            })?;
             let asked = clock::now();
             let answer = OperatorServiceClient::new(calls).history(request).await;
             // Assume that the proxy responded halfway through the round trip.
             let at = wall_clock() - (clock::now() - asked) / 2;
-            answer.map(|answer| known(answer.into_inner(), at)).map_err(|status| (proxy, status.into()))
+            answer
+                .map(|answer| known(answer.into_inner(), at))
+                .map_err(|status| (proxy, status.into()))
         }
     }))
     .await;
@@ -98,7 +111,11 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
     }
     if all.is_empty() {
         let code = failures.first().map_or(ExitCode::UNAVAILABLE, |(_, failure)| failure.code);
-        let text = failures.iter().map(|(proxy, failure)| format!("{proxy}: {failure}")).collect::<Vec<_>>().join("; ");
+        let text = failures
+            .iter()
+            .map(|(proxy, failure)| format!("{proxy}: {failure}"))
+            .collect::<Vec<_>>()
+            .join("; ");
         return Err(CliError { text, code });
     }
     let is_in_range = |at: SystemTime| args.since.is_none_or(|since| at >= since);
@@ -106,7 +123,9 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
     let mut events = merge_events(&all);
     events.retain(|happened| is_in_range(happened.at));
     match args.client.output {
-        OutputFormat::Json => output::objects(events.iter().map(|happened| event_json(happened).into())),
+        OutputFormat::Json => {
+            output::objects(events.iter().map(|happened| event_json(happened).into()))
+        }
         OutputFormat::Text if events.is_empty() && args.since.is_some() => {
             output::lines("no lock events have been recorded since that time")
         }
@@ -114,27 +133,46 @@ pub async fn run(args: HistoryArgs) -> Result<ExitCode, CliError> {
     }
     .map_err(CliError::output)?;
     for (proxy, failure) in failures {
-        output::note(format_args!("events from proxy {proxy} are missing because it could not be queried: {failure}"));
+        output::note(format_args!(
+            "events from proxy {proxy} are missing because it could not be queried: {failure}"
+        ));
     }
     if all.iter().any(|known| known.is_restricted) {
-        output::note("results may be incomplete: only locks that you have permission to see are included");
+        output::note(
+            "results may be incomplete: only locks that you have permission to see are included",
+        );
     }
-    if let Some(known) = all.iter().max_by_key(|known| known.since).filter(|known| is_in_range(known.since)) {
+    if let Some(known) =
+        all.iter().max_by_key(|known| known.since).filter(|known| is_in_range(known.since))
+    {
         let (day, time) = (day(known.since), time_of_day(known.since));
         let to_the_second = time.split('.').next().unwrap_or_default();
-        output::note(format_args!("the history of proxy {} may be incomplete before {day} {to_the_second} UTC", known.proxy));
+        output::note(format_args!(
+            "the history of proxy {} may be incomplete before {day} {to_the_second} UTC",
+            known.proxy
+        ));
     }
     Ok(ExitCode::DONE)
 }
 
 fn known(answer: HistoryResponse, at: SystemTime) -> ProxyHistory {
     let since = at - duration(answer.reaches_back);
-    ProxyHistory { proxy: answer.proxy, at, since, is_restricted: answer.restricted, events: answer.events }
+    ProxyHistory {
+        proxy: answer.proxy,
+        at,
+        since,
+        is_restricted: answer.restricted,
+        events: answer.events,
+    }
 }
 
 impl ProxyHistory {
     fn events(&self) -> impl Iterator<Item = TimedEvent<'_>> {
-        self.events.iter().map(|event| TimedEvent { at: self.at - duration(event.ago), proxy: &self.proxy, event })
+        self.events.iter().map(|event| TimedEvent {
+            at: self.at - duration(event.ago),
+            proxy: &self.proxy,
+            event,
+        })
     }
 }
 
@@ -162,9 +200,13 @@ fn is_unconfirmed_expiry(expired: &TimedEvent<'_>, all: &[TimedEvent<'_>]) -> bo
     }
     let of_lease = || all.iter().filter(|other| other.event.lease == *lease);
     let through = |kinds: &[HistoryEventKind]| -> BTreeSet<&str> {
-        of_lease().filter(|other| kinds.contains(&other.event.kind())).map(|other| other.proxy).collect()
+        of_lease()
+            .filter(|other| kinds.contains(&other.event.kind()))
+            .map(|other| other.proxy)
+            .collect()
     };
-    let was_adopted = all.iter().any(|other| other.event.kind() == Adopted && other.event.detail == *lease);
+    let was_adopted =
+        all.iter().any(|other| other.event.kind() == Adopted && other.event.detail == *lease);
     let is_later = |other: &TimedEvent<'_>| other.event.kind() == Expired && other.at > expired.at;
     was_adopted
         || of_lease().any(|other| other.event.kind() == Released || is_later(other))
@@ -221,7 +263,11 @@ fn event_row(TimedEvent { at, proxy, event }: &TimedEvent<'_>, omit_name: bool) 
         HistoryEventKind::Revoked => " ",
         _ => ": ",
     };
-    TABLE.row(&[&time_of_day(*at), &kind, &format!("{name}{before_owner} {owner}{after_owner}{separator}{detail}")])
+    TABLE.row(&[
+        &time_of_day(*at),
+        &kind,
+        &format!("{name}{before_owner} {owner}{after_owner}{separator}{detail}"),
+    ])
 }
 
 #[cfg(test)]
@@ -242,15 +288,31 @@ mod tests {
                 let ago = Some(prost_types::Duration { seconds: *ago, nanos: 0 });
                 let (lease, detail) = lease.split_once(" was ").unwrap_or((lease, ""));
                 let (lease, detail) = (lease.to_owned(), detail.to_owned());
-                HistoryEvent { kind: (*kind).into(), ago, lease, detail, count: 1, ..HistoryEvent::default() }
+                HistoryEvent {
+                    kind: (*kind).into(),
+                    ago,
+                    lease,
+                    detail,
+                    count: 1,
+                    ..HistoryEvent::default()
+                }
             };
-            ProxyHistory { proxy: proxy.to_owned(), at: now, since: now, is_restricted: false, events: of.map(event).collect() }
+            ProxyHistory {
+                proxy: proxy.to_owned(),
+                at: now,
+                since: now,
+                is_restricted: false,
+                events: of.map(event).collect(),
+            }
         };
         proxies.into_iter().map(of).collect()
     }
 
     fn kinds(all: &[ProxyHistory]) -> Vec<String> {
-        merge_events(all).iter().map(|happened| format!("{} {}", happened.proxy, kind_name(happened.event))).collect()
+        merge_events(all)
+            .iter()
+            .map(|happened| format!("{} {}", happened.proxy, kind_name(happened.event)))
+            .collect()
     }
 
     #[test]
@@ -258,12 +320,20 @@ mod tests {
         use HistoryEventKind::{Adopted, Expired, Granted, Released};
         let expired = [("p", Granted, "1", 30), ("p", Expired, "1", 20)];
         assert_eq!(kinds(&events(&expired)), ["p granted", "p expired"]);
-        let with =
-            |more: &[(&'static str, HistoryEventKind, &'static str, i64)]| kinds(&events(&[&expired[..], more].concat()));
+        let with = |more: &[(&'static str, HistoryEventKind, &'static str, i64)]| {
+            kinds(&events(&[&expired[..], more].concat()))
+        };
         assert_eq!(with(&[("q", Released, "1", 25)]), ["p granted", "q released"]);
         assert_eq!(with(&[("q", Adopted, "2 was 1", 25)]), ["p granted", "q adopted"]);
-        assert_eq!(with(&[("q", Adopted, "1", 25)]), ["p granted", "q adopted"], "the lease may still be held");
-        assert_eq!(with(&[("q", Adopted, "1", 25), ("q", Expired, "1", 9)]), ["p granted", "q adopted", "q expired"]);
+        assert_eq!(
+            with(&[("q", Adopted, "1", 25)]),
+            ["p granted", "q adopted"],
+            "the lease may still be held"
+        );
+        assert_eq!(
+            with(&[("q", Adopted, "1", 25), ("q", Expired, "1", 9)]),
+            ["p granted", "q adopted", "q expired"]
+        );
         assert_eq!(
             with(&[("q", Granted, "3", 20)]),
             ["p granted", "p expired", "q granted"],
@@ -277,13 +347,19 @@ mod tests {
         for text in ["15m", "1970-01-01T00:45:00Z", "1970-01-01 00:45:00"] {
             assert_eq!(parse_since(text, at(3_600)), Ok(at(2_700)), "{text}");
         }
-        assert!(parse_since("1970-01-01T02:00:00Z", at(3_600)).unwrap_err().contains("it is now 1970-01-01T01:00:00Z"));
+        assert!(
+            parse_since("1970-01-01T02:00:00Z", at(3_600))
+                .unwrap_err()
+                .contains("it is now 1970-01-01T01:00:00Z")
+        );
         assert!(parse_since("yesterday", at(3_600)).unwrap_err().contains("such as 15m"));
     }
 
     #[test]
     fn event_json_is_stable() {
-        let json = |event| event_json(&TimedEvent { at: SystemTime::UNIX_EPOCH, proxy: "p", event: &event });
+        let json = |event| {
+            event_json(&TimedEvent { at: SystemTime::UNIX_EPOCH, proxy: "p", event: &event })
+        };
         assert_json(
             json(HistoryEvent::default()),
             r#"{"kind":"unspecified","name":"","time":"1970-01-01T00:00:00.000Z","ago_ms":0,"owner":"","lease":"",

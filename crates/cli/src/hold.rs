@@ -72,36 +72,54 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
         token: proto::TokenRequirement::BestEffort.into(),
         ..Default::default()
     };
-    let granted = match send_acquire(&args.client, request, args.wait).await.map_err(with_upgrade_advice)? {
+    let granted = match send_acquire(&args.client, request, args.wait)
+        .await
+        .map_err(with_upgrade_advice)?
+    {
         Outcome::Granted(granted) => granted,
         Outcome::Contended(contended) => {
-            return Ok(print_contended(&args.client, std::slice::from_ref(&args.name), &contended).await);
+            return Ok(
+                print_contended(&args.client, std::slice::from_ref(&args.name), &contended).await
+            );
         }
     };
     // The hold is in force already. The release only shows others that no process holds the lease.
     let release = proto::ReleaseRequest { lock_id: granted.lock_id, keep_for: granted.hold_for };
-    let _ = args.client.call(async |calls| LockServiceClient::new(calls).release(release.clone()).await).await;
+    let _ = args
+        .client
+        .call(async |calls| LockServiceClient::new(calls).release(release.clone()).await)
+        .await;
     Ok(print_held(&args).await)
 }
 
 /// Gives an existing hold its new end. Returns `false` if the lock has no hold.
 async fn change(args: &HoldArgs) -> Result<bool, CliError> {
     let (name, reason) = (args.name.clone(), args.reason.clone());
-    let request = proto::ChangeHoldRequest { name, hold_for: Some(proto_duration(args.duration)), reason };
-    Ok(args.client.call(async |calls| HoldServiceClient::new(calls).change_hold(request.clone()).await).await?.changed)
+    let request =
+        proto::ChangeHoldRequest { name, hold_for: Some(proto_duration(args.duration)), reason };
+    Ok(args
+        .client
+        .call(async |calls| HoldServiceClient::new(calls).change_hold(request.clone()).await)
+        .await?
+        .changed)
 }
 
 async fn print_held(args: &HoldArgs) -> ExitCode {
-    let left = hold_lookup::find(&args.client.servers, &args.name).await.map_or(args.duration, |hold| hold.left);
+    let left = hold_lookup::find(&args.client.servers, &args.name)
+        .await
+        .map_or(args.duration, |hold| hold.left);
     let fields = JsonObject::new().text("outcome", "held").text("name", &args.name);
-    let fields = fields.millis("hold_for_ms", Some(proto_duration(args.duration))).text("until", &end_time(left));
+    let fields = fields
+        .millis("hold_for_ms", Some(proto_duration(args.duration)))
+        .text("until", &end_time(left));
     args.client.print(fields, || format!("held: {} {}", text::name(&args.name), hold_period(left)));
     ExitCode::DONE
 }
 
 fn with_upgrade_advice(mut error: CliError) -> CliError {
     if error.code == ExitCode::USAGE && error.text.contains("INVALID_ARGUMENT: mode") {
-        error.text = "this proxy version does not support long holds; upgrade all proxies".to_owned();
+        error.text =
+            "this proxy version does not support long holds; upgrade all proxies".to_owned();
     }
     CliError { text: error.text.replace("hold_for:", "--for:"), ..error }
 }

@@ -27,12 +27,19 @@ pub(crate) struct StoredHold {
 /// Returns the hold on the lock `name`. Returns `None` if it has none, or if the lookup fails.
 pub(crate) async fn find(servers: &ServerOptions, name: &str) -> Option<StoredHold> {
     let (holder, votes) = find_holder(servers, name).await?;
-    Some(StoredHold { left: time_left(&holder, &votes)?, owner: holder.owner, reason: holder.reason })
+    Some(StoredHold {
+        left: time_left(&holder, &votes)?,
+        owner: holder.owner,
+        reason: holder.reason,
+    })
 }
 
 /// Returns the holder of the lock `name` and the nodes' votes. Returns `None` if the lock is free, or
 /// if the lookup fails.
-pub(crate) async fn find_holder(servers: &ServerOptions, name: &str) -> Option<(Holder, Vec<NodeVote>)> {
+pub(crate) async fn find_holder(
+    servers: &ServerOptions,
+    name: &str,
+) -> Option<(Holder, Vec<NodeVote>)> {
     let client = ClientArgs { servers: servers.clone(), output: OutputFormat::Text };
     let request = GetRequest { name: name.to_owned(), ..Default::default() };
     let get = client.call(async |calls| LockServiceClient::new(calls).get(request.clone()).await);

@@ -42,7 +42,11 @@ impl JsonObject {
     }
 
     /// Adds a field unless it has the default value of its type, such as 0 or `false`.
-    pub(crate) fn unless_default<T: Default + PartialEq + Into<Value>>(self, key: &str, value: T) -> Self {
+    pub(crate) fn unless_default<T: Default + PartialEq + Into<Value>>(
+        self,
+        key: &str,
+        value: T,
+    ) -> Self {
         if value == T::default() { self } else { self.field(key, value) }
     }
 

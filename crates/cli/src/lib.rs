@@ -114,30 +114,41 @@ impl From<Status> for CliError {
         // Client-side timeouts also arrive this way and are mapped below.
         let transport_error = std::error::Error::source(&status).map(reason);
         // With TLS 1.3, a rejected client certificate is reported only after the handshake.
-        if let Some((why, remedy)) = transport_error.as_ref().and_then(|why| Some((why, tls_error::remedy(why, &TLS_FLAGS)?))) {
+        if let Some((why, remedy)) = transport_error
+            .as_ref()
+            .and_then(|why| Some((why, tls_error::remedy(why, &TLS_FLAGS)?)))
+        {
             return Self { text: format!("{why}; {remedy}"), code: ExitCode::UNAVAILABLE };
         }
         let is_lost = matches!(status.code(), Code::Unknown | Code::Cancelled);
-        if let Some(why) = transport_error.filter(|why| is_lost && !why.to_lowercase().contains("timeout")) {
+        if let Some(why) =
+            transport_error.filter(|why| is_lost && !why.to_lowercase().contains("timeout"))
+        {
             let text = format!("the connection closed without a response ({why}); {CLOSED_REMEDY}");
             return Self { text, code: ExitCode::UNAVAILABLE };
         }
         let code = match status.code() {
             Code::InvalidArgument => ExitCode::USAGE,
             Code::Unavailable => ExitCode::UNAVAILABLE,
-            Code::ResourceExhausted | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => ExitCode::TEMPORARY,
+            Code::ResourceExhausted | Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
+                ExitCode::TEMPORARY
+            }
             Code::Unauthenticated | Code::PermissionDenied => ExitCode::NOT_ALLOWED,
             Code::FailedPrecondition => ExitCode::CONFLICT,
             _ => ExitCode::SOFTWARE,
         };
-        Self { text: format!("{}: {}", code_name(status.code()), with_flag_names(status.message())), code }
+        Self {
+            text: format!("{}: {}", code_name(status.code()), with_flag_names(status.message())),
+            code,
+        }
     }
 }
 
 /// Replaces the API constant `TOKEN_REQUIREMENT_BEST_EFFORT` in a proxy's error message with the
 /// equivalent flag, `--best-effort-token`.
 fn with_flag_names(message: &str) -> String {
-    message.replace(redlock_proto::TokenRequirement::BestEffort.as_str_name(), "--best-effort-token")
+    message
+        .replace(redlock_proto::TokenRequirement::BestEffort.as_str_name(), "--best-effort-token")
 }
 
 fn code_name(code: Code) -> String {
@@ -191,7 +202,8 @@ impl ServerOptions {
     }
 
     fn list(&self) -> Vec<String> {
-        let servers: Vec<String> = self.written.iter().flat_map(|list| text::entries(list)).map(str::to_owned).collect();
+        let servers: Vec<String> =
+            self.written.iter().flat_map(|list| text::entries(list)).map(str::to_owned).collect();
         // The list may consist only of separators.
         if servers.is_empty() { vec![DEFAULT_SERVER.to_owned()] } else { servers }
     }
@@ -225,9 +237,15 @@ impl ClientArgs {
     }
 
     /// Connects to all proxies concurrently. Returns each address with its connection or error.
-    async fn connect_all(&self, timeout: Duration) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
+    async fn connect_all(
+        &self,
+        timeout: Duration,
+    ) -> Result<Vec<(String, Result<Calls, String>)>, CliError> {
         let proxies = self.proxies()?;
-        Ok(join_all(proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, timeout).await))).await)
+        Ok(join_all(
+            proxies.iter().map(async |proxy| (proxy.to_string(), calls(proxy, timeout).await)),
+        )
+        .await)
     }
 
     /// Connects to the first reachable proxy, retrying for up to `wait`. `timeout` applies to every
@@ -252,7 +270,10 @@ impl ClientArgs {
 
     /// Makes a unary call at the first proxy that can serve it. A proxy that has no quorum or
     /// closes the connection is passed over.
-    async fn call<T>(&self, call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>) -> Result<T, CliError> {
+    async fn call<T>(
+        &self,
+        call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
+    ) -> Result<T, CliError> {
         Ok(self.call_from(0, Duration::ZERO, REQUEST_TIMEOUT, call).await?.1)
     }
 
@@ -268,24 +289,35 @@ impl ClientArgs {
         let (proxies, ends) = (self.proxies()?, clock::now().checked_add(wait));
         loop {
             let (mut failures, mut refusal) = (Vec::new(), None);
-            for (index, proxy) in proxies.iter().enumerate().cycle().skip(first).take(proxies.len()) {
+            for (index, proxy) in proxies.iter().enumerate().cycle().skip(first).take(proxies.len())
+            {
                 match calls(proxy, timeout).await {
                     Err(why) => failures.push(format!("{proxy}: {why}")),
                     Ok(calls) => match call(calls).await.map_err(CliError::from) {
                         Ok(response) => return Ok((index, response.into_inner())),
-                        Err(error) if error.code == ExitCode::UNAVAILABLE => refusal = refusal.or(Some(error)),
+                        Err(error) if error.code == ExitCode::UNAVAILABLE => {
+                            refusal = refusal.or(Some(error))
+                        }
                         Err(error) => return Err(error),
                     },
                 }
             }
-            if refusal.is_some() || ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends) {
-                return Err(refusal.unwrap_or_else(|| connect_error(ConnectError::Unreachable(failures.join("; ")))));
+            if refusal.is_some()
+                || ends.is_some_and(|ends| clock::now() + RECONNECT_INTERVAL >= ends)
+            {
+                return Err(refusal.unwrap_or_else(|| {
+                    connect_error(ConnectError::Unreachable(failures.join("; ")))
+                }));
             }
             tokio::time::sleep(RECONNECT_INTERVAL).await;
         }
     }
 
-    fn try_print(&self, answer: JsonObject, text: impl FnOnce() -> String) -> Result<WriteOutcome, CliError> {
+    fn try_print(
+        &self,
+        answer: JsonObject,
+        text: impl FnOnce() -> String,
+    ) -> Result<WriteOutcome, CliError> {
         match self.output {
             OutputFormat::Json => output::objects([answer.into()]),
             OutputFormat::Text => output::lines(&text()),
@@ -310,7 +342,8 @@ async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
 }
 
 /// The advice for a server that accepts a connection and then closes it.
-const CLOSED_REMEDY: &str = "use https:// for a proxy with TLS and http:// for one without, and check the proxy's log";
+const CLOSED_REMEDY: &str =
+    "use https:// for a proxy with TLS and http:// for one without, and check the proxy's log";
 
 const TLS_FLAGS: TlsOptionNames = TlsOptionNames {
     ca: "--ca-file",
@@ -326,10 +359,14 @@ fn connect_error(error: ConnectError) -> CliError {
             let error = error.to_string();
             let text = match tls_error::remedy(&error, &TLS_FLAGS) {
                 Some(remedy) => format!("{error}; {remedy}"),
-                None if error.contains("reset by peer") || error.contains("connection was lost") => {
+                None if error.contains("reset by peer")
+                    || error.contains("connection was lost") =>
+                {
                     format!("{error}; {CLOSED_REMEDY}")
                 }
-                None => format!("{error}. Start a proxy with `redlockd dev`, or pass its address with --server"),
+                None => format!(
+                    "{error}. Start a proxy with `redlockd dev`, or pass its address with --server"
+                ),
             };
             CliError { text, code: ExitCode::UNAVAILABLE }
         }
@@ -361,9 +398,9 @@ impl LockIdArg {
                     output::note("type or paste the lock ID, then press Ctrl-D");
                 }
                 let mut text = String::new();
-                std::io::stdin()
-                    .read_to_string(&mut text)
-                    .map_err(|error| CliError::usage(format!("cannot read the lock ID from standard input: {error}")))?;
+                std::io::stdin().read_to_string(&mut text).map_err(|error| {
+                    CliError::usage(format!("cannot read the lock ID from standard input: {error}"))
+                })?;
                 Ok(text.trim().to_owned())
             }
             Some(lock_id) => Ok(lock_id.to_owned()),
@@ -378,12 +415,22 @@ fn wall_clock() -> SystemTime {
 
 /// Formats the UTC date, such as `2026-12-22`.
 fn day(at: SystemTime) -> String {
-    humantime::format_rfc3339_millis(at).to_string().split('T').next().unwrap_or_default().to_owned()
+    humantime::format_rfc3339_millis(at)
+        .to_string()
+        .split('T')
+        .next()
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Formats the UTC time of day, such as `02:14:07.512`.
 fn time_of_day(at: SystemTime) -> String {
-    humantime::format_rfc3339_millis(at).to_string().split(['T', 'Z']).nth(1).unwrap_or_default().to_owned()
+    humantime::format_rfc3339_millis(at)
+        .to_string()
+        .split(['T', 'Z'])
+        .nth(1)
+        .unwrap_or_default()
+        .to_owned()
 }
 
 fn unexpected_response() -> CliError {
@@ -401,8 +448,14 @@ mod tests {
     #[test]
     fn help_shows_only_environment_values_that_cannot_be_secret() {
         let command = LockIdArg::augment_args(ClientArgs::augment_args(clap::Command::new("test")));
-        let shown = command.get_arguments().filter(|arg| !arg.is_hide_env_values_set()).filter_map(clap::Arg::get_env);
-        assert_eq!(shown.collect::<Vec<_>>(), ["REDLOCKD_CA_FILE", "REDLOCKD_CERT_FILE", "REDLOCKD_SERVER_NAME"]);
+        let shown = command
+            .get_arguments()
+            .filter(|arg| !arg.is_hide_env_values_set())
+            .filter_map(clap::Arg::get_env);
+        assert_eq!(
+            shown.collect::<Vec<_>>(),
+            ["REDLOCKD_CA_FILE", "REDLOCKD_CERT_FILE", "REDLOCKD_SERVER_NAME"]
+        );
     }
 
     #[test]

@@ -78,7 +78,8 @@ impl Listing {
 
 /// Prints the held locks, sorted by name.
 pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
-    let mut client = LockServiceClient::new(args.client.connect(Duration::ZERO, PAGE_TIMEOUT).await?);
+    let mut client =
+        LockServiceClient::new(args.client.connect(Duration::ZERO, PAGE_TIMEOUT).await?);
     let limit = args.limit.unwrap_or(u32::MAX);
     let request = ListRequest {
         prefix: args.prefix,
@@ -93,27 +94,43 @@ pub async fn run(args: ListArgs) -> Result<ExitCode, CliError> {
         OutputFormat::Json => output::objects(locks.values().map(|lock| lock_json(lock).into())),
         OutputFormat::Text => {
             let noun = if locks.len() == 1 { "lock" } else { "locks" };
-            let more = if locks.len() == limit as usize { "; stopped at --limit, so more locks may exist" } else { "" };
+            let more = if locks.len() == limit as usize {
+                "; stopped at --limit, so more locks may exist"
+            } else {
+                ""
+            };
             let total = format!("{} {noun}{more}", locks.len());
-            let lines: Vec<String> = [header_row()].into_iter().chain(locks.values().map(row)).chain([total]).collect();
+            let lines: Vec<String> =
+                [header_row()].into_iter().chain(locks.values().map(row)).chain([total]).collect();
             output::lines(&lines.join("\n"))
         }
     }
     .map_err(CliError::output)?;
     if is_restricted {
-        output::note("results may be incomplete: only locks that you have permission to see are included");
+        output::note(
+            "results may be incomplete: only locks that you have permission to see are included",
+        );
     }
     Ok(ExitCode::DONE)
 }
 
 /// Fetches pages until the first `limit` locks are known.
-async fn fetch(client: &mut LockServiceClient<Calls>, mut request: ListRequest, limit: usize) -> Result<Listing, Status> {
+async fn fetch(
+    client: &mut LockServiceClient<Calls>,
+    mut request: ListRequest,
+    limit: usize,
+) -> Result<Listing, Status> {
     let mut listing = Listing::default();
     loop {
         let page = match client.list(request.clone()).await {
             // A load balancer has sent the token of an unordered listing to an older proxy.
-            Err(status) if status.code() == Code::InvalidArgument && request.unordered && !request.page_token.is_empty() => {
-                (request.unordered, request.page_token, listing) = (false, String::new(), Listing::default());
+            Err(status)
+                if status.code() == Code::InvalidArgument
+                    && request.unordered
+                    && !request.page_token.is_empty() =>
+            {
+                (request.unordered, request.page_token, listing) =
+                    (false, String::new(), Listing::default());
                 continue;
             }
             page => page?.into_inner(),
@@ -129,7 +146,9 @@ async fn fetch(client: &mut LockServiceClient<Calls>, mut request: ListRequest, 
 
 fn lock_json(lock: &HeldLock) -> JsonObject {
     let hold = from_proto(lock.hold_ends_in).map(|ends_in| {
-        let times = JsonObject::new().millis("hold_left_ms", lock.hold_left).text("until", &end_time(ends_in));
+        let times = JsonObject::new()
+            .millis("hold_left_ms", lock.hold_left)
+            .text("until", &end_time(ends_in));
         times.text("reason", &lock.reason).text("identity", &lock.identity)
     });
     JsonObject::new()
@@ -158,10 +177,15 @@ fn header_row() -> String {
 }
 
 fn row(lock: &HeldLock) -> String {
-    let (left, nodes, waiters) =
-        (format_proto_duration(lock.hold_ends_in.or(lock.time_left)), lock.nodes.to_string(), lock.waiters.to_string());
+    let (left, nodes, waiters) = (
+        format_proto_duration(lock.hold_ends_in.or(lock.time_left)),
+        lock.nodes.to_string(),
+        lock.waiters.to_string(),
+    );
     let row = TABLE.row(&[&text::name(&lock.name), &holders_cell(lock), &left, &nodes, &waiters]);
-    row + &listed_hold_terms(lock).map(|terms| format!("\n  {}", wrapped(&terms, 2))).unwrap_or_default()
+    row + &listed_hold_terms(lock)
+        .map(|terms| format!("\n  {}", wrapped(&terms, 2)))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -171,10 +195,19 @@ mod tests {
 
     #[test]
     fn pages_are_sorted_deduplicated_and_filtered() {
-        let lock = |(name, owner): (&str, &str)| HeldLock { name: name.into(), owner: owner.into(), ..HeldLock::default() };
-        let (request, mut listing) = (ListRequest { host: "web-1".into(), ..ListRequest::default() }, Listing::default());
+        let lock = |(name, owner): (&str, &str)| HeldLock {
+            name: name.into(),
+            owner: owner.into(),
+            ..HeldLock::default()
+        };
+        let (request, mut listing) =
+            (ListRequest { host: "web-1".into(), ..ListRequest::default() }, Listing::default());
         listing.add([("d", "app@web-1:1"), ("b", "app@web-1:2")].map(lock).into(), &request, 2);
-        listing.add([("a", "app@web-2:1"), ("b", "app@web-1:2"), ("c", "web-1")].map(lock).into(), &request, 2);
+        listing.add(
+            [("a", "app@web-2:1"), ("b", "app@web-1:2"), ("c", "web-1")].map(lock).into(),
+            &request,
+            2,
+        );
         assert_eq!(Vec::from_iter(listing.locks.keys()), ["b", "c"]);
     }
 

@@ -42,7 +42,8 @@ impl LockArgs {
 ///
 /// Control characters and `;` are removed, and the label is truncated to 128 bytes.
 pub(crate) fn default_owner() -> String {
-    let user = nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
+    let user =
+        nix::unistd::User::from_uid(nix::unistd::getuid()).ok().flatten().map(|user| user.name);
     let host = nix::unistd::gethostname().ok().and_then(|host| host.into_string().ok());
     let label = format!(
         "{}@{}:{}",

@@ -43,7 +43,8 @@ pub async fn run(args: NodesArgs) -> Result<ExitCode, CliError> {
         None => {}
     }
     let channel = args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-    let response = OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
+    let response =
+        OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner();
     if args.client.output == OutputFormat::Json {
         let written = output::objects(response.nodes.iter().map(|node| node_json(node).into()));
         return written.map(|_| ExitCode::DONE).map_err(CliError::output);
@@ -62,7 +63,12 @@ const TABLE: Table = Table::wrapping(&[
 /// Formats the state of the Redis servers as text, with one table per group of nodes.
 fn nodes_text(response: &ListNodesResponse) -> String {
     if response.groups.len() < 2 {
-        return table(response.nodes.iter(), response.voting, response.quorum, response.groups.first());
+        return table(
+            response.nodes.iter(),
+            response.voting,
+            response.quorum,
+            response.groups.first(),
+        );
     }
     let tables = response.groups.iter().map(|group| {
         let servers = response.nodes.iter().filter(|node| node.group == group.name);
@@ -73,15 +79,23 @@ fn nodes_text(response: &ListNodesResponse) -> String {
 
 /// Formats one row per server, with any problems below it, followed by the stored settings and a
 /// quorum summary. Older proxies report no `group`.
-fn table<'a>(servers: impl Iterator<Item = &'a NodeStatus>, voting: u32, quorum: u32, group: Option<&GroupStatus>) -> String {
-    let (counter, nodes): (Vec<_>, Vec<_>) = servers.partition(|node| node.role() == NodeRole::Fence);
+fn table<'a>(
+    servers: impl Iterator<Item = &'a NodeStatus>,
+    voting: u32,
+    quorum: u32,
+    group: Option<&GroupStatus>,
+) -> String {
+    let (counter, nodes): (Vec<_>, Vec<_>) =
+        servers.partition(|node| node.role() == NodeRole::Fence);
     let mut lines = vec![TABLE.row(&["NODE", "STATE", "ROUND TRIP", "CLOCK", "UPTIME", "VERSION"])];
     lines.extend(nodes.iter().map(|node| rows(node)));
     if !counter.is_empty() {
         lines.push("FENCING COUNTER".to_owned());
         lines.extend(counter.iter().map(|node| rows(node)));
     }
-    lines.extend(group.and_then(|group| group.settings.as_ref()).into_iter().flat_map(settings::lines));
+    lines.extend(
+        group.and_then(|group| group.settings.as_ref()).into_iter().flat_map(settings::lines),
+    );
     let listed = group.map_or(nodes.len(), |group| group.nodes as usize);
     lines.push(format!("{voting} of {listed} nodes can vote (quorum: {quorum})"));
     lines.join("\n")
@@ -142,9 +156,13 @@ fn rows(node: &NodeStatus) -> String {
     let clock = clock_ms(node).map(|ms| format!("{ms:+.1} ms")).unwrap_or_default();
     let round_trip = micros(node.round_trip).map(|us| format!("{us} us")).unwrap_or_default();
     let uptime = format_proto_duration(node.uptime);
-    let row = TABLE.row(&[&node.node, word(node.state()), &round_trip, &clock, &uptime, &node.version]);
+    let row =
+        TABLE.row(&[&node.node, word(node.state()), &round_trip, &clock, &uptime, &node.version]);
     let seen = [(node.restarts, "restarted", "times"), (node.votes_lost, "lost", "votes")];
-    let seen = seen.into_iter().filter(|(count, ..)| *count > 0).map(|(count, did, what)| format!("{did} {count} {what}"));
+    let seen = seen
+        .into_iter()
+        .filter(|(count, ..)| *count > 0)
+        .map(|(count, did, what)| format!("{did} {count} {what}"));
     let more = Some(detail(node)).filter(|detail| !detail.is_empty()).into_iter().chain(seen);
     more.fold(row, |row, more| row + "\n  " + &wrapped(&more, 2))
 }

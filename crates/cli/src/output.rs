@@ -33,11 +33,14 @@ pub fn objects(objects: impl IntoIterator<Item = Value>) -> Result<WriteOutcome,
     let mut shown = String::new();
     for object in objects {
         for character in object.to_string().chars() {
-            let is_printable =
-                character.is_ascii() || text::visible(character.encode_utf8(&mut [0; 4])).len() == character.len_utf8();
+            let is_printable = character.is_ascii()
+                || text::visible(character.encode_utf8(&mut [0; 4])).len() == character.len_utf8();
             match is_printable && character != '\x7f' {
                 true => shown.push(character),
-                false => character.encode_utf16(&mut [0; 2]).iter().for_each(|unit| shown.push_str(&format!("\\u{unit:04x}"))),
+                false => character
+                    .encode_utf16(&mut [0; 2])
+                    .iter()
+                    .for_each(|unit| shown.push_str(&format!("\\u{unit:04x}"))),
             }
         }
         shown.push('\n');

@@ -24,11 +24,21 @@ pub struct ReleaseArgs {
 
 /// Releases the lock. Returns exit code 1 if it was not held.
 pub async fn run(args: ReleaseArgs) -> Result<ExitCode, CliError> {
-    let request = ReleaseRequest { lock_id: args.lock_id.read()?, keep_for: args.keep_for.map(proto_duration) };
-    let response = args.client.call(async |calls| LockServiceClient::new(calls).release(request.clone()).await).await?;
+    let request = ReleaseRequest {
+        lock_id: args.lock_id.read()?,
+        keep_for: args.keep_for.map(proto_duration),
+    };
+    let response = args
+        .client
+        .call(async |calls| LockServiceClient::new(calls).release(request.clone()).await)
+        .await?;
     let (word, text, code) = match response.outcome() {
         ReleaseOutcome::Released => ("released", "released", ExitCode::DONE),
-        ReleaseOutcome::NotHeld => ("not_held", "not held: the lease has expired or was already released", ExitCode::CONFLICT),
+        ReleaseOutcome::NotHeld => (
+            "not_held",
+            "not held: the lease has expired or was already released",
+            ExitCode::CONFLICT,
+        ),
         ReleaseOutcome::Unspecified => return Err(unexpected_response()),
     };
     args.client.print(JsonObject::new().text("outcome", word), || text.to_owned());

@@ -29,17 +29,33 @@ pub struct RenewArgs {
 
 /// Renews the lease and prints its remaining validity. Returns exit code 1 if the lease is lost.
 pub async fn run(args: RenewArgs) -> Result<ExitCode, CliError> {
-    let request = RenewRequest { lock_id: args.lock_id.read()?, ttl: args.ttl.map(proto_duration), downgrade: args.downgrade };
-    let response = args.client.call(async |calls| LockServiceClient::new(calls).renew(request.clone()).await).await?;
-    let (word, validity, served_for, revoked, code) = match response.outcome.ok_or_else(unexpected_response)? {
-        Outcome::Renewed(renewed) => ("renewed", renewed.validity, renewed.served_for, false, ExitCode::DONE),
-        Outcome::Lost(lost) => ("lost", lost.validity, lost.served_for, lost.revoked, ExitCode::CONFLICT),
+    let request = RenewRequest {
+        lock_id: args.lock_id.read()?,
+        ttl: args.ttl.map(proto_duration),
+        downgrade: args.downgrade,
     };
+    let response = args
+        .client
+        .call(async |calls| LockServiceClient::new(calls).renew(request.clone()).await)
+        .await?;
+    let (word, validity, served_for, revoked, code) =
+        match response.outcome.ok_or_else(unexpected_response)? {
+            Outcome::Renewed(renewed) => {
+                ("renewed", renewed.validity, renewed.served_for, false, ExitCode::DONE)
+            }
+            Outcome::Lost(lost) => {
+                ("lost", lost.validity, lost.served_for, lost.revoked, ExitCode::CONFLICT)
+            }
+        };
     let left = format_duration(duration(validity));
-    args.client.print(renewal_json(word, validity, served_for, revoked), || match duration(validity).as_millis() {
-        _ if revoked => format!("{word}: the lease was revoked and expires in {left}"),
-        0 => format!("{word}: the lease is no longer valid, and another client may hold the lock"),
-        _ => format!("{word}: valid for {left}"),
+    args.client.print(renewal_json(word, validity, served_for, revoked), || {
+        match duration(validity).as_millis() {
+            _ if revoked => format!("{word}: the lease was revoked and expires in {left}"),
+            0 => format!(
+                "{word}: the lease is no longer valid, and another client may hold the lock"
+            ),
+            _ => format!("{word}: valid for {left}"),
+        }
     });
     Ok(code)
 }
@@ -64,7 +80,10 @@ mod tests {
 
     #[test]
     fn renewal_json_is_stable() {
-        assert_json(renewal_json("renewed", ms(5), ms(6), false), r#"{"outcome":"renewed","validity_ms":5,"served_for_ms":6}"#);
+        assert_json(
+            renewal_json("renewed", ms(5), ms(6), false),
+            r#"{"outcome":"renewed","validity_ms":5,"served_for_ms":6}"#,
+        );
         assert_json(
             renewal_json("lost", None, None, true),
             r#"{"outcome":"lost","validity_ms":0,"served_for_ms":0,"revoked":true}"#,

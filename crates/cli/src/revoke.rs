@@ -39,8 +39,12 @@ pub struct RevokeArgs {
 /// Revokes the lease on a lock and prints when the lock will be free.
 pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
     let if_lease = args.lease.unwrap_or_default();
-    let request = RevokeRequest { name: args.name.clone(), reason: args.reason, if_lease, now: args.now };
-    let response = args.client.call(async |calls| OperatorServiceClient::new(calls).revoke(request.clone()).await).await?;
+    let request =
+        RevokeRequest { name: args.name.clone(), reason: args.reason, if_lease, now: args.now };
+    let response = args
+        .client
+        .call(async |calls| OperatorServiceClient::new(calls).revoke(request.clone()).await)
+        .await?;
     let name = text::name(&args.name);
     let outcome = response.outcome.ok_or_else(unexpected_response)?;
     args.client.print(outcome_json(&outcome), || match &outcome {
@@ -60,10 +64,14 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
 }
 
 fn outcome_json(outcome: &Outcome) -> JsonObject {
-    let revoked = |outcome, owner, lease| JsonObject::new().text("outcome", outcome).text("owner", owner).text("lease", lease);
+    let revoked = |outcome, owner, lease| {
+        JsonObject::new().text("outcome", outcome).text("owner", owner).text("lease", lease)
+    };
     match outcome {
         Outcome::Free(_) => JsonObject::new().text("outcome", "free"),
-        Outcome::Ending(Ending { owner, free_in, lease }) => revoked("ending", owner, lease).millis("free_in_ms", *free_in),
+        Outcome::Ending(Ending { owner, free_in, lease }) => {
+            revoked("ending", owner, lease).millis("free_in_ms", *free_in)
+        }
         Outcome::Deleted(Deleted { owner, works_for, lease }) => {
             revoked("deleted", owner, lease).millis("works_for_ms", *works_for)
         }
@@ -79,11 +87,19 @@ mod tests {
     fn outcome_json_is_stable() {
         assert_json(outcome_json(&Outcome::Free(Default::default())), r#"{"outcome":"free"}"#);
         assert_json(
-            outcome_json(&Outcome::Ending(Ending { owner: "ann".into(), free_in: ms(5), lease: "l".into() })),
+            outcome_json(&Outcome::Ending(Ending {
+                owner: "ann".into(),
+                free_in: ms(5),
+                lease: "l".into(),
+            })),
             r#"{"outcome":"ending","owner":"ann","lease":"l","free_in_ms":5}"#,
         );
         assert_json(
-            outcome_json(&Outcome::Deleted(Deleted { owner: "ann".into(), works_for: ms(5), lease: "l".into() })),
+            outcome_json(&Outcome::Deleted(Deleted {
+                owner: "ann".into(),
+                works_for: ms(5),
+                lease: "l".into(),
+            })),
             r#"{"outcome":"deleted","owner":"ann","lease":"l","works_for_ms":5}"#,
         );
     }

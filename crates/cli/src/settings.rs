@@ -7,7 +7,8 @@ use clap::{Args, Subcommand};
 use redlock_proto::operator_service_client::OperatorServiceClient;
 use redlock_proto::settings_service_client::SettingsServiceClient;
 use redlock_proto::{
-    GroupStatus, ListNodesRequest, SetLimitsRequest, SetNodesRequest, SetNodesResponse, StoredSettings, proto_duration,
+    GroupStatus, ListNodesRequest, SetLimitsRequest, SetNodesRequest, SetNodesResponse,
+    StoredSettings, proto_duration,
 };
 use tonic::{Code, Status};
 
@@ -37,9 +38,11 @@ struct ChangeArgs {
 
 /// Arguments of `redlockd nodes set`.
 #[derive(Args, Debug)]
-#[command(after_help = "First give every proxy the URLs of all current and new nodes in nodes.urls. The proxies then add or \
+#[command(
+    after_help = "First give every proxy the URLs of all current and new nodes in nodes.urls. The proxies then add or \
     remove one node at a time, twice limits.max_ttl apart, and continue if this command is interrupted. No lease is lost. \
-    To roll back, set the previous list. After this command, a change to nodes.urls no longer changes the stored list.")]
+    To roll back, set the previous list. After this command, a change to nodes.urls no longer changes the stored list."
+)]
 pub(crate) struct SetNodesArgs {
     /// All nodes of the new list, by name, address or URL
     #[arg(required = true, value_delimiter = ',')]
@@ -77,22 +80,39 @@ enum LimitsSubcommand {
 }
 
 /// Runs `redlockd nodes set`.
-pub(crate) async fn set_nodes(SetNodesArgs { nodes, group, change }: SetNodesArgs) -> Result<ExitCode, CliError> {
+pub(crate) async fn set_nodes(
+    SetNodesArgs { nodes, group, change }: SetNodesArgs,
+) -> Result<ExitCode, CliError> {
     let channel = change.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
     let nodes = nodes.iter().flat_map(|list| list.split_whitespace()).map(str::to_owned).collect();
-    let request = SetNodesRequest { nodes, group: group.clone(), dry_run: change.dry_run, reason: change.reason.clone() };
-    let plan = SettingsServiceClient::new(channel).set_nodes(request).await.map_err(explain_unimplemented)?.into_inner();
+    let request = SetNodesRequest {
+        nodes,
+        group: group.clone(),
+        dry_run: change.dry_run,
+        reason: change.reason.clone(),
+    };
+    let plan = SettingsServiceClient::new(channel)
+        .set_nodes(request)
+        .await
+        .map_err(explain_unimplemented)?
+        .into_inner();
     let target = plan.steps.last().map_or(&plan.stored, |step| &step.nodes);
-    let is_target = |list: &[String]| list.len() == target.len() && list.iter().all(|name| target.contains(name));
+    let is_target = |list: &[String]| {
+        list.len() == target.len() && list.iter().all(|name| target.contains(name))
+    };
     let progress = |settings: &StoredSettings| match &settings.list_change {
         _ if !is_target(&settings.pinned_nodes) => Progress::Replaced,
-        Some(change) => {
-            Progress::Pending(format!("{:?} {}", settings.nodes, change.waiting_for), describe::node_list(settings))
-        }
+        Some(change) => Progress::Pending(
+            format!("{:?} {}", settings.nodes, change.waiting_for),
+            describe::node_list(settings),
+        ),
         None => Progress::Done(describe::node_list(settings)),
     };
     let steps: Vec<_> = plan.steps.iter().map(|step| step.nodes.clone()).collect();
-    let json = JsonObject::new().text("group", &group).field("stored", plan.stored.clone()).field("steps", steps);
+    let json = JsonObject::new()
+        .text("group", &group)
+        .field("stored", plan.stored.clone())
+        .field("steps", steps);
     change.follow(&plan_text(&plan), json, |status| status.name == group, progress).await
 }
 
@@ -100,9 +120,16 @@ pub(crate) async fn set_nodes(SetNodesArgs { nodes, group, change }: SetNodesArg
 pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
     let LimitsSubcommand::Set { max_ttl, change } = args.action;
     let channel = change.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-    let request =
-        SetLimitsRequest { max_ttl: Some(proto_duration(max_ttl)), dry_run: change.dry_run, reason: change.reason.clone() };
-    let response = SettingsServiceClient::new(channel).set_limits(request).await.map_err(explain_unimplemented)?.into_inner();
+    let request = SetLimitsRequest {
+        max_ttl: Some(proto_duration(max_ttl)),
+        dry_run: change.dry_run,
+        reason: change.reason.clone(),
+    };
+    let response = SettingsServiceClient::new(channel)
+        .set_limits(request)
+        .await
+        .map_err(explain_unimplemented)?
+        .into_inner();
     let stored = from_proto(response.stored_max_ttl).unwrap_or_default();
     let [before, after] = [stored, max_ttl].map(format_duration);
     let plan = match max_ttl.cmp(&stored) {
@@ -110,17 +137,22 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
             "step 1: limit leases to {after}\nstep 2, {before} later: lower the stored max_ttl from {before} to {after}"
         ),
         std::cmp::Ordering::Equal => format!("the stored max_ttl is already {after}"),
-        std::cmp::Ordering::Greater => format!("step 1: raise the stored max_ttl from {before} to {after} on every node"),
+        std::cmp::Ordering::Greater => {
+            format!("step 1: raise the stored max_ttl from {before} to {after} on every node")
+        }
     };
     let progress = |settings: &StoredSettings| match &settings.max_ttl_change {
-        _ if from_proto(settings.pinned_max_ttl).map(|pinned| pinned.as_millis()) != Some(max_ttl.as_millis()) => {
+        _ if from_proto(settings.pinned_max_ttl).map(|pinned| pinned.as_millis())
+            != Some(max_ttl.as_millis()) =>
+        {
             Progress::Replaced
         }
         Some(change) => Progress::Pending(change.waiting_for.clone(), describe::max_ttl(settings)),
         None => Progress::Done(describe::max_ttl(settings)),
     };
-    let json =
-        JsonObject::new().field("stored_max_ttl_ms", stored.as_millis() as u64).field("max_ttl_ms", max_ttl.as_millis() as u64);
+    let json = JsonObject::new()
+        .field("stored_max_ttl_ms", stored.as_millis() as u64)
+        .field("max_ttl_ms", max_ttl.as_millis() as u64);
     change.follow(&plan, json, |_| true, progress).await
 }
 
@@ -144,13 +176,17 @@ impl ChangeArgs {
         progress: impl Fn(&StoredSettings) -> Progress,
     ) -> Result<ExitCode, CliError> {
         let is_json = self.client.output == OutputFormat::Json;
-        let print = |text: &str| if is_json { Ok(()) } else { output::lines(text).map(drop).map_err(CliError::output) };
+        let print = |text: &str| {
+            if is_json { Ok(()) } else { output::lines(text).map(drop).map_err(CliError::output) }
+        };
         print(plan)?;
         let state = if self.dry_run {
             print("dry run: nothing was changed")?;
             "planned"
         } else if self.no_wait {
-            print("the proxies make the change in the background; `redlockd nodes` shows its progress")?;
+            print(
+                "the proxies make the change in the background; `redlockd nodes` shows its progress",
+            )?;
             "started"
         } else {
             print(&self.wait(is_affected, progress).await?)?;
@@ -172,14 +208,25 @@ impl ChangeArgs {
         loop {
             // The change can outlast a proxy, so connect anew for each poll.
             let channel = self.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?;
-            let groups = OperatorServiceClient::new(channel).list_nodes(ListNodesRequest {}).await?.into_inner().groups;
-            let settings = groups.iter().filter(|group| is_affected(group)).filter_map(|group| group.settings.as_ref());
-            match settings.map(&progress).min_by_key(|progress| matches!(progress, Progress::Done(_))) {
+            let groups = OperatorServiceClient::new(channel)
+                .list_nodes(ListNodesRequest {})
+                .await?
+                .into_inner()
+                .groups;
+            let settings = groups
+                .iter()
+                .filter(|group| is_affected(group))
+                .filter_map(|group| group.settings.as_ref());
+            match settings
+                .map(&progress)
+                .min_by_key(|progress| matches!(progress, Progress::Done(_)))
+            {
                 Some(Progress::Done(text)) => return Ok(text),
                 Some(Progress::Replaced) => {
-                    return Err(
-                        Status::failed_precondition("another command has replaced this change; see `redlockd nodes`").into()
-                    );
+                    return Err(Status::failed_precondition(
+                        "another command has replaced this change; see `redlockd nodes`",
+                    )
+                    .into());
                 }
                 Some(Progress::Pending(stage, text)) if stage != last_stage => {
                     output::note(text);
@@ -198,12 +245,18 @@ fn plan_text(plan: &SetNodesResponse) -> String {
     }
     let lists = std::iter::once(&plan.stored).chain(plan.steps.iter().map(|step| &step.nodes));
     let steps = lists.zip(&plan.steps).enumerate().map(|(index, (before, step))| {
-        let only_in = |one: &[String], other: &[String]| one.iter().find(|name| !other.contains(name)).cloned();
+        let only_in = |one: &[String], other: &[String]| {
+            one.iter().find(|name| !other.contains(name)).cloned()
+        };
         let action = match only_in(&step.nodes, before) {
             Some(name) => format!("add {name}"),
             None => format!("remove {}", only_in(before, &step.nodes).unwrap_or_default()),
         };
-        let delay = if index == 0 { String::new() } else { format!(", {} later", format_proto_duration(plan.step_interval)) };
+        let delay = if index == 0 {
+            String::new()
+        } else {
+            format!(", {} later", format_proto_duration(plan.step_interval))
+        };
         format!("step {}{delay}: {action}", index + 1)
     });
     steps.collect::<Vec<_>>().join("\n")
@@ -211,9 +264,9 @@ fn plan_text(plan: &SetNodesResponse) -> String {
 
 fn explain_unimplemented(status: Status) -> Status {
     match status.code() {
-        Code::Unimplemented => {
-            Status::failed_precondition("this proxy is too old to change stored settings; upgrade every proxy first")
-        }
+        Code::Unimplemented => Status::failed_precondition(
+            "this proxy is too old to change stored settings; upgrade every proxy first",
+        ),
         _ => status,
     }
 }

@@ -49,17 +49,26 @@ impl<'a> Table<'a> {
     pub(crate) fn row(self, cells: &[&str]) -> String {
         let (mut lines, mut line, mut used, mut start) = (Vec::new(), String::new(), 0, 0);
         for (number, cell) in cells.iter().enumerate() {
-            let (width, side) = self.columns.get(number).copied().unwrap_or((WIDTH.saturating_sub(start), Alignment::Left));
+            let (width, side) = self
+                .columns
+                .get(number)
+                .copied()
+                .unwrap_or((WIDTH.saturating_sub(start), Alignment::Left));
             let cell = match self.overflow {
                 CellOverflow::Wrap => text::visible(cell).into_owned(),
                 CellOverflow::Truncate => truncate(cell, width),
             };
             let length = display_width(&cell);
             if !cell.is_empty() {
-                let begin = if side == Alignment::Right { start + width.saturating_sub(length) } else { start };
+                let begin = if side == Alignment::Right {
+                    start + width.saturating_sub(length)
+                } else {
+                    start
+                };
                 let is_last = number >= self.columns.len();
                 let is_in_place = is_last || self.overflow == CellOverflow::Truncate;
-                let begin = if is_in_place { begin } else { fit_start_column(begin, length, WIDTH) };
+                let begin =
+                    if is_in_place { begin } else { fit_start_column(begin, length, WIDTH) };
                 if used > 0 && used >= begin {
                     lines.push(std::mem::take(&mut line));
                     used = 0;
@@ -127,7 +136,10 @@ mod tests {
             "orders/4200   7 up",
             "the cell fits into the padding of the next one"
         );
-        assert_eq!(TABLE.row(&["orders/42000000", "7", "up"]), "orders/42000000\n              7 up");
+        assert_eq!(
+            TABLE.row(&["orders/42000000", "7", "up"]),
+            "orders/42000000\n              7 up"
+        );
         assert_eq!(TABLE.row(&["orders/42000000", "", ""]), "orders/42000000");
         assert_eq!(TABLE.row(&["a", "1234567", "up"]), "a         1234567\n                up");
         assert_eq!(TABLE.row(&["a\n", "", "b"]), "a\\n             b");

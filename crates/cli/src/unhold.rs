@@ -36,10 +36,14 @@ pub struct UnholdArgs {
 
 /// Ends the hold on a lock, unless a job may still run under it.
 pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
-    let (name, get) = (text::name(&args.name), GetRequest { name: args.name.clone(), ..Default::default() });
+    let (name, get) =
+        (text::name(&args.name), GetRequest { name: args.name.clone(), ..Default::default() });
     let fields = |outcome| JsonObject::new().text("outcome", outcome).text("name", &args.name);
-    let Some(State::Held(holder)) =
-        args.client.call(async |calls| LockServiceClient::new(calls).get(get.clone()).await).await?.state
+    let Some(State::Held(holder)) = args
+        .client
+        .call(async |calls| LockServiceClient::new(calls).get(get.clone()).await)
+        .await?
+        .state
     else {
         args.client.print(fields("free"), || format!("free: {name} has no hold"));
         return Ok(ExitCode::DONE);
@@ -55,8 +59,15 @@ pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
         return Ok(ExitCode::CONFLICT);
     }
     // The lease ID protects a job that acquires the lock in the meantime.
-    let revoke = RevokeRequest { name: args.name.clone(), reason: args.reason.clone(), if_lease: holder.lease, now: true };
-    args.client.call(async |calls| OperatorServiceClient::new(calls).revoke(revoke.clone()).await).await?;
+    let revoke = RevokeRequest {
+        name: args.name.clone(),
+        reason: args.reason.clone(),
+        if_lease: holder.lease,
+        now: true,
+    };
+    args.client
+        .call(async |calls| OperatorServiceClient::new(calls).revoke(revoke.clone()).await)
+        .await?;
     args.client.print(fields("lifted").text("owner", &holder.owner), || {
         format!("free: {name}; lifted the hold of {}", owner_label(&holder.owner))
     });

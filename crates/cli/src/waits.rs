@@ -18,9 +18,11 @@ const MAX_WAITERS_SHOWN: usize = 3;
 
 /// Arguments of `redlockd waits`.
 #[derive(Args, Debug)]
-#[command(after_help = "Clients that wait at other proxies appear after a second or two. Deadlocks are detected only between \
+#[command(
+    after_help = "Clients that wait at other proxies appear after a second or two. Deadlocks are detected only between \
          clients that tell the proxy which locks they already hold. A `redlockd run` inside another `redlockd run` \
-         does this automatically.")]
+         does this automatically."
+)]
 pub struct WaitsArgs {
     /// Show only locks whose names have this prefix [default: all names]
     #[arg(default_value = "", hide_default_value = true)]
@@ -38,8 +40,14 @@ pub async fn run(args: WaitsArgs) -> Result<ExitCode, CliError> {
     let request = ListWaitsRequest { prefix: args.prefix, limit: args.limit };
     let response = OperatorServiceClient::new(channel).list_waits(request).await?.into_inner();
     if args.client.output == OutputFormat::Json {
-        let lines = response.lines.iter().map(queue_json).chain(response.deadlocks.iter().map(deadlock_json));
-        return output::objects(lines.map(Into::into)).map(|_| ExitCode::DONE).map_err(CliError::output);
+        let lines = response
+            .lines
+            .iter()
+            .map(queue_json)
+            .chain(response.deadlocks.iter().map(deadlock_json));
+        return output::objects(lines.map(Into::into))
+            .map(|_| ExitCode::DONE)
+            .map_err(CliError::output);
     }
     let mut text: Vec<String> = response.deadlocks.iter().map(deadlock_text).collect();
     text.extend(response.lines.iter().map(queue_text));
@@ -54,7 +62,9 @@ pub async fn run(args: WaitsArgs) -> Result<ExitCode, CliError> {
     });
     output::lines(&text.join("\n")).map_err(CliError::output)?;
     if response.restricted {
-        output::note("results may be incomplete: only locks that you have permission to see are included");
+        output::note(
+            "results may be incomplete: only locks that you have permission to see are included",
+        );
     }
     Ok(ExitCode::DONE)
 }
@@ -84,23 +94,37 @@ fn queue_text(line: &WaitingLine) -> String {
 }
 
 fn queue_json(line: &WaitingLine) -> JsonObject {
-    JsonObject::new().text("name", &line.name).field("waiters", line.waiters).list("first", line.first.iter().map(waiter_json))
+    JsonObject::new()
+        .text("name", &line.name)
+        .field("waiters", line.waiters)
+        .list("first", line.first.iter().map(waiter_json))
 }
 
 fn deadlock_text(deadlock: &Deadlock) -> String {
-    let head = "DEADLOCK: each of these clients waits for a lock that another of them holds".to_owned();
+    let head =
+        "DEADLOCK: each of these clients waits for a lock that another of them holds".to_owned();
     deadlock.members.iter().fold(head, |text, member| {
         let who = member.waiter.as_ref().map(waiter_text).unwrap_or_default();
         match contested_subtree(member) {
-            Some(path) => format!("{text}\n  holds part of the subtree {}, waits for another part: {who}", text::name(path)),
-            None => format!("{text}\n  holds {}, waits for {}: {who}", text::name(&member.holds), text::name(&member.wants)),
+            Some(path) => format!(
+                "{text}\n  holds part of the subtree {}, waits for another part: {who}",
+                text::name(path)
+            ),
+            None => format!(
+                "{text}\n  holds {}, waits for {}: {who}",
+                text::name(&member.holds),
+                text::name(&member.wants)
+            ),
         }
     })
 }
 
 fn deadlock_json(deadlock: &Deadlock) -> JsonObject {
     let member = |DeadlockMember { waiter, holds, wants }: &DeadlockMember| {
-        JsonObject::new().text("holds", holds).text("wants", wants).optional("waiter", waiter.as_ref().map(waiter_json))
+        JsonObject::new()
+            .text("holds", holds)
+            .text("wants", wants)
+            .optional("waiter", waiter.as_ref().map(waiter_json))
     };
     JsonObject::new().list("deadlock", deadlock.members.iter().map(member))
 }
@@ -112,10 +136,17 @@ mod tests {
 
     #[test]
     fn a_deadlock_within_a_subtree_is_not_described_as_waiting_for_a_held_name() {
-        let member = |(holds, wants): (&str, &str)| DeadlockMember { waiter: None, holds: holds.into(), wants: wants.into() };
-        let text = deadlock_text(&Deadlock { members: [("//b", "//b"), ("//b", "//c")].map(member).into() });
+        let member = |(holds, wants): (&str, &str)| DeadlockMember {
+            waiter: None,
+            holds: holds.into(),
+            wants: wants.into(),
+        };
+        let text = deadlock_text(&Deadlock {
+            members: [("//b", "//b"), ("//b", "//c")].map(member).into(),
+        });
         assert!(
-            text.contains("holds part of the subtree //b, waits for another part") && text.contains("holds //b, waits for //c")
+            text.contains("holds part of the subtree //b, waits for another part")
+                && text.contains("holds //b, waits for //c")
         );
     }
 
@@ -135,7 +166,9 @@ mod tests {
         );
         let member = |waiter| DeadlockMember { waiter, holds: "a".into(), wants: "b".into() };
         assert_json(
-            deadlock_json(&Deadlock { members: vec![member(None), member(Some(Waiter::default()))] }),
+            deadlock_json(&Deadlock {
+                members: vec![member(None), member(Some(Waiter::default()))],
+            }),
             r#"{"deadlock":[{"holds":"a","wants":"b"},
                 {"holds":"a","wants":"b","waiter":{"owner":"","waited_ms":0,"waits_still_ms":0,"proxy":"","holds":[]}}]}"#,
         );

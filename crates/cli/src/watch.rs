@@ -33,7 +33,8 @@ pub struct WatchArgs {
 /// Prints each lock event as it arrives, until the stream ends or stdout is closed.
 pub async fn run(args: WatchArgs) -> Result<ExitCode, CliError> {
     let scope = args.name.map(Scope::Name).or(args.prefix.map(Scope::Prefix));
-    let mut client = LockServiceClient::new(args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?);
+    let mut client =
+        LockServiceClient::new(args.client.connect(Duration::ZERO, REQUEST_TIMEOUT).await?);
     let mut events = client.watch(WatchRequest { scope }).await?.into_inner();
     while let Some(event) = events.message().await? {
         let (fields, text) = (event_json(&event)?, sentence(&event)?);
@@ -64,14 +65,18 @@ fn event_json(event: &WatchResponse) -> Result<JsonObject, CliError> {
         WatchEventKind::Gap => object.text("detail", &event.detail),
         _ => object.text("name", &event.name),
     };
-    Ok(object.optional("owner", event.ttl.map(|_| event.owner.as_str())).optional("ttl_ms", event.ttl.map(millis)))
+    Ok(object
+        .optional("owner", event.ttl.map(|_| event.owner.as_str()))
+        .optional("ttl_ms", event.ttl.map(millis)))
 }
 
 fn sentence(event: &WatchResponse) -> Result<String, CliError> {
     let (word, name) = (kind_name(event)?.replace('_', " "), text::name(&event.name));
     Ok(match event.kind() {
         WatchEventKind::Complete => format!("{word}: all lock events are reported from now on"),
-        WatchEventKind::Gap => format!("{word}: some lock events may have been missed: {}", event.detail),
+        WatchEventKind::Gap => {
+            format!("{word}: some lock events may have been missed: {}", event.detail)
+        }
         _ if event.ttl.is_some() => {
             let owner = owner_label(&event.owner);
             format!("{word}: {name} to {owner} for {}", format_proto_duration(event.ttl))
@@ -91,7 +96,11 @@ mod tests {
             (WatchEventKind::Complete, None, r#"{"kind":"complete"}"#),
             (WatchEventKind::Gap, None, r#"{"kind":"gap","detail":"d"}"#),
             (WatchEventKind::Released, None, r#"{"kind":"released","name":"a"}"#),
-            (WatchEventKind::HandedOver, ms(5), r#"{"kind":"handed_over","name":"a","owner":"ann","ttl_ms":5}"#),
+            (
+                WatchEventKind::HandedOver,
+                ms(5),
+                r#"{"kind":"handed_over","name":"a","owner":"ann","ttl_ms":5}"#,
+            ),
         ] {
             let event = WatchResponse {
                 kind: kind.into(),

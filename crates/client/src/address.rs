@@ -62,8 +62,11 @@ impl Proxy {
     pub fn parse(url: &str, credentials: &Arc<Credentials>) -> Result<Self, ConnectError> {
         let url = text::without_margin(url);
         let redacted = text::without_credentials(url);
-        let invalid =
-            |why: &str| ConnectError::Invalid(format!("{redacted}: {why}; expected a URL such as http://127.0.0.1:50051"));
+        let invalid = |why: &str| {
+            ConnectError::Invalid(format!(
+                "{redacted}: {why}; expected a URL such as http://127.0.0.1:50051"
+            ))
+        };
         let proxy = |url: String| Ok(Self { url, credentials: credentials.clone() });
         if let Some(path) = url.strip_prefix(UNIX_SCHEME) {
             let path = path.strip_prefix("//").unwrap_or(path);
@@ -74,7 +77,8 @@ impl Proxy {
             };
         }
         let full = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-        let uri: Uri = full.parse().map_err(|error: <Uri as FromStr>::Err| invalid(&error.to_string()))?;
+        let uri: Uri =
+            full.parse().map_err(|error: <Uri as FromStr>::Err| invalid(&error.to_string()))?;
         if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
             return Err(invalid("a proxy URL must not contain a username or password"));
         }
@@ -82,9 +86,9 @@ impl Proxy {
             return Err(invalid("a proxy URL must not contain a path or query"));
         }
         match (uri.scheme_str(), uri.host()) {
-            (Some("https"), _) if cfg!(not(feature = "tls")) => {
-                Err(invalid("this program was built without TLS support, so it cannot use https:// addresses"))
-            }
+            (Some("https"), _) if cfg!(not(feature = "tls")) => Err(invalid(
+                "this program was built without TLS support, so it cannot use https:// addresses",
+            )),
             (Some("http" | "https"), Some(host)) if !host.is_empty() => proxy(full),
             (Some("http" | "https"), _) => Err(invalid("the URL has no host")),
             _ => Err(invalid("the scheme must be http, https or unix")),
@@ -119,13 +123,17 @@ impl Proxy {
     #[cfg(feature = "tls")]
     fn with_tls(&self, endpoint: Endpoint) -> Result<Endpoint, String> {
         let Credentials { ca_file, cert_file, key_file, server_name, .. } = &*self.credentials;
-        let read = |file: &Path| std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()));
+        let read = |file: &Path| {
+            std::fs::read(file).map_err(|error| format!("{}: {error}", file.display()))
+        };
         let mut tls = match ca_file {
             Some(file) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(file)?)),
             None => ClientTlsConfig::new().with_native_roots(),
         };
         match (cert_file, key_file) {
-            (Some(cert), Some(key)) => tls = tls.identity(Identity::from_pem(read(cert)?, read(key)?)),
+            (Some(cert), Some(key)) => {
+                tls = tls.identity(Identity::from_pem(read(cert)?, read(key)?))
+            }
             (None, None) => {}
             _ => {
                 return Err(
@@ -141,7 +149,8 @@ impl Proxy {
 
     #[cfg(not(feature = "tls"))]
     fn with_tls(&self, _: Endpoint) -> Result<Endpoint, String> {
-        Err("this program was built without TLS support, so it cannot use https:// addresses".to_owned())
+        Err("this program was built without TLS support, so it cannot use https:// addresses"
+            .to_owned())
     }
 }
 
@@ -161,7 +170,9 @@ impl Bearer {
         let text = text::read_file(file, MAX_TOKEN_FILE_BYTES).map_err(|why| invalid(&why))?;
         let token = text::without_margin(&text);
         let is_valid = !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic());
-        let header = is_valid.then(|| format!("Bearer {token}").parse::<AsciiMetadataValue>().ok()).flatten();
+        let header = is_valid
+            .then(|| format!("Bearer {token}").parse::<AsciiMetadataValue>().ok())
+            .flatten();
         let mut header = header.ok_or_else(|| {
             invalid("the token file must contain exactly one token of printable ASCII characters without spaces")
         })?;

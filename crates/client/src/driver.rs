@@ -84,7 +84,10 @@ pub(super) struct ProxyRotation {
 impl ProxyRotation {
     /// Returns the next proxy to try, the backoff before trying it, and the timeout for opening the
     /// session.
-    #[expect(clippy::disallowed_methods, reason = "only the state machine has to be deterministic, not the driver")]
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only the state machine has to be deterministic, not the driver"
+    )]
     fn next(&mut self, shortest_left: Option<Duration>) -> (Proxy, Duration, Duration) {
         self.last_tried = (self.last_tried + 1) % self.all.len();
         if Some(self.last_tried) == self.current {
@@ -149,8 +152,12 @@ impl BackgroundTask {
     async fn next_event(&mut self) -> BackgroundTaskEvent {
         let has_outbound = self.session.is_some() && self.machine.has_outbound(clock::now());
         let outbound = self.session.as_ref().filter(|_| has_outbound).map(Session::outbound);
-        let wake_at = if has_outbound { self.machine.next_timer() } else { self.machine.next_wakeup() };
-        let wake_at = wake_at.into_iter().chain(self.successor.as_ref().map(|successor| successor.deadline)).min();
+        let wake_at =
+            if has_outbound { self.machine.next_timer() } else { self.machine.next_wakeup() };
+        let wake_at = wake_at
+            .into_iter()
+            .chain(self.successor.as_ref().map(|successor| successor.deadline))
+            .min();
         tokio::select! {
             command = self.commands.recv(), if self.has_callers => BackgroundTaskEvent::Command(command),
             received = recv_if_connected(&mut self.session) => BackgroundTaskEvent::Received(received),
@@ -175,7 +182,8 @@ impl BackgroundTask {
             self.opening = None;
         } else if self.opening.is_none() {
             let seq = self.machine.next_seq();
-            let (proxy, pause, open_timeout) = self.proxies.next(self.machine.min_time_left(clock::now()));
+            let (proxy, pause, open_timeout) =
+                self.proxies.next(self.machine.min_time_left(clock::now()));
             self.opening = Some(
                 async move {
                     sleep(pause).await;
@@ -238,7 +246,12 @@ impl BackgroundTask {
         let now = clock::now();
         let is_good = match received {
             // The token was rotated, so a new session has the permissions that this one has lost.
-            Ok(response) if is_denial(&response) && self.session.as_ref().is_some_and(Session::has_stale_token) => false,
+            Ok(response)
+                if is_denial(&response)
+                    && self.session.as_ref().is_some_and(Session::has_stale_token) =>
+            {
+                false
+            }
             Ok(response) => self.machine.on_message(now, response).is_ok(),
             Err(_) => false,
         };
@@ -262,8 +275,12 @@ impl BackgroundTask {
             let now = clock::now();
             let by = now + self.proxies.effective_timeout(self.machine.min_time_left(now));
             self.machine.begin_switch();
-            self.successor =
-                Some(ReplacementSession { session, send_times: sends, proxy: self.proxies.last_tried, deadline: by });
+            self.successor = Some(ReplacementSession {
+                session,
+                send_times: sends,
+                proxy: self.proxies.last_tried,
+                deadline: by,
+            });
         }
     }
 
@@ -286,7 +303,9 @@ impl BackgroundTask {
     }
 
     fn on_send_ready(&mut self, permit: Option<mpsc::OwnedPermit<redlock_proto::SessionRequest>>) {
-        let Some(permit) = permit else { return self.on_received(Err("the connection to the proxy was closed".to_owned())) };
+        let Some(permit) = permit else {
+            return self.on_received(Err("the connection to the proxy was closed".to_owned()));
+        };
         // Read the clock before sending, because validity is counted from this time.
         if let Some(message) = self.machine.next_message(clock::now()) {
             permit.send(message);
@@ -295,7 +314,11 @@ impl BackgroundTask {
 
     fn on_timer(&mut self) {
         for _ in 0..MAX_READS_BEFORE_TIMERS {
-            let Some(received) = self.session.as_mut().and_then(|session| session.next().now_or_never()) else { break };
+            let Some(received) =
+                self.session.as_mut().and_then(|session| session.next().now_or_never())
+            else {
+                break;
+            };
             self.on_received(received);
         }
         // The proxy stops renewing when it no longer accepts the session's token. Its denial comes
@@ -329,7 +352,9 @@ async fn recv_if_connected(session: &mut Option<Session>) -> Result<SessionRespo
     }
 }
 
-async fn wait_for_open(opening: &mut Option<OpenSessionFuture>) -> Result<(Session, MessageSendTimes), String> {
+async fn wait_for_open(
+    opening: &mut Option<OpenSessionFuture>,
+) -> Result<(Session, MessageSendTimes), String> {
     match opening {
         Some(opening) => opening.await,
         None => std::future::pending().await,

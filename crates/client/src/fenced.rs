@@ -152,7 +152,11 @@ pub struct StaleToken {
 
 impl fmt::Display for StaleToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "stale fencing token {}: a later holder of the lock has already used token {}", self.token, self.highest)
+        write!(
+            f,
+            "stale fencing token {}: a later holder of the lock has already used token {}",
+            self.token, self.highest
+        )
     }
 }
 
@@ -192,8 +196,15 @@ mod tests {
         assert_eq!(register.read(token(2)), Ok(3));
         let refusal = Err(StaleToken { token: token(1), highest: token(2) });
         assert_eq!(register.write(token(1), 4), refusal);
-        assert_eq!(register.read(token(1)), Ok(3), "tokens 1 and 2 may belong to concurrent shared holders");
-        assert_eq!((register.write(token(2), 5), register.read(token(1))), (Ok(()), refusal.map(|()| 0)));
+        assert_eq!(
+            register.read(token(1)),
+            Ok(3),
+            "tokens 1 and 2 may belong to concurrent shared holders"
+        );
+        assert_eq!(
+            (register.write(token(2), 5), register.read(token(1))),
+            (Ok(()), refusal.map(|()| 0))
+        );
         assert_eq!((register.peek(), register.highest()), (5, Some(token(2))));
     }
 

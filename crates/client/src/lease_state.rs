@@ -57,7 +57,13 @@ impl LeaseState {
         end: Instant,
     ) -> Self {
         let valid_until = hold_ends.map_or(end, |hold_ends| hold_ends.min(end));
-        let known = watch::Sender::new(LeaseStatus { lock_id, valid_until, notice, risk: None, lost: None });
+        let known = watch::Sender::new(LeaseStatus {
+            lock_id,
+            valid_until,
+            notice,
+            risk: None,
+            lost: None,
+        });
         Self { name, token, slot, max_hold_deadline: hold_ends, status: known }
     }
 
@@ -92,7 +98,8 @@ impl LeaseState {
 
     /// Replaces the notice period, because the proxy has changed the length of renewals.
     pub(super) fn set_notice(&self, notice: Duration) {
-        self.status.send_if_modified(|state| std::mem::replace(&mut state.notice, notice) != notice);
+        self.status
+            .send_if_modified(|state| std::mem::replace(&mut state.notice, notice) != notice);
     }
 
     /// Returns a future that calls `report` with the lock name and the reason whenever the lease
@@ -107,7 +114,8 @@ impl LeaseState {
             while states.changed().await.is_ok() {
                 let risk = {
                     let state = states.borrow_and_update();
-                    let unrenewed = state.lost.as_ref().filter(|lost| lost.reason == LossReason::NotRenewed);
+                    let unrenewed =
+                        state.lost.as_ref().filter(|lost| lost.reason == LossReason::NotRenewed);
                     state.risk.clone().or(unrenewed.map(|lost| lost.detail.clone()))
                 };
                 if let Some(reason) = risk.clone().filter(|_| reported != risk) {
@@ -140,13 +148,16 @@ impl LeaseState {
     fn expiry_error(&self, state: &LeaseStatus) -> Lost {
         // The proxy's drift margin makes the last grant end slightly before the maximum hold.
         let margin = if state.risk.is_none() { state.notice } else { Duration::ZERO };
-        if self.max_hold_deadline.is_some_and(|hold_ends| hold_ends.saturating_duration_since(state.valid_until) <= margin) {
+        if self.max_hold_deadline.is_some_and(|hold_ends| {
+            hold_ends.saturating_duration_since(state.valid_until) <= margin
+        }) {
             return Lost {
                 reason: LossReason::MaxHold,
                 detail: "the lease reached its maximum hold time (max_hold)".to_owned(),
             };
         }
-        let detail = state.risk.clone().unwrap_or_else(|| "no proxy renewed the lease in time".to_owned());
+        let detail =
+            state.risk.clone().unwrap_or_else(|| "no proxy renewed the lease in time".to_owned());
         Lost { reason: LossReason::NotRenewed, detail }
     }
 
@@ -185,7 +196,10 @@ impl LeaseState {
 
     /// Waits until `check` returns `Some`. Calls it again after every state change and when the
     /// lease's deadline passes.
-    pub(super) async fn wait_for<T>(self: Arc<Self>, check: impl Fn(&LeaseStatus) -> Option<T>) -> T {
+    pub(super) async fn wait_for<T>(
+        self: Arc<Self>,
+        check: impl Fn(&LeaseStatus) -> Option<T>,
+    ) -> T {
         let mut states = self.status.subscribe();
         loop {
             let is_lost = self.is_lost(clock::now());

@@ -92,7 +92,10 @@ use state_machine::{LockStateMachine, StateMachineConfig};
 pub use address::ConnectError;
 pub use fenced::{FencedRegister, StaleToken};
 pub use lease::Lease;
-pub use outcome::{AcquireError, Contended, DetachError, LockId, LossReason, Lost, ReleaseError, Released, WithLockError};
+pub use outcome::{
+    AcquireError, Contended, DetachError, LockId, LossReason, Lost, ReleaseError, Released,
+    WithLockError,
+};
 pub use queries::Hold;
 #[doc(inline)]
 pub use redlock_types::{Token, clock, text};
@@ -156,7 +159,8 @@ impl ClientBuilder {
     /// Sets the PEM files with the client certificate and its private key, for proxies that use
     /// mutual TLS.
     pub fn identity_files(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
-        (self.credentials.cert_file, self.credentials.key_file) = (Some(cert.into()), Some(key.into()));
+        (self.credentials.cert_file, self.credentials.key_file) =
+            (Some(cert.into()), Some(key.into()));
         self
     }
 
@@ -234,8 +238,13 @@ impl ClientBuilder {
     /// Must be called within a Tokio runtime, on which it spawns the client's background task.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let credentials = Arc::new(self.credentials.clone());
-        let proxies: Vec<Proxy> = self.proxies.iter().map(|url| Proxy::parse(url, &credentials)).collect::<Result<_, _>>()?;
-        let settings = StateMachineConfig { retry_timeout: self.patience, proxy_count: proxies.len() };
+        let proxies: Vec<Proxy> = self
+            .proxies
+            .iter()
+            .map(|url| Proxy::parse(url, &credentials))
+            .collect::<Result<_, _>>()?;
+        let settings =
+            StateMachineConfig { retry_timeout: self.patience, proxy_count: proxies.len() };
         let mut keeper = LockStateMachine::new(settings, random());
         let deadline = clock::now().checked_add(self.wait_for_proxy);
         loop {
@@ -257,7 +266,9 @@ impl ClientBuilder {
                     }
                 }
             }
-            if proxies.is_empty() || deadline.is_some_and(|deadline| clock::now() + PROXY_RETRY_INTERVAL >= deadline) {
+            if proxies.is_empty()
+                || deadline.is_some_and(|deadline| clock::now() + PROXY_RETRY_INTERVAL >= deadline)
+            {
                 return Err(ConnectError::Unreachable(failures.join("; ")));
             }
             clock::sleep_until(clock::now() + PROXY_RETRY_INTERVAL).await;
@@ -282,7 +293,12 @@ impl ClientBuilder {
         self.build(sender, all, None)
     }
 
-    fn build(self, sender: CommandSender, all: Vec<Proxy>, fake: Option<testing::FakeConnection>) -> Client {
+    fn build(
+        self,
+        sender: CommandSender,
+        all: Vec<Proxy>,
+        fake: Option<testing::FakeConnection>,
+    ) -> Client {
         let bound = |max: usize| Arc::new(Semaphore::new(max.clamp(1, Semaphore::MAX_PERMITS)));
         Client(Arc::new(ClientInner {
             commands: sender,
@@ -334,7 +350,9 @@ pub struct Client(Arc<ClientInner>);
 impl Client {
     /// Connects with the default settings of [`ClientBuilder`]. The proxies are tried in the given
     /// order and must all use the same Redis nodes.
-    pub async fn connect<U: Into<String>>(proxies: impl IntoIterator<Item = U>) -> Result<Self, ConnectError> {
+    pub async fn connect<U: Into<String>>(
+        proxies: impl IntoIterator<Item = U>,
+    ) -> Result<Self, ConnectError> {
         Self::builder(proxies).connect().await
     }
 
@@ -366,7 +384,11 @@ impl Client {
     /// If the lease is lost, the `work` future is dropped before another caller can acquire the
     /// lock, and the result is [`WithLockError::Lost`]. So is the result if the release finds that
     /// the lease ended during the work.
-    pub async fn with_lock<T>(&self, request: LockRequest, work: impl AsyncFnOnce(&Lease) -> T) -> Result<T, WithLockError> {
+    pub async fn with_lock<T>(
+        &self,
+        request: LockRequest,
+        work: impl AsyncFnOnce(&Lease) -> T,
+    ) -> Result<T, WithLockError> {
         let lease = request.acquire().await.map_err(WithLockError::Acquire)?;
         let done = lease.run_until_lost(work(&lease)).await;
         lease.release_after(done).await.map_err(WithLockError::Lost)
@@ -394,14 +416,21 @@ impl Client {
         }
         request.validate()?;
         let options = request.to_options(now, &shared.owner);
-        let deadline = options.wait_deadline.and_then(|ends| ends.checked_add(shared.retry_timeout));
+        let deadline =
+            options.wait_deadline.and_then(|ends| ends.checked_add(shared.retry_timeout));
         let lease_permit = permit(&shared.lease_permits, deadline, "max_leases").await?;
         let call = permit(&shared.call_permits, deadline, "max_calls").await?;
         let (reply, reply_rx) = oneshot::channel();
-        let mut pending = CancelOnDrop { id: self.next_id(), commands: shared.commands.clone(), is_done: false };
+        let mut pending =
+            CancelOnDrop { id: self.next_id(), commands: shared.commands.clone(), is_done: false };
         let caller = PendingCaller { reply, _call_permit: call };
-        let command =
-            Command::Acquire { id: pending.id, options: Box::new(options), request_id: random(), caller, lease_permit };
+        let command = Command::Acquire {
+            id: pending.id,
+            options: Box::new(options),
+            request_id: random(),
+            caller,
+            lease_permit,
+        };
         shared.commands.send(command).map_err(|_| AcquireError::Closed)?;
         let reply = reply_rx.await.unwrap_or(Err(AcquireError::Closed));
         pending.is_done = true;
@@ -419,8 +448,10 @@ impl Client {
             tokio::spawn(state.report_risks(move |name, reason| hook(name, reason)));
         }
         let (commands, registry) = (self.0.commands.clone(), self.0.leases.clone());
-        let (reentry_key, has_min_hold) = (lock.map(reentry::key), lock.is_some_and(|lock| lock.min_hold.is_some()));
-        let handle = Arc::new(LeaseHandle { id, state, commands, registry, reentry_key, has_min_hold });
+        let (reentry_key, has_min_hold) =
+            (lock.map(reentry::key), lock.is_some_and(|lock| lock.min_hold.is_some()));
+        let handle =
+            Arc::new(LeaseHandle { id, state, commands, registry, reentry_key, has_min_hold });
         if let Some(lock) = lock {
             self.0.leases.insert(lock, &handle);
         }
@@ -461,7 +492,11 @@ struct CancelOnDrop {
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         if !self.is_done {
-            let _ = self.commands.send(Command::Release { id: self.id, skip_min_hold: true, reply: None });
+            let _ = self.commands.send(Command::Release {
+                id: self.id,
+                skip_min_hold: true,
+                reply: None,
+            });
         }
     }
 }
@@ -469,7 +504,10 @@ impl Drop for CancelOnDrop {
 /// Returns a random value.
 ///
 /// The state machine takes its randomness as arguments, so that tests can run it deterministically.
-#[expect(clippy::disallowed_methods, reason = "client applications have no `Env` to supply randomness")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "client applications have no `Env` to supply randomness"
+)]
 fn random<T>() -> T
 where
     rand::distr::StandardUniform: rand::distr::Distribution<T>,

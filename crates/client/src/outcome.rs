@@ -96,7 +96,11 @@ pub struct ReleaseError(pub(super) String);
 
 impl fmt::Display for ReleaseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "could not confirm the release; the lock becomes free when its TTL or hold expires: {}", self.0)
+        write!(
+            f,
+            "could not confirm the release; the lock becomes free when its TTL or hold expires: {}",
+            self.0
+        )
     }
 }
 
@@ -191,7 +195,9 @@ impl fmt::Display for AcquireError {
             Self::NotAllowed(message) => write!(f, "not allowed: {message}"),
             Self::Deadlock(message) => write!(f, "ABORTED: {message}"),
             Self::Closed => write!(f, "the client was shut down"),
-            Self::Failed { code, message } => write!(f, "the proxy returned gRPC status {code}: {message}"),
+            Self::Failed { code, message } => {
+                write!(f, "the proxy returned gRPC status {code}: {message}")
+            }
         }
     }
 }
@@ -217,7 +223,9 @@ impl fmt::Display for DetachError {
         match self {
             Self::Lost(lost) => lost.fmt(f),
             Self::MinimumHold(_) => f.write_str("a lease with `at_most_every` cannot be detached"),
-            Self::Reentered(_) => f.write_str("the lease has another guard; drop that guard before detaching the lease"),
+            Self::Reentered(_) => f.write_str(
+                "the lease has another guard; drop that guard before detaching the lease",
+            ),
         }
     }
 }

@@ -38,11 +38,18 @@ impl Client {
             let request = request.clone();
             async move { service.get(request).await }
         };
-        Ok(if let Some(State::Held(holder)) = self.query(get).await?.state { Some(holder) } else { None })
+        Ok(if let Some(State::Held(holder)) = self.query(get).await?.state {
+            Some(holder)
+        } else {
+            None
+        })
     }
 
     /// Makes a unary call at each proxy in turn, until one answers or the client's patience ends.
-    pub(super) async fn query<T, F>(&self, call: impl Fn(LockServiceClient<Calls>) -> F) -> Result<T, AcquireError>
+    pub(super) async fn query<T, F>(
+        &self,
+        call: impl Fn(LockServiceClient<Calls>) -> F,
+    ) -> Result<T, AcquireError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -57,7 +64,9 @@ impl Client {
                 let message = status.message().to_owned();
                 match status.code() {
                     Code::InvalidArgument => return Err(AcquireError::Invalid(message)),
-                    Code::PermissionDenied | Code::Unauthenticated => return Err(AcquireError::NotAllowed(message)),
+                    Code::PermissionDenied | Code::Unauthenticated => {
+                        return Err(AcquireError::NotAllowed(message));
+                    }
                     _ => failures.push(format!("{proxy}: {message}")),
                 }
             }

@@ -230,9 +230,13 @@ impl LockRequest {
     pub(super) fn validate(&self) -> Result<(), AcquireError> {
         let lock = &self.lock;
         if lock.ttl < MIN_TTL || lock.max_hold.is_some_and(|max_hold| max_hold < MIN_TTL) {
-            return Err(AcquireError::Invalid(format!("ttl and max_hold must be at least {MIN_TTL:?}")));
+            return Err(AcquireError::Invalid(format!(
+                "ttl and max_hold must be at least {MIN_TTL:?}"
+            )));
         }
-        if lock.min_hold.is_some() && (lock.is_shared || lock.is_subtree || !lock.more_names.is_empty()) {
+        if lock.min_hold.is_some()
+            && (lock.is_shared || lock.is_subtree || !lock.more_names.is_empty())
+        {
             // The proxy would grant the lock and reject only the release, leaving it held.
             let why = "`at_most_every` requires an exclusive lock on one name; do not combine it with `shared`, `and` or \
                  `subtree`";
@@ -247,10 +251,9 @@ impl LockRequest {
         AcquireOptions {
             lock: self.lock.clone(),
             // The first TTL covers the minimum hold, plus clock drift, even if this process dies.
-            first_ttl: self
-                .lock
-                .min_hold
-                .map_or(ttl, |keep| ttl.max(keep.saturating_add(keep / 100 + CLOCK_CORRECTION_MARGIN))),
+            first_ttl: self.lock.min_hold.map_or(ttl, |keep| {
+                ttl.max(keep.saturating_add(keep / 100 + CLOCK_CORRECTION_MARGIN))
+            }),
             wait_deadline: now.checked_add(self.wait),
             owner: self.owner.clone().unwrap_or_else(|| default_owner.to_owned()),
             notice: notice.min(ttl.min(self.lock.max_hold.unwrap_or(Duration::MAX)) / 2),

@@ -50,7 +50,12 @@ impl MessageSendTimes {
     ///
     /// That is the send time of message `acked` plus `since_ack`, capped at `now`. Returns `None`
     /// if `acked` is outside the range of sent messages.
-    pub(super) fn validity_start(&self, acked: u64, since_ack: Duration, now: Instant) -> Option<Instant> {
+    pub(super) fn validity_start(
+        &self,
+        acked: u64,
+        since_ack: Duration,
+        now: Instant,
+    ) -> Option<Instant> {
         if acked > self.last_seq {
             return None;
         }
@@ -83,15 +88,27 @@ mod tests {
         assert_eq!(sends.validity_start(3, Duration::from_millis(20), at(150)), Some(at(20)));
         assert_eq!(sends.validity_start(7, Duration::ZERO, at(150)), Some(at(100)));
         assert_eq!(sends.validity_start(7, Duration::from_millis(30), at(150)), Some(at(130)));
-        assert_eq!(sends.validity_start(7, Duration::from_secs(9), at(150)), Some(at(150)), "not later than now");
+        assert_eq!(
+            sends.validity_start(7, Duration::from_secs(9), at(150)),
+            Some(at(150)),
+            "not later than now"
+        );
         assert_eq!(sends.validity_start(8, Duration::ZERO, at(150)), None, "never sent");
         assert_eq!(
             sends.validity_start(3, Duration::ZERO, at(150)),
             Some(at(0)),
             "older than a previously acknowledged message"
         );
-        assert_eq!(sends.validity_start(5, Duration::ZERO, at(150)), Some(at(0)), "falls back to the preceding message");
-        assert_eq!(sends.validity_start(0, Duration::ZERO, at(150)), None, "precedes the first message");
+        assert_eq!(
+            sends.validity_start(5, Duration::ZERO, at(150)),
+            Some(at(0)),
+            "falls back to the preceding message"
+        );
+        assert_eq!(
+            sends.validity_start(0, Duration::ZERO, at(150)),
+            None,
+            "precedes the first message"
+        );
     }
 
     proptest! {

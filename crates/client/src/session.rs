@@ -104,7 +104,11 @@ type ErrorMessage = String;
 impl Session {
     /// Opens a session with `proxy`, failing after `time_limit`. `seq` is the sequence number for
     /// the `SessionOpen` message.
-    pub(super) async fn open(proxy: Proxy, seq: u64, time_limit: Duration) -> Result<(Self, MessageSendTimes), ErrorMessage> {
+    pub(super) async fn open(
+        proxy: Proxy,
+        seq: u64,
+        time_limit: Duration,
+    ) -> Result<(Self, MessageSendTimes), ErrorMessage> {
         let opened = timeout(time_limit, Self::try_open(proxy, seq)).await;
         opened.unwrap_or_else(|_| Err(format!("no response within {time_limit:?}")))
     }
@@ -114,7 +118,10 @@ impl Session {
         let (calls, socket) = connect(&proxy).await?;
         let (outbound, mut unsent) = mpsc::channel(OUTBOUND_CAPACITY);
         let mut sends = MessageSendTimes::default();
-        let message = Some(ClientMessage::Open(SessionOpen { explicit_close: true, ..SessionOpen::default() }));
+        let message = Some(ClientMessage::Open(SessionOpen {
+            explicit_close: true,
+            ..SessionOpen::default()
+        }));
         sends.on_send(seq, clock::now());
         // Cannot fail: the channel is still empty.
         let _ = outbound.try_send(SessionRequest { seq, message });
@@ -122,8 +129,10 @@ impl Session {
             Poll::Ready(Some(message)) => Poll::Ready(Some(message)),
             Poll::Ready(None) | Poll::Pending => Poll::Pending,
         });
-        let response =
-            LockServiceClient::new(calls.clone()).session(requests).await.map_err(|status| status_reason(&status))?;
+        let response = LockServiceClient::new(calls.clone())
+            .session(requests)
+            .await
+            .map_err(|status| status_reason(&status))?;
         let mut session = Self {
             _socket: socket,
             channel: calls,
@@ -134,8 +143,11 @@ impl Session {
             keeps_place: false,
         };
         match session.next().await?.message {
-            Some(ProxyMessage::Opened(opened)) => Ok((Self { keeps_place: opened.keeps_place, ..session }, sends)),
-            _ => Err("protocol error: the proxy's first session message was not SessionOpened".to_owned()),
+            Some(ProxyMessage::Opened(opened)) => {
+                Ok((Self { keeps_place: opened.keeps_place, ..session }, sends))
+            }
+            _ => Err("protocol error: the proxy's first session message was not SessionOpened"
+                .to_owned()),
         }
     }
 
@@ -202,15 +214,23 @@ async fn connect(proxy: &Proxy) -> Result<(Calls, SocketGuard), ErrorMessage> {
         }
     });
     let endpoint = proxy.endpoint()?;
-    let endpoint =
-        endpoint.http2_keep_alive_interval(PING_INTERVAL).keep_alive_timeout(PING_TIMEOUT).keep_alive_while_idle(true);
-    let channel = endpoint.connect_with_connector(connector).await.map_err(|error| reason(&error))?;
-    let socket = made.lock().unwrap_or_else(PoisonError::into_inner).as_mut().and_then(Option::take);
+    let endpoint = endpoint
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_while_idle(true);
+    let channel =
+        endpoint.connect_with_connector(connector).await.map_err(|error| reason(&error))?;
+    let socket =
+        made.lock().unwrap_or_else(PoisonError::into_inner).as_mut().and_then(Option::take);
     Ok((proxy.calls(channel)?, socket.ok_or("the connection to the proxy was not established")?))
 }
 
 /// Releases a lease with a unary call. Returns `None` if the outcome is unknown.
-pub(super) async fn release(calls: Calls, request: ReleaseRequest, time_limit: Duration) -> Option<ReleaseOutcome> {
+pub(super) async fn release(
+    calls: Calls,
+    request: ReleaseRequest,
+    time_limit: Duration,
+) -> Option<ReleaseOutcome> {
     let call = async { LockServiceClient::new(calls).release(request).await };
     let response = timeout(time_limit, call).await.ok()?.ok()?;
     Some(response.into_inner().outcome()).filter(|outcome| *outcome != ReleaseOutcome::Unspecified)
@@ -227,6 +247,7 @@ pub(super) async fn call<T, F: Future<Output = Result<Response<T>, Status>>>(
         call(LockServiceClient::new(calls)).await
     };
     let response = timeout(time_limit, call).await;
-    let response = response.unwrap_or_else(|_| Err(Status::unavailable(format!("no response within {time_limit:?}"))));
+    let response = response
+        .unwrap_or_else(|_| Err(Status::unavailable(format!("no response within {time_limit:?}"))));
     Ok(response?.into_inner())
 }

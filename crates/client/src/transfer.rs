@@ -23,10 +23,16 @@ impl Client {
     ///
     /// A [reentrant](LockRequest::reentrant) request does not reuse an attached lease, because the
     /// client does not know whether that lease is exclusive.
-    pub async fn attach(&self, lock_id: &str, options: LockRequest) -> Result<Option<Lease>, AcquireError> {
+    pub async fn attach(
+        &self,
+        lock_id: &str,
+        options: LockRequest,
+    ) -> Result<Option<Lease>, AcquireError> {
         options.validate()?;
         if options.lock.min_hold.is_some() {
-            return Err(AcquireError::Invalid("`at_most_every` cannot be set for an attached lease".to_owned()));
+            return Err(AcquireError::Invalid(
+                "`at_most_every` cannot be set for an attached lease".to_owned(),
+            ));
         }
         let options = options.to_options(clock::now(), "");
         let deadline = clock::now().checked_add(self.0.retry_timeout);
@@ -36,14 +42,21 @@ impl Client {
             Some(fake) => fake.attach(lock_id, id, &options)?,
             None => self.check(lock_id, &options).await?.map(Arc::new),
         };
-        let Some(state) = state.filter(|state| !state.is_lost(clock::now())) else { return Ok(None) };
-        let command = Command::Attach { id, options: Box::new(options), state: state.clone(), lease_permit };
+        let Some(state) = state.filter(|state| !state.is_lost(clock::now())) else {
+            return Ok(None);
+        };
+        let command =
+            Command::Attach { id, options: Box::new(options), state: state.clone(), lease_permit };
         self.0.commands.send(command).map_err(|_| AcquireError::Closed)?;
         Ok(Some(self.register(id, None, state)))
     }
 
     /// Reads the name, token and remaining validity of a lease.
-    async fn check(&self, lock_id: &str, options: &AcquireOptions) -> Result<Option<LeaseState>, AcquireError> {
+    async fn check(
+        &self,
+        lock_id: &str,
+        options: &AcquireOptions,
+    ) -> Result<Option<LeaseState>, AcquireError> {
         let check = |mut service: LockServiceClient<Calls>| {
             let request = CheckRequest { lock_id: lock_id.to_owned() };
             async move {
@@ -52,10 +65,23 @@ impl Client {
             }
         };
         let (sent, Some(Outcome::Held(held))) = self.query(check).await? else { return Ok(None) };
-        let token = if let Some(Fencing::FencingToken(token)) = held.fencing { Token::new(token) } else { None };
-        let slot = held.name.rsplit_once('#').and_then(|(_, slot)| slot.parse().ok()).unwrap_or_default();
-        let hold_ends = options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
+        let token = if let Some(Fencing::FencingToken(token)) = held.fencing {
+            Token::new(token)
+        } else {
+            None
+        };
+        let slot =
+            held.name.rsplit_once('#').and_then(|(_, slot)| slot.parse().ok()).unwrap_or_default();
+        let hold_ends =
+            options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
         let end = sent + duration(held.validity);
-        Ok(Some(LeaseState::new(held.name, (token, slot), options.notice, hold_ends, LockId::new(lock_id), end)))
+        Ok(Some(LeaseState::new(
+            held.name,
+            (token, slot),
+            options.notice,
+            hold_ends,
+            LockId::new(lock_id),
+            end,
+        )))
     }
 }

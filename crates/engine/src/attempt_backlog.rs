@@ -90,7 +90,10 @@ mod tests {
     #[test]
     fn the_shorter_the_leases_the_fewer_attempts_at_a_time() {
         let at_a_time = |ms| CAPACITY / weight(Ttl::from_millis(ms, Ttl::LONGEST).unwrap());
-        assert_eq!([10, 100, 500, 1_000, 3_000, 300_000].map(at_a_time), [64, 64, 170, 341, 1_024, 1_024]);
+        assert_eq!(
+            [10, 100, 500, 1_000, 3_000, 300_000].map(at_a_time),
+            [64, 64, 170, 341, 1_024, 1_024]
+        );
     }
 
     #[test]

@@ -118,7 +118,8 @@ impl ClockStepDetector {
     }
 
     fn restart(&mut self, fresh: ClockOffsetBounds) {
-        (self.bounds, self.anchor, self.rate) = (Some(fresh), Some((fresh.at, midpoint(fresh))), None);
+        (self.bounds, self.anchor, self.rate) =
+            (Some(fresh), Some((fresh.at, midpoint(fresh))), None);
     }
 
     fn drift_us(&self, span: Duration) -> i128 {
@@ -171,13 +172,23 @@ mod tests {
     fn a_step_is_reported_once_with_its_size() {
         let mut guard = ClockStepDetector::new(DriftFactor::DEFAULT);
         assert_eq!(guard.add_sample(sample(0, 400, EPOCH_US + 200)), ClockCheckResult::Runs);
-        assert_eq!(guard.add_sample(sample(1_000_000, 400, EPOCH_US + 1_000_200)), ClockCheckResult::Runs);
-        let ClockCheckResult::Stepped { by_us } = guard.add_sample(sample(2_000_000, 400, EPOCH_US + 42_000_200)) else {
+        assert_eq!(
+            guard.add_sample(sample(1_000_000, 400, EPOCH_US + 1_000_200)),
+            ClockCheckResult::Runs
+        );
+        let ClockCheckResult::Stepped { by_us } =
+            guard.add_sample(sample(2_000_000, 400, EPOCH_US + 42_000_200))
+        else {
             panic!("expected a step of 40 s")
         };
         assert!((by_us - 40_000_000).abs() < 3_000, "{by_us}");
-        assert_eq!(guard.add_sample(sample(3_000_000, 400, EPOCH_US + 43_000_200)), ClockCheckResult::Runs);
-        let ClockCheckResult::Stepped { by_us } = guard.add_sample(sample(4_000_000, 400, EPOCH_US + 4_000_200)) else {
+        assert_eq!(
+            guard.add_sample(sample(3_000_000, 400, EPOCH_US + 43_000_200)),
+            ClockCheckResult::Runs
+        );
+        let ClockCheckResult::Stepped { by_us } =
+            guard.add_sample(sample(4_000_000, 400, EPOCH_US + 4_000_200))
+        else {
             panic!("expected a backward step")
         };
         assert!((by_us + 40_000_000).abs() < 3_000, "{by_us}");
@@ -187,8 +198,9 @@ mod tests {
     fn small_steps_accumulate_until_they_are_detected() {
         let mut guard = ClockStepDetector::new(DriftFactor::DEFAULT);
         // The clock runs 10 % fast: it gains 0.1 ms per sample.
-        let stepped =
-            (0..1_000_u64).find(|n| guard.add_sample(sample(n * 1_000, 300, EPOCH_US + n * 1_100)) != ClockCheckResult::Runs);
+        let stepped = (0..1_000_u64).find(|n| {
+            guard.add_sample(sample(n * 1_000, 300, EPOCH_US + n * 1_100)) != ClockCheckResult::Runs
+        });
         assert!(stepped.is_some_and(|n| n < 140), "{stepped:?}");
     }
 
@@ -196,7 +208,10 @@ mod tests {
     fn the_clock_rate_is_measured() {
         let mut guard = ClockStepDetector::new(DriftFactor::DEFAULT);
         for n in 0..100_u64 {
-            assert_eq!(guard.add_sample(sample(n * 1_000_000, 400, EPOCH_US + n * 1_001_000)), ClockCheckResult::Runs);
+            assert_eq!(
+                guard.add_sample(sample(n * 1_000_000, 400, EPOCH_US + n * 1_001_000)),
+                ClockCheckResult::Runs
+            );
         }
         assert!((guard.rate().unwrap() - 0.001).abs() < 0.000_1, "{:?}", guard.rate());
     }

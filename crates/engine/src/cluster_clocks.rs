@@ -68,7 +68,12 @@ pub struct ClockStep {
 impl ClusterClocks {
     /// Creates the state for a cluster with no clock samples yet.
     pub fn new(drift: DriftFactor, quorum: Quorum) -> Self {
-        let clock = NodeClock { detector: ClockStepDetector::new(drift), sampled: None, unconfirmed: None, step: None };
+        let clock = NodeClock {
+            detector: ClockStepDetector::new(drift),
+            sampled: None,
+            unconfirmed: None,
+            step: None,
+        };
         Self { quorum, nodes: vec![clock; quorum.nodes()], suspend_count: 0, last_suspend: None }
     }
 
@@ -77,19 +82,23 @@ impl ClusterClocks {
     pub fn add_sample(&mut self, node: NodeIndex, sample: ClockSample) {
         let clock = &mut self.nodes[node];
         let before = clock.sampled.replace(sample.sent);
-        let ClockCheckResult::Stepped { by_us: by_us @ 1.. } = clock.detector.add_sample(sample) else {
+        let ClockCheckResult::Stepped { by_us: by_us @ 1.. } = clock.detector.add_sample(sample)
+        else {
             return self.resolve_steps(sample.received);
         };
         // A node's first sample after a known suspend shows that suspend, not a new step.
         let late = |last_suspend: UnconfirmedClockStep| {
-            before.is_some_and(|sent| sent < last_suspend.since) && (by_us - last_suspend.by_us).abs() <= SAME_STEP_TOLERANCE_US
+            before.is_some_and(|sent| sent < last_suspend.since)
+                && (by_us - last_suspend.by_us).abs() <= SAME_STEP_TOLERANCE_US
         };
         if clock.unconfirmed.is_some() || !self.last_suspend.is_some_and(late) {
             let earlier = clock.unconfirmed.map_or(0, |unconfirmed| unconfirmed.by_us);
             let since = clock.unconfirmed.map_or(sample.received, |unconfirmed| unconfirmed.since);
             let unseen = sample.received.saturating_sub(before.unwrap_or(sample.received));
-            let from_ms = (sample.node_us / 1_000).saturating_sub(u64::try_from(unseen.as_millis()).unwrap_or(u64::MAX));
-            clock.unconfirmed = Some(UnconfirmedClockStep { by_us: by_us.saturating_add(earlier), since, from_ms });
+            let from_ms = (sample.node_us / 1_000)
+                .saturating_sub(u64::try_from(unseen.as_millis()).unwrap_or(u64::MAX));
+            clock.unconfirmed =
+                Some(UnconfirmedClockStep { by_us: by_us.saturating_add(earlier), since, from_ms });
         }
         self.resolve_steps(sample.received);
     }
@@ -100,31 +109,44 @@ impl ClusterClocks {
     /// Does nothing until all nodes have been sampled again or two seconds have passed.
     pub fn resolve_steps(&mut self, now: Duration) {
         let unconfirmed_steps = self.nodes.iter().filter_map(|clock| clock.unconfirmed);
-        let Some(began) = unconfirmed_steps.clone().map(|unconfirmed| unconfirmed.since).min() else { return };
+        let Some(began) = unconfirmed_steps.clone().map(|unconfirmed| unconfirmed.since).min()
+        else {
+            return;
+        };
         let sizes = unconfirmed_steps.map(|unconfirmed| unconfirmed.by_us);
-        let (least, most) = sizes.fold((i64::MAX, i64::MIN), |(least, most), us| (least.min(us), most.max(us)));
-        let has_replied = |clock: &NodeClock| clock.unconfirmed.is_some() || clock.sampled.is_some_and(|sent| sent >= began);
+        let (least, most) =
+            sizes.fold((i64::MAX, i64::MIN), |(least, most), us| (least.min(us), most.max(us)));
+        let has_replied = |clock: &NodeClock| {
+            clock.unconfirmed.is_some() || clock.sampled.is_some_and(|sent| sent >= began)
+        };
         // Wait for unreachable nodes too, because a suspend may have broken their connections.
         let mut sampled_nodes = self.nodes.iter().filter(|clock| clock.sampled.is_some());
         if !sampled_nodes.all(has_replied) && now.saturating_sub(began) < ALL_NODES_TIMEOUT {
             return;
         }
-        let all = self.nodes.iter().filter(|clock| has_replied(clock)).all(|clock| clock.unconfirmed.is_some());
+        let all = self
+            .nodes
+            .iter()
+            .filter(|clock| has_replied(clock))
+            .all(|clock| clock.unconfirmed.is_some());
         let stepped = self.nodes.iter().filter(|clock| clock.unconfirmed.is_some()).count();
         // A single clock is not enough evidence for a suspend.
-        let alike = stepped > 1 && self.quorum.reached(stepped) && most - least <= SAME_STEP_TOLERANCE_US;
+        let alike =
+            stepped > 1 && self.quorum.reached(stepped) && most - least <= SAME_STEP_TOLERANCE_US;
         let host_was_suspended = all && alike && !mutant!("own-sleep-is-not-noticed");
         if host_was_suspended {
             self.suspend_count += 1;
             self.last_suspend = Some(UnconfirmedClockStep { by_us: least, since: now, from_ms: 0 });
         }
         for clock in self.nodes.iter_mut() {
-            let Some(UnconfirmedClockStep { by_us, from_ms, .. }) = clock.unconfirmed.take().filter(|_| !host_was_suspended)
+            let Some(UnconfirmedClockStep { by_us, from_ms, .. }) =
+                clock.unconfirmed.take().filter(|_| !host_was_suspended)
             else {
                 continue;
             };
             let earlier = clock.step.map_or(0, |step| step.by_us);
-            clock.step = Some(ClockStep { by_us: earlier.saturating_add(by_us.unsigned_abs()), from_ms });
+            clock.step =
+                Some(ClockStep { by_us: earlier.saturating_add(by_us.unsigned_abs()), from_ms });
         }
     }
 

@@ -91,16 +91,24 @@ type SearchPathEntry<'a> = (usize, Option<&'a HeldLease>);
 
 impl<'a> WaitForGraph<'a> {
     fn new(reports: &'a [WaitReport]) -> Self {
-        let lines = reports.iter().flat_map(|report| report.lines.iter().map(|line| (&*report.proxy, line)));
-        let node = |proxy, waiter, wants| WaiterNode { proxy, waiter, wants, state: VisitState::New };
+        let lines = reports
+            .iter()
+            .flat_map(|report| report.lines.iter().map(|line| (&*report.proxy, line)));
+        let node =
+            |proxy, waiter, wants| WaiterNode { proxy, waiter, wants, state: VisitState::New };
         let nodes: Vec<WaiterNode<'a>> = lines
-            .flat_map(|(proxy, line)| line.first.iter().map(move |waiter| node(proxy, waiter, &line.name)))
+            .flat_map(|(proxy, line)| {
+                line.first.iter().map(move |waiter| node(proxy, waiter, &line.name))
+            })
             // A semaphore waiter accepts any slot, so no single holder blocks it.
             .filter(|node| !node.waiter.holds.is_empty() && !node.waiter.any_slot)
             .collect();
         let mut holders: HashMap<&LockName, LockHolders<'_>> = HashMap::new();
         for (at, node) in nodes.iter().enumerate() {
-            node.waiter.holds.iter().for_each(|holds| holders.entry(&holds.name).or_default().all.push((at, holds)));
+            node.waiter
+                .holds
+                .iter()
+                .for_each(|holds| holders.entry(&holds.name).or_default().all.push((at, holds)));
         }
         Self { nodes, holders }
     }
@@ -116,7 +124,8 @@ impl<'a> WaitForGraph<'a> {
         while all.get(*from).is_some_and(|(holder, _)| is_done(*holder)) {
             *from += 1;
         }
-        let excludes = |holds: &HeldLease| waiter.mode == HoldMode::Alone || holds.mode == HoldMode::Alone;
+        let excludes =
+            |holds: &HeldLease| waiter.mode == HoldMode::Alone || holds.mode == HoldMode::Alone;
         all[*from..].iter().find(|(holder, holds)| !is_done(*holder) && excludes(holds)).copied()
     }
 
@@ -177,11 +186,25 @@ mod tests {
 
     /// Returns a queue with one waiter that holds `holds` and waits for `wants`.
     fn line(number: u64, holds: &[u8], wants: u8) -> ReportedQueue {
-        let holds =
-            holds.iter().map(|held| HeldLease { lease: LeaseId(number), name: name(*held), mode: HoldMode::Alone }).collect();
+        let holds = holds
+            .iter()
+            .map(|held| HeldLease {
+                lease: LeaseId(number),
+                name: name(*held),
+                mode: HoldMode::Alone,
+            })
+            .collect();
         let (owner, mode) = (number.to_string(), HoldMode::Alone);
-        let waiter =
-            ReportedWaiter { owner, since_ms: number, waited_ms: 0, more_ms: 0, mode, any_slot: false, refuses: true, holds };
+        let waiter = ReportedWaiter {
+            owner,
+            since_ms: number,
+            waited_ms: 0,
+            more_ms: 0,
+            mode,
+            any_slot: false,
+            refuses: true,
+            holds,
+        };
         ReportedQueue { name: name(wants), waiters: 1, first: vec![waiter] }
     }
 
@@ -190,20 +213,41 @@ mod tests {
     }
 
     fn owners(cycles: &[DeadlockCycle]) -> Vec<Vec<&str>> {
-        cycles.iter().map(|cycle| cycle.0.iter().map(|member| &*member.waiter.owner).collect()).collect()
+        cycles
+            .iter()
+            .map(|cycle| cycle.0.iter().map(|member| &*member.waiter.owner).collect())
+            .collect()
     }
 
     #[test]
     fn two_waiters_on_different_proxies_form_a_cycle() {
-        let reports = [report(vec![line(1, &[1], 2)]), report(vec![line(2, &[2], 1), line(3, &[], 1), line(4, &[4], 1)])];
+        let reports = [
+            report(vec![line(1, &[1], 2)]),
+            report(vec![line(2, &[2], 1), line(3, &[], 1), line(4, &[4], 1)]),
+        ];
         let found = find_cycles(&reports);
         assert_eq!(owners(&found), [["1", "2"]]);
-        assert_eq!(found[0].victim().unwrap().waiter.owner, "2", "the latest arrival is the victim");
+        assert_eq!(
+            found[0].victim().unwrap().waiter.owner,
+            "2",
+            "the latest arrival is the victim"
+        );
         for DeadlockParticipant { holds, waiter, .. } in &found[0].0 {
-            assert_eq!(holds.name.as_str(), format!("n{}", waiter.owner), "each holds the lock that the other wants");
+            assert_eq!(
+                holds.name.as_str(),
+                format!("n{}", waiter.owner),
+                "each holds the lock that the other wants"
+            );
         }
-        assert_eq!(owners(&find_cycles(&[report(vec![line(1, &[1], 2), line(2, &[2], 3)])])), Vec::<Vec<&str>>::new());
-        assert_eq!(owners(&find_cycles(&[report(vec![line(1, &[1], 1)])])), [["1"]], "a caller can wait for itself");
+        assert_eq!(
+            owners(&find_cycles(&[report(vec![line(1, &[1], 2), line(2, &[2], 3)])])),
+            Vec::<Vec<&str>>::new()
+        );
+        assert_eq!(
+            owners(&find_cycles(&[report(vec![line(1, &[1], 1)])])),
+            [["1"]],
+            "a caller can wait for itself"
+        );
     }
 
     #[test]

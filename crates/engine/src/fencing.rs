@@ -102,7 +102,10 @@ impl TokenReservationLimiter {
         if self.left == Self::BURST {
             self.since = now;
         }
-        self.left = self.left.checked_sub(1).ok_or((self.since + Self::REFILL_INTERVAL).saturating_sub(now))?;
+        self.left = self
+            .left
+            .checked_sub(1)
+            .ok_or((self.since + Self::REFILL_INTERVAL).saturating_sub(now))?;
         Ok(())
     }
 }
@@ -150,7 +153,12 @@ pub enum QuorumTokenStep {
 impl QuorumTokenRound {
     /// Creates the state for one acquire attempt.
     pub fn new(quorum: Quorum) -> Self {
-        Self { numbers: VoteTally::new(quorum, None), raising: vec![None; quorum.nodes()], target: None, done: false }
+        Self {
+            numbers: VoteTally::new(quorum, None),
+            raising: vec![None; quorum.nodes()],
+            target: None,
+            done: false,
+        }
     }
 
     /// Records that a node granted the lock and incremented the lock's fencing counter to `number`.
@@ -170,7 +178,11 @@ impl QuorumTokenRound {
     ///
     /// The new proof replaces that of the grant: another voter may have restarted in between, and
     /// been resynced from the lower numbers.
-    pub fn record_raise(&mut self, node: NodeIndex, vote: Option<MembershipProof>) -> Option<QuorumTokenStep> {
+    pub fn record_raise(
+        &mut self,
+        node: NodeIndex,
+        vote: Option<MembershipProof>,
+    ) -> Option<QuorumTokenStep> {
         if let Some(number) = self.raising[node].take() {
             let vote = vote.filter(|vote| self.numbers.is_same_incarnation(node, vote));
             self.numbers.record(node, vote.map(|_| number), vote);
@@ -234,14 +246,28 @@ mod tests {
     fn blocks_are_aligned_and_never_overlap() {
         assert_eq!(next_block(0, 1_700_000_000_123_456), 1_700_000_002_000_000);
         assert_eq!(next_block(1_700_000_002_000_000, 0), 1_700_000_003_000_000);
-        assert_eq!(next_block(1_700_000_002_000_001, 0), 1_700_000_004_000_000, "format 1 blocks may be unaligned");
-        assert_eq!(TokenBlockEnd::parse("30 b").map(|end| end.to_string()).as_deref(), Some("30 b"));
+        assert_eq!(
+            next_block(1_700_000_002_000_001, 0),
+            1_700_000_004_000_000,
+            "format 1 blocks may be unaligned"
+        );
+        assert_eq!(
+            TokenBlockEnd::parse("30 b").map(|end| end.to_string()).as_deref(),
+            Some("30 b")
+        );
         assert_eq!(TokenBlockEnd::parse("x"), None);
     }
 
     #[test]
     fn a_corrupt_block_end_or_clock_does_not_wrap_to_a_low_block() {
-        assert_eq!([next_block(u64::MAX, 0), next_block(u64::MAX - BLOCK_SIZE, 0), next_block(0, u64::MAX)], [u64::MAX; 3]);
+        assert_eq!(
+            [
+                next_block(u64::MAX, 0),
+                next_block(u64::MAX - BLOCK_SIZE, 0),
+                next_block(0, u64::MAX)
+            ],
+            [u64::MAX; 3]
+        );
     }
 
     #[test]
@@ -296,7 +322,10 @@ mod tests {
         let mut higher = counts(&[(0, 7), (1, 9), (2, 9)]);
         higher.on_quorum();
         higher.on_yes(4, 12);
-        assert_eq!(higher.on_raised(0, false), Some(QuorumTokenStep::Raise(vec![(1, 12), (2, 12)])));
+        assert_eq!(
+            higher.on_raised(0, false),
+            Some(QuorumTokenStep::Raise(vec![(1, 12), (2, 12)]))
+        );
         assert_eq!(higher.on_raised(1, true), None);
         assert_eq!(higher.on_raised(2, true), Some(QuorumTokenStep::Token(12)));
     }
@@ -306,7 +335,11 @@ mod tests {
     #[test]
     fn tokens_rise_whatever_quorum_grants() {
         use proptest::prelude::*;
-        let step = (prop::collection::vec(0_usize..5, 5), prop::collection::vec(any::<bool>(), 40), 0_usize..5);
+        let step = (
+            prop::collection::vec(0_usize..5, 5),
+            prop::collection::vec(any::<bool>(), 40),
+            0_usize..5,
+        );
         proptest!(|(steps in prop::collection::vec(step, 1..40))| {
             let mut buckets = [0_u64; 5];
             let mut last = 0;
@@ -352,11 +385,16 @@ mod tests {
     #[test]
     fn a_raise_does_not_add_up_with_a_voter_that_has_restarted() {
         let vote = |incarnations: [u32; 3]| {
-            Some(MembershipProof { names: crate::node_incarnation::IncarnationView::new(incarnations), block_end: 0 })
+            Some(MembershipProof {
+                names: crate::node_incarnation::IncarnationView::new(incarnations),
+                block_end: 0,
+            })
         };
-        for (seen_at_raise, step) in
-            [([1, 1, 2], QuorumTokenStep::Token(9)), ([2, 1, 1], QuorumTokenStep::Failed), ([1, 2, 1], QuorumTokenStep::Failed)]
-        {
+        for (seen_at_raise, step) in [
+            ([1, 1, 2], QuorumTokenStep::Token(9)),
+            ([2, 1, 1], QuorumTokenStep::Failed),
+            ([1, 2, 1], QuorumTokenStep::Failed),
+        ] {
             let mut count = QuorumTokenRound::new(Quorum::of(3).unwrap());
             count.record_grant(0, 9, vote([1, 1, 1]));
             count.record_grant(1, 4, vote([1, 1, 1]));

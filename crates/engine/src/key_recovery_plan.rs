@@ -24,7 +24,8 @@ const MAX_VALUE_BYTES: usize = 255;
 /// The result also covers leases granted under a node list with one node more or fewer, so resync
 /// does not need to know whether the list is changing.
 pub(super) fn threshold(sources: usize, quorum: Quorum) -> usize {
-    let copies = if mutant!("resync-ignores-previous-list") { quorum.size() } else { quorum.min_copies() };
+    let copies =
+        if mutant!("resync-ignores-previous-list") { quorum.size() } else { quorum.min_copies() };
     (copies + sources).saturating_sub(quorum.listed()).max(1)
 }
 
@@ -40,7 +41,8 @@ pub(super) struct Thresholds {
 
 /// Returns the stored value, unless it is binary or may have been truncated.
 pub(super) fn complete_text(stored: &StoredLock) -> Option<&str> {
-    std::str::from_utf8(stored.value.as_deref().filter(|value| value.len() <= MAX_VALUE_BYTES)?).ok()
+    std::str::from_utf8(stored.value.as_deref().filter(|value| value.len() <= MAX_VALUE_BYTES)?)
+        .ok()
 }
 
 /// A lock value found during a node's recovery, and the healthy nodes that store it.
@@ -63,12 +65,18 @@ impl ObservedLockValue {
     /// cannot be a lock.
     ///
     /// `endless_ms` is the time to assume for a redlockd value whose expiry has been removed.
-    pub(crate) fn from_source(source: NodeIndex, stored: &StoredLock, endless_ms: u64) -> Option<Self> {
+    pub(crate) fn from_source(
+        source: NodeIndex,
+        stored: &StoredLock,
+        endless_ms: u64,
+    ) -> Option<Self> {
         stored.value.as_ref()?;
         let text = complete_text(stored).filter(|text| !is_guard(text.as_bytes()));
         let lease = text.and_then(LockValue::parse);
         Some(Self {
-            left_ms: stored.left_ms.or(lease.as_ref().filter(|lease| !lease.is_bare()).map(|_| endless_ms))?,
+            left_ms: stored
+                .left_ms
+                .or(lease.as_ref().filter(|lease| !lease.is_bare()).map(|_| endless_ms))?,
             value: text.map(Arc::from),
             is_shared: stored.sharers > 0,
             identity: lease.as_ref().map(LockValue::identity),
@@ -100,13 +108,18 @@ impl ObservedLockValue {
             return Some(value);
         }
         let lease = LockValue::parse(&value)?;
-        Some(if lease.identity().form == form { value } else { lease.in_form(form).as_str().into() })
+        Some(if lease.identity().form == form {
+            value
+        } else {
+            lease.in_form(form).as_str().into()
+        })
     }
 
     fn merge(&mut self, other: &Self) {
         if let (Some(known), Some(found)) = (self.identity, other.identity) {
             // The previous session can still release an earlier version.
-            let is_later = found.is_later_than(&known) != mutant!("resync-copies-the-earlier-version");
+            let is_later =
+                found.is_later_than(&known) != mutant!("resync-copies-the-earlier-version");
             if is_later {
                 self.value.clone_from(&other.value);
             }
@@ -118,8 +131,11 @@ impl ObservedLockValue {
         self.left_ms = self.left_ms.max(other.left_ms);
         // A lease is shared once its downgrade has begun. A guard is shared only if all that it
         // replaces is shared.
-        self.is_shared =
-            if self.value.is_some() { self.is_shared || other.is_shared } else { self.is_shared && other.is_shared };
+        self.is_shared = if self.value.is_some() {
+            self.is_shared || other.is_shared
+        } else {
+            self.is_shared && other.is_shared
+        };
     }
 }
 
@@ -160,29 +176,47 @@ impl ObservedLockValues {
     pub(crate) fn plan(&self, thresholds: Thresholds) -> KeyRecoveryPlan {
         let mut by_value = BTreeMap::<_, ObservedLockValue>::new();
         for copies in &self.0 {
-            by_value.entry(copies.group()).and_modify(|all| all.merge(copies)).or_insert_with(|| copies.clone());
+            by_value
+                .entry(copies.group())
+                .and_modify(|all| all.merge(copies))
+                .or_insert_with(|| copies.clone());
         }
         // A foreign value on a single server may be application data, which must not spread.
         let is_copied = |copies: &ObservedLockValue| {
             copies.value.is_some()
-                && copies.sources.count() >= thresholds.copy.max(if copies.identity.is_none() { 2 } else { 1 })
+                && copies.sources.count()
+                    >= thresholds.copy.max(if copies.identity.is_none() { 2 } else { 1 })
         };
-        let (leases, rest): (Vec<ObservedLockValue>, Vec<ObservedLockValue>) = by_value.into_values().partition(is_copied);
-        let rest = rest.into_iter().filter(|copies| copies.value.is_none() || !mutant!("resync-ignores-mixed-values"));
-        let guard = rest.map(|copies| ObservedLockValue { value: None, identity: None, ..copies }).reduce(|mut all, copies| {
-            all.merge(&copies);
-            all
-        });
+        let (leases, rest): (Vec<ObservedLockValue>, Vec<ObservedLockValue>) =
+            by_value.into_values().partition(is_copied);
+        let rest = rest
+            .into_iter()
+            .filter(|copies| copies.value.is_none() || !mutant!("resync-ignores-mixed-values"));
+        let guard = rest
+            .map(|copies| ObservedLockValue { value: None, identity: None, ..copies })
+            .reduce(|mut all, copies| {
+                all.merge(&copies);
+                all
+            });
         let guard = guard.filter(|guard| guard.sources.count() >= thresholds.block);
 
         let needed = || leases.iter().chain(&guard);
-        let Some(longest_ms) = needed().map(|copies| copies.left_ms).max() else { return KeyRecoveryPlan::Empty };
-        let mut values = leases.iter().filter_map(|lease| Some((lease.value_to_copy()?, lease.left_ms)));
+        let Some(longest_ms) = needed().map(|copies| copies.left_ms).max() else {
+            return KeyRecoveryPlan::Empty;
+        };
+        let mut values =
+            leases.iter().filter_map(|lease| Some((lease.value_to_copy()?, lease.left_ms)));
         if needed().all(|copies| copies.is_shared) {
-            return KeyRecoveryPlan::Shared { holders: values.collect(), guard_ms: guard.map(|guard| guard.left_ms) };
+            return KeyRecoveryPlan::Shared {
+                holders: values.collect(),
+                guard_ms: guard.map(|guard| guard.left_ms),
+            };
         }
         // Copying one of two conflicting values could give a failed attempt a quorum.
-        match values.next().filter(|_| needed().count() == 1 || mutant!("disputed-names-are-taught-as-they-are")) {
+        match values
+            .next()
+            .filter(|_| needed().count() == 1 || mutant!("disputed-names-are-taught-as-they-are"))
+        {
             Some((value, left_ms)) => KeyRecoveryPlan::Exclusive(value, left_ms),
             None => KeyRecoveryPlan::Guard(longest_ms),
         }
@@ -194,7 +228,10 @@ impl ObservedLockValues {
     /// resolve the conflict.
     pub(crate) fn is_disputed(&self, thresholds: Thresholds) -> bool {
         self.0.len() > 1
-            && matches!(self.plan(thresholds), KeyRecoveryPlan::Guard(_) | KeyRecoveryPlan::Shared { guard_ms: Some(_), .. })
+            && matches!(
+                self.plan(thresholds),
+                KeyRecoveryPlan::Guard(_) | KeyRecoveryPlan::Shared { guard_ms: Some(_), .. }
+            )
     }
 }
 
@@ -230,7 +267,8 @@ mod tests {
             KeyRecoveryPlan::Exclusive(value, ms) => format!("{}{ms}", &value[..1]),
             KeyRecoveryPlan::Guard(ms) => format!("g{ms}"),
             KeyRecoveryPlan::Shared { holders, guard_ms } => {
-                let holders = holders.iter().map(|(value, ms)| format!("{}{ms}", value[..1].to_uppercase()));
+                let holders =
+                    holders.iter().map(|(value, ms)| format!("{}{ms}", value[..1].to_uppercase()));
                 holders.chain(guard_ms.map(|ms| format!("G{ms}"))).collect()
             }
         }
@@ -246,13 +284,34 @@ mod tests {
     #[test]
     fn a_lease_is_copied_only_if_a_quorum_may_hold_it() {
         assert_plans(3, &[("a -", "a10"), ("a a", "a11"), ("AB B", "A10B11")]);
-        assert_plans(5, &[("a - - -", "-"), ("aa - - -", "-"), ("a a - b", "a11"), ("a - -", "a10"), ("g - - -", "-")]);
+        assert_plans(
+            5,
+            &[
+                ("a - - -", "-"),
+                ("aa - - -", "-"),
+                ("a a - b", "a11"),
+                ("a - -", "a10"),
+                ("g - - -", "-"),
+            ],
+        );
     }
 
     #[test]
     fn a_lease_stored_as_different_values_is_protected() {
-        assert_plans(5, &[("a b - -", "g11"), ("a g - -", "g11"), ("a A - -", "A11"), ("A b - -", "g11"), ("a a b c", "g13")]);
-        assert_plans(5, &[("A B - -", "G11"), ("AB A C -", "A11G12"), ("G A - -", "G11"), ("G g - -", "g11")]);
+        assert_plans(
+            5,
+            &[
+                ("a b - -", "g11"),
+                ("a g - -", "g11"),
+                ("a A - -", "A11"),
+                ("A b - -", "g11"),
+                ("a a b c", "g13"),
+            ],
+        );
+        assert_plans(
+            5,
+            &[("A B - -", "G11"), ("AB A C -", "A11G12"), ("G A - -", "G11"), ("G g - -", "g11")],
+        );
     }
 
     #[test]
@@ -268,7 +327,11 @@ mod tests {
             // A removed node may have been part of the lease's quorum.
             let copies = ((nodes - 1) / 2 + 1).min(nodes.div_ceil(2)).min(quorum.size());
             for sources in quorum.size()..nodes {
-                assert_eq!(threshold(sources, quorum), copies - (nodes - sources), "{sources} of {nodes}");
+                assert_eq!(
+                    threshold(sources, quorum),
+                    copies - (nodes - sources),
+                    "{sources} of {nodes}"
+                );
             }
         }
         assert_plans(4, &[("a - -", "a10")]);
@@ -281,14 +344,22 @@ mod tests {
         let is_lock = |value: Option<&str>, left_ms| {
             ObservedLockValue::from_source(
                 0,
-                &StoredLock { value: value.map(|text| text.as_bytes().into()), left_ms, sharers: 0 },
+                &StoredLock {
+                    value: value.map(|text| text.as_bytes().into()),
+                    left_ms,
+                    sharers: 0,
+                },
                 9,
             )
             .is_some()
         };
         let digest = "a".repeat(32);
         assert!(!is_lock(None, Some(5)), "another type");
-        assert!(!is_lock(Some("data"), None) && !is_lock(Some("blocked:yes"), None) && !is_lock(Some(&digest), None));
+        assert!(
+            !is_lock(Some("data"), None)
+                && !is_lock(Some("blocked:yes"), None)
+                && !is_lock(Some(&digest), None)
+        );
         assert!(is_lock(Some(&format!("{digest};owner")), None));
     }
 }

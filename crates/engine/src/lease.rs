@@ -169,9 +169,15 @@ pub enum InvalidName {
 impl fmt::Display for InvalidName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Empty => write!(f, "is not a valid lock name: the name is empty, but must have at least 1 byte"),
+            Self::Empty => write!(
+                f,
+                "is not a valid lock name: the name is empty, but must have at least 1 byte"
+            ),
             Self::TooLong { bytes, max_bytes } => {
-                write!(f, "is too long: the value has {bytes} bytes; at most {max_bytes} are allowed")
+                write!(
+                    f,
+                    "is too long: the value has {bytes} bytes; at most {max_bytes} are allowed"
+                )
             }
             Self::Forbidden { character, at } => {
                 write!(
@@ -311,7 +317,11 @@ impl LockValue {
     ///
     /// The prefix is always present, so that node recovery can distinguish the value from those of
     /// other programs.
-    pub fn with_head(nonce: u128, request: Option<AcquireAttemptId>, owner: Option<&OwnerLabel>) -> Self {
+    pub fn with_head(
+        nonce: u128,
+        request: Option<AcquireAttemptId>,
+        owner: Option<&OwnerLabel>,
+    ) -> Self {
         // A request whose lower half is zero would mark the lease as revoked.
         let anonymous = AcquireAttemptId { request: nonce | 1, attempt: 0, try_number: 0 };
         Self::new(nonce, Some(request.unwrap_or(anonymous)), owner)
@@ -341,8 +351,9 @@ impl LockValue {
     /// Attempts of one request have the same hash. Other values collide only by chance.
     pub fn tag(&self) -> u64 {
         let head = self.0.as_bytes().first_chunk::<32>().unwrap_or(&[0; 32]);
-        let mix =
-            |sum: u64, part: &[u8; 8]| (sum.rotate_left(5) ^ u64::from_le_bytes(*part)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mix = |sum: u64, part: &[u8; 8]| {
+            (sum.rotate_left(5) ^ u64::from_le_bytes(*part)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
+        };
         head.as_chunks::<8>().0.iter().fold(0, mix)
     }
 
@@ -358,7 +369,10 @@ impl LockValue {
 
     /// Returns this value with its head replaced by `lease` and `marker`.
     pub(crate) fn with_reserved_head(&self, lease: LeaseId, marker: &str) -> Self {
-        let (secret, label) = self.0.split_once(';').map_or((&*self.0, None), |(secret, label)| (secret, Some(label)));
+        let (secret, label) = self
+            .0
+            .split_once(';')
+            .map_or((&*self.0, None), |(secret, label)| (secret, Some(label)));
         let nonce = secret.rsplit('.').next().unwrap_or_default();
         let label = label.map(|label| format!(";{label}")).unwrap_or_default();
         Self(format!("{lease}{marker}{nonce}{label}").into())
@@ -378,7 +392,10 @@ impl LockValue {
     /// Such values have a reserved head: `.0.0.` after a revocation, or `.0.1.` for a minimum hold.
     /// No holder is ever granted such a value.
     pub fn has_reserved_head(&self) -> bool {
-        matches!(self.0.get(16..16 + REVOKED_MARKER.len()), Some(REVOKED_MARKER | "0000000000000000.0.1."))
+        matches!(
+            self.0.get(16..16 + REVOKED_MARKER.len()),
+            Some(REVOKED_MARKER | "0000000000000000.0.1.")
+        )
     }
 
     /// Returns the owner label in a stored lock value, or `None` if there is none.
@@ -417,8 +434,12 @@ const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 const REVOKED_MARKER: &str = "0000000000000000.0.0.";
 
 pub(crate) fn is_secret(secret: &str) -> bool {
-    let is_hex = |part: &str| part.len() == 32 && part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    let is_number = |part: &str| !part.is_empty() && part.len() <= 16 && part.bytes().all(|b| b.is_ascii_digit());
+    let is_hex = |part: &str| {
+        part.len() == 32 && part.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    let is_number = |part: &str| {
+        !part.is_empty() && part.len() <= 16 && part.bytes().all(|b| b.is_ascii_digit())
+    };
     match secret.split('.').collect::<Vec<_>>()[..] {
         [nonce] => is_hex(nonce),
         [request, attempt, try_number, nonce] => {
@@ -444,7 +465,10 @@ mod tests {
     fn names_have_bounds() {
         assert_eq!(LockName::new(""), Err(InvalidName::Empty));
         assert!(LockName::new(&"x".repeat(512)).is_ok());
-        assert_eq!(LockName::new(&"x".repeat(513)), Err(InvalidName::TooLong { bytes: 513, max_bytes: 512 }));
+        assert_eq!(
+            LockName::new(&"x".repeat(513)),
+            Err(InvalidName::TooLong { bytes: 513, max_bytes: 512 })
+        );
         assert_eq!(LockName::new("a\nb"), Err(InvalidName::Forbidden { character: '\n', at: 1 }));
         assert_eq!(LockName::new("redlockd:member"), Err(InvalidName::Reserved));
         assert!(LockName::new("orders/42 ü;").is_ok());
@@ -463,7 +487,14 @@ mod tests {
         let owner = OwnerLabel::new("ann").unwrap();
         let tag = |nonce, request| LockValue::new(nonce, request, owner.as_ref()).tag();
         assert_eq!(tag(7, None), tag(7, None));
-        let all = [tag(7, None), tag(8, None), tag(7 << 64, None), tag(7 << 120, None), tag(7, of(7, 1)), tag(7, of(9, 1))];
+        let all = [
+            tag(7, None),
+            tag(8, None),
+            tag(7 << 64, None),
+            tag(7 << 120, None),
+            tag(7, of(7, 1)),
+            tag(7, of(9, 1)),
+        ];
         let apart: std::collections::BTreeSet<u64> = all.into_iter().collect();
         assert_eq!(apart.len(), 5, "the fifth value has the same first 32 bytes as the first");
         assert_eq!(tag(7, of(7, 1)), tag(9, of(7, 2)));
@@ -476,7 +507,11 @@ mod tests {
         assert!(Ttl::from_millis(10, longest).is_some());
         assert!(Ttl::from_millis(300_000, longest).is_some());
         assert_eq!(Ttl::from_millis(300_001, longest), None);
-        assert_eq!(Ttl::from_millis((1 << 32) + 300_000, longest), None, "the value is not truncated to 32 bits");
+        assert_eq!(
+            Ttl::from_millis((1 << 32) + 300_000, longest),
+            None,
+            "the value is not truncated to 32 bits"
+        );
     }
 
     #[test]

@@ -75,14 +75,19 @@ impl LeaseIdentity {
             form: form.unwrap_or(LeaseForm::Active),
             // The cast keeps the low 32 bits on purpose.
             version: nonce as u32,
-            attempt: secret.split('.').nth(1).and_then(|attempt| attempt.parse().ok()).unwrap_or_default(),
+            attempt: secret
+                .split('.')
+                .nth(1)
+                .and_then(|attempt| attempt.parse().ok())
+                .unwrap_or_default(),
         })
     }
 
     /// Returns whether this value has a higher version than `other`, or comes from a later attempt
     /// to write the same version.
     pub fn is_later_than(&self, other: &Self) -> bool {
-        is_later_version(self.version, other.version) || (self.version == other.version && self.attempt > other.attempt)
+        is_later_version(self.version, other.version)
+            || (self.version == other.version && self.attempt > other.attempt)
     }
 }
 
@@ -112,7 +117,8 @@ pub fn is_minimum_hold(stored: &[u8]) -> bool {
 /// Returns the public ID of a stored lock value: the first 8 bytes of its SHA-1 hash. A revoked
 /// value and a minimum hold keep the ID of the original lease.
 pub fn lease_id(stored: &[u8]) -> LeaseId {
-    let kept = (has_form(stored, LeaseForm::Revoked) || is_minimum_hold(stored)).then(|| &stored[..16]);
+    let kept =
+        (has_form(stored, LeaseForm::Revoked) || is_minimum_hold(stored)).then(|| &stored[..16]);
     kept.and_then(|id| LeaseId::parse(std::str::from_utf8(id).ok()?)).unwrap_or_else(|| {
         let hash = Sha1::digest(String::from_utf8_lossy(stored).as_bytes());
         LeaseId(u64::from_be_bytes(std::array::from_fn(|at| hash[at])))
@@ -122,7 +128,8 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
 impl LockValue {
     /// Returns the lease, version and form of this value.
     pub fn identity(&self) -> LeaseIdentity {
-        LeaseIdentity::of(self.as_str().as_bytes()).expect("a lock value is validated on construction")
+        LeaseIdentity::of(self.as_str().as_bytes())
+            .expect("a lock value is validated on construction")
     }
 
     /// Returns whether two stored values belong to the same lease: they are equal, or have the
@@ -145,8 +152,10 @@ impl LockValue {
     pub(crate) fn next_version(&self) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();
         let nonce = format!("{:032x}", key.nonce(version.wrapping_add(1)));
-        let (secret, label) = self.as_str().split_at(self.as_str().find(';').unwrap_or(self.as_str().len()));
-        Self::parse(&format!("{}{nonce}{label}", &secret[..secret.len() - nonce.len()])).expect("only digits have changed")
+        let (secret, label) =
+            self.as_str().split_at(self.as_str().find(';').unwrap_or(self.as_str().len()));
+        Self::parse(&format!("{}{nonce}{label}", &secret[..secret.len() - nonce.len()]))
+            .expect("only digits have changed")
     }
 
     /// Returns the value that replaces this one when another proxy adopts the lease.
@@ -155,7 +164,11 @@ impl LockValue {
     #[must_use]
     pub fn adopted(&self, head: AcquireAttemptId) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();
-        Self::new(key.nonce(version.wrapping_add(1)), Some(head), Self::public_label(self.as_str().as_bytes()).as_ref())
+        Self::new(
+            key.nonce(version.wrapping_add(1)),
+            Some(head),
+            Self::public_label(self.as_str().as_bytes()).as_ref(),
+        )
     }
 }
 
@@ -175,7 +188,10 @@ mod tests {
         assert_eq!(lease_id(b"abc").to_string(), "a9993e364706816a");
         let value = LockValue::with_head(7, None, None);
         for form in [LeaseForm::Revoked, LeaseForm::MinimumHold] {
-            assert_eq!(lease_id(value.in_form(form).as_str().as_bytes()), lease_id(value.as_str().as_bytes()));
+            assert_eq!(
+                lease_id(value.in_form(form).as_str().as_bytes()),
+                lease_id(value.as_str().as_bytes())
+            );
         }
     }
 
@@ -185,12 +201,18 @@ mod tests {
         let [first, retry] = [1, 2].map(|attempt| last.adopted(head(attempt)).identity());
         assert_eq!((first.key, first.version), (last.identity().key, 0));
         assert!(first.is_later_than(&last.identity()) && !last.identity().is_later_than(&first));
-        assert!(retry.is_later_than(&first) && !first.is_later_than(&retry) && !first.is_later_than(&first));
+        assert!(
+            retry.is_later_than(&first)
+                && !first.is_later_than(&retry)
+                && !first.is_later_than(&first)
+        );
     }
 
     #[test]
     fn guards_and_other_data_have_no_identity() {
-        for stored in [crate::resync_guard::SHARED, "blocked:00000000000000000000000000000000", "", "a.b;c"] {
+        for stored in
+            [crate::resync_guard::SHARED, "blocked:00000000000000000000000000000000", "", "a.b;c"]
+        {
             assert_eq!(LeaseIdentity::of(stored.as_bytes()), None, "{stored}");
         }
     }

@@ -29,7 +29,11 @@ impl LeaseMetadata {
     pub fn write(&self) -> String {
         let Self { since_ms, proxy, peer, reason } = self;
         let first = format!("{since_ms}\t{proxy}");
-        if peer.is_empty() && reason.is_empty() { first } else { format!("{first}\n{peer}\t{reason}") }
+        if peer.is_empty() && reason.is_empty() {
+            first
+        } else {
+            format!("{first}\n{peer}\t{reason}")
+        }
     }
 
     /// Parses stored metadata. Returns `None` if the text is malformed.
@@ -107,7 +111,9 @@ mod tests {
     fn the_last_renewal_is_derived_from_the_remaining_time() {
         let seconds = Duration::from_secs;
         let record_ttl = LeaseMetadata::key_ttl(seconds(10));
-        let since = |recorded, left| time_since_renewal(record_ttl, record_ttl - seconds(recorded), seconds(left)).as_secs();
+        let since = |recorded, left| {
+            time_since_renewal(record_ttl, record_ttl - seconds(recorded), seconds(left)).as_secs()
+        };
         assert_eq!(since(4, 6), 4, "the recorded renewal is the last one");
         assert_eq!([since(40, 7), since(40, 10)], [3, 0], "later renewals are not recorded");
         assert_eq!(since(4, 200), 4, "a renewal with a shorter TTL does not shorten the lease");
@@ -117,7 +123,8 @@ mod tests {
     #[test]
     fn most_renewals_do_not_rewrite_the_metadata() {
         let seconds = Duration::from_secs;
-        let written = (1..1_000).filter(|count| is_refresh_due(seconds(3) * *count, seconds(10))).count();
+        let written =
+            (1..1_000).filter(|count| is_refresh_due(seconds(3) * *count, seconds(10))).count();
         assert!((100..220).contains(&written), "{written} of 1,000 renewals");
     }
 }

@@ -28,7 +28,8 @@ struct NodeScan {
 impl NodeScan {
     /// Returns the node's vote for the list of `quorum`, or `None` if it has left that list.
     fn proof(&self, quorum: Quorum) -> Option<MembershipProof> {
-        let names = IncarnationView::new(self.incarnations.iter().copied()).for_lists([Some(quorum), None]);
+        let names =
+            IncarnationView::new(self.incarnations.iter().copied()).for_lists([Some(quorum), None]);
         quorum.includes(self.node).then_some(MembershipProof { names, block_end: 0 })
     }
 }
@@ -41,22 +42,29 @@ impl ListingProgress {
     /// Discards the scans of servers that have restarted or left the node list. `processes` has the
     /// hash of each node's current `run_id`, or `None` if it is unknown.
     pub fn discard_stale(&mut self, processes: &[Option<u32>]) {
-        self.0
-            .retain(|scan| scan.incarnations.len() == processes.len() && processes.get(scan.node) == Some(&Some(scan.process)));
+        self.0.retain(|scan| {
+            scan.incarnations.len() == processes.len()
+                && processes.get(scan.node) == Some(&Some(scan.process))
+        });
     }
 
     /// Returns whether a quorum of nodes that may vote together has been scanned completely.
     pub fn is_complete(&self, quorum: Quorum) -> bool {
         let mut tally = VoteTally::new(quorum, ());
-        self.0.iter().filter(|scan| scan.cursor == 0).for_each(|scan| tally.record(scan.node, (), scan.proof(quorum)));
+        self.0
+            .iter()
+            .filter(|scan| scan.cursor == 0)
+            .for_each(|scan| tally.record(scan.node, (), scan.proof(quorum)));
         tally.has_quorum(|()| true)
     }
 
     /// Returns the node to scan next and its cursor, or `None` if every node is complete or in
     /// `failed`.
     pub fn next_step(&self, quorum: Quorum, failed: NodeSet) -> Option<(NodeIndex, u64)> {
-        let started = self.0.iter().find(|scan| scan.cursor != 0).map(|scan| (scan.node, scan.cursor));
-        let is_open = |node: &NodeIndex| !failed.has(*node) && self.0.iter().all(|scan| scan.node != *node);
+        let started =
+            self.0.iter().find(|scan| scan.cursor != 0).map(|scan| (scan.node, scan.cursor));
+        let is_open =
+            |node: &NodeIndex| !failed.has(*node) && self.0.iter().all(|scan| scan.node != *node);
         started.or_else(|| quorum.members().find(is_open).map(|node| (node, 0)))
     }
 
@@ -64,11 +72,24 @@ impl ListingProgress {
     ///
     /// Returns `false` and discards the node's scan if the node had no vote, or has lost data since
     /// the previous step.
-    pub fn advance(&mut self, quorum: Quorum, node: NodeIndex, process: u32, next: u64, vote: Option<MembershipProof>) -> bool {
-        let earlier = self.0.iter().find(|scan| scan.node == node).map(|scan| (scan.process, scan.incarnations[node]));
+    pub fn advance(
+        &mut self,
+        quorum: Quorum,
+        node: NodeIndex,
+        process: u32,
+        next: u64,
+        vote: Option<MembershipProof>,
+    ) -> bool {
+        let earlier = self
+            .0
+            .iter()
+            .find(|scan| scan.node == node)
+            .map(|scan| (scan.process, scan.incarnations[node]));
         self.discard(node);
         let vote = vote.filter(|vote| vote.names.is_for(quorum));
-        let Some(vote) = vote.filter(|vote| earlier.is_none_or(|earlier| earlier == (process, vote.names.get(node)))) else {
+        let Some(vote) = vote.filter(|vote| {
+            earlier.is_none_or(|earlier| earlier == (process, vote.names.get(node)))
+        }) else {
             return false;
         };
         let incarnations = (0..quorum.nodes()).map(|node| vote.names.get(node)).collect();
@@ -88,7 +109,8 @@ impl ListingProgress {
             let mut numbers = scan.split(',');
             let (node, process) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
             let cursor = numbers.next()?.parse().ok()?;
-            let incarnations: Vec<u32> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
+            let incarnations: Vec<u32> =
+                numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
             Quorum::of(incarnations.len()).filter(|quorum| node < quorum.nodes())?;
             progress.discard(node);
             progress.0.push(NodeScan { node, process, cursor, incarnations });
@@ -160,8 +182,12 @@ mod tests {
         assert!(progress.advance(three(), 0, 6, 0, vote([1, 1, 1])));
         assert!(!progress.is_complete(three()), "node 0 is superseded");
         assert_eq!(progress.next_step(three(), none.with(2)), None);
-        assert!(progress.advance(three(), 2, 8, 5, vote([2, 1, 1])) && !progress.is_complete(three()));
-        assert!(progress.advance(three(), 2, 8, 0, vote([2, 1, 1])) && progress.is_complete(three()));
+        assert!(
+            progress.advance(three(), 2, 8, 5, vote([2, 1, 1])) && !progress.is_complete(three())
+        );
+        assert!(
+            progress.advance(three(), 2, 8, 0, vote([2, 1, 1])) && progress.is_complete(three())
+        );
     }
 
     #[test]
@@ -173,9 +199,11 @@ mod tests {
             assert!(!progress.advance(three(), 0, process, 0, vote));
             assert_eq!(progress, ListingProgress::default());
         }
-        for (processes, is_kept) in
-            [(&[Some(7), None, None][..], true), (&[Some(8), Some(7), None], false), (&[Some(7)], false)]
-        {
+        for (processes, is_kept) in [
+            (&[Some(7), None, None][..], true),
+            (&[Some(8), Some(7), None], false),
+            (&[Some(7)], false),
+        ] {
             let mut progress = started.clone();
             progress.discard_stale(processes);
             assert_eq!(progress == started, is_kept, "{processes:?}");

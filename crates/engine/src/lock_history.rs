@@ -70,8 +70,10 @@ impl LockActivity {
     ///
     /// Such routine events can be very numerous.
     pub fn is_notable(&self) -> bool {
-        let is_routine =
-            matches!(self.kind, LockActivityKind::Granted | LockActivityKind::HandedOver | LockActivityKind::Released);
+        let is_routine = matches!(
+            self.kind,
+            LockActivityKind::Granted | LockActivityKind::HandedOver | LockActivityKind::Released
+        );
         !is_routine || self.lasted >= Self::NOTABLE_DURATION
     }
 }
@@ -126,12 +128,17 @@ impl RecentLockEvents {
     /// a lease whose end is already recorded.
     fn is_redundant(&self, event: &LockActivity) -> bool {
         let known = |kinds: &[LockActivityKind]| {
-            self.events.iter().rev().any(|known| kinds.contains(&known.kind) && known.who == event.who)
+            self.events
+                .iter()
+                .rev()
+                .any(|known| kinds.contains(&known.kind) && known.who == event.who)
         };
         match event.kind {
-            LockActivityKind::Adopted => {
-                known(&[LockActivityKind::Granted, LockActivityKind::HandedOver, LockActivityKind::Adopted])
-            }
+            LockActivityKind::Adopted => known(&[
+                LockActivityKind::Granted,
+                LockActivityKind::HandedOver,
+                LockActivityKind::Adopted,
+            ]),
             LockActivityKind::Lost => known(&[LockActivityKind::Released, LockActivityKind::Lost]),
             _ => false,
         }
@@ -171,7 +178,9 @@ mod tests {
 
     fn past(events: &[(LockActivityKind, u128)]) -> RecentLockEvents {
         let mut past = RecentLockEvents::since(CompactInstant::at(Duration::ZERO));
-        (1..).zip(events).for_each(|(second, (kind, lease))| past.add(event(*kind, second, *lease)));
+        (1..)
+            .zip(events)
+            .for_each(|(second, (kind, lease))| past.add(event(*kind, second, *lease)));
         past
     }
 
@@ -194,7 +203,10 @@ mod tests {
     fn repeated_adoptions_and_losses_are_recorded_once() {
         use LockActivityKind::{Adopted, Expired, Granted, Lost, Released};
         let recorded = |events: &[(LockActivityKind, u128)]| kinds(&past(events));
-        assert_eq!(recorded(&[(Granted, 1), (Adopted, 1), (Released, 1), (Lost, 1)]), [Granted, Released]);
+        assert_eq!(
+            recorded(&[(Granted, 1), (Adopted, 1), (Released, 1), (Lost, 1)]),
+            [Granted, Released]
+        );
         assert_eq!(recorded(&[(Adopted, 1), (Adopted, 1), (Lost, 1), (Lost, 1)]), [Adopted, Lost]);
         assert_eq!(
             recorded(&[(Granted, 1), (Lost, 2), (Adopted, 2)]),
@@ -210,7 +222,9 @@ mod tests {
 
     #[test]
     fn short_grants_and_releases_are_not_notable() {
-        let with = |kind, ms| LockActivity { lasted: Duration::from_millis(ms), ..event(kind, 1, 1) }.is_notable();
+        let with = |kind, ms| {
+            LockActivity { lasted: Duration::from_millis(ms), ..event(kind, 1, 1) }.is_notable()
+        };
         assert!(
             !with(LockActivityKind::Granted, 999)
                 && !with(LockActivityKind::HandedOver, 0)

@@ -47,7 +47,8 @@ impl NodeLock {
     /// Returns whether two nodes' copies of a lock match: both are the same lease, or both are
     /// shared locks.
     fn is_same_lock(&self, other: &Self) -> bool {
-        (self.sharers > 0 && other.sharers > 0) || LockValue::is_same_lease(&self.value, &other.value)
+        (self.sharers > 0 && other.sharers > 0)
+            || LockValue::is_same_lease(&self.value, &other.value)
     }
 
     /// Also accepts an exclusive lease beside a shared lock. A scan returns only one holder of the
@@ -95,14 +96,18 @@ impl NodeLockPage {
 
     /// Returns whether a scanned key is a lock that may belong on the page.
     pub fn is_candidate(&self, name: &str, stored: &StoredLock) -> bool {
-        let may_match = stored.value.as_ref().is_some_and(|value| stored.sharers > 1 || self.accepts_holder(value));
+        let may_match = stored
+            .value
+            .as_ref()
+            .is_some_and(|value| stored.sharers > 1 || self.accepts_holder(value));
         may_match && self.is_in_range(name) && LockName::new(name).is_ok()
     }
 
     /// Returns whether the other holders of a shared lock must be read and [`put`](Self::put) too,
     /// because the one in `stored` does not pass the page's filter.
     pub fn needs_all_holders(&self, name: &str, stored: &StoredLock) -> bool {
-        stored.value.as_ref().is_some_and(|value| !self.accepts_holder(value)) && self.is_candidate(name, stored)
+        stored.value.as_ref().is_some_and(|value| !self.accepts_holder(value))
+            && self.is_candidate(name, stored)
     }
 
     fn filters_holders(&self) -> bool {
@@ -125,13 +130,20 @@ impl NodeLockPage {
     /// `asked_ms` is when the key was read, in milliseconds after the listing began.
     pub fn put(&mut self, name: &str, stored: StoredLock, asked_ms: u64) {
         let StoredLock { value, left_ms, sharers } = stored;
-        let Some(value) = value.filter(|value| self.is_in_range(name) && self.accepts_holder(value)) else { return };
+        let Some(value) =
+            value.filter(|value| self.is_in_range(name) && self.accepts_holder(value))
+        else {
+            return;
+        };
         let Ok(name) = LockName::new(name) else { return };
         // The guard in a set of shared holders must not replace a holder from the same set.
         if sharers > 1 && is_guard(&value) && self.found.contains_key(&name) {
             return;
         }
-        self.found.insert(name, NodeLock { value, ends_ms: left_ms.map(|ms| ms.saturating_add(asked_ms)), sharers });
+        self.found.insert(
+            name,
+            NodeLock { value, ends_ms: left_ms.map(|ms| ms.saturating_add(asked_ms)), sharers },
+        );
         if self.found.len() > self.max_len {
             self.found.pop_last();
             self.is_truncated = true;
@@ -140,8 +152,12 @@ impl NodeLockPage {
 
     fn is_in_range(&self, name: &str) -> bool {
         let is_before = self.after.as_ref().is_some_and(|after| name <= after.as_str());
-        let is_seen = self.seen_by.as_ref().is_none_or(|rights| rights.allow(Permission::See, name));
-        !self.has_no_vote && !is_before && is_seen && self.complete_up_to().is_none_or(|last| name <= last.as_str())
+        let is_seen =
+            self.seen_by.as_ref().is_none_or(|rights| rights.allow(Permission::See, name));
+        !self.has_no_vote
+            && !is_before
+            && is_seen
+            && self.complete_up_to().is_none_or(|last| name <= last.as_str())
     }
 
     /// Marks the node as unable to vote, so that its keys are ignored when deciding which locks are
@@ -188,7 +204,8 @@ impl LockPage {
     /// Merges the pages of the nodes whose scans completed into one page of at most `size` locks.
     pub fn merge(pages: &[NodeLockPage], size: usize, quorum: Quorum) -> Self {
         let complete_up_to = pages.iter().filter_map(NodeLockPage::complete_up_to).min();
-        let known = in_order(pages).take_while(|(name, _)| complete_up_to.is_none_or(|last| *name <= last));
+        let known =
+            in_order(pages).take_while(|(name, _)| complete_up_to.is_none_or(|last| *name <= last));
         let mut all = known.filter_map(|(name, found)| resolve_lock(name, &found, pages, quorum));
         let listed: Vec<LockListingEntry> = all.by_ref().take(size).collect();
         let next_after = match all.next() {
@@ -206,7 +223,9 @@ fn in_order(pages: &[NodeLockPage]) -> impl Iterator<Item = (&LockName, Vec<Opti
     let mut rest: Vec<_> = pages.iter().map(|page| page.found.iter().peekable()).collect();
     std::iter::from_fn(move || {
         let next = rest.iter_mut().filter_map(|page| page.peek().map(|(name, _)| *name)).min()?;
-        let found = rest.iter_mut().map(|page| page.next_if(|(name, _)| *name == next).map(|(_, found)| found));
+        let found = rest
+            .iter_mut()
+            .map(|page| page.next_if(|(name, _)| *name == next).map(|(_, found)| found));
         Some((next, found.collect()))
     })
 }
@@ -221,27 +240,42 @@ fn resolve_lock(
     pages: &[NodeLockPage],
     quorum: Quorum,
 ) -> Option<LockListingEntry> {
-    let holds = |found: &Option<&NodeLock>, lease: &NodeLock| found.is_some_and(|found| found.is_same_lock(lease));
+    let holds = |found: &Option<&NodeLock>, lease: &NodeLock| {
+        found.is_some_and(|found| found.is_same_lock(lease))
+    };
     let votes = |lease: &NodeLock| found.iter().filter(|found| holds(found, lease)).count();
     let missing = quorum.listed() - pages.len();
     let may_hold = |lease: &NodeLock| {
         let each = found.iter().zip(pages);
         each.filter(|(found, page)| {
-            page.has_no_vote || found.is_some_and(|found| is_guard(&found.value) || found.may_be_same_lock(lease))
+            page.has_no_vote
+                || found
+                    .is_some_and(|found| is_guard(&found.value) || found.may_be_same_lock(lease))
         })
         .count()
             + missing
     };
     // A name that only guards protect is listed too, but has no owner that a filter could match.
-    let is_filtered = |found: &NodeLock| is_guard(&found.value) && pages.iter().any(NodeLockPage::filters_holders);
-    let possible = found.iter().flatten().filter(|found| !is_filtered(found) && may_hold(found) >= quorum.min_copies());
+    let is_filtered = |found: &NodeLock| {
+        is_guard(&found.value) && pages.iter().any(NodeLockPage::filters_holders)
+    };
+    let possible = found
+        .iter()
+        .flatten()
+        .filter(|found| !is_filtered(found) && may_hold(found) >= quorum.min_copies());
     let lease = *possible.max_by_key(|found| (!is_guard(&found.value), votes(found)))?;
     let same = || found.iter().flatten().filter(|found| found.is_same_lock(lease));
     let sharers = same().map(|found| found.sharers).max().unwrap_or_default();
     let ends: Vec<u64> = same().map(|found| found.ends_ms.unwrap_or(u64::MAX)).collect();
     let (nodes, first) = (ends.len(), ends.iter().copied().min());
     let ends_ms = quorum.reached_by_quorum(ends).or(first).filter(|ms| *ms != u64::MAX);
-    Some(LockListingEntry { name: name.clone(), value: lease.value.clone(), ends_ms, nodes, sharers })
+    Some(LockListingEntry {
+        name: name.clone(),
+        value: lease.value.clone(),
+        ends_ms,
+        nodes,
+        sharers,
+    })
 }
 
 #[cfg(test)]
@@ -256,7 +290,13 @@ mod tests {
     }
 
     fn spec(after: Option<LockName>, size: usize) -> LockPageQuery {
-        LockPageQuery { prefix: NamePrefix::new("").unwrap(), after, size, seen_by: None, owner: None }
+        LockPageQuery {
+            prefix: NamePrefix::new("").unwrap(),
+            after,
+            size,
+            seen_by: None,
+            owner: None,
+        }
     }
 
     fn stored(value: u8, left_ms: Option<u64>) -> StoredLock {
@@ -269,8 +309,10 @@ mod tests {
     /// Simulates a complete scan that returns the keys in a shuffled order, some of them twice.
     fn scan(content: &Content, spec: &LockPageQuery, order: u64) -> NodeLockPage {
         let mut page = NodeLockPage::new(spec);
-        let mut scan_order: Vec<_> = content.iter().chain(content.iter().take(3)).enumerate().collect();
-        scan_order.sort_by_key(|(place, _)| (*place as u64 + 1).wrapping_mul(order | 1).rotate_left(17));
+        let mut scan_order: Vec<_> =
+            content.iter().chain(content.iter().take(3)).enumerate().collect();
+        scan_order
+            .sort_by_key(|(place, _)| (*place as u64 + 1).wrapping_mul(order | 1).rotate_left(17));
         for (_, (name, (value, left_ms))) in scan_order {
             page.put(name, stored(*value, *left_ms), 0);
             assert!(page.found.len() <= spec.size, "memory is bounded");
@@ -315,7 +357,11 @@ mod tests {
     /// Generates nodes with few names and values, so that they sometimes agree. A majority always
     /// replies.
     fn nodes() -> impl Strategy<Value = Vec<Node>> {
-        let content = prop::collection::btree_map("[a-c*]{1,3}|ü", (0_u8..2, prop::option::of(1_u64..100)), 0..25);
+        let content = prop::collection::btree_map(
+            "[a-c*]{1,3}|ü",
+            (0_u8..2, prop::option::of(1_u64..100)),
+            0..25,
+        );
         let node = (content, prop::bool::weighted(0.8), prop::bool::weighted(0.2));
         prop::collection::vec(node, 1..=5).prop_map(|nodes| {
             let quorum = Quorum::of(nodes.len()).unwrap().size();
@@ -330,15 +376,20 @@ mod tests {
 
     /// Returns the number of nodes that store `value` under `name`.
     fn holders(nodes: &[Node], name: &str, value: u8) -> usize {
-        nodes.iter().filter(|node| node.content.get(name).is_some_and(|(held, _)| *held == value)).count()
+        nodes
+            .iter()
+            .filter(|node| node.content.get(name).is_some_and(|(held, _)| *held == value))
+            .count()
     }
 
     /// Computes, without paging, the names that a quorum may hold and the highest vote count of
     /// each.
     fn expected(nodes: &[Node]) -> Vec<(String, usize)> {
         let quorum = Quorum::of(nodes.len()).unwrap().size();
-        let replied: Vec<Node> = nodes.iter().filter(|node| node.replied && !node.has_no_vote).cloned().collect();
-        let names: BTreeSet<&String> = replied.iter().flat_map(|node| node.content.keys()).collect();
+        let replied: Vec<Node> =
+            nodes.iter().filter(|node| node.replied && !node.has_no_vote).cloned().collect();
+        let names: BTreeSet<&String> =
+            replied.iter().flat_map(|node| node.content.keys()).collect();
         let most = |name: &String| {
             let votes = |value: u8| {
                 let votes = holders(&replied, name, value);
@@ -374,7 +425,8 @@ mod tests {
 
     fn ends(lefts: &[Option<u64>], nodes: usize) -> Option<u64> {
         let content = |left: &Option<u64>| Content::from([("a".to_owned(), (7, *left))]);
-        let pages: Vec<NodeLockPage> = lefts.iter().map(|left| scan(&content(left), &spec(None, 5), 0)).collect();
+        let pages: Vec<NodeLockPage> =
+            lefts.iter().map(|left| scan(&content(left), &spec(None, 5), 0)).collect();
         LockPage::merge(&pages, 5, Quorum::of(nodes).unwrap()).listed[0].ends_ms
     }
 
@@ -385,7 +437,11 @@ mod tests {
         assert_eq!(ends(&[None, None, Some(20)], 3), None, "made persistent by hand");
         assert_eq!(ends(&[Some(10), Some(30), Some(20)], 5), Some(10));
         // With fewer known copies than a quorum, the earliest expiry counts.
-        assert_eq!(ends(&[Some(30), Some(20)], 4), Some(20), "two copies are fewer than the quorum of three");
+        assert_eq!(
+            ends(&[Some(30), Some(20)], 4),
+            Some(20),
+            "two copies are fewer than the quorum of three"
+        );
     }
 
     #[test]
@@ -399,7 +455,9 @@ mod tests {
     #[test]
     fn keys_that_are_not_locks_are_ignored() {
         let mut page = NodeLockPage::new(&spec(Some(name("b")), 5));
-        for (name, value) in [("", 1), ("a\nb", 1), ("redlockd:member", 1), ("a", 1), ("b", 1), ("c", 2)] {
+        for (name, value) in
+            [("", 1), ("a\nb", 1), ("redlockd:member", 1), ("a", 1), ("b", 1), ("c", 2)]
+        {
             page.put(name, stored(value, None), 0);
         }
         page.put("d", StoredLock::default(), 0);
@@ -412,17 +470,26 @@ mod tests {
     #[test]
     fn a_page_that_is_full_is_the_last_one_if_nothing_comes_after_it() {
         let content: Content = ["a", "b", "c"].map(|name| (name.to_owned(), (7, None))).into();
-        let page = |size| LockPage::merge(&[scan(&content, &spec(None, size), 0)], size, Quorum::of(1).unwrap());
+        let page = |size| {
+            LockPage::merge(&[scan(&content, &spec(None, size), 0)], size, Quorum::of(1).unwrap())
+        };
         assert_eq!(page(3).next_after, None);
         assert_eq!(page(2).next_after, Some(name("b")));
     }
 
     #[test]
     fn a_filter_finds_any_holder_of_a_shared_lock() {
-        let holder = |value: &str, sharers| StoredLock { value: Some(value.as_bytes().into()), left_ms: Some(9), sharers };
+        let holder = |value: &str, sharers| StoredLock {
+            value: Some(value.as_bytes().into()),
+            left_ms: Some(9),
+            sharers,
+        };
         let lease = |owner| LockValue::new(7, None, OwnerLabel::new(owner).unwrap().as_ref());
         let (wanted, other) = (lease("app@web-1:1"), lease("app@web-2:2"));
-        let by_owner = NodeLockPage::new(&LockPageQuery { owner: OwnerLabel::new("app@web-1:1").unwrap(), ..spec(None, 5) });
+        let by_owner = NodeLockPage::new(&LockPageQuery {
+            owner: OwnerLabel::new("app@web-1:1").unwrap(),
+            ..spec(None, 5)
+        });
         for mut page in [by_owner, NodeLockPage::new(&spec(None, 5)).on_host(Some("web-1"))] {
             assert!(page.needs_all_holders("a", &holder(other.as_str(), 3)));
             assert!(!page.needs_all_holders("a", &holder(wanted.as_str(), 3)));
@@ -441,14 +508,29 @@ mod tests {
         let lease = LockValue::new(7, None, owner.as_ref());
         let list = |values: [Option<&str>; 3], owner: &Option<OwnerLabel>| {
             let pages = values.map(|value| {
-                let mut page = NodeLockPage::new(&LockPageQuery { owner: owner.clone(), ..spec(None, 5) });
-                page.put("a", StoredLock { value: value.map(|text| text.as_bytes().into()), left_ms: Some(9), sharers: 0 }, 0);
+                let mut page =
+                    NodeLockPage::new(&LockPageQuery { owner: owner.clone(), ..spec(None, 5) });
+                page.put(
+                    "a",
+                    StoredLock {
+                        value: value.map(|text| text.as_bytes().into()),
+                        left_ms: Some(9),
+                        sharers: 0,
+                    },
+                    0,
+                );
                 page
             });
-            LockPage::merge(&pages, 5, Quorum::of(3).unwrap()).listed.pop().map(|listed| LockValue::public_label(&listed.value))
+            LockPage::merge(&pages, 5, Quorum::of(3).unwrap())
+                .listed
+                .pop()
+                .map(|listed| LockValue::public_label(&listed.value))
         };
         for filter in [&None, &owner] {
-            assert_eq!(list([Some(lease.as_str()), Some("blocked:1"), None], filter), Some(owner.clone()));
+            assert_eq!(
+                list([Some(lease.as_str()), Some("blocked:1"), None], filter),
+                Some(owner.clone())
+            );
             assert_eq!(list([None, Some("blocked:1"), None], filter), None);
         }
         let guards = [Some("blocked:1"), Some("blocked:2"), None];

@@ -71,7 +71,13 @@ pub struct LockSummary {
 impl LockSummary {
     /// Creates an empty summary for the locks that match `view`.
     pub fn new(view: LockFilter) -> Self {
-        Self { view, locks: 0, first: BTreeMap::new(), longest: BTreeMap::new(), owners: HashMap::new() }
+        Self {
+            view,
+            locks: 0,
+            first: BTreeMap::new(),
+            longest: BTreeMap::new(),
+            owners: HashMap::new(),
+        }
     }
 
     /// Returns the summary's filter.
@@ -93,8 +99,13 @@ impl LockSummary {
         self.locks += 1;
         self.count_owner(owner);
         let ends_ms = stored.left_ms.map(|ms| ms.saturating_add(asked_ms));
-        let listed =
-            || LockListingEntry { name: name.clone(), value: value.clone(), ends_ms, nodes: 1, sharers: stored.sharers };
+        let listed = || LockListingEntry {
+            name: name.clone(),
+            value: value.clone(),
+            ends_ms,
+            nodes: 1,
+            sharers: stored.sharers,
+        };
         insert_bounded(&mut self.first, MAX_FIRST_LOCKS, name.clone(), listed);
         if let Some(since_ms) = since_ms {
             insert_bounded(&mut self.longest, MAX_OLDEST_LOCKS, (*since_ms, name.clone()), listed);
@@ -135,7 +146,8 @@ impl LockSummary {
     /// Returns up to `most` owners with the most locks, in descending order. Each count is a lower
     /// bound.
     pub fn owners(&self, most: usize) -> Vec<(&str, u64)> {
-        let mut all: Vec<(&str, u64)> = self.owners.iter().map(|(owner, locks)| (owner.as_str(), *locks)).collect();
+        let mut all: Vec<(&str, u64)> =
+            self.owners.iter().map(|(owner, locks)| (owner.as_str(), *locks)).collect();
         all.sort_unstable_by(|(one, ones), (other, others)| others.cmp(ones).then(one.cmp(other)));
         all.truncate(most);
         all
@@ -143,7 +155,12 @@ impl LockSummary {
 }
 
 /// Inserts an entry, and keeps only the `most` entries with the lowest keys.
-fn insert_bounded<K: Ord>(all: &mut BTreeMap<K, LockListingEntry>, most: usize, key: K, listed: impl Fn() -> LockListingEntry) {
+fn insert_bounded<K: Ord>(
+    all: &mut BTreeMap<K, LockListingEntry>,
+    most: usize,
+    key: K,
+    listed: impl Fn() -> LockListingEntry,
+) {
     if all.len() == most && all.last_key_value().is_some_and(|(last, _)| key > *last) {
         return;
     }
@@ -167,7 +184,11 @@ mod tests {
 
     fn row(name: &str, owner: &str, since_ms: Option<u64>) -> ScannedLock {
         let value = LockValue::new(7, None, OwnerLabel::new(owner).unwrap().as_ref());
-        let stored = StoredLock { value: Some(value.as_str().as_bytes().into()), left_ms: Some(100), sharers: 0 };
+        let stored = StoredLock {
+            value: Some(value.as_str().as_bytes().into()),
+            left_ms: Some(100),
+            sharers: 0,
+        };
         ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms }
     }
 
@@ -194,13 +215,25 @@ mod tests {
 
     #[test]
     fn the_filter_applies_prefix_owner_and_permissions() {
-        let rows = [("orders/1", "a@m:1"), ("orders/2", "b@m:1"), ("bills/1", "a@m:2"), ("secret", "a@m:3")]
-            .map(|(name, owner)| (name.to_owned(), owner.to_owned()));
-        let names =
-            |view: LockFilter| digest(view, &rows).first().map(|held| held.name.as_str().to_owned()).collect::<Vec<_>>();
+        let rows = [
+            ("orders/1", "a@m:1"),
+            ("orders/2", "b@m:1"),
+            ("bills/1", "a@m:2"),
+            ("secret", "a@m:3"),
+        ]
+        .map(|(name, owner)| (name.to_owned(), owner.to_owned()));
+        let names = |view: LockFilter| {
+            digest(view, &rows)
+                .first()
+                .map(|held| held.name.as_str().to_owned())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(names(view("")), ["bills/1", "orders/1", "orders/2", "secret"]);
         assert_eq!(names(view("orders/")), ["orders/1", "orders/2"]);
-        assert_eq!(names(LockFilter { owner: Some("a@m".to_owned()), ..view("") }), ["bills/1", "orders/1", "secret"]);
+        assert_eq!(
+            names(LockFilter { owner: Some("a@m".to_owned()), ..view("") }),
+            ["bills/1", "orders/1", "secret"]
+        );
         let see = NamePatterns::new(vec!["orders/*".to_owned(), "bills/*".to_owned()]).unwrap();
         let seen_by = Some(Arc::new(PermissionSet { see, ..PermissionSet::default() }));
         let restricted = LockFilter { seen_by, ..view("") };
@@ -212,7 +245,13 @@ mod tests {
     fn keys_that_are_not_locks_are_ignored() {
         let mut digest = LockSummary::new(view(""));
         for value in [None, Some([].as_slice().into())] {
-            digest.put(&ScannedLock { stored: StoredLock { value, ..StoredLock::default() }, ..row("a", "", Some(1)) }, 0);
+            digest.put(
+                &ScannedLock {
+                    stored: StoredLock { value, ..StoredLock::default() },
+                    ..row("a", "", Some(1))
+                },
+                0,
+            );
         }
         assert_eq!((digest.locks(), digest.first().count(), digest.longest().count()), (0, 0, 0));
     }
@@ -220,8 +259,10 @@ mod tests {
     #[test]
     fn the_oldest_locks_are_kept_in_any_scan_order() {
         let mut digest = LockSummary::new(view(""));
-        (0..1_000_u64)
-            .for_each(|number| digest.put(&row(&format!("{number}"), "", (number % 7 > 0).then_some(1_000 - number)), 0));
+        (0..1_000_u64).for_each(|number| {
+            digest
+                .put(&row(&format!("{number}"), "", (number % 7 > 0).then_some(1_000 - number)), 0)
+        });
         let longest: Vec<&str> = digest.longest().map(|held| held.name.as_str()).collect();
         assert_eq!((longest.len(), &longest[..3]), (MAX_OLDEST_LOCKS, &["999", "998", "997"][..]));
         assert!(!longest.contains(&"994"), "this lock's age is unknown");
@@ -229,7 +270,9 @@ mod tests {
 
     #[test]
     fn a_large_owner_is_counted_among_many_small_ones() {
-        let of = |number: usize| if number.is_multiple_of(10) { "greedy".to_owned() } else { format!("o{number}") };
+        let of = |number: usize| {
+            if number.is_multiple_of(10) { "greedy".to_owned() } else { format!("o{number}") }
+        };
         let rows: Vec<_> = (0..60_000).map(|number| (format!("{number}"), of(number))).collect();
         let digest = digest(view(""), &rows);
         assert!(digest.owners.len() <= MAX_OWNERS && digest.first.len() == MAX_FIRST_LOCKS);

@@ -32,7 +32,13 @@ impl LockSurvey {
     /// Creates an empty survey of the locks that match `filter` and have a holder on `host`.
     pub fn new(filter: LockFilter, host: Option<String>) -> Self {
         let summary = LockSummary::new(filter);
-        Self { host, merged: summary.clone(), merged_names: HashSet::new(), first_node: summary, last_name: None }
+        Self {
+            host,
+            merged: summary.clone(),
+            merged_names: HashSet::new(),
+            first_node: summary,
+            last_name: None,
+        }
     }
 
     /// Adds a scanned key. `asked_ms` is when it was read, in milliseconds after the scan began.
@@ -73,7 +79,11 @@ impl LockSurvey {
 
     /// Returns the summary of the locks found so far.
     pub fn summary(&self) -> &LockSummary {
-        if self.needs_all_nodes() || self.first_node.locks() < self.merged.locks() { &self.merged } else { &self.first_node }
+        if self.needs_all_nodes() || self.first_node.locks() < self.merged.locks() {
+            &self.merged
+        } else {
+            &self.first_node
+        }
     }
 }
 
@@ -92,7 +102,11 @@ mod tests {
 
     fn row(name: &str, owner: &str) -> ScannedLock {
         let value = LockValue::new(7, None, OwnerLabel::new(owner).unwrap().as_ref());
-        let stored = StoredLock { value: Some(value.as_str().as_bytes().into()), left_ms: Some(100), sharers: 0 };
+        let stored = StoredLock {
+            value: Some(value.as_str().as_bytes().into()),
+            left_ms: Some(100),
+            sharers: 0,
+        };
         ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms: None }
     }
 
@@ -121,7 +135,11 @@ mod tests {
         }
         assert!(!survey.needs_all_nodes());
         assert_eq!(survey.summary().locks(), MAX_MERGED_LOCKS as u64 + 1);
-        (0..MAX_MERGED_LOCKS + 5).for_each(|number| survey.put(&row(&number.to_string(), ""), 0, true));
-        assert_eq!((survey.summary().locks(), survey.merged_names.len()), (MAX_MERGED_LOCKS as u64 + 5, MAX_MERGED_LOCKS + 1));
+        (0..MAX_MERGED_LOCKS + 5)
+            .for_each(|number| survey.put(&row(&number.to_string(), ""), 0, true));
+        assert_eq!(
+            (survey.summary().locks(), survey.merged_names.len()),
+            (MAX_MERGED_LOCKS as u64 + 5, MAX_MERGED_LOCKS + 1)
+        );
     }
 }

@@ -88,8 +88,12 @@ impl IncarnationId {
             return Some(Self::NONE);
         }
         let (micros, random) = text.split_once('.')?;
-        let is_hex = random.len() == 8 && random.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-        Some(Self { micros: micros.parse().ok()?, random: u32::from_str_radix(random, 16).ok().filter(|_| is_hex)? })
+        let is_hex =
+            random.len() == 8 && random.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        Some(Self {
+            micros: micros.parse().ok()?,
+            random: u32::from_str_radix(random, 16).ok().filter(|_| is_hex)?,
+        })
     }
 }
 
@@ -186,14 +190,30 @@ fn list<T: ToString>(entries: &[T]) -> String {
 impl fmt::Display for MembershipRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_groups = !self.group.is_empty() || !self.routes.is_empty();
-        write!(f, "{} run_id={}", if has_groups { GROUPS_FORMAT_TAG } else { FORMAT_TAG }, self.run_id)?;
-        if let Some(RecordedRecovery { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining {
-            write!(f, " joining={mark} because={} since_ms={since_ms} seen_ms={seen_ms}", because.as_str())?;
+        write!(
+            f,
+            "{} run_id={}",
+            if has_groups { GROUPS_FORMAT_TAG } else { FORMAT_TAG },
+            self.run_id
+        )?;
+        if let Some(RecordedRecovery { mark, because, since_ms, seen_ms, ahead_ms }) = &self.joining
+        {
+            write!(
+                f,
+                " joining={mark} because={} since_ms={since_ms} seen_ms={seen_ms}",
+                because.as_str()
+            )?;
             if let Some(ms) = ahead_ms {
                 write!(f, " ahead_ms={ms}")?;
             }
         }
-        write!(f, " max_ttl_ms={} counter={} listed_ms={}", self.max_ttl_ms, self.counter.as_str(), self.listed_ms)?;
+        write!(
+            f,
+            " max_ttl_ms={} counter={} listed_ms={}",
+            self.max_ttl_ms,
+            self.counter.as_str(),
+            self.listed_ms
+        )?;
         write!(f, " id={} seats={}", self.id, list(&self.seats))?;
         if !self.replid.is_empty() {
             write!(f, " replid={}", self.replid)?;
@@ -221,15 +241,23 @@ impl MembershipRecord {
         if ![FORMAT_TAG, GROUPS_FORMAT_TAG].contains(&words.next()?) {
             return None;
         }
-        let field = |name: &str| words.clone().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
+        let field =
+            |name: &str| words.clone().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
         let number = |name: &str| field(name)?.parse().ok();
         let joining = match (field("joining"), field("because")) {
             (None, None) => None,
             (Some(mark), Some(because)) => {
-                let (because, _) = RecoveryReason::ALL.into_iter().find(|(_, word)| *word == because)?;
+                let (because, _) =
+                    RecoveryReason::ALL.into_iter().find(|(_, word)| *word == because)?;
                 let since_ms = number("since_ms")?;
                 let seen_ms = number("seen_ms").unwrap_or(since_ms);
-                Some(RecordedRecovery { mark: mark.into(), because, since_ms, seen_ms, ahead_ms: number("ahead_ms") })
+                Some(RecordedRecovery {
+                    mark: mark.into(),
+                    because,
+                    since_ms,
+                    seen_ms,
+                    ahead_ms: number("ahead_ms"),
+                })
             }
             _ => return None,
         };
@@ -238,7 +266,8 @@ impl MembershipRecord {
             None => vec![IncarnationId::NONE; nodes.len()],
             Some(seats) => seats.split(',').map(IncarnationId::parse).collect::<Option<_>>()?,
         };
-        let before = field("before").map(|list| list.split(',').map(|name| name.replace("%20", " ").into()).collect());
+        let before = field("before")
+            .map(|list| list.split(',').map(|name| name.replace("%20", " ").into()).collect());
         (seats.len() == nodes.len()).then_some(())?;
         let routes = field("routes").map_or(Some(RoutingTable::default()), RoutingTable::parse)?;
         Some(Self {
@@ -285,8 +314,12 @@ mod tests {
     fn a_format_1_record_parses_with_zero_ids() {
         let old = MembershipRecord::parse(OLD).unwrap();
         assert_eq!((old.id, &*old.seats), (IncarnationId::NONE, &[IncarnationId::NONE; 2][..]));
-        assert_eq!((old.joining.is_none(), old.max_ttl_ms, &*old.nodes[1]), (true, 300_000, "/run/my redis.sock"));
-        let joining = OLD.replace("run_id=abc", "run_id=abc joining=0f because=restarted since_ms=7");
+        assert_eq!(
+            (old.joining.is_none(), old.max_ttl_ms, &*old.nodes[1]),
+            (true, 300_000, "/run/my redis.sock")
+        );
+        let joining =
+            OLD.replace("run_id=abc", "run_id=abc joining=0f because=restarted since_ms=7");
         let joining = MembershipRecord::parse(&joining).unwrap().joining.unwrap();
         assert_eq!((joining.since_ms, joining.seen_ms, joining.ahead_ms), (7, 7, None));
     }
@@ -294,7 +327,8 @@ mod tests {
     #[test]
     fn malformed_records_are_rejected() {
         let too_few_ids = OLD.replace(" nodes", " id=0 seats=0 nodes");
-        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/3"), &too_few_ids] {
+        for text in ["", "x nodes=a", "redlockd/1 nodes=a", &OLD.replace("/1", "/3"), &too_few_ids]
+        {
             assert_eq!(MembershipRecord::parse(text), None, "{text}");
         }
     }
@@ -305,12 +339,18 @@ mod tests {
             IncarnationId::after(IncarnationId::NONE, 70, 9),
             IncarnationId::after(IncarnationId { micros: 90, random: 0 }, 70, 1),
         );
-        assert_eq!((first.to_string().as_str(), second.to_string().as_str()), ("70.00000009", "91.00000001"));
+        assert_eq!(
+            (first.to_string().as_str(), second.to_string().as_str()),
+            ("70.00000009", "91.00000001")
+        );
         let mut record = MembershipRecord::parse(OLD).unwrap();
         record.update_incarnation("r1:6379", second);
         record.update_incarnation("r1:6379", first);
         record.update_incarnation("r9", first);
-        assert_eq!((record.incarnation_of("r1:6379"), record.incarnation_of("r9")), (Some(second), None));
+        assert_eq!(
+            (record.incarnation_of("r1:6379"), record.incarnation_of("r9")),
+            (Some(second), None)
+        );
     }
 
     proptest! {

@@ -42,7 +42,11 @@ pub(crate) fn ancestors(name: &str) -> Option<Vec<&str>> {
 /// Returns the ancestors of a path as lock names, root first. Empty if the name is not a path.
 pub fn ancestor_names(name: &LockName) -> Vec<LockName> {
     // A prefix of a valid name is valid too.
-    ancestors(name.as_str()).into_iter().flatten().filter_map(|ancestor| LockName::new(ancestor).ok()).collect()
+    ancestors(name.as_str())
+        .into_iter()
+        .flatten()
+        .filter_map(|ancestor| LockName::new(ancestor).ok())
+        .collect()
 }
 
 /// Returns whether the name is a path: `//` followed by non-empty segments. Only paths have
@@ -58,7 +62,9 @@ pub fn is_path(name: &LockName) -> bool {
 /// ancestor and an ancestor's subtree key.
 pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
     let rest = name.as_str().strip_prefix(key.subtree_root().unwrap_or(key.as_str()));
-    rest.is_some_and(|rest| rest.is_empty() || (mode == HoldMode::Shared && rest.starts_with('/') && is_path(name)))
+    rest.is_some_and(|rest| {
+        rest.is_empty() || (mode == HoldMode::Shared && rest.starts_with('/') && is_path(name))
+    })
 }
 
 /// Returns the index of the only name in `names` that needs `key`, if that name is a path.
@@ -66,7 +72,8 @@ pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
 /// Such keys share the name's lease key, so that revoking the name can find them. A key that also
 /// protects another name must outlast that revocation.
 pub fn sole_owner(key: &KeyToLock, names: &[&LockName]) -> Option<usize> {
-    let mut owners = (0..names.len()).filter(|index| is_implied_by(&key.name, key.mode, names[*index]));
+    let mut owners =
+        (0..names.len()).filter(|index| is_implied_by(&key.name, key.mode, names[*index]));
     owners.next().filter(|index| is_path(names[*index]) && owners.next().is_none())
 }
 
@@ -75,7 +82,11 @@ pub fn implied_keys(name: &LockName) -> Vec<LockName> {
     if !is_path(name) || mutant!("revocation-leaves-the-tree") {
         return Vec::new();
     }
-    ancestor_names(name).into_iter().flat_map(|ancestor| [ancestor.tree(), ancestor]).chain([name.tree()]).collect()
+    ancestor_names(name)
+        .into_iter()
+        .flat_map(|ancestor| [ancestor.tree(), ancestor])
+        .chain([name.tree()])
+        .collect()
 }
 
 /// Returns whether the caller asked for `key`, rather than for a path that implies it. `mode` is
@@ -86,7 +97,12 @@ pub fn is_requested(key: &LockName, mode: HoldMode, lease_mode: HoldMode) -> boo
 
 /// Returns all keys that a lease on `names` must lock, sorted by name. With `subtree`, the lease
 /// also covers all names below them.
-pub fn required_keys(names: &[LockName], mode: HoldMode, slots: u32, subtree: bool) -> Vec<KeyToLock> {
+pub fn required_keys(
+    names: &[LockName],
+    mode: HoldMode,
+    slots: u32,
+    subtree: bool,
+) -> Vec<KeyToLock> {
     let mut required_keys: BTreeMap<LockName, (HoldMode, u32)> = BTreeMap::new();
     let mut add = |name: LockName, mode: HoldMode, slots: u32| {
         let known = required_keys.entry(name).or_insert((mode, slots));
@@ -122,14 +138,24 @@ mod tests {
     fn shown(required_keys: &[KeyToLock]) -> Vec<String> {
         required_keys
             .iter()
-            .map(|key| format!("{}{}", key.name.as_str(), if key.mode == HoldMode::Alone { "!" } else { "" }))
+            .map(|key| {
+                format!(
+                    "{}{}",
+                    key.name.as_str(),
+                    if key.mode == HoldMode::Alone { "!" } else { "" }
+                )
+            })
             .collect()
     }
 
     #[test]
     fn only_nested_paths_and_subtrees_need_extra_keys() {
         for plain in ["a", "/a/b", "//a//b", "//a/", "//", "///a", "//a", "a//b/c"] {
-            assert_eq!(shown(&required_keys(&names(&[plain]), HoldMode::Alone, 1, false)), [format!("{plain}!")], "{plain}");
+            assert_eq!(
+                shown(&required_keys(&names(&[plain]), HoldMode::Alone, 1, false)),
+                [format!("{plain}!")],
+                "{plain}"
+            );
         }
         let path = names(&["//a/b/c"]);
         assert_eq!(
@@ -152,25 +178,38 @@ mod tests {
     fn a_key_that_protects_two_names_belongs_to_neither() {
         let requested = names(&["//a/b/c", "//a/d", "plain"]);
         let keys = required_keys(&requested, HoldMode::Alone, 1, false);
-        assert_eq!(shown(&keys), ["//a/b/c!", "//a/d!", "plain!", "redlockd:tree://a", "redlockd:tree://a/b"]);
-        let owners: Vec<_> = keys.iter().map(|key| sole_owner(key, &Vec::from_iter(&requested))).collect();
+        assert_eq!(
+            shown(&keys),
+            ["//a/b/c!", "//a/d!", "plain!", "redlockd:tree://a", "redlockd:tree://a/b"]
+        );
+        let owners: Vec<_> =
+            keys.iter().map(|key| sole_owner(key, &Vec::from_iter(&requested))).collect();
         assert_eq!(owners, [Some(0), Some(1), None, None, Some(0)]);
         for subtree in [false, true] {
             let keys = required_keys(&requested[..1], HoldMode::Alone, 1, subtree);
-            assert!(keys.iter().all(|key| key.name == requested[0] || implied_keys(&requested[0]).contains(&key.name)));
+            assert!(
+                keys.iter().all(|key| key.name == requested[0]
+                    || implied_keys(&requested[0]).contains(&key.name))
+            );
         }
     }
 
     /// Returns whether two locks on paths must exclude each other.
     fn conflict((one, how): (&str, LockKind), (other, other_how): (&str, LockKind)) -> bool {
-        let is_below = |name: &str, top: &str| name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'));
+        let is_below = |name: &str, top: &str| {
+            name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
+        };
         match (how, other_how) {
             _ if one == other => (how, other_how) != (LockKind::Shared, LockKind::Shared),
             (LockKind::Tree, LockKind::Tree) => is_below(one, other) || is_below(other, one),
             // A subtree lock conflicts with every lock below it, and with an exclusive lock above
             // it.
-            (LockKind::Tree, how) => is_below(other, one) || (how == LockKind::Alone && is_below(one, other)),
-            (how, LockKind::Tree) => is_below(one, other) || (how == LockKind::Alone && is_below(other, one)),
+            (LockKind::Tree, how) => {
+                is_below(other, one) || (how == LockKind::Alone && is_below(one, other))
+            }
+            (how, LockKind::Tree) => {
+                is_below(one, other) || (how == LockKind::Alone && is_below(other, one))
+            }
             _ => false,
         }
     }
@@ -185,7 +224,11 @@ mod tests {
     #[test]
     fn keys_conflict_exactly_when_the_locks_do() {
         let paths = ["//a", "//a/b", "//a/b/c", "//a/b/d", "//a/c", "//ab", "//a/b#1"];
-        let all = || paths.iter().flat_map(|path| [LockKind::Alone, LockKind::Shared, LockKind::Tree].map(|how| (*path, how)));
+        let all = || {
+            paths.iter().flat_map(|path| {
+                [LockKind::Alone, LockKind::Shared, LockKind::Tree].map(|how| (*path, how))
+            })
+        };
         let of = |(path, how): (&str, LockKind)| {
             required_keys(
                 &names(&[path]),
@@ -196,7 +239,8 @@ mod tests {
         };
         for (one, other) in all().flat_map(|one| all().map(move |other| (one, other))) {
             let meets = |key: &KeyToLock, with: &KeyToLock| {
-                key.name == with.name && (key.mode, with.mode) != (HoldMode::Shared, HoldMode::Shared)
+                key.name == with.name
+                    && (key.mode, with.mode) != (HoldMode::Shared, HoldMode::Shared)
             };
             let meet = of(one).iter().any(|key| of(other).iter().any(|with| meets(key, with)));
             assert_eq!(meet, conflict(one, other), "{one:?} {other:?}");

@@ -86,7 +86,9 @@ impl NodeSet {
 /// may be counted together.
 ///
 /// Every pair of nodes in the subset agrees on each other's incarnation.
-pub fn largest_agreeing_set<'a>(votes: impl Iterator<Item = (NodeIndex, &'a IncarnationView)> + Clone) -> NodeSet {
+pub fn largest_agreeing_set<'a>(
+    votes: impl Iterator<Item = (NodeIndex, &'a IncarnationView)> + Clone,
+) -> NodeSet {
     let all = votes.clone().fold(NodeSet::default(), |nodes, (node, _)| nodes.with(node));
     let Some((_, first)) = votes.clone().next() else { return all };
     // Fast path: all views are almost always identical.
@@ -98,7 +100,9 @@ pub fn largest_agreeing_set<'a>(votes: impl Iterator<Item = (NodeIndex, &'a Inca
         let peers = votes.clone().filter(|(other, theirs)| names.agrees_with(node, theirs, *other));
         agrees_with[node] = peers.fold(NodeSet::default(), |nodes, (other, _)| nodes.with(other));
     }
-    let all_agree = |nodes: &NodeSet| nodes.0 & !all.0 == 0 && nodes.iter().all(|node| nodes.0 & !agrees_with[node].0 == 0);
+    let all_agree = |nodes: &NodeSet| {
+        nodes.0 & !all.0 == 0 && nodes.iter().all(|node| nodes.0 & !agrees_with[node].0 == 0)
+    };
     (0..=all.0).map(NodeSet).filter(all_agree).max_by_key(|nodes| nodes.count()).unwrap_or_default()
 }
 
@@ -127,6 +131,10 @@ mod tests {
         assert_eq!(agree(&[(0, [1, 1, 1]), (1, [2, 1, 1])]).len(), 1);
         // Nodes 0 and 1 were both replaced. The two old servers still agree with each other.
         assert_eq!(agree(&[(0, [1, 1, 1]), (1, [1, 1, 1]), (2, [2, 2, 1])]), [0, 1]);
-        assert_eq!(agree(&[(0, [2, 1, 1]), (1, [1, 1, 1]), (2, [2, 1, 1])]).len(), 2, "never all three");
+        assert_eq!(
+            agree(&[(0, [2, 1, 1]), (1, [1, 1, 1]), (2, [2, 1, 1])]).len(),
+            2,
+            "never all three"
+        );
     }
 }

@@ -39,7 +39,9 @@ impl NamePatterns {
     /// Validates lock-name patterns. Fails with the first one that is empty or has a `*` before its
     /// end.
     pub fn new(patterns: Vec<String>) -> Result<Self, String> {
-        let is_wrong = |pattern: &&String| pattern.is_empty() || pattern.strip_suffix('*').unwrap_or(pattern).contains('*');
+        let is_wrong = |pattern: &&String| {
+            pattern.is_empty() || pattern.strip_suffix('*').unwrap_or(pattern).contains('*')
+        };
         match patterns.iter().find(is_wrong) {
             Some(wrong) => Err(wrong.clone()),
             None => Ok(Self(patterns)),
@@ -69,7 +71,10 @@ impl NamePatterns {
     /// Returns whether the patterns cover every lock name below the hierarchical name `path`.
     pub fn covers_descendants(&self, path: &str) -> bool {
         let below = format!("{path}/");
-        self.0.iter().filter_map(|pattern| pattern.strip_suffix('*')).any(|prefix| below.starts_with(prefix))
+        self.0
+            .iter()
+            .filter_map(|pattern| pattern.strip_suffix('*'))
+            .any(|prefix| below.starts_with(prefix))
     }
 
     /// Returns whether any name that starts with `prefix` matches a pattern.
@@ -83,8 +88,11 @@ impl NamePatterns {
     /// Returns whether any lock name that starts with `prefix` matches a pattern. Names of
     /// semaphore slots, such as `jobs#3`, match if their semaphore does.
     pub fn overlaps_lock_prefix(&self, prefix: &str) -> bool {
-        let slots_of = prefix.rsplit_once('#').filter(|(_, digits)| digits.bytes().all(|digit| digit.is_ascii_digit()));
-        self.overlaps_prefix(prefix) || slots_of.is_some_and(|(semaphore, _)| self.covering(semaphore).is_some())
+        let slots_of = prefix
+            .rsplit_once('#')
+            .filter(|(_, digits)| digits.bytes().all(|digit| digit.is_ascii_digit()));
+        self.overlaps_prefix(prefix)
+            || slots_of.is_some_and(|(semaphore, _)| self.covering(semaphore).is_some())
     }
 
     /// Returns the first pattern that can match the same name as a pattern in `others`.
@@ -115,7 +123,9 @@ impl PermissionSet {
     pub fn allow(&self, right: Permission, name: &str) -> bool {
         match right {
             Permission::Lock => self.lock.covering_lock(name).is_some(),
-            Permission::See => self.see.covering_lock(name).or_else(|| self.lock.covering_lock(name)).is_some(),
+            Permission::See => {
+                self.see.covering_lock(name).or_else(|| self.lock.covering_lock(name)).is_some()
+            }
             Permission::Force => self.force.covering_lock(name).is_some(),
             Permission::Operate => self.operate,
         }
@@ -140,7 +150,13 @@ mod tests {
     #[test]
     fn permission_for_a_semaphore_includes_its_slots() {
         let rights = PermissionSet { lock: patterns(&["pool"]), ..PermissionSet::default() };
-        for (name, allowed) in [("pool", true), ("pool#3", true), ("pool#03", false), ("pool#1000", false), ("pool/a", false)] {
+        for (name, allowed) in [
+            ("pool", true),
+            ("pool#3", true),
+            ("pool#03", false),
+            ("pool#1000", false),
+            ("pool/a", false),
+        ] {
             assert_eq!(
                 (rights.allow(Permission::Lock, name), rights.allow(Permission::See, name)),
                 (allowed, allowed),
@@ -155,16 +171,32 @@ mod tests {
     #[test]
     fn a_wildcard_is_allowed_only_at_the_end() {
         for wrong in ["", "*a", "a*b", "a**", "*é"] {
-            assert_eq!(NamePatterns::new(vec!["a".to_owned(), wrong.to_owned()]), Err(wrong.to_owned()), "{wrong:?}");
+            assert_eq!(
+                NamePatterns::new(vec!["a".to_owned(), wrong.to_owned()]),
+                Err(wrong.to_owned()),
+                "{wrong:?}"
+            );
         }
-        assert!(["*", "a*", "é", "orders/*"].iter().all(|good| NamePatterns::new(vec![good.to_string()]).is_ok()));
+        assert!(
+            ["*", "a*", "é", "orders/*"]
+                .iter()
+                .all(|good| NamePatterns::new(vec![good.to_string()]).is_ok())
+        );
     }
 
     #[test]
     fn the_lock_permission_implies_see() {
-        let rights = PermissionSet { lock: patterns(&["orders/*"]), see: patterns(&["nightly"]), ..PermissionSet::default() };
-        assert!(rights.allow(Permission::See, "orders/1") && rights.allow(Permission::Lock, "orders/1"));
-        assert!(rights.allow(Permission::See, "nightly") && !rights.allow(Permission::Lock, "nightly"));
+        let rights = PermissionSet {
+            lock: patterns(&["orders/*"]),
+            see: patterns(&["nightly"]),
+            ..PermissionSet::default()
+        };
+        assert!(
+            rights.allow(Permission::See, "orders/1") && rights.allow(Permission::Lock, "orders/1")
+        );
+        assert!(
+            rights.allow(Permission::See, "nightly") && !rights.allow(Permission::Lock, "nightly")
+        );
         assert!(
             !rights.allow(Permission::Force, "orders/1")
                 && !rights.allow(Permission::Operate, "orders/1")

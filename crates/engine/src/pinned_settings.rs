@@ -44,13 +44,16 @@ impl PinnedSettings {
         let fields = record.split_once(" nodes=").map_or("", |(fields, _)| fields).split(' ');
         let field = |name: &str| fields.clone().find_map(|word| word.strip_prefix(name));
         let names = |list: &str| {
-            let names: Vec<Arc<str>> =
-                list.split(',').map(|name| name.replace("%20", " ").replace("%25", "%").into()).collect();
+            let names: Vec<Arc<str>> = list
+                .split(',')
+                .map(|name| name.replace("%20", " ").replace("%25", "%").into())
+                .collect();
             Quorum::of(names.len()).map(|_| names)
         };
         Self {
             nodes: field("pinned_nodes=").and_then(|text| Pin::parse(text, names)),
-            max_ttl_ms: field("pinned_ttl_ms=").and_then(|text| Pin::parse(text, |ms| ms.parse().ok().filter(|ms| *ms > 0))),
+            max_ttl_ms: field("pinned_ttl_ms=")
+                .and_then(|text| Pin::parse(text, |ms| ms.parse().ok().filter(|ms| *ms > 0))),
         }
     }
 
@@ -61,7 +64,10 @@ impl PinnedSettings {
             fields += &format!(" pinned_ttl_ms={version}:{value}");
         }
         if let Some(Pin { version, value }) = &self.nodes {
-            fields += &format!(" pinned_nodes={version}:{}", value.join(",").replace('%', "%25").replace(' ', "%20"));
+            fields += &format!(
+                " pinned_nodes={version}:{}",
+                value.join(",").replace('%', "%25").replace(' ', "%20")
+            );
         }
         record.to_string().replacen(" nodes=", &(fields + " nodes="), 1).into()
     }
@@ -86,22 +92,32 @@ mod tests {
 
     use super::*;
 
-    const RECORD: &str = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 seats=0,0 nodes=a b,c";
+    const RECORD: &str =
+        "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 seats=0,0 nodes=a b,c";
 
     #[test]
     fn a_record_without_pins_is_written_unchanged() {
         assert_eq!(PinnedSettings::parse(RECORD), PinnedSettings::default());
-        assert_eq!(&*PinnedSettings::default().write_into(&MembershipRecord::parse(RECORD).unwrap()), RECORD);
+        assert_eq!(
+            &*PinnedSettings::default().write_into(&MembershipRecord::parse(RECORD).unwrap()),
+            RECORD
+        );
     }
 
     #[test]
     fn concurrent_commands_for_different_settings_both_apply() {
-        let mut known = PinnedSettings { max_ttl_ms: Some(Pin::after(None, 9, 1_000)), nodes: None };
-        let earlier =
-            PinnedSettings { max_ttl_ms: Some(Pin::after(None, 8, 2_000)), nodes: Some(Pin::after(None, 1, vec!["a".into()])) };
+        let mut known =
+            PinnedSettings { max_ttl_ms: Some(Pin::after(None, 9, 1_000)), nodes: None };
+        let earlier = PinnedSettings {
+            max_ttl_ms: Some(Pin::after(None, 8, 2_000)),
+            nodes: Some(Pin::after(None, 1, vec!["a".into()])),
+        };
         assert!(known.merge(&earlier) && !known.merge(&earlier));
         assert_eq!((known.ttl_limit_ms(), &known.nodes), (Some(1_000), &earlier.nodes));
-        assert!(Some(Pin::after(known.max_ttl_ms.as_ref(), 0, 1)) > known.max_ttl_ms, "the clock went backwards");
+        assert!(
+            Some(Pin::after(known.max_ttl_ms.as_ref(), 0, 1)) > known.max_ttl_ms,
+            "the clock went backwards"
+        );
     }
 
     proptest! {

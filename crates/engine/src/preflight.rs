@@ -59,7 +59,9 @@ impl ServerProperties {
     /// Returns whether the node is known to have no membership record. The record of a server that
     /// is unusable or refuses commands may not have been read.
     fn lacks_record(&self) -> bool {
-        self.marker == MembershipStatus::None && self.is_standalone_primary() && self.refused.is_empty()
+        self.marker == MembershipStatus::None
+            && self.is_standalone_primary()
+            && self.refused.is_empty()
     }
 }
 
@@ -140,8 +142,7 @@ const MAX_CLOCK_OFFSET_US: i64 = 1_000_000;
 /// The shortest `repl-backlog-ttl` that causes no warning.
 const MIN_BACKLOG_TTL: Duration = Duration::from_secs(600);
 
-const GRANT_PERMISSION: &str =
-    "Grant the missing permission to the Redis ACL user; docs/operations.md lists the required rules";
+const GRANT_PERMISSION: &str = "Grant the missing permission to the Redis ACL user; docs/operations.md lists the required rules";
 
 /// Runs all checks on the probed servers and returns the problems. `timeout` is the request timeout
 /// for nodes.
@@ -156,9 +157,12 @@ pub fn findings(servers: &[ServerProbe], timeout: Duration) -> Vec<PreflightFind
                 value: why.to_string(),
                 advice: unreachable_advice(why).to_owned(),
             }),
-            Ok(server) => {
-                check_server(&mut FindingCollector { found: &mut found, node: &facts.address }, facts, server, timeout)
-            }
+            Ok(server) => check_server(
+                &mut FindingCollector { found: &mut found, node: &facts.address },
+                facts,
+                server,
+                timeout,
+            ),
         }
         found.extend(check_duplicate(servers, index));
     }
@@ -183,7 +187,10 @@ fn unreachable_advice(error: &str) -> &'static str {
 
 /// Returns whether no node of a group has a membership record, as in a new cluster.
 pub fn has_no_records(servers: &[ServerProbe]) -> bool {
-    servers.iter().filter(|facts| facts.votes).all(|facts| facts.server.as_ref().is_ok_and(ServerProperties::lacks_record))
+    servers
+        .iter()
+        .filter(|facts| facts.votes)
+        .all(|facts| facts.server.as_ref().is_ok_and(ServerProperties::lacks_record))
 }
 
 /// Returns whether a group could grant locks without the servers that a proxy never uses: replicas,
@@ -193,9 +200,11 @@ pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
         servers[*index].server.as_ref().ok().is_none_or(ServerProperties::is_standalone_primary)
             && check_duplicate(servers, *index).is_none()
     };
-    let (nodes, counters): (Vec<usize>, Vec<usize>) = (0..servers.len()).partition(|index| servers[*index].votes);
+    let (nodes, counters): (Vec<usize>, Vec<usize>) =
+        (0..servers.len()).partition(|index| servers[*index].votes);
     let usable = nodes.iter().copied().filter(is_usable).count();
-    Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(usable)) && counters.iter().all(is_usable)
+    Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(usable))
+        && counters.iter().all(is_usable)
 }
 
 /// Returns the effect of starting despite the finding `name`, or `None` if the proxy could then
@@ -205,8 +214,12 @@ pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
 pub fn override_effect(name: &str, has_spare_servers: bool) -> Option<&'static str> {
     match name {
         "eviction" => Some("a lock that Redis evicts can be granted to a second client"),
-        "replica" | "cluster-mode" if has_spare_servers => Some("the proxy does not use the reported servers"),
-        "same-server" if has_spare_servers => Some("a server that is listed twice votes only once in each group"),
+        "replica" | "cluster-mode" if has_spare_servers => {
+            Some("the proxy does not use the reported servers")
+        }
+        "same-server" if has_spare_servers => {
+            Some("a server that is listed twice votes only once in each group")
+        }
         _ => None,
     }
 }
@@ -214,7 +227,9 @@ pub fn override_effect(name: &str, has_spare_servers: bool) -> Option<&'static s
 /// Downgrades the finding about an unsafe eviction policy to a warning on servers that refuse
 /// `CONFIG`. Users of such managed servers often cannot change the policy.
 pub fn tolerate_managed_eviction(servers: &[ServerProbe], findings: &mut [PreflightFinding]) {
-    let refuses_config = |facts: &ServerProbe| facts.server.as_ref().is_ok_and(|server| server.append_only.is_none());
+    let refuses_config = |facts: &ServerProbe| {
+        facts.server.as_ref().is_ok_and(|server| server.append_only.is_none())
+    };
     for finding in findings.iter_mut().filter(|finding| finding.name == "eviction") {
         if servers.iter().any(|facts| facts.address == finding.node && refuses_config(facts)) {
             finding.severity = FindingSeverity::Warning;
@@ -227,19 +242,28 @@ pub fn tolerate_managed_eviction(servers: &[ServerProbe], findings: &mut [Prefli
 }
 
 /// Reports a server that has replicas but no replication ID. The proxy warns, and still starts.
-pub fn undetectable_failover(node: &Arc<str>, replication: &ReplicationInfo) -> Option<PreflightFinding> {
+pub fn undetectable_failover(
+    node: &Arc<str>,
+    replication: &ReplicationInfo,
+) -> Option<PreflightFinding> {
     (replication.has_others && replication.replid.is_empty()).then(|| PreflightFinding {
         name: "replication-id",
         severity: FindingSeverity::Unsafe,
         node: node.clone(),
-        value: "the server has replicas but reports no master_replid, so a failover may go undetected".to_owned(),
+        value:
+            "the server has replicas but reports no master_replid, so a failover may go undetected"
+                .to_owned(),
         advice: "Remove the replicas, or use a server whose INFO reports master_replid".to_owned(),
     })
 }
 
 /// Reports a server that refuses `CONFIG` and reports neither replicas nor a replication ID. Such a
 /// server is probably managed, and may fail over to a replica that it hides.
-pub fn hidden_failover(node: &Arc<str>, server: &ServerProperties, replication: &ReplicationInfo) -> Option<PreflightFinding> {
+pub fn hidden_failover(
+    node: &Arc<str>,
+    server: &ServerProperties,
+    replication: &ReplicationInfo,
+) -> Option<PreflightFinding> {
     (server.append_only.is_none() && !replication.has_others && replication.replid.is_empty()).then(|| PreflightFinding {
         name: "replication-id",
         severity: FindingSeverity::Warning,
@@ -268,7 +292,9 @@ pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<Prefl
 /// Returns whether a quorum of the nodes store membership records that are compatible with this
 /// proxy's configuration.
 fn quorum_accepts_config(servers: &[ServerProbe]) -> bool {
-    let is_member = |facts: &&ServerProbe| facts.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::Member);
+    let is_member = |facts: &&ServerProbe| {
+        facts.server.as_ref().is_ok_and(|server| server.marker == MembershipStatus::Member)
+    };
     let nodes: Vec<&ServerProbe> = servers.iter().filter(|facts| facts.votes).collect();
     let fit = nodes.iter().copied().filter(is_member).count();
     Quorum::of(nodes.len()).is_some_and(|quorum| quorum.reached(fit))
@@ -292,7 +318,11 @@ struct FindingCollector<'a> {
 
 impl FindingCollector<'_> {
     fn add(&mut self, name: &'static str, value: impl Into<String>, advice: impl Into<String>) {
-        let severity = if UNSAFE_FINDINGS.contains(&name) { FindingSeverity::Unsafe } else { FindingSeverity::Warning };
+        let severity = if UNSAFE_FINDINGS.contains(&name) {
+            FindingSeverity::Unsafe
+        } else {
+            FindingSeverity::Warning
+        };
         self.found.push(PreflightFinding {
             name,
             severity,
@@ -303,7 +333,12 @@ impl FindingCollector<'_> {
     }
 }
 
-fn check_server(collector: &mut FindingCollector<'_>, facts: &ServerProbe, server: &ServerProperties, timeout: Duration) {
+fn check_server(
+    collector: &mut FindingCollector<'_>,
+    facts: &ServerProbe,
+    server: &ServerProperties,
+    timeout: Duration,
+) {
     if &*server.role != "master" {
         collector.add(
             "replica",
@@ -418,7 +453,9 @@ fn check_lock_node(collector: &mut FindingCollector<'_>, server: &ServerProperti
 /// Reports a server that is configured twice and would therefore vote twice.
 fn check_duplicate(servers: &[ServerProbe], index: usize) -> Option<PreflightFinding> {
     let server = servers[index].server.as_ref().ok().filter(|_| servers[index].votes)?;
-    let same = |other: &&ServerProbe| other.votes && other.server.as_ref().is_ok_and(|other| other.run_id == server.run_id);
+    let same = |other: &&ServerProbe| {
+        other.votes && other.server.as_ref().is_ok_and(|other| other.run_id == server.run_id)
+    };
     let first = servers[..index].iter().find(same)?;
     Some(PreflightFinding {
         name: "same-server",
@@ -446,7 +483,9 @@ fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
         warn(
             "even",
             format!("{count} nodes are configured"),
-            &format!("An even number of nodes tolerates no more failures than {fewer} nodes do: add or remove one node"),
+            &format!(
+                "An even number of nodes tolerates no more failures than {fewer} nodes do: add or remove one node"
+            ),
         );
     }
     if let Some(machine) = host_of_a_quorum(&nodes) {
@@ -456,11 +495,16 @@ fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
             "No lock can be granted if that machine fails: run the nodes on machines that fail independently",
         );
     }
-    let count =
-        |wanted: fn(&ServerProperties) -> bool| nodes.iter().filter(|facts| facts.server.as_ref().is_ok_and(wanted)).count();
-    let (none, some) = (count(ServerProperties::lacks_record), count(|server| server.marker != MembershipStatus::None));
+    let count = |wanted: fn(&ServerProperties) -> bool| {
+        nodes.iter().filter(|facts| facts.server.as_ref().is_ok_and(wanted)).count()
+    };
+    let (none, some) = (
+        count(ServerProperties::lacks_record),
+        count(|server| server.marker != MembershipStatus::None),
+    );
     if none > 0 && some > 0 {
-        let value = format!("{none} of {} nodes have no membership record (redlockd:member)", nodes.len());
+        let value =
+            format!("{none} of {} nodes have no membership record (redlockd:member)", nodes.len());
         warn(
             "no-marker",
             value,
@@ -474,11 +518,18 @@ fn check_cluster(servers: &[ServerProbe]) -> Vec<PreflightFinding> {
 /// Returns the host that runs a quorum of the nodes, if there is one. Loopback addresses are
 /// ignored, because they indicate a test setup.
 fn host_of_a_quorum(nodes: &[&ServerProbe]) -> Option<String> {
-    let host = |facts: &ServerProbe| facts.address.rsplit_once(':').map(|(host, _)| host.to_owned());
+    let host =
+        |facts: &ServerProbe| facts.address.rsplit_once(':').map(|(host, _)| host.to_owned());
     let hosts: Vec<String> = nodes.iter().filter_map(|facts| host(facts)).collect();
-    let is_local = |host: &str| host.starts_with("127.") || host == "localhost" || host.contains("::1");
+    let is_local =
+        |host: &str| host.starts_with("127.") || host == "localhost" || host.contains("::1");
     let quorum = Quorum::of(nodes.len()).filter(|quorum| quorum.size() > 1)?;
-    hosts.iter().find(|host| !is_local(host) && quorum.reached(hosts.iter().filter(|other| other == host).count())).cloned()
+    hosts
+        .iter()
+        .find(|host| {
+            !is_local(host) && quorum.reached(hosts.iter().filter(|other| other == host).count())
+        })
+        .cloned()
 }
 
 /// Returns whether a version such as `redis 6.0.16` is older than the scripts need.
@@ -508,7 +559,11 @@ mod tests {
         let of = |index: usize| {
             let mut server = server(&format!("run-{index}"));
             change(index, &mut server);
-            ServerProbe { address: format!("n{index}").into(), votes: index < 3, server: Ok(server) }
+            ServerProbe {
+                address: format!("n{index}").into(),
+                votes: index < 3,
+                server: Ok(server),
+            }
         };
         (0..4).map(of).collect()
     }
@@ -538,15 +593,34 @@ mod tests {
         assert_eq!(found(|server| server.role = "slave".into()), [("replica", Unsafe)]);
         assert_eq!(found(|server| server.cluster = true), [("cluster-mode", Unsafe)]);
         assert_eq!(found(|server| server.run_id = "run-0".into()), [("same-server", Unsafe)]);
-        assert_eq!(found(|server| server.eviction = Some("allkeys-lru".into())), [("eviction", Unsafe)]);
+        assert_eq!(
+            found(|server| server.eviction = Some("allkeys-lru".into())),
+            [("eviction", Unsafe)]
+        );
         assert_eq!(found(|server| server.version = "redis 6.0.16".into()), [("version", Unsafe)]);
         assert_eq!(found(|server| server.has_replicas = true), [("replicas", Warning)]);
-        assert_eq!(found(|server| server.clock_offset_us = -2_000_000), [("clock-offset", Warning)]);
-        assert_eq!(found(|server| server.round_trip = Duration::from_millis(30)), [("round-trip", Warning)]);
-        assert_eq!(found(|server| server.refused.push("NOPERM x".into())), [("permission", Warning)]);
-        assert_eq!(found(|server| server.refused.push("error from the server: OOM x".into())), [("writes", Warning)]);
+        assert_eq!(
+            found(|server| server.clock_offset_us = -2_000_000),
+            [("clock-offset", Warning)]
+        );
+        assert_eq!(
+            found(|server| server.round_trip = Duration::from_millis(30)),
+            [("round-trip", Warning)]
+        );
+        assert_eq!(
+            found(|server| server.refused.push("NOPERM x".into())),
+            [("permission", Warning)]
+        );
+        assert_eq!(
+            found(|server| server.refused.push("error from the server: OOM x".into())),
+            [("writes", Warning)]
+        );
         let script = "@user_script: 9: Write commands not allowed after non deterministic commands";
-        assert_eq!(found(|server| server.refused.push(script.into())), [("writes", Warning)], "this is not a permission error");
+        assert_eq!(
+            found(|server| server.refused.push(script.into())),
+            [("writes", Warning)],
+            "this is not a permission error"
+        );
         assert_eq!(found(|server| server.eviction = None), [("settings", Warning)]);
         assert_eq!(
             found(|server| server.marker = MembershipStatus::Joining("x".into())),
@@ -561,8 +635,11 @@ mod tests {
     fn incompatible_records_are_unsafe_unless_a_quorum_is_compatible() {
         let foreign = |nodes: &'static [usize]| {
             names(&facts(|index, server| {
-                server.marker =
-                    if nodes.contains(&index) { MembershipStatus::Foreign("x".into()) } else { MembershipStatus::Member };
+                server.marker = if nodes.contains(&index) {
+                    MembershipStatus::Foreign("x".into())
+                } else {
+                    MembershipStatus::Member
+                };
             }))
         };
         assert_eq!(foreign(&[1]), [("foreign", FindingSeverity::Warning)]);
@@ -589,10 +666,18 @@ mod tests {
                 }
             }))
         };
-        assert_eq!([works(&[0]), works(&[0, 1]), works(&[3])], [true, false, false], "server 3 is the counter");
+        assert_eq!(
+            [works(&[0]), works(&[0, 1]), works(&[3])],
+            [true, false, false],
+            "server 3 is the counter"
+        );
         assert!(!works_without_unusable_servers(&facts(|_, server| server.run_id = "one".into())));
-        let advised =
-            |spare| UNSAFE_FINDINGS.into_iter().filter(|name| override_effect(name, spare).is_some()).collect::<Vec<_>>();
+        let advised = |spare| {
+            UNSAFE_FINDINGS
+                .into_iter()
+                .filter(|name| override_effect(name, spare).is_some())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(advised(false), ["eviction"]);
         assert_eq!(advised(true), ["same-server", "replica", "cluster-mode", "eviction"]);
     }
@@ -603,10 +688,18 @@ mod tests {
             let facts = facts(|_, server| server.refused.push(error.into()));
             findings(&facts, Duration::from_secs(1)).remove(0).advice
         };
-        assert_eq!(advice("NOPERM this user has no permissions to run the 'eval' command"), GRANT_PERMISSION);
-        assert!(advice("CROSSSLOT Keys in request don't hash to the same slot").contains("not sharded"));
+        assert_eq!(
+            advice("NOPERM this user has no permissions to run the 'eval' command"),
+            GRANT_PERMISSION
+        );
+        assert!(
+            advice("CROSSSLOT Keys in request don't hash to the same slot").contains("not sharded")
+        );
         assert!(advice("ERR Unknown Redis command called from script").contains("rename-command"));
-        assert_eq!(unreachable_advice("NOPERM this user has no permissions to run the 'info' command"), GRANT_PERMISSION);
+        assert_eq!(
+            unreachable_advice("NOPERM this user has no permissions to run the 'info' command"),
+            GRANT_PERMISSION
+        );
         assert!(unreachable_advice("the INFO reply has no `run_id` field").contains("data loss"));
     }
 
@@ -624,17 +717,29 @@ mod tests {
     #[test]
     fn a_managed_server_without_a_replication_id_is_reported() {
         let is_reported = |append_only: Option<&str>, replid: &str| {
-            let server = ServerProperties { append_only: append_only.map(Arc::from), ..server("run") };
-            hidden_failover(&"n".into(), &server, &ReplicationInfo { replid: replid.into(), ..Default::default() }).is_some()
+            let server =
+                ServerProperties { append_only: append_only.map(Arc::from), ..server("run") };
+            hidden_failover(
+                &"n".into(),
+                &server,
+                &ReplicationInfo { replid: replid.into(), ..Default::default() },
+            )
+            .is_some()
         };
-        assert_eq!([is_reported(None, ""), is_reported(None, "id"), is_reported(Some("no"), "")], [true, false, false]);
+        assert_eq!(
+            [is_reported(None, ""), is_reported(None, "id"), is_reported(Some("no"), "")],
+            [true, false, false]
+        );
     }
 
     #[test]
     fn a_majority_on_one_machine_is_found() {
         let on = |hosts: [&str; 3]| {
             let mut facts = facts(|_, _| {});
-            facts.iter_mut().zip(hosts).for_each(|(facts, host)| facts.address = format!("{host}:6379").into());
+            facts
+                .iter_mut()
+                .zip(hosts)
+                .for_each(|(facts, host)| facts.address = format!("{host}:6379").into());
             names(&facts)
         };
         assert_eq!(on(["a", "b", "a"]), [("one-machine", FindingSeverity::Warning)]);

@@ -30,16 +30,28 @@ impl Quorum {
 
     /// Creates the rule for the list with the number `list`, which has `listed` nodes. `is_member`
     /// has one entry per configured node.
-    pub(crate) fn over(list: usize, listed: usize, is_member: impl Iterator<Item = bool>) -> Option<Self> {
-        let (configured, members) =
-            is_member.fold((0, 0), |(count, mask), is_in| (count + 1, mask | u16::from(is_in) << count));
+    pub(crate) fn over(
+        list: usize,
+        listed: usize,
+        is_member: impl Iterator<Item = bool>,
+    ) -> Option<Self> {
+        let (configured, members) = is_member
+            .fold((0, 0), |(count, mask), is_in| (count + 1, mask | u16::from(is_in) << count));
         let listed = u8::try_from(listed).ok().filter(|_| (1..=MAX_NODES).contains(&listed))?;
-        Some(Self { configured, listed, members, list: u16::try_from(list).ok().filter(|list| *list != u16::MAX)? })
+        Some(Self {
+            configured,
+            listed,
+            members,
+            list: u16::try_from(list).ok().filter(|list| *list != u16::MAX)?,
+        })
     }
 
     /// Packs the rule into a number other than zero, so that it can be stored in an atomic.
     pub fn to_bits(self) -> u64 {
-        u64::from(self.configured) | u64::from(self.listed) << 8 | u64::from(self.members) << 16 | u64::from(self.list) << 32
+        u64::from(self.configured)
+            | u64::from(self.listed) << 8
+            | u64::from(self.members) << 16
+            | u64::from(self.list) << 32
     }
 
     /// Unpacks the result of [`Self::to_bits`]. Returns `None` for zero.
@@ -133,9 +145,15 @@ mod tests {
     #[test]
     fn a_quorum_depends_on_the_list_and_not_on_the_configured_nodes() {
         let quorum = Quorum::over(7, 5, [true, false, true, true].into_iter()).unwrap();
-        assert_eq!((quorum.nodes(), quorum.size(), Vec::from_iter(quorum.members())), (4, 3, vec![0, 2, 3]));
+        assert_eq!(
+            (quorum.nodes(), quorum.size(), Vec::from_iter(quorum.members())),
+            (4, 3, vec![0, 2, 3])
+        );
         assert!(!quorum.impossible(2), "two nodes without an address may store the lease");
-        assert_eq!((Quorum::from_bits(quorum.to_bits()), Quorum::from_bits(0)), (Some(quorum), None));
+        assert_eq!(
+            (Quorum::from_bits(quorum.to_bits()), Quorum::from_bits(0)),
+            (Some(quorum), None)
+        );
     }
 
     #[test]

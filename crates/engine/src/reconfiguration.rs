@@ -27,7 +27,11 @@ pub enum NodeListMatch {
 /// Returns the nodes that are in only one of the two lists.
 pub(crate) fn difference<'a>(ours: &'a [Arc<str>], theirs: &'a [Arc<str>]) -> Vec<&'a str> {
     let not_in = |list: &'a [Arc<str>]| move |name: &&'a Arc<str>| !list.contains(name);
-    ours.iter().filter(not_in(theirs)).chain(theirs.iter().filter(not_in(ours))).map(|name| &**name).collect()
+    ours.iter()
+        .filter(not_in(theirs))
+        .chain(theirs.iter().filter(not_in(ours)))
+        .map(|name| &**name)
+        .collect()
 }
 
 /// Returns whether two lists contain the same nodes, in any order.
@@ -82,9 +86,13 @@ pub(crate) fn next_list(
     is_reachable: impl Fn(&str) -> bool,
 ) -> Option<Vec<Arc<str>>> {
     let added = target.iter().filter(|name| !stored.contains(name)).min();
-    let removed = stored.iter().filter(|name| !target.contains(name)).min_by_key(|name| (is_reachable(name), *name));
-    let must_remove =
-        |name: &&Arc<str>| added.is_none() || stored.len() == MAX_NODES || (stored.len() > 1 && !is_reachable(name));
+    let removed = stored
+        .iter()
+        .filter(|name| !target.contains(name))
+        .min_by_key(|name| (is_reachable(name), *name));
+    let must_remove = |name: &&Arc<str>| {
+        added.is_none() || stored.len() == MAX_NODES || (stored.len() > 1 && !is_reachable(name))
+    };
     match removed.filter(must_remove) {
         Some(removed) => Some(stored.iter().filter(|name| *name != removed).cloned().collect()),
         None => Some([stored, std::slice::from_ref(added?)].concat()),
@@ -113,19 +121,27 @@ mod tests {
 
     fn record(before: &str, nodes: &str) -> MembershipRecord {
         let text = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=x";
-        MembershipRecord { before: names(before), nodes: names(nodes), ..MembershipRecord::parse(text).unwrap() }
+        MembershipRecord {
+            before: names(before),
+            nodes: names(nodes),
+            ..MembershipRecord::parse(text).unwrap()
+        }
     }
 
     #[test]
     fn the_list_changes_by_one_node_after_the_minimum_interval() {
-        let fits = |ours: &str, theirs: &MembershipRecord, age_ms| match_node_list(&names(ours), theirs, age_ms, 10_000, false);
+        let fits = |ours: &str, theirs: &MembershipRecord, age_ms| {
+            match_node_list(&names(ours), theirs, age_ms, 10_000, false)
+        };
         let five = record("", "abcde");
         assert_eq!(fits("ecdba", &five, 0), NodeListMatch::Same);
         assert_eq!(
             (fits("abcd", &five, 20_000), fits("abcdef", &five, 20_000)),
             (NodeListMatch::Follows, NodeListMatch::Follows)
         );
-        assert!(matches!(fits("abcd", &five, 19_999), NodeListMatch::Not(why) if why.contains("differs in e")));
+        assert!(
+            matches!(fits("abcd", &five, 19_999), NodeListMatch::Not(why) if why.contains("differs in e"))
+        );
         assert!(
             matches!(fits("abc", &five, u64::MAX), NodeListMatch::Not(why) if why.contains("d, e")),
             "a change of two nodes is never allowed"
@@ -135,17 +151,29 @@ mod tests {
     #[test]
     fn the_previous_list_is_valid_for_one_max_ttl_and_is_not_restored() {
         let changed = record("abcde", "abcd");
-        let old = |age_ms, was_ours| match_node_list(&names("abcde"), &changed, age_ms, 10_000, was_ours);
+        let old =
+            |age_ms, was_ours| match_node_list(&names("abcde"), &changed, age_ms, 10_000, was_ours);
         assert_eq!(old(9_999, true), NodeListMatch::Before);
-        assert!(matches!(old(10_000, true), NodeListMatch::Not(_)) && matches!(old(20_000, true), NodeListMatch::Not(_)));
-        assert_eq!(old(20_000, false), NodeListMatch::Follows, "a newly configured proxy may change the list back");
+        assert!(
+            matches!(old(10_000, true), NodeListMatch::Not(_))
+                && matches!(old(20_000, true), NodeListMatch::Not(_))
+        );
+        assert_eq!(
+            old(20_000, false),
+            NodeListMatch::Follows,
+            "a newly configured proxy may change the list back"
+        );
     }
 
     #[test]
     fn nodes_join_before_others_leave_unless_those_are_unreachable() {
         let steps = |stored: &str, target: &str, down: &str| {
             let next = |list: &[Arc<str>]| next_list(list, &names(target), |name| name != down);
-            Vec::from_iter(std::iter::successors(next(&names(stored)), |list| next(list)).map(|list| list.concat())).join(" ")
+            Vec::from_iter(
+                std::iter::successors(next(&names(stored)), |list| next(list))
+                    .map(|list| list.concat()),
+            )
+            .join(" ")
         };
         assert_eq!(steps("a", "cba", ""), "ab abc");
         assert_eq!(steps("abc", "abd", ""), "abcd abd");
@@ -165,7 +193,13 @@ mod tests {
     fn a_new_list_is_committed_when_every_old_quorum_includes_it() {
         assert!(is_committed(&[], &[], 10_000), "there is no previous list");
         assert!(is_committed(&names("abcde"), &[0, 0, 0], 10_000));
-        assert!(!is_committed(&names("abcd"), &[0, 0], 10_000), "these nodes still vote for the previous list");
-        assert!(!is_committed(&names("abcd"), &[10_000], 10_000) && is_committed(&names("abcd"), &[10_000, 10_000], 10_000));
+        assert!(
+            !is_committed(&names("abcd"), &[0, 0], 10_000),
+            "these nodes still vote for the previous list"
+        );
+        assert!(
+            !is_committed(&names("abcd"), &[10_000], 10_000)
+                && is_committed(&names("abcd"), &[10_000, 10_000], 10_000)
+        );
     }
 }

@@ -128,9 +128,16 @@ impl RenewalSchedule {
     ///
     /// The successful attempt began at `started`, after the client had waited for `waited`.
     /// `max_hold` limits the total hold time, counted from `started`.
-    pub fn new(ttl: Ttl, started: Duration, waited: Duration, max_hold: Option<Duration>, drift: DriftFactor) -> Self {
+    pub fn new(
+        ttl: Ttl,
+        started: Duration,
+        waited: Duration,
+        max_hold: Option<Duration>,
+        drift: DriftFactor,
+    ) -> Self {
         let is_shortened_by_wait = waited > ttl.as_duration();
-        let first_after = if is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RENEWAL_DIVISOR };
+        let first_after =
+            if is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RENEWAL_DIVISOR };
         Self {
             ttl,
             hold_ends: max_hold
@@ -197,8 +204,11 @@ impl RenewalSchedule {
 
     /// Records a successful renewal that began at `started` and set the TTL `current_ttl`.
     pub fn renewed(&mut self, started: Duration, current_ttl: Ttl, drift: DriftFactor) {
-        (self.started, self.current_ttl, self.drift_ms) =
-            (CompactInstant::at(started), current_ttl, drift_ms(current_ttl, Duration::ZERO, drift));
+        (self.started, self.current_ttl, self.drift_ms) = (
+            CompactInstant::at(started),
+            current_ttl,
+            drift_ms(current_ttl, Duration::ZERO, drift),
+        );
         (self.is_shortened_by_wait, self.is_being_renewed, self.risk_reported, self.blocker) =
             (false, false, false, RenewalBlocker::NoQuorum);
         self.next_try = self.regular_renewal();
@@ -237,7 +247,8 @@ impl RenewalSchedule {
     pub fn not_renewed(&mut self, now: Duration, blocker: RenewalBlocker) {
         (self.is_being_renewed, self.blocker) = (false, blocker);
         let part = if self.is_shortened_by_wait { EARLY_RENEWAL_DIVISOR } else { RETRY_DIVISOR };
-        self.next_try = CompactInstant::at(now + (self.period() / part).max(Duration::from_millis(1)));
+        self.next_try =
+            CompactInstant::at(now + (self.period() / part).max(Duration::from_millis(1)));
     }
 
     /// Returns whether the lease has been reported as at risk since its last renewal.
@@ -253,7 +264,12 @@ impl RenewalSchedule {
 
     /// Starts a renewal that the client requested, and makes `ttl` the new TTL if it is given.
     /// Returns the TTL to renew with, or the reason why no renewal is allowed.
-    pub fn request_renewal(&mut self, ttl: Option<Ttl>, now: Duration, last_message: Duration) -> Result<Ttl, RenewalBlocker> {
+    pub fn request_renewal(
+        &mut self,
+        ttl: Option<Ttl>,
+        now: Duration,
+        last_message: Duration,
+    ) -> Result<Ttl, RenewalBlocker> {
         let before = self.ttl;
         self.ttl = ttl.unwrap_or(before);
         let longest = self.max_renewal_ttl(now, last_message);
@@ -266,7 +282,11 @@ impl RenewalSchedule {
 
     /// Returns the TTL for a renewal now, or the reason why a renewal would not extend the lease.
     fn useful_ttl(&self, now: Duration, last_message: Duration) -> Result<Ttl, RenewalBlocker> {
-        let end = if self.is_shortened_by_wait { self.ends() } else { self.started() + self.current_ttl.as_duration() };
+        let end = if self.is_shortened_by_wait {
+            self.ends()
+        } else {
+            self.started() + self.current_ttl.as_duration()
+        };
         // The maximum hold time applies regardless of keep-alives.
         if self.hold_ends().is_some_and(|hold_ends| hold_ends <= end) {
             return Err(RenewalBlocker::MaxHold);
@@ -274,14 +294,22 @@ impl RenewalSchedule {
         let ttl = self.max_renewal_ttl(now, last_message)?;
         // After a failed change to a shorter TTL, the loss would be due before any renewal gains time.
         let end = end.min(self.started() + self.period());
-        if now + ttl.as_duration() >= end + MIN_RENEWAL_GAIN { Ok(ttl) } else { Err(self.limit(last_message).1) }
+        if now + ttl.as_duration() >= end + MIN_RENEWAL_GAIN {
+            Ok(ttl)
+        } else {
+            Err(self.limit(last_message).1)
+        }
     }
 
     fn hold_ends(&self) -> Option<Duration> {
         self.hold_ends.map(CompactInstant::since_beginning)
     }
 
-    fn max_renewal_ttl(&self, now: Duration, last_message: Duration) -> Result<Ttl, RenewalBlocker> {
+    fn max_renewal_ttl(
+        &self,
+        now: Duration,
+        last_message: Duration,
+    ) -> Result<Ttl, RenewalBlocker> {
         let (end, blocker) = self.limit(last_message);
         let left = end.saturating_sub(now).min(self.ttl.as_duration());
         // `left` is at most the TTL, so the cast cannot truncate.
@@ -299,7 +327,10 @@ impl RenewalSchedule {
 
     /// Returns the time at which the lease's validity ends, as last reported to the client.
     fn ends(&self) -> Duration {
-        self.started() + Duration::from_millis(self.current_ttl.as_millis().saturating_sub(self.drift_ms.into()))
+        self.started()
+            + Duration::from_millis(
+                self.current_ttl.as_millis().saturating_sub(self.drift_ms.into()),
+            )
     }
 
     fn validity(&self) -> Duration {
@@ -376,15 +407,22 @@ mod tests {
     #[test]
     fn a_lease_is_renewed_early_after_a_long_wait() {
         let waited = Duration::from_secs(40 * 60);
-        let mut lease = RenewalSchedule::new(ttl(10_000), ms(1_000), waited, None, DriftFactor::DEFAULT);
+        let mut lease =
+            RenewalSchedule::new(ttl(10_000), ms(1_000), waited, None, DriftFactor::DEFAULT);
         // 10,000 - (ceil(2,410,000 * 0.002) + 10)
         assert_eq!((lease.ends(), lease.next()), (ms(1_000 + 5_170), ms(1_200)));
         assert_eq!(lease.due(ms(1_200), ms(1_200)), Some(RenewalAction::Renew(ttl(10_000))));
         lease.not_renewed(ms(1_250), RenewalBlocker::NoQuorum);
         assert_eq!(lease.next(), ms(1_450), "the retry is also early");
         assert_eq!(lease.due(ms(1_450), ms(1_450)), Some(RenewalAction::Renew(ttl(10_000))));
-        assert_eq!(lease.due(ms(1_000 + 2_585), ms(3_000)), Some(RenewalAction::AtRisk(RenewalBlocker::NoQuorum)));
-        assert_eq!(lease.due(ms(1_000 + 5_000), ms(6_000)), Some(RenewalAction::Lost(RenewalBlocker::NoQuorum)));
+        assert_eq!(
+            lease.due(ms(1_000 + 2_585), ms(3_000)),
+            Some(RenewalAction::AtRisk(RenewalBlocker::NoQuorum))
+        );
+        assert_eq!(
+            lease.due(ms(1_000 + 5_000), ms(6_000)),
+            Some(RenewalAction::Lost(RenewalBlocker::NoQuorum))
+        );
         lease.renewed(ms(1_200), ttl(10_000), DriftFactor::DEFAULT);
         assert_eq!(lease.ends(), ms(1_200 + 10_000 - 50));
     }
@@ -407,9 +445,13 @@ mod tests {
         }
         // 9,000 - (ceil(18,000 * 0.002) + 10)
         let (started, validity) = (1_000, 8_954);
-        let renewals = actions.iter().filter(|(_, due)| matches!(due, RenewalAction::Renew(_))).count();
+        let renewals =
+            actions.iter().filter(|(_, due)| matches!(due, RenewalAction::Renew(_))).count();
         assert_eq!(renewals, 7, "{actions:?}");
-        let others: Vec<_> = actions.into_iter().filter(|(_, due)| !matches!(due, RenewalAction::Renew(_))).collect();
+        let others: Vec<_> = actions
+            .into_iter()
+            .filter(|(_, due)| !matches!(due, RenewalAction::Renew(_)))
+            .collect();
         let at_risk = (ms(started + validity / 2), RenewalAction::AtRisk(RenewalBlocker::NoQuorum));
         assert_eq!(others[0], at_risk);
         assert_eq!(others[1].1, RenewalAction::Lost(RenewalBlocker::NoQuorum));
@@ -424,8 +466,14 @@ mod tests {
         lease.renewed(ms(4_000), ttl(7_000), DriftFactor::DEFAULT);
         // Without a newer message, a renewal would not extend the lease.
         assert_eq!(lease.due(ms(7_000), ms(2_000)), None);
-        assert_eq!(lease.due(ms(7_500), ms(2_000)), Some(RenewalAction::AtRisk(RenewalBlocker::NoKeepAlive)));
-        assert_eq!(lease.due(ms(10_500), ms(2_000)), Some(RenewalAction::Lost(RenewalBlocker::NoKeepAlive)));
+        assert_eq!(
+            lease.due(ms(7_500), ms(2_000)),
+            Some(RenewalAction::AtRisk(RenewalBlocker::NoKeepAlive))
+        );
+        assert_eq!(
+            lease.due(ms(10_500), ms(2_000)),
+            Some(RenewalAction::Lost(RenewalBlocker::NoKeepAlive))
+        );
         assert_eq!(
             lease.due(ms(7_900), ms(7_900)),
             Some(RenewalAction::Renew(ttl(9_000))),
@@ -438,24 +486,34 @@ mod tests {
         let mut lease = schedule(Some(ms(10_000)));
         assert_eq!(lease.due(ms(4_000), ms(4_000)), Some(RenewalAction::Renew(ttl(7_000))));
         lease.renewed(ms(4_000), ttl(7_000), DriftFactor::DEFAULT);
-        assert_eq!(lease.due(ms(8_000), ms(8_000)), Some(RenewalAction::AtRisk(RenewalBlocker::MaxHold)));
-        assert_eq!(lease.due(ms(10_900), ms(10_900)), Some(RenewalAction::Lost(RenewalBlocker::MaxHold)));
+        assert_eq!(
+            lease.due(ms(8_000), ms(8_000)),
+            Some(RenewalAction::AtRisk(RenewalBlocker::MaxHold))
+        );
+        assert_eq!(
+            lease.due(ms(10_900), ms(10_900)),
+            Some(RenewalAction::Lost(RenewalBlocker::MaxHold))
+        );
     }
 
     #[test]
     fn max_hold_takes_precedence_over_a_missing_keep_alive() {
         let mut lease = schedule(Some(ms(9_000)));
         assert_eq!(lease.due(ms(4_000), ms(900)), None);
-        assert_eq!(lease.due(ms(9_990), ms(900)), Some(RenewalAction::Lost(RenewalBlocker::MaxHold)));
+        assert_eq!(
+            lease.due(ms(9_990), ms(900)),
+            Some(RenewalAction::Lost(RenewalBlocker::MaxHold))
+        );
     }
 
     /// Covers limits that do not fall on a whole millisecond.
     /// Repeated 1 ms renewals up to such a limit would delay the `LOST` event.
     #[test]
     fn a_lease_is_renewed_once_up_to_its_limit_and_reported_lost_in_time() {
-        for (max_hold, last_message) in
-            [(Some(Duration::from_micros(10_000_700)), None), (None, Some(Duration::from_micros(1_999_300)))]
-        {
+        for (max_hold, last_message) in [
+            (Some(Duration::from_micros(10_000_700)), None),
+            (None, Some(Duration::from_micros(1_999_300))),
+        ] {
             let mut lease = schedule(max_hold);
             let (mut renewals, mut lost) = (0, None);
             while lost.is_none() {
@@ -475,18 +533,33 @@ mod tests {
                 }
             }
             assert!(renewals <= 3, "{renewals} renewals");
-            let end = max_hold.map_or_else(|| last_message.unwrap_or_default() + ms(9_000), |hold| ms(1_000) + hold);
-            assert!(lost.unwrap() + ms(500) < end, "the loss was reported only {:?} before the end", end - lost.unwrap());
+            let end = max_hold.map_or_else(
+                || last_message.unwrap_or_default() + ms(9_000),
+                |hold| ms(1_000) + hold,
+            );
+            assert!(
+                lost.unwrap() + ms(500) < end,
+                "the loss was reported only {:?} before the end",
+                end - lost.unwrap()
+            );
         }
     }
 
     #[test]
     fn compact_instants_are_exact_and_ordered() {
-        for at in [Duration::ZERO, Duration::from_nanos(1), Duration::new(3_600, 999_999_999), Duration::from_secs(1 << 34)] {
+        for at in [
+            Duration::ZERO,
+            Duration::from_nanos(1),
+            Duration::new(3_600, 999_999_999),
+            Duration::from_secs(1 << 34),
+        ] {
             assert_eq!(CompactInstant::at(at).since_beginning(), at);
             assert!(CompactInstant::at(at) < CompactInstant::at(at + Duration::from_nanos(1)));
         }
-        assert!(CompactInstant::at(Duration::MAX).since_beginning() > Duration::from_secs(584 * 365 * 86_400));
+        assert!(
+            CompactInstant::at(Duration::MAX).since_beginning()
+                > Duration::from_secs(584 * 365 * 86_400)
+        );
         assert_eq!((size_of::<Option<CompactInstant>>(), size_of::<RenewalSchedule>()), (8, 40));
     }
 
@@ -495,7 +568,10 @@ mod tests {
         let mut lease = schedule(None);
         assert_eq!(lease.request_renewal(Some(ttl(20_000)), ms(1_500), ms(1_400)), Ok(ttl(19_900)));
         assert_eq!(lease.ttl(), ttl(20_000));
-        assert_eq!(schedule(Some(ms(9_000))).request_renewal(None, ms(9_995), ms(9_995)), Err(RenewalBlocker::MaxHold));
+        assert_eq!(
+            schedule(Some(ms(9_000))).request_renewal(None, ms(9_995), ms(9_995)),
+            Err(RenewalBlocker::MaxHold)
+        );
     }
 
     #[test]

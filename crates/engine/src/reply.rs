@@ -211,13 +211,18 @@ impl fmt::Display for NodeErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Timeout(after) => write!(f, "timeout: no answer within {} ms", after.as_millis()),
-            Self::Silent => write!(f, "timeout: an earlier request to this node is still unanswered"),
+            Self::Silent => {
+                write!(f, "timeout: an earlier request to this node is still unanswered")
+            }
             Self::Down(what) => write!(f, "down: {what}"),
             Self::ConnectionLost(what) => write!(f, "connection lost: {what}"),
             Self::Unfit(what) => write!(f, "unfit: {what}"),
             Self::NoVote(status) => status.fmt(f),
             Self::Suspended => {
-                write!(f, "suspended: several consecutive requests timed out; the proxy probes the node twice a second")
+                write!(
+                    f,
+                    "suspended: several consecutive requests timed out; the proxy probes the node twice a second"
+                )
             }
             Self::MailboxFull => write!(f, "the proxy's request queue for this node is full"),
             Self::ServerError(what) => write!(f, "error from the server: {what}"),

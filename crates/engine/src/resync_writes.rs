@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
-use super::key_recovery_plan::{self, KeyRecoveryPlan, ObservedLockValue, ObservedLockValues, Thresholds, complete_text};
+use super::key_recovery_plan::{
+    self, KeyRecoveryPlan, ObservedLockValue, ObservedLockValues, Thresholds, complete_text,
+};
 use super::quorum::{NodeIndex, Quorum};
 use super::reply::StoredLock;
 use super::resync_guard;
@@ -48,10 +50,19 @@ impl SourceNodeLocks {
 
     /// Creates an empty collection that applies `tombstones` to every lock that is added. The
     /// tombstones must have been read from the same nodes, before the locks.
-    pub fn with_tombstones(sources: usize, quorum: Quorum, seed: HashSeed, tombstones: Arc<Tombstones>) -> Self {
+    pub fn with_tombstones(
+        sources: usize,
+        quorum: Quorum,
+        seed: HashSeed,
+        tombstones: Arc<Tombstones>,
+    ) -> Self {
         let block = key_recovery_plan::threshold(sources, quorum);
         let copy = if tombstones.has_overflowed() { quorum.size() } else { block };
-        Self { names: HashMap::with_hasher(seed), thresholds: Thresholds { block, copy }, tombstones }
+        Self {
+            names: HashMap::with_hasher(seed),
+            thresholds: Thresholds { block, copy },
+            tombstones,
+        }
     }
 
     /// Records what the healthy node `source` stores under `key`. Duplicates are harmless.
@@ -59,7 +70,8 @@ impl SourceNodeLocks {
     /// `endless_ms` is the remaining time to assume for a lease that has no expiry.
     pub fn add(&mut self, source: NodeIndex, key: Arc<str>, stored: &StoredLock, endless_ms: u64) {
         let copies = ObservedLockValue::from_source(source, stored, endless_ms);
-        if let Some(copies) = copies.and_then(|copies| copies.unless_ended(&key, &self.tombstones)) {
+        if let Some(copies) = copies.and_then(|copies| copies.unless_ended(&key, &self.tombstones))
+        {
             self.names.entry(key).or_default().add(copies);
         }
     }
@@ -78,11 +90,15 @@ impl SourceNodeLocks {
 
     /// Splits the collection into chunks of at most `size` keys.
     pub fn into_chunks(self, size: usize) -> impl Iterator<Item = Self> {
-        let (thresholds, tombstones, seed) = (self.thresholds, self.tombstones, *self.names.hasher());
+        let (thresholds, tombstones, seed) =
+            (self.thresholds, self.tombstones, *self.names.hasher());
         let mut names = self.names.into_iter();
         std::iter::from_fn(move || {
-            let mut part =
-                Self { names: HashMap::with_capacity_and_hasher(size, seed), thresholds, tombstones: tombstones.clone() };
+            let mut part = Self {
+                names: HashMap::with_capacity_and_hasher(size, seed),
+                thresholds,
+                tombstones: tombstones.clone(),
+            };
             part.names.extend(names.by_ref().take(size));
             (!part.is_empty()).then_some(part)
         })
@@ -106,7 +122,11 @@ impl SourceNodeLocks {
     /// Returns the keys under which the healthy nodes store conflicting values. The recovering node
     /// needs a placeholder that blocks each of these keys.
     pub fn disputed(&self) -> Vec<Arc<str>> {
-        self.names.iter().filter(|(_, copies)| copies.is_disputed(self.thresholds)).map(|(key, _)| key.clone()).collect()
+        self.names
+            .iter()
+            .filter(|(_, copies)| copies.is_disputed(self.thresholds))
+            .map(|(key, _)| key.clone())
+            .collect()
     }
 
     /// Replaces the entries for `keys` with the results of a later read. Removes the keys that the
@@ -173,8 +193,12 @@ impl ResyncState {
     /// later deleted, unless the healthy nodes store it too.
     pub fn record_existing(&mut self, key: Arc<str>, stored: &StoredLock) {
         match complete_text(stored) {
-            Some(text) if stored.sharers > 0 => drop(self.shared.entry(key).or_default().insert(text.into(), false)),
-            Some(text) => drop(self.exclusive.insert(key, RecoveredValue { text: text.into(), is_synced: false })),
+            Some(text) if stored.sharers > 0 => {
+                drop(self.shared.entry(key).or_default().insert(text.into(), false))
+            }
+            Some(text) => drop(
+                self.exclusive.insert(key, RecoveredValue { text: text.into(), is_synced: false }),
+            ),
             None => {}
         }
     }
@@ -201,14 +225,19 @@ impl ResyncState {
             match op {
                 ResyncOp::Hold(text, _) => {
                     self.shared.remove(key);
-                    self.exclusive.insert(key.clone(), RecoveredValue { text: text.clone(), is_synced: true });
+                    self.exclusive.insert(
+                        key.clone(),
+                        RecoveredValue { text: text.clone(), is_synced: true },
+                    );
                 }
                 ResyncOp::Drop(_) => drop(self.exclusive.remove(key)),
                 ResyncOp::Share(text, _) => {
                     self.exclusive.remove(key);
                     self.shared.entry(key.clone()).or_default().insert(text.clone(), true);
                 }
-                ResyncOp::Unshare(text) => drop(self.shared.get_mut(key).and_then(|sharers| sharers.remove(text))),
+                ResyncOp::Unshare(text) => {
+                    drop(self.shared.get_mut(key).and_then(|sharers| sharers.remove(text)))
+                }
             }
         }
     }
@@ -224,15 +253,25 @@ impl ResyncState {
         mut random_suffix: impl FnMut() -> Arc<str>,
     ) -> Vec<(Arc<str>, ResyncOp)> {
         let on_sources = held.names.iter().map(|(key, copies)| (key, copies.plan(held.thresholds)));
-        let gone = self.names().filter(|key| !held.names.contains_key(*key)).map(|key| (key, KeyRecoveryPlan::Empty));
+        let gone = self
+            .names()
+            .filter(|key| !held.names.contains_key(*key))
+            .map(|key| (key, KeyRecoveryPlan::Empty));
         let mut ops = Vec::new();
         for (key, plan) in on_sources.chain(gone) {
-            ops.extend(self.writes(key, plan, &mut random_suffix).into_iter().map(|op| (key.clone(), op)));
+            ops.extend(
+                self.writes(key, plan, &mut random_suffix).into_iter().map(|op| (key.clone(), op)),
+            );
         }
         ops
     }
 
-    fn writes(&self, key: &str, plan: KeyRecoveryPlan, random: impl FnOnce() -> Arc<str>) -> Vec<ResyncOp> {
+    fn writes(
+        &self,
+        key: &str,
+        plan: KeyRecoveryPlan,
+        random: impl FnOnce() -> Arc<str>,
+    ) -> Vec<ResyncOp> {
         let stored = self.exclusive.get(key);
         let written = stored.filter(|known| known.is_synced).map(|known| &known.text);
         match plan {
@@ -242,9 +281,16 @@ impl ResyncState {
             }
             KeyRecoveryPlan::Exclusive(value, _) if written == Some(&value) => Vec::new(),
             KeyRecoveryPlan::Exclusive(value, ms) => vec![ResyncOp::Hold(value, rounded_up(ms))],
-            KeyRecoveryPlan::Guard(_) if written.is_some_and(|value| value.starts_with(resync_guard::PREFIX)) => Vec::new(),
+            KeyRecoveryPlan::Guard(_)
+                if written.is_some_and(|value| value.starts_with(resync_guard::PREFIX)) =>
+            {
+                Vec::new()
+            }
             KeyRecoveryPlan::Guard(ms) => {
-                vec![ResyncOp::Hold(format!("{}{}", resync_guard::PREFIX, random()).into(), rounded_up(ms))]
+                vec![ResyncOp::Hold(
+                    format!("{}{}", resync_guard::PREFIX, random()).into(),
+                    rounded_up(ms),
+                )]
             }
             KeyRecoveryPlan::Shared { mut holders, guard_ms } => {
                 holders.extend(guard_ms.map(|ms| (resync_guard::SHARED.into(), ms)));
@@ -257,13 +303,19 @@ impl ResyncState {
     /// before removals.
     fn set_writes(&self, key: &str, members: BTreeMap<Arc<str>, u64>) -> Vec<ResyncOp> {
         let stored = self.shared.get(key);
-        let removed = stored.into_iter().flat_map(BTreeMap::keys).filter(|value| !members.contains_key(*value));
+        let removed = stored
+            .into_iter()
+            .flat_map(BTreeMap::keys)
+            .filter(|value| !members.contains_key(*value));
         let removals: Vec<ResyncOp> = removed.cloned().map(ResyncOp::Unshare).collect();
         // A second proxy may have removed the member that replaces a removed one, so all members
         // are written again before a removal.
-        let is_written = |value: &str| removals.is_empty() && stored.is_some_and(|stored| stored.get(value) == Some(&true));
+        let is_written = |value: &str| {
+            removals.is_empty() && stored.is_some_and(|stored| stored.get(value) == Some(&true))
+        };
         let missing = members.into_iter().filter(|(value, _)| !is_written(value));
-        let mut writes: Vec<ResyncOp> = missing.map(|(value, ms)| ResyncOp::Share(value, rounded_up(ms))).collect();
+        let mut writes: Vec<ResyncOp> =
+            missing.map(|(value, ms)| ResyncOp::Share(value, rounded_up(ms))).collect();
         writes.extend(removals);
         writes
     }
@@ -277,11 +329,18 @@ impl ResyncState {
     pub fn final_writes(&self, held: &SourceNodeLocks) -> Vec<(Arc<str>, ResyncOp)> {
         let is_new = |(key, op): &(Arc<str>, ResyncOp)| match op {
             ResyncOp::Hold(..) => true,
-            ResyncOp::Share(value, _) => self.shared.get(key).is_none_or(|stored| !stored.contains_key(value)),
+            ResyncOp::Share(value, _) => {
+                self.shared.get(key).is_none_or(|stored| !stored.contains_key(value))
+            }
             ResyncOp::Drop(_) | ResyncOp::Unshare(_) => false,
         };
         let writes = self.next_writes(held, Arc::default);
-        writes.chunk_by(|a, b| a.0 == b.0).filter(|of_key| !of_key.iter().any(is_new)).flatten().cloned().collect()
+        writes
+            .chunk_by(|a, b| a.0 == b.0)
+            .filter(|of_key| !of_key.iter().any(is_new))
+            .flatten()
+            .cloned()
+            .collect()
     }
 }
 
@@ -296,12 +355,17 @@ mod tests {
 
     /// Returns a lock value. Different labels give different leases.
     fn lease(label: &str) -> Arc<str> {
-        let key = label.bytes().fold(0u64, |key, byte| key.wrapping_mul(31).wrapping_add(byte.into()));
+        let key =
+            label.bytes().fold(0u64, |key, byte| key.wrapping_mul(31).wrapping_add(byte.into()));
         format!("{key:024x}00000000;{label}").into()
     }
 
     fn stored(value: &str, left_ms: u64) -> StoredLock {
-        StoredLock { value: Some(lease(value).as_bytes().into()), left_ms: Some(left_ms), sharers: 0 }
+        StoredLock {
+            value: Some(lease(value).as_bytes().into()),
+            left_ms: Some(left_ms),
+            sharers: 0,
+        }
     }
 
     /// Returns the locks read from two sources in a cluster of three nodes.
@@ -313,11 +377,16 @@ mod tests {
     fn on_sources(nodes: usize, by: usize, locks: &[(&str, &str, u64)]) -> SourceNodeLocks {
         let mut held = SourceNodeLocks::new(by, Quorum::of(nodes).unwrap(), HashSeed::default());
         let numbered = locks.iter().enumerate();
-        numbered.for_each(|(member, (key, value, left_ms))| held.add(member, (*key).into(), &stored(value, *left_ms), 9_000));
+        numbered.for_each(|(member, (key, value, left_ms))| {
+            held.add(member, (*key).into(), &stored(value, *left_ms), 9_000)
+        });
         held
     }
 
-    fn apply_writes(lessons: &mut ResyncState, held: &SourceNodeLocks) -> Vec<(Arc<str>, ResyncOp)> {
+    fn apply_writes(
+        lessons: &mut ResyncState,
+        held: &SourceNodeLocks,
+    ) -> Vec<(Arc<str>, ResyncOp)> {
         let mut next = lessons.next_writes(held, || "random".into());
         next.sort_unstable_by_key(|(key, _)| key.clone());
         lessons.record_applied(&next);
@@ -327,7 +396,9 @@ mod tests {
     #[test]
     fn resync_in_chunks_produces_the_same_writes() {
         let mut found = ResyncState::new(HashSeed(1));
-        ["7", "99", "old"].iter().for_each(|key| found.record_existing((*key).into(), &stored("before", 5_000)));
+        ["7", "99", "old"]
+            .iter()
+            .for_each(|key| found.record_existing((*key).into(), &stored("before", 5_000)));
         let mut all = SourceNodeLocks::new(2, Quorum::of(3).unwrap(), HashSeed(1));
         (0..100).for_each(|key| all.add(0, key.to_string().into(), &stored("1", 50), 9_000));
         all.include_names(found.names());
@@ -349,9 +420,17 @@ mod tests {
 
     #[test]
     fn each_lock_gets_the_longest_expiry_of_its_sources() {
-        let lessons =
-            apply_writes(&mut ResyncState::new(HashSeed::default()), &held(&[("a", "1", 50), ("a", "1", 70), ("b", "2", 5)]));
-        assert_eq!(lessons, [("a".into(), ResyncOp::Hold(lease("1"), 71)), ("b".into(), ResyncOp::Hold(lease("2"), 6))]);
+        let lessons = apply_writes(
+            &mut ResyncState::new(HashSeed::default()),
+            &held(&[("a", "1", 50), ("a", "1", 70), ("b", "2", 5)]),
+        );
+        assert_eq!(
+            lessons,
+            [
+                ("a".into(), ResyncOp::Hold(lease("1"), 71)),
+                ("b".into(), ResyncOp::Hold(lease("2"), 6))
+            ]
+        );
     }
 
     #[test]
@@ -359,7 +438,13 @@ mod tests {
         let mut lessons = ResyncState::new(HashSeed::default());
         apply_writes(&mut lessons, &held(&[("a", "1", 50), ("b", "2", 50)]));
         let next = apply_writes(&mut lessons, &held(&[("a", "3", 50)]));
-        assert_eq!(next, [("a".into(), ResyncOp::Hold(lease("3"), 51)), ("b".into(), ResyncOp::Drop(lease("2")))]);
+        assert_eq!(
+            next,
+            [
+                ("a".into(), ResyncOp::Hold(lease("3"), 51)),
+                ("b".into(), ResyncOp::Drop(lease("2")))
+            ]
+        );
         assert_eq!(apply_writes(&mut lessons, &held(&[("a", "3", 40)])), []);
     }
 
@@ -369,7 +454,13 @@ mod tests {
         lessons.record_existing("a".into(), &stored("1", 5));
         lessons.record_existing("old".into(), &stored("2", 5_000));
         let next = apply_writes(&mut lessons, &held(&[("a", "1", 50)]));
-        assert_eq!(next, [("a".into(), ResyncOp::Hold(lease("1"), 51)), ("old".into(), ResyncOp::Drop(lease("2")))]);
+        assert_eq!(
+            next,
+            [
+                ("a".into(), ResyncOp::Hold(lease("1"), 51)),
+                ("old".into(), ResyncOp::Drop(lease("2")))
+            ]
+        );
     }
 
     #[test]
@@ -381,7 +472,10 @@ mod tests {
         assert_eq!(first[0], ("a".into(), ResyncOp::Hold("blocked:random".into(), 71)));
         assert_eq!(apply_writes(&mut lessons, &two), [], "the guard is written only once");
         two.replace(&["a".into()], held(&[("a", "winner", 60)]));
-        assert_eq!(apply_writes(&mut lessons, &two), [("a".into(), ResyncOp::Hold(lease("winner"), 61))]);
+        assert_eq!(
+            apply_writes(&mut lessons, &two),
+            [("a".into(), ResyncOp::Hold(lease("winner"), 61))]
+        );
     }
 
     #[test]
@@ -391,26 +485,36 @@ mod tests {
             for (node, value) in by {
                 held.add(*node, "a".into(), &StoredLock { sharers: 2, ..stored(value, 50) }, 9_000);
             }
-            alone.iter().for_each(|(node, value)| held.add(*node, "a".into(), &stored(value, 50), 9_000));
+            alone
+                .iter()
+                .for_each(|(node, value)| held.add(*node, "a".into(), &stored(value, 50), 9_000));
             held
         };
         let lessons = |lessons: &mut ResyncState, held| {
-            let mut taught: Vec<ResyncOp> = apply_writes(lessons, &held).into_iter().map(|(_, lesson)| lesson).collect();
+            let mut taught: Vec<ResyncOp> =
+                apply_writes(lessons, &held).into_iter().map(|(_, lesson)| lesson).collect();
             taught.sort_by_key(|lesson| {
-                format!("{lesson:?}{}", matches!(lesson, ResyncOp::Share(text, _) if *text == lease("2")))
+                format!(
+                    "{lesson:?}{}",
+                    matches!(lesson, ResyncOp::Share(text, _) if *text == lease("2"))
+                )
             });
             taught
         };
         let (share, one) = (|text: &str| ResyncOp::Share(lease(text), 51), [(0, "1"), (1, "1")]);
         let mut newcomer = ResyncState::new(HashSeed::default());
-        newcomer.record_existing("a".into(), &StoredLock { sharers: 1, ..stored("left behind", 50) });
+        newcomer
+            .record_existing("a".into(), &StoredLock { sharers: 1, ..stored("left behind", 50) });
         let both = [(0, "1"), (1, "1"), (1, "2"), (2, "2"), (3, "lost")];
         assert_eq!(
             lessons(&mut newcomer, sharing(&both, &[])),
             [share("1"), share("2"), ResyncOp::Unshare(lease("left behind"))]
         );
         assert_eq!(lessons(&mut newcomer, sharing(&both, &[(3, "late")])), []);
-        assert_eq!(lessons(&mut newcomer, sharing(&one, &[])), [share("1"), ResyncOp::Unshare(lease("2"))]);
+        assert_eq!(
+            lessons(&mut newcomer, sharing(&one, &[])),
+            [share("1"), ResyncOp::Unshare(lease("2"))]
+        );
         let disputed = sharing(&one, &[(2, "3"), (3, "3")]);
         assert_eq!(disputed.disputed(), ["a".into()]);
         assert_eq!(lessons(&mut newcomer, disputed), [ResyncOp::Hold("blocked:random".into(), 51)]);
@@ -421,13 +525,18 @@ mod tests {
     fn the_last_read_keeps_a_shared_lease_whose_value_has_changed() {
         let sharing = |names: &[&str]| {
             let mut held = held(&[]);
-            names.iter().for_each(|name| held.add(0, "a".into(), &StoredLock { sharers: 1, ..stored(name, 50) }, 0));
+            names.iter().for_each(|name| {
+                held.add(0, "a".into(), &StoredLock { sharers: 1, ..stored(name, 50) }, 0)
+            });
             held
         };
         let mut lessons = ResyncState::new(HashSeed::default());
         apply_writes(&mut lessons, &sharing(&["original"]));
         assert_eq!(lessons.final_writes(&sharing(&["adopted"])), []);
-        assert_eq!(lessons.final_writes(&sharing(&[])), [("a".into(), ResyncOp::Unshare(lease("original")))]);
+        assert_eq!(
+            lessons.final_writes(&sharing(&[])),
+            [("a".into(), ResyncOp::Unshare(lease("original")))]
+        );
     }
 
     #[test]

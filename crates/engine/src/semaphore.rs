@@ -53,7 +53,12 @@ impl SemaphoreSlotQuery {
     /// out.
     ///
     /// The result is returned only once.
-    pub fn record(&mut self, node: NodeIndex, reply: Reply, vote: Option<MembershipProof>) -> Option<SlotAvailability> {
+    pub fn record(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        vote: Option<MembershipProof>,
+    ) -> Option<SlotAvailability> {
         if self.decided {
             return None;
         }
@@ -65,7 +70,8 @@ impl SemaphoreSlotQuery {
         };
         self.nodes.record(node, Some(slots), vote);
         let availability = self.availability();
-        self.decided = availability != SlotAvailability::Unknown || self.nodes.replies().all(Option::is_some);
+        self.decided =
+            availability != SlotAvailability::Unknown || self.nodes.replies().all(Option::is_some);
         self.decided.then_some(availability)
     }
 
@@ -75,20 +81,26 @@ impl SemaphoreSlotQuery {
         if !self.quorum.reached(node_slots().count()) {
             return SlotAvailability::Unknown;
         }
-        let on = |slot: u32, state: u8| node_slots().filter(|node| node.taken[slot as usize] == state).count();
+        let on = |slot: u32, state: u8| {
+            node_slots().filter(|node| node.taken[slot as usize] == state).count()
+        };
         if let Some(ours) = (0..self.slots).find(|slot| on(*slot, OURS) > 0) {
             return SlotAvailability::Ours(ours);
         }
-        let free: Vec<u32> = (0..self.slots).filter(|slot| self.quorum.reached(on(*slot, FREE))).collect();
+        let free: Vec<u32> =
+            (0..self.slots).filter(|slot| self.quorum.reached(on(*slot, FREE))).collect();
         if !free.is_empty() {
             return SlotAvailability::Free(free);
         }
         if !(0..self.slots).all(|slot| self.quorum.impossible(on(slot, TAKEN))) {
             return SlotAvailability::Unknown;
         }
-        let mut ends: Vec<u64> = node_slots().map(|node| node.full_for_ms.unwrap_or(u64::MAX)).collect();
+        let mut ends: Vec<u64> =
+            node_slots().map(|node| node.full_for_ms.unwrap_or(u64::MAX)).collect();
         ends.sort_unstable();
-        SlotAvailability::Full(ends.get(self.quorum.size() - 1).copied().filter(|ms| *ms != u64::MAX))
+        SlotAvailability::Full(
+            ends.get(self.quorum.size() - 1).copied().filter(|ms| *ms != u64::MAX),
+        )
     }
 }
 
@@ -110,7 +122,11 @@ mod tests {
     /// Returns the survey's result after each of these replies.
     fn results(slots: u32, replies: &[Reply]) -> Vec<Option<SlotAvailability>> {
         let mut survey = SemaphoreSlotQuery::new(Quorum::of(3).unwrap(), slots);
-        replies.iter().enumerate().map(|(node, reply)| survey.on_reply(node, reply.clone())).collect()
+        replies
+            .iter()
+            .enumerate()
+            .map(|(node, reply)| survey.on_reply(node, reply.clone()))
+            .collect()
     }
 
     #[test]
@@ -123,7 +139,9 @@ mod tests {
             }
             assert_eq!(slot_name(&name(semaphore), 0), name(semaphore));
         }
-        for none in ["a", "a#", "#1", "a#0", "a#01", "a#+1", "a#1000", "a#99999999999", "a# 1", "a#1/b"] {
+        for none in
+            ["a", "a#", "#1", "a#0", "a#01", "a#+1", "a#1000", "a#99999999999", "a# 1", "a#1/b"]
+        {
             assert_eq!(slot_of(none), None, "{none}");
         }
         let longest = name(&"x".repeat(MAX_NAME_BYTES));
@@ -134,8 +152,14 @@ mod tests {
     #[test]
     fn a_semaphore_is_full_only_if_no_slot_can_get_a_quorum() {
         let full = || slots_reply("11", Some(50));
-        assert_eq!(results(2, &[full(), slots_reply("11", Some(20))]), [None, Some(SlotAvailability::Full(Some(50)))]);
-        assert_eq!(results(2, &[slots_reply("11", None), full()]), [None, Some(SlotAvailability::Full(None))]);
+        assert_eq!(
+            results(2, &[full(), slots_reply("11", Some(20))]),
+            [None, Some(SlotAvailability::Full(Some(50)))]
+        );
+        assert_eq!(
+            results(2, &[slots_reply("11", None), full()]),
+            [None, Some(SlotAvailability::Full(None))]
+        );
         assert_eq!(results(2, &[slots_reply("10", None), full()]), [None, None]);
         assert_eq!(
             results(2, &[slots_reply("10", None), slots_reply("01", None), full()]),
@@ -157,15 +181,24 @@ mod tests {
 
     #[test]
     fn a_slot_of_an_earlier_attempt_is_preferred() {
-        assert_eq!(results(3, &[slots_reply("012", None), slots_reply("010", None)]), [None, Some(SlotAvailability::Ours(2))]);
+        assert_eq!(
+            results(3, &[slots_reply("012", None), slots_reply("010", None)]),
+            [None, Some(SlotAvailability::Ours(2))]
+        );
     }
 
     #[test]
     fn malformed_replies_do_not_count() {
         let (free, wrong) = (|| slots_reply("0", None), [Reply::Absent, slots_reply("00", None)]);
         for wrong in wrong {
-            assert_eq!(results(1, &[wrong.clone(), free(), wrong.clone()]), [None, None, Some(SlotAvailability::Unknown)]);
-            assert_eq!(results(1, &[wrong, free(), free(), free()][..3]), [None, None, Some(SlotAvailability::Free(vec![0]))]);
+            assert_eq!(
+                results(1, &[wrong.clone(), free(), wrong.clone()]),
+                [None, None, Some(SlotAvailability::Unknown)]
+            );
+            assert_eq!(
+                results(1, &[wrong, free(), free(), free()][..3]),
+                [None, None, Some(SlotAvailability::Free(vec![0]))]
+            );
         }
     }
 }

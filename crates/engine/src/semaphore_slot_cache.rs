@@ -68,14 +68,18 @@ mod tests {
 
     #[test]
     fn a_released_slot_is_taken_once_by_a_caller_that_accepts_it() {
-        let (mut spares, [a, b]) = (SemaphoreSlotCache::default(), ["a", "b"].map(|name| LockName::new(name).unwrap()));
+        let (mut spares, [a, b]) =
+            (SemaphoreSlotCache::default(), ["a", "b"].map(|name| LockName::new(name).unwrap()));
         spares.put(&a, 3);
         assert!(spares.is_empty(), "the semaphore has never been requested");
         assert_eq!(spares.take(&a, 1_000), None);
         [999, 64, 0, 3, 3].into_iter().for_each(|slot| spares.put(&a, slot));
         assert_eq!(spares.take(&b, 1_000), None);
         let slots = [3, 4, 64, 65, 999, 1_000, 1_000];
-        assert_eq!(slots.map(|slots| spares.take(&a, slots)), [None, Some(3), None, Some(64), None, Some(999), None]);
+        assert_eq!(
+            slots.map(|slots| spares.take(&a, slots)),
+            [None, Some(3), None, Some(64), None, Some(999), None]
+        );
     }
 
     #[test]

@@ -38,7 +38,9 @@ impl TombstoneKind {
             Self::Released if !mutant!("release-spares-the-next-version") => {
                 format!("r{hash:032x}{:08x}", identity.version.wrapping_add(1))
             }
-            Self::Released | Self::ReleasedInSource => format!("r{hash:032x}{:08x}", identity.version),
+            Self::Released | Self::ReleasedInSource => {
+                format!("r{hash:032x}{:08x}", identity.version)
+            }
             Self::Closed => format!("c{hash:032x}"),
             Self::Deleted => deletion_member(hash),
         }
@@ -76,10 +78,15 @@ impl Tombstones {
     /// Adds one member of a node's tombstone set. Ignores members in an unknown format.
     pub fn add(&mut self, member: &str) {
         self.has_overflowed |= member == OVERFLOW_MARKER && !mutant!("tombstone-overflow-ignored");
-        let Some(hash) = member.get(1..33).and_then(|digits| u128::from_str_radix(digits, 16).ok()) else { return };
+        let Some(hash) = member.get(1..33).and_then(|digits| u128::from_str_radix(digits, 16).ok())
+        else {
+            return;
+        };
         let lease = self.leases.entry(hash).or_default();
         match (&member[..1], u32::from_str_radix(&member[33..], 16)) {
-            ("r", Ok(version)) if lease.released.is_none_or(|known| is_later_version(version, known)) => {
+            ("r", Ok(version))
+                if lease.released.is_none_or(|known| is_later_version(version, known)) =>
+            {
                 lease.released = Some(version);
             }
             ("c", _) => lease.is_closed = true,
@@ -98,10 +105,15 @@ impl Tombstones {
         if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
             return Some(copy.form);
         }
-        let Some(lease) = self.leases.get(&lease_hash(key, copy.key)) else { return Some(copy.form) };
-        let is_released = lease.released.is_some_and(|version| !is_later_version(copy.version, version));
+        let Some(lease) = self.leases.get(&lease_hash(key, copy.key)) else {
+            return Some(copy.form);
+        };
+        let is_released =
+            lease.released.is_some_and(|version| !is_later_version(copy.version, version));
         match copy.form {
-            _ if lease.is_deleted || (lease.is_closed && mutant!("closed-lease-is-dropped")) => None,
+            _ if lease.is_deleted || (lease.is_closed && mutant!("closed-lease-is-dropped")) => {
+                None
+            }
             LeaseForm::Active if is_released => None,
             LeaseForm::Active if lease.is_closed => Some(LeaseForm::Revoked),
             form => Some(form),
@@ -125,10 +137,20 @@ mod tests {
         let head = AcquireAttemptId { request: 1, attempt: 1, try_number: 1 };
         let earlier = LockValue::with_head(u128::MAX, None, None);
         let ended = earlier.adopted(head);
-        let copies = [earlier.clone(), ended.clone(), ended.adopted(head), ended.in_form(LeaseForm::Revoked)];
-        let forms = |kind| copies.each_ref().map(|copy| with(kind, &ended).form_of("lock:a", &copy.identity()));
+        let copies = [
+            earlier.clone(),
+            ended.clone(),
+            ended.adopted(head),
+            ended.in_form(LeaseForm::Revoked),
+        ];
+        let forms = |kind| {
+            copies.each_ref().map(|copy| with(kind, &ended).form_of("lock:a", &copy.identity()))
+        };
         assert_eq!(forms(TombstoneKind::Released), [None, None, None, Some(LeaseForm::Revoked)]);
-        assert_eq!(forms(TombstoneKind::ReleasedInSource), [None, None, Some(LeaseForm::Active), Some(LeaseForm::Revoked)]);
+        assert_eq!(
+            forms(TombstoneKind::ReleasedInSource),
+            [None, None, Some(LeaseForm::Active), Some(LeaseForm::Revoked)]
+        );
         assert_eq!(forms(TombstoneKind::Closed), [Some(LeaseForm::Revoked); 4]);
         assert_eq!(forms(TombstoneKind::Deleted), [None; 4]);
     }
@@ -137,7 +159,9 @@ mod tests {
     fn other_keys_and_leases_are_not_affected() {
         let [ended, other] = [1, 2].map(|key| LockValue::with_head(key << 32, None, None));
         let mut tombstones = with(TombstoneKind::Deleted, &ended);
-        ["", "x", "ü0000000000000000000000000000000ü"].into_iter().for_each(|member| tombstones.add(member));
+        ["", "x", "ü0000000000000000000000000000000ü"]
+            .into_iter()
+            .for_each(|member| tombstones.add(member));
         assert_eq!(tombstones.form_of("lock:b", &ended.identity()), Some(LeaseForm::Active));
         assert_eq!(tombstones.form_of("lock:a", &other.identity()), Some(LeaseForm::Active));
         assert!(!tombstones.has_overflowed());

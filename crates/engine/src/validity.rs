@@ -94,7 +94,11 @@ pub struct RequestTimeSpent {
 impl RequestTimeSpent {
     /// Splits the time that a request has taken until `now` into waiting time and attempt time. The
     /// request arrived at `received`, and its attempt began at `started`.
-    pub fn between<I: Copy + std::ops::Sub<Output = Duration>>(received: I, started: I, now: I) -> Self {
+    pub fn between<I: Copy + std::ops::Sub<Output = Duration>>(
+        received: I,
+        started: I,
+        now: I,
+    ) -> Self {
         Self { waited: started - received, elapsed: now - started }
     }
 }
@@ -114,11 +118,17 @@ pub fn remaining(left_ms: u64, spent: RequestTimeSpent, factor: DriftFactor) -> 
     compute_validity(left_ms, DRIFT_CONSTANT_MS, spent, factor)
 }
 
-fn compute_validity(left_ms: u64, constant_ms: u64, spent: RequestTimeSpent, factor: DriftFactor) -> Option<Validity> {
+fn compute_validity(
+    left_ms: u64,
+    constant_ms: u64,
+    spent: RequestTimeSpent,
+    factor: DriftFactor,
+) -> Option<Validity> {
     let waited = if mutant!("drift-of-the-wait-ignored") { Duration::ZERO } else { spent.waited };
     let elapsed = if mutant!("elapsed-read-too-early") { Duration::ZERO } else { spent.elapsed };
     let counted_ms = left_ms.saturating_add(ceil_millis(waited));
-    let drift_ms = if mutant!("drift-ignored") { 0 } else { factor.proportional_ms(counted_ms) + constant_ms };
+    let drift_ms =
+        if mutant!("drift-ignored") { 0 } else { factor.proportional_ms(counted_ms) + constant_ms };
     let ms = left_ms.saturating_sub(ceil_millis(elapsed)).saturating_sub(drift_ms);
     let ms = if mutant!("too-late-is-granted") { ms.max(1) } else { ms };
     (ms > 0).then_some(Validity { ms })
@@ -136,9 +146,11 @@ pub fn longest_wait(ttl: Ttl, min_validity_ms: u64, factor: DriftFactor) -> Dura
     let ms = ttl.as_millis();
     // Subtract the fixed drift, and 1 ms for rounding the proportional drift.
     let spare_ms = ms.saturating_sub(min_validity_ms.saturating_add(constant_ms(ms) + 1));
-    let counted_ms = (u128::from(spare_ms - spare_ms.div_ceil(10)) * 1_000_000).checked_div(u128::from(factor.millionths));
-    counted_ms
-        .map_or(Duration::MAX, |counted| Duration::from_millis(u64::try_from(counted).unwrap_or(u64::MAX).saturating_sub(ms)))
+    let counted_ms = (u128::from(spare_ms - spare_ms.div_ceil(10)) * 1_000_000)
+        .checked_div(u128::from(factor.millionths));
+    counted_ms.map_or(Duration::MAX, |counted| {
+        Duration::from_millis(u64::try_from(counted).unwrap_or(u64::MAX).saturating_sub(ms))
+    })
 }
 
 /// Returns how long an attempt waits for votes: a tenth of the TTL, but at least 5 ms (protocol
@@ -168,8 +180,12 @@ mod tests {
 
     #[test]
     fn time_waited_costs_drift_too() {
-        let waited = |ms| RequestTimeSpent { waited: Duration::from_millis(ms), ..RequestTimeSpent::default() };
-        let left = |spent| validity(ttl(1_000), spent, DriftFactor::DEFAULT).map(Validity::as_millis);
+        let waited = |ms| RequestTimeSpent {
+            waited: Duration::from_millis(ms),
+            ..RequestTimeSpent::default()
+        };
+        let left =
+            |spent| validity(ttl(1_000), spent, DriftFactor::DEFAULT).map(Validity::as_millis);
         assert_eq!(left(waited(0)), Some(988));
         assert_eq!(left(waited(1)), Some(987));
         assert_eq!(left(waited(60_000)), Some(868));
@@ -194,7 +210,11 @@ mod tests {
     #[test]
     fn nothing_left_is_none_and_never_zero() {
         assert_eq!(validity(ttl(10), after(Duration::from_millis(7)), DriftFactor::DEFAULT), None);
-        assert_eq!(validity(ttl(10), after(Duration::from_millis(6)), DriftFactor::DEFAULT).map(Validity::as_millis), Some(1));
+        assert_eq!(
+            validity(ttl(10), after(Duration::from_millis(6)), DriftFactor::DEFAULT)
+                .map(Validity::as_millis),
+            Some(1)
+        );
         assert_eq!(validity(ttl(10), after(Duration::MAX), DriftFactor::DEFAULT), None);
     }
 

@@ -63,7 +63,9 @@ impl<T: Clone> VoteTally<T> {
     /// does not count as a vote and is kept only for diagnostics.
     pub fn record(&mut self, node: NodeIndex, reply: T, vote: Option<MembershipProof>) {
         self.nodes[node] = match &vote {
-            Some(MembershipProof { names, .. }) if names.is_for(self.quorum) || mutant!("votes-count-for-any-list") => {
+            Some(MembershipProof { names, .. })
+                if names.is_for(self.quorum) || mutant!("votes-count-for-any-list") =>
+            {
                 self.views_differ |= self.first_view.get_or_insert(*names) != names;
                 (reply, VoterEligibility::Voter(*names))
             }
@@ -76,10 +78,11 @@ impl<T: Clone> VoteTally<T> {
     ///
     /// Votes may be counted together if the nodes agree on each other's incarnation IDs.
     pub fn voters(&self, matches: impl Fn(&T) -> bool) -> NodeSet {
-        let votes = self.nodes.iter().enumerate().filter_map(|(node, (reply, proof))| match proof {
-            VoterEligibility::Voter(names) if matches(reply) => Some((node, names)),
-            _ => None,
-        });
+        let votes =
+            self.nodes.iter().enumerate().filter_map(|(node, (reply, proof))| match proof {
+                VoterEligibility::Voter(names) if matches(reply) => Some((node, names)),
+                _ => None,
+            });
         if self.views_differ {
             largest_agreeing_set(votes)
         } else {
@@ -103,7 +106,8 @@ impl<T: Clone> VoteTally<T> {
     /// Returns `None` if too few replies have a number.
     pub fn quorum_value(&self, number: impl Fn(&T) -> Option<u64>) -> Option<u64> {
         let voters = self.voters(|reply| number(reply).is_some());
-        self.quorum.reached_by_quorum(voters.iter().filter_map(|node| number(&self[node])).collect())
+        self.quorum
+            .reached_by_quorum(voters.iter().filter_map(|node| number(&self[node])).collect())
     }
 
     /// Returns whether the node has lost no data since its reply was recorded. `vote` comes from a
@@ -142,9 +146,15 @@ pub struct ScanEligibility(Option<Option<MembershipProof>>);
 impl ScanEligibility {
     /// Checks the next reply of a scan. Returns `vote` only if the node could vote and lost no data
     /// throughout the scan.
-    pub fn extend(&mut self, node: NodeIndex, vote: Option<MembershipProof>) -> Option<MembershipProof> {
+    pub fn extend(
+        &mut self,
+        node: NodeIndex,
+        vote: Option<MembershipProof>,
+    ) -> Option<MembershipProof> {
         let continues = |vote: &MembershipProof| {
-            self.0.is_none_or(|earlier| earlier.is_some_and(|earlier| earlier.names.get(node) == vote.names.get(node)))
+            self.0.is_none_or(|earlier| {
+                earlier.is_some_and(|earlier| earlier.names.get(node) == vote.names.get(node))
+            })
         };
         let vote = vote.filter(continues);
         *self.0.insert(vote)

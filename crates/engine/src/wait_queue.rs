@@ -98,14 +98,26 @@ pub struct WaitQueues<W, N> {
 impl<W: Clone, N: Clone> WaitQueues<W, N> {
     /// Creates an empty set of queues, each limited to `max_len` waiters.
     pub fn new(max_len: usize) -> Self {
-        Self { max_len, queues: HashMap::new(), waiting: 0, next: 0, spares: SemaphoreSlotCache::default() }
+        Self {
+            max_len,
+            queues: HashMap::new(),
+            waiting: 0,
+            next: 0,
+            spares: SemaphoreSlotCache::default(),
+        }
     }
 
     /// Appends a waiter to the lock's queue. Fails if the queue is full.
     ///
     /// The waiter accepts any of `slots` semaphore slots, and may try immediately if it is the
     /// head.
-    pub fn join(&mut self, name: &LockName, wakes: W, mode: HoldMode, slots: u32) -> Result<WaiterTicket, QueueFull> {
+    pub fn join(
+        &mut self,
+        name: &LockName,
+        wakes: W,
+        mode: HoldMode,
+        slots: u32,
+    ) -> Result<WaiterTicket, QueueFull> {
         self.join_since(name, wakes, (mode, slots), i64::MAX)
     }
 
@@ -119,7 +131,10 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         since_us: i64,
     ) -> Result<WaiterTicket, QueueFull> {
         if self.len(name) >= self.max_len {
-            return Err(QueueFull { waiters: self.max_len, expected: self.expected_wait(name, self.max_len) });
+            return Err(QueueFull {
+                waiters: self.max_len,
+                expected: self.expected_wait(name, self.max_len),
+            });
         }
         let ticket = WaiterTicket { since_us, number: self.next };
         self.next += 1;
@@ -155,7 +170,11 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
             return none();
         }
         let was_eligible = was_eligible - usize::from(position < was_eligible);
-        let others = queue.waiters.iter().take(queue.eligible_count()).skip(was_eligible.max(usize::from(position == 0)));
+        let others = queue
+            .waiters
+            .iter()
+            .take(queue.eligible_count())
+            .skip(was_eligible.max(usize::from(position == 0)));
         let others = others.map(|waiter| waiter.wakes.clone()).collect();
         if position > 0 {
             return (None, others);
@@ -171,12 +190,19 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     ///
     /// Caches `last_refusal`, the reason why the lock is unavailable, for the waiters behind it.
     /// `now` can come from any monotonic clock.
-    pub fn on_grant(&mut self, name: &LockName, ticket: WaiterTicket, last_refusal: Option<N>, now: Duration) {
+    pub fn on_grant(
+        &mut self,
+        name: &LockName,
+        ticket: WaiterTicket,
+        last_refusal: Option<N>,
+        now: Duration,
+    ) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         if let Some(last) = queue.last_grant.replace(now) {
             let took = now.saturating_sub(last);
-            queue.mean_hold_time =
-                Some(queue.mean_hold_time.map_or(took, |mean| (mean * (HOLD_TIME_SMOOTHING - 1) + took) / HOLD_TIME_SMOOTHING));
+            queue.mean_hold_time = Some(queue.mean_hold_time.map_or(took, |mean| {
+                (mean * (HOLD_TIME_SMOOTHING - 1) + took) / HOLD_TIME_SMOOTHING
+            }));
         }
         queue.finish_attempt(ticket, last_refusal);
     }
@@ -186,7 +212,10 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     pub fn on_try(&mut self, name: &LockName, ticket: WaiterTicket) -> bool {
         let Some(queue) = self.queues.get_mut(name) else { return false };
         // Shared waiters never get a handover, so they can always try.
-        queue.head_is_shared() || queue.waiter(ticket).is_some_and(|waiter| !std::mem::replace(&mut waiter.trying, true))
+        queue.head_is_shared()
+            || queue
+                .waiter(ticket)
+                .is_some_and(|waiter| !std::mem::replace(&mut waiter.trying, true))
     }
 
     /// Records that a waiter's attempt failed, and caches the reason.
@@ -200,7 +229,12 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     ///
     /// `limit_reached` means that the lock has been passed directly between local waiters too many
     /// times in a row, so other proxies must get a chance.
-    pub fn on_release(&mut self, name: &LockName, slot: u32, limit_reached: bool) -> ReleaseAction<W> {
+    pub fn on_release(
+        &mut self,
+        name: &LockName,
+        slot: u32,
+        limit_reached: bool,
+    ) -> ReleaseAction<W> {
         let next = match self.queues.get_mut(name) {
             Some(queue) => queue.on_release(slot, limit_reached),
             None => ReleaseAction::Empty,
@@ -222,7 +256,11 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     ///
     /// The waiter can be at any queue position.
     pub fn try_spare(&mut self, name: &LockName, ticket: WaiterTicket) -> Option<u32> {
-        let waiter = self.queues.get_mut(name)?.waiter(ticket).filter(|waiter| waiter.slots > 1 && !waiter.trying)?;
+        let waiter = self
+            .queues
+            .get_mut(name)?
+            .waiter(ticket)
+            .filter(|waiter| waiter.slots > 1 && !waiter.trying)?;
         let slot = self.spares.take(name, waiter.slots)?;
         waiter.trying = true;
         Some(slot)
@@ -240,19 +278,31 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
     /// waiter.
     pub fn eligible_followers(&self, name: &LockName) -> Vec<W> {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
-        queue.waiters.iter().take(queue.eligible_count()).skip(1).map(|waiter| waiter.wakes.clone()).collect()
+        queue
+            .waiters
+            .iter()
+            .take(queue.eligible_count())
+            .skip(1)
+            .map(|waiter| waiter.wakes.clone())
+            .collect()
     }
 
     /// Returns whether the waiter may attempt the lock now.
     pub fn is_eligible(&self, name: &LockName, ticket: WaiterTicket) -> bool {
         let queue = self.queues.get(name);
         // A caller that has left the queue is not blocked by it.
-        queue.is_none_or(|queue| queue.position(ticket).is_none_or(|position| position < queue.eligible_count()))
+        queue.is_none_or(|queue| {
+            queue.position(ticket).is_none_or(|position| position < queue.eligible_count())
+        })
     }
 
     /// Returns the wake handles of a lock's waiters, in queue order.
     pub fn waiters(&self, name: &LockName) -> impl Iterator<Item = &W> {
-        self.queues.get(name).into_iter().flat_map(|queue| &queue.waiters).map(|waiter| &waiter.wakes)
+        self.queues
+            .get(name)
+            .into_iter()
+            .flat_map(|queue| &queue.waiters)
+            .map(|waiter| &waiter.wakes)
     }
 
     /// Returns the wake handle of the lock's first waiter, if there is one.
@@ -300,7 +350,11 @@ impl<W: Clone, N> WaitQueue<W, N> {
         self.last_refusal = None;
         if slot == 0 && self.head_is_shared() {
             return ReleaseAction::Sharers(
-                self.waiters.iter().take(self.eligible_count()).map(|waiter| waiter.wakes.clone()).collect(),
+                self.waiters
+                    .iter()
+                    .take(self.eligible_count())
+                    .map(|waiter| waiter.wakes.clone())
+                    .collect(),
             );
         }
         let Some(successor) = self.successor(slot) else { return ReleaseAction::Empty };
@@ -325,9 +379,11 @@ impl<W: Clone, N> WaitQueue<W, N> {
         if mutant!("handover-to-the-last-in-line") {
             return self.waiters.back_mut();
         }
-        let may_have = |waiter: &QueuedWaiter<W>| slot < waiter.slots || mutant!("handover-beyond-the-slots");
+        let may_have =
+            |waiter: &QueuedWaiter<W>| slot < waiter.slots || mutant!("handover-beyond-the-slots");
         let first = self.waiters.iter().position(may_have)?;
-        let mut others = self.waiters.iter().enumerate().skip(first).filter(|(_, waiter)| may_have(waiter));
+        let mut others =
+            self.waiters.iter().enumerate().skip(first).filter(|(_, waiter)| may_have(waiter));
         let successor = others.find(|(_, waiter)| !waiter.trying || waiter.slots == 1);
         let position = successor.map_or(first, |(position, _)| position);
         self.waiters.get_mut(position)
@@ -357,7 +413,11 @@ impl<W, N> WaitQueue<W, N> {
 
     /// Returns the number of waiters at the front that may attempt the lock now.
     fn eligible_count(&self) -> usize {
-        let sharers = self.waiters.iter().take(MAX_SHARED_BATCH).take_while(|waiter| waiter.mode == HoldMode::Shared);
+        let sharers = self
+            .waiters
+            .iter()
+            .take(MAX_SHARED_BATCH)
+            .take_while(|waiter| waiter.mode == HoldMode::Shared);
         // Most queues have no shared waiters, so check the head first.
         if self.head_is_shared() { sharers.count() } else { self.waiters.len().min(1) }
     }
@@ -389,8 +449,12 @@ mod tests {
     fn the_next_waiter_becomes_the_head() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
-        let [first, second, third] = [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
-        assert_eq!([first, second, third].map(|ticket| queues.position(&a, ticket)), [Some(0), Some(1), Some(2)]);
+        let [first, second, third] =
+            [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
+        assert_eq!(
+            [first, second, third].map(|ticket| queues.position(&a, ticket)),
+            [Some(0), Some(1), Some(2)]
+        );
         assert_eq!(queues.leave(&a, second), no_wakeups(), "there is no new head");
         assert_eq!(queues.leave(&a, second), no_wakeups(), "the waiter has already left");
         assert_eq!(queues.leave(&a, first), (Some(3), vec![]));
@@ -415,7 +479,10 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let [a, b] = ["a", "b"].map(name);
         (0..3).for_each(|who| assert!(queues.join(&a, who, HoldMode::Alone, 1).is_ok()));
-        assert_eq!(queues.join(&a, 9, HoldMode::Alone, 1), Err(QueueFull { waiters: 3, expected: None }));
+        assert_eq!(
+            queues.join(&a, 9, HoldMode::Alone, 1),
+            Err(QueueFull { waiters: 3, expected: None })
+        );
         (0..2).for_each(|who| assert!(queues.join(&b, who, HoldMode::Alone, 1).is_ok()));
         assert_eq!((queues.len(&a), queues.len(&b), queues.waiting), (3, 2, 5));
     }
@@ -454,7 +521,8 @@ mod tests {
     fn a_head_that_leaves_during_an_attempt_clears_the_last_refusal() {
         let mut queues = WaitQueues::new(LONGEST);
         let a = name("a");
-        let [first, second, _] = [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
+        let [first, second, _] =
+            [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
         queues.on_failure(&a, first, Some("held"));
         assert!(queues.on_try(&a, first));
         queues.leave(&a, first);
@@ -468,11 +536,22 @@ mod tests {
     fn a_slot_goes_to_the_first_idle_waiter_that_accepts_it() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
-        let [two, three, _] = [2, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Alone, slots).unwrap());
-        assert_eq!(queues.on_release(&a, 3, false), ReleaseAction::Empty, "no waiter accepts slot 3");
+        let [two, three, _] =
+            [2, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Alone, slots).unwrap());
+        assert_eq!(
+            queues.on_release(&a, 3, false),
+            ReleaseAction::Empty,
+            "no waiter accepts slot 3"
+        );
         assert_eq!(queues.on_release(&a, 2, false), ReleaseAction::Heir(3));
-        assert_eq!([1, 1].map(|slot| queues.on_release(&a, slot, false)), [ReleaseAction::Heir(2), ReleaseAction::Trying(2)]);
-        assert_eq!([0, 0].map(|slot| queues.on_release(&a, slot, false)), [ReleaseAction::Heir(1), ReleaseAction::Trying(1)]);
+        assert_eq!(
+            [1, 1].map(|slot| queues.on_release(&a, slot, false)),
+            [ReleaseAction::Heir(2), ReleaseAction::Trying(2)]
+        );
+        assert_eq!(
+            [0, 0].map(|slot| queues.on_release(&a, slot, false)),
+            [ReleaseAction::Heir(1), ReleaseAction::Trying(1)]
+        );
         queues.on_failure(&a, two, None);
         queues.on_grant(&a, three, None, Duration::ZERO);
         assert_eq!(queues.on_release(&a, 1, true), ReleaseAction::Yields(2));
@@ -494,9 +573,15 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
         assert_eq!(queues.take_spare(&a, 3), None, "the first request registers the semaphore");
-        [1, 2].into_iter().for_each(|slot| assert_eq!(queues.on_release(&a, slot, false), ReleaseAction::Empty));
-        let [first, second, plain] = [3, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Alone, slots).unwrap());
-        assert_eq!([second, first, first, plain].map(|who| queues.try_spare(&a, who)), [Some(1), Some(2), None, None]);
+        [1, 2]
+            .into_iter()
+            .for_each(|slot| assert_eq!(queues.on_release(&a, slot, false), ReleaseAction::Empty));
+        let [first, second, plain] =
+            [3, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Alone, slots).unwrap());
+        assert_eq!(
+            [second, first, first, plain].map(|who| queues.try_spare(&a, who)),
+            [Some(1), Some(2), None, None]
+        );
         assert!(!queues.on_try(&a, second), "the waiter has an attempt in flight");
         assert_eq!(queues.on_release(&a, 2, false), ReleaseAction::Trying(3));
         queues.on_failure(&a, first, None);
@@ -512,9 +597,11 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(200);
         let a = name("a");
         let modes = [Alone, Shared, Shared, Alone, Shared];
-        let tickets: Vec<WaiterTicket> = (0..).zip(modes).map(|(who, mode)| queues.join(&a, who, mode, 1).unwrap()).collect();
-        let eligible_count =
-            |queues: &WaitQueues<_, ()>| -> Vec<usize> { (0..5).filter(|who| queues.is_eligible(&a, tickets[*who])).collect() };
+        let tickets: Vec<WaiterTicket> =
+            (0..).zip(modes).map(|(who, mode)| queues.join(&a, who, mode, 1).unwrap()).collect();
+        let eligible_count = |queues: &WaitQueues<_, ()>| -> Vec<usize> {
+            (0..5).filter(|who| queues.is_eligible(&a, tickets[*who])).collect()
+        };
         assert_eq!(eligible_count(&queues), [0]);
         assert_eq!(queues.leave(&a, tickets[0]), (Some(1), vec![2]));
         assert_eq!(
@@ -523,8 +610,15 @@ mod tests {
             "a caller that has left is eligible"
         );
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Sharers(vec![1, 2]));
-        assert!([1, 1, 2].into_iter().all(|who| queues.on_try(&a, tickets[who])), "each shared waiter makes its own attempt");
-        assert_eq!(queues.leave(&a, tickets[3]), (None, vec![4]), "the exclusive waiter ahead has left");
+        assert!(
+            [1, 1, 2].into_iter().all(|who| queues.on_try(&a, tickets[who])),
+            "each shared waiter makes its own attempt"
+        );
+        assert_eq!(
+            queues.leave(&a, tickets[3]),
+            (None, vec![4]),
+            "the exclusive waiter ahead has left"
+        );
         assert_eq!(queues.leave(&a, tickets[1]), (Some(2), vec![]));
         assert_eq!(queues.leave(&a, tickets[2]), (Some(4), vec![]));
         assert_eq!(queues.leave(&a, tickets[4]), no_wakeups());
@@ -543,7 +637,11 @@ mod tests {
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Trying(1));
         queues.on_failure(&a, first, None);
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(1));
-        assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Trying(1), "the handover counts as an attempt");
+        assert_eq!(
+            queues.on_release(&a, 0, false),
+            ReleaseAction::Trying(1),
+            "the handover counts as an attempt"
+        );
         queues.join(&a, 2, HoldMode::Alone, 1).unwrap();
         assert_eq!(queues.leave(&a, first), (Some(2), vec![]));
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(2));
@@ -556,7 +654,9 @@ mod tests {
         let head = queues.join(&a, 0, HoldMode::Alone, 1).unwrap();
         (1..50).for_each(|who| assert!(queues.join(&a, who, HoldMode::Alone, 1).is_ok()));
         assert_eq!(queues.expected_wait(&a, 0), None);
-        (0..=10).for_each(|grant| queues.on_grant(&a, head, Some(()), Duration::from_millis(20 * grant)));
+        (0..=10).for_each(|grant| {
+            queues.on_grant(&a, head, Some(()), Duration::from_millis(20 * grant))
+        });
         assert_eq!(queues.expected_wait(&a, 0), Some(Duration::from_millis(20)));
         assert_eq!(queues.expected_wait(&a, 9), Some(Duration::from_millis(200)));
         queues.on_grant(&a, head, Some(()), Duration::from_millis(200 + 100));
@@ -615,7 +715,9 @@ mod tests {
                     (name, ticket)
                 })
                 .collect();
-            waiters.into_iter().for_each(|(name, ticket)| assert_eq!(queues.leave(&name, ticket), no_wakeups()));
+            waiters
+                .into_iter()
+                .for_each(|(name, ticket)| assert_eq!(queues.leave(&name, ticket), no_wakeups()));
         }
         assert!(queues.is_empty());
         assert!(queues.queues.capacity() < 4_096, "{}", queues.queues.capacity());

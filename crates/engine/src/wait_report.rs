@@ -83,7 +83,17 @@ impl WaitReport {
         for ReportedQueue { name, waiters, first } in &self.lines {
             // Writing to a `String` cannot fail.
             let _ = writeln!(text, "line\t{waiters}\t{}", name.as_str());
-            for ReportedWaiter { owner, since_ms, waited_ms, more_ms, mode, any_slot, refuses, holds } in first {
+            for ReportedWaiter {
+                owner,
+                since_ms,
+                waited_ms,
+                more_ms,
+                mode,
+                any_slot,
+                refuses,
+                holds,
+            } in first
+            {
                 let how: String = [(true, letter(*mode)), (*any_slot, 'n'), (*refuses, 'r')]
                     .into_iter()
                     .filter_map(|(is_so, letter)| is_so.then_some(letter))
@@ -119,7 +129,11 @@ impl WaitReport {
             "line" => {
                 let (waiters, name) = rest.split_once('\t')?;
                 let name = LockName::parse_stored(name).ok()?;
-                self.lines.push(ReportedQueue { name, waiters: waiters.parse().ok()?, first: Vec::new() });
+                self.lines.push(ReportedQueue {
+                    name,
+                    waiters: waiters.parse().ok()?,
+                    first: Vec::new(),
+                });
             }
             "waits" => {
                 let mut fields = rest.splitn(5, '\t');
@@ -141,7 +155,11 @@ impl WaitReport {
                 let mut fields = rest.splitn(3, '\t');
                 let lease = LeaseId::parse(fields.next()?)?;
                 let (how, name) = (fields.next()?, LockName::parse_stored(fields.next()?).ok()?);
-                self.lines.last_mut()?.first.last_mut()?.holds.push(HeldLease { lease, name, mode: mode(how) });
+                self.lines.last_mut()?.first.last_mut()?.holds.push(HeldLease {
+                    lease,
+                    name,
+                    mode: mode(how),
+                });
             }
             _ => {}
         }
@@ -157,7 +175,9 @@ mod tests {
     fn waiter(text: &str, number: u64, flags: u8) -> ReportedWaiter {
         let mode = if flags & 1 > 0 { HoldMode::Shared } else { HoldMode::Alone };
         let lease = LeaseId::parse("0123456789abcdef").unwrap();
-        let holds = (0..flags % 3).map(|_| HeldLease { lease, name: LockName::new(text).unwrap(), mode }).collect();
+        let holds = (0..flags % 3)
+            .map(|_| HeldLease { lease, name: LockName::new(text).unwrap(), mode })
+            .collect();
         ReportedWaiter {
             owner: text.to_owned(),
             since_ms: number,
@@ -205,6 +225,11 @@ mod tests {
         let text = "proxy\tp\nline\t2\ta\nwaits\t1\t2\t3\tanr?\tann\nmood\tbad\nholds\t0123456789abcdef\ta\tb\n";
         let report = WaitReport::read(text, 0);
         let waiter = &report.lines[0].first[0];
-        assert!(waiter.any_slot && waiter.refuses && waiter.owner == "ann" && waiter.holds[0].name.as_str() == "b");
+        assert!(
+            waiter.any_slot
+                && waiter.refuses
+                && waiter.owner == "ann"
+                && waiter.holds[0].name.as_str() == "b"
+        );
     }
 }

@@ -14,7 +14,8 @@ pub const DESCRIPTORS: &[u8] = include_bytes!("redlock.descriptors");
 
 /// Converts a duration to its protobuf form, saturating at the largest representable value.
 pub fn proto_duration(duration: std::time::Duration) -> prost_types::Duration {
-    prost_types::Duration::try_from(duration).unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
+    prost_types::Duration::try_from(duration)
+        .unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 })
 }
 
 /// Converts a protobuf duration field to a `Duration`. Returns zero if it is absent or negative.

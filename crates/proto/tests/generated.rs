@@ -20,7 +20,8 @@ fn generate(out_dir: &Path) {
 
 #[test]
 fn generated_code_matches_proto_files() {
-    let (checked_in, fresh) = (PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), tempfile::tempdir().unwrap());
+    let (checked_in, fresh) =
+        (PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src"), tempfile::tempdir().unwrap());
     generate(fresh.path());
     for name in [STUBS, DESCRIPTORS] {
         let fresh = fs::read(fresh.path().join(name)).unwrap();

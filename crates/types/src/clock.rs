@@ -6,7 +6,10 @@
 //!
 //! This module returns Tokio `Instant`s so that the usual arithmetic works, but they are only
 //! meaningful on this clock. Pass them to [`sleep_until`], never to Tokio's timers.
-#![allow(clippy::disallowed_methods, reason = "this module implements the clock on top of Tokio instants")]
+#![allow(
+    clippy::disallowed_methods,
+    reason = "this module implements the clock on top of Tokio instants"
+)]
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -131,7 +134,8 @@ mod system {
 
     pub fn now() -> Duration {
         Duration::from(
-            clock_gettime(ClockId::from_raw(CLOCK_MONOTONIC_RAW)).expect("clock_gettime must support CLOCK_MONOTONIC_RAW"),
+            clock_gettime(ClockId::from_raw(CLOCK_MONOTONIC_RAW))
+                .expect("clock_gettime must support CLOCK_MONOTONIC_RAW"),
         )
     }
 }
@@ -197,7 +201,11 @@ impl SuspendTracker {
     const MAX_READ_GAP_NANOS: u64 = 100_000;
 
     const fn new() -> Self {
-        Self { total: AtomicU64::new(0), boot_offset: AtomicU64::new(0), last_coarse: AtomicU64::new(0) }
+        Self {
+            total: AtomicU64::new(0),
+            boot_offset: AtomicU64::new(0),
+            last_coarse: AtomicU64::new(0),
+        }
     }
 
     /// Returns the current time in nanoseconds, including time spent suspended, and whether the
@@ -208,7 +216,10 @@ impl SuspendTracker {
             return (raw + self.total.load(Ordering::Acquire), false);
         }
         let apart = read(LinuxClock::Boot).wrapping_sub(raw);
-        let moved = apart.wrapping_sub(self.boot_offset.load(Ordering::Acquire)).cast_signed().unsigned_abs();
+        let moved = apart
+            .wrapping_sub(self.boot_offset.load(Ordering::Acquire))
+            .cast_signed()
+            .unsigned_abs();
         let mut resumed = false;
         if moved > Self::MIN_SHIFT_NANOS {
             let (total, apart) = Self::measure(&read);
@@ -225,8 +236,12 @@ impl SuspendTracker {
     /// `CLOCK_MONOTONIC_RAW`, both in nanoseconds.
     fn measure(read: impl Fn(LinuxClock) -> u64) -> (u64, u64) {
         loop {
-            let (before, raw, boot, after) =
-                (read(LinuxClock::Monotonic), read(LinuxClock::Raw), read(LinuxClock::Boot), read(LinuxClock::Monotonic));
+            let (before, raw, boot, after) = (
+                read(LinuxClock::Monotonic),
+                read(LinuxClock::Raw),
+                read(LinuxClock::Boot),
+                read(LinuxClock::Monotonic),
+            );
             if after - before <= Self::MAX_READ_GAP_NANOS {
                 return (boot.saturating_sub(after), boot.wrapping_sub(raw));
             }
@@ -255,7 +270,12 @@ mod tests {
 
     impl FakeHost {
         fn new() -> RefCell<Self> {
-            RefCell::new(Self { raw: 1_000 * MS, slew: 0, slept: 7 * MS, interruptions: Vec::new() })
+            RefCell::new(Self {
+                raw: 1_000 * MS,
+                slew: 0,
+                slept: 7 * MS,
+                interruptions: Vec::new(),
+            })
         }
 
         fn time(&self) -> u64 {

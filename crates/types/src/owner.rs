@@ -4,7 +4,9 @@
 /// owner.
 pub fn owner_without_pid(label: &str) -> &str {
     let process = |(owner, number): &(&str, &str)| {
-        !owner.is_empty() && !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit())
+        !owner.is_empty()
+            && !number.is_empty()
+            && number.bytes().all(|digit| digit.is_ascii_digit())
     };
     label.rsplit_once(':').filter(process).map_or(label, |(owner, _)| owner)
 }
@@ -12,7 +14,10 @@ pub fn owner_without_pid(label: &str) -> &str {
 /// Returns whether an owner label names `host`, ignoring ASCII case. The label's user and process
 /// ID are optional.
 pub fn is_on_host(label: &str, host: &str) -> bool {
-    owner_without_pid(label).rsplit('@').next().is_some_and(|named| named.eq_ignore_ascii_case(host))
+    owner_without_pid(label)
+        .rsplit('@')
+        .next()
+        .is_some_and(|named| named.eq_ignore_ascii_case(host))
 }
 
 #[cfg(test)]
@@ -21,7 +26,8 @@ mod tests {
 
     #[test]
     fn a_host_matches_only_as_a_whole() {
-        for label in ["app@web-3:4711", "app@WEB-3", "web-3:1", "web-3", "ann@example.com@web-3:2"] {
+        for label in ["app@web-3:4711", "app@WEB-3", "web-3:1", "web-3", "ann@example.com@web-3:2"]
+        {
             assert!(is_on_host(label, "web-3"), "{label}");
         }
         for label in ["app@web-30:1", "app@old-web-3", "web-3@db-1:7", "web-3:x", ""] {

@@ -22,7 +22,8 @@ pub fn without_line_end(text: &str) -> &str {
 
 /// Returns a warning if a duration uses the unit `M`, which means months but looks like minutes.
 pub fn month_unit_warning(duration: &str) -> Option<String> {
-    let has_unit = duration.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M");
+    let has_unit =
+        duration.split(|character: char| !character.is_alphabetic()).any(|unit| unit == "M");
     has_unit.then(|| format!("the unit M in {duration:?} means months of 30.44 days; write m for minutes or d for days"))
 }
 
@@ -35,7 +36,9 @@ pub fn entries(list: &str) -> Vec<&str> {
         let (url, others) = rest.split_at(next_url(rest));
         let host = if url.contains("://") { url.rfind('@').unwrap_or(0) } else { 0 };
         let end = match without_margin(url).starts_with("redis+unix://") {
-            true => url.trim_end_matches(|character: char| character == ',' || character.is_whitespace()).len(),
+            true => url
+                .trim_end_matches(|character: char| character == ',' || character.is_whitespace())
+                .len(),
             false => url[host..].find(',').map_or(url.len(), |comma| host + comma),
         };
         entries.push(without_margin(&url[..end]));
@@ -52,7 +55,9 @@ pub fn entries(list: &str) -> Vec<&str> {
 fn next_url(list: &str) -> usize {
     let is_url = |entry: &str| {
         let entry = entry.trim_start();
-        let scheme = entry.find(|character: char| !character.is_ascii_alphanumeric() && !"+-.".contains(character));
+        let scheme = entry.find(|character: char| {
+            !character.is_ascii_alphanumeric() && !"+-.".contains(character)
+        });
         scheme.is_some_and(|end| end > 0 && entry[end..].starts_with("://"))
     };
     let mut entry_starts = list.match_indices(',').map(|(comma, _)| comma + 1);
@@ -66,9 +71,12 @@ pub fn read_file(path: &Path, most: u64) -> Result<String, String> {
     let read = File::open(path).and_then(|file| file.take(most + 1).read_to_end(&mut bytes));
     read.map_err(|error| format!("cannot read the file: {error}"))?;
     if bytes.len() as u64 > most {
-        return Err(format!("the file is longer than {most} bytes; check that the path is correct"));
+        return Err(format!(
+            "the file is longer than {most} bytes; check that the path is correct"
+        ));
     }
-    let text = String::from_utf8(bytes).map_err(|_| "the file is not valid UTF-8; save it as UTF-8".to_owned())?;
+    let text = String::from_utf8(bytes)
+        .map_err(|_| "the file is not valid UTF-8; save it as UTF-8".to_owned())?;
     Ok(text.strip_prefix(BYTE_ORDER_MARK).map(str::to_owned).unwrap_or(text))
 }
 
@@ -119,7 +127,10 @@ mod tests {
             (" , ,", vec![]),
             ("a, b\n,c", vec!["a", "b", "c"]),
             ("redis://r1:1, redis://r2:2,", vec!["redis://r1:1", "redis://r2:2"]),
-            ("redis://u:a,b@r1,r2:2,rediss://:c,,d@r3", vec!["redis://u:a,b@r1", "r2:2", "rediss://:c,,d@r3"]),
+            (
+                "redis://u:a,b@r1,r2:2,rediss://:c,,d@r3",
+                vec!["redis://u:a,b@r1", "r2:2", "rediss://:c,,d@r3"],
+            ),
             ("r1,r2,http://r3", vec!["r1", "r2", "http://r3"]),
             ("\u{feff}a@b,c", vec!["a@b", "c"]),
         ] {
@@ -143,7 +154,11 @@ mod tests {
     #[test]
     fn redacts_url_credentials() {
         for text in ["redis://u:pw@r1", "redis://u:p@w@r1", "x http://pw@r1"] {
-            assert!(!without_credentials(text).contains("pw") && without_credentials(text).ends_with("***@r1"), "{text}");
+            assert!(
+                !without_credentials(text).contains("pw")
+                    && without_credentials(text).ends_with("***@r1"),
+                "{text}"
+            );
         }
         assert_eq!(without_credentials("redis://r1"), "redis://r1");
     }
@@ -158,7 +173,10 @@ mod tests {
         assert_eq!(read("\u{feff}a\r\n".as_bytes()), Ok("a\r\n".to_owned()));
         assert!(read(b"a\0\xff\xfe").unwrap_err().contains("UTF-8"));
         assert!(read(&[b'a'; 11]).unwrap_err().contains("longer than 10 bytes"));
-        assert!(read_file(Path::new("/dev/zero"), 10).is_err(), "an endless file must hit the size limit");
+        assert!(
+            read_file(Path::new("/dev/zero"), 10).is_err(),
+            "an endless file must hit the size limit"
+        );
     }
 
     proptest! {

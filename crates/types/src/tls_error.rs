@@ -22,8 +22,14 @@ const CORRUPT_MESSAGE: &str = "received corrupt message of type ";
 const INCONSISTENT_KEYS: &str = "keys may not be consistent: ";
 
 /// The texts that rustls follows with an identifier.
-const PREFIXES: [&str; 6] =
-    [INVALID_CERTIFICATE, ALERT, CORRUPT_MESSAGE, INCONSISTENT_KEYS, "peer is incompatible: ", "peer misbehaved: "];
+const PREFIXES: [&str; 6] = [
+    INVALID_CERTIFICATE,
+    ALERT,
+    CORRUPT_MESSAGE,
+    INCONSISTENT_KEYS,
+    "peer is incompatible: ",
+    "peer misbehaved: ",
+];
 
 const UNTRUSTED: &str = "the certificate is not signed by a trusted CA";
 const IS_CA: &str = "a CA certificate is used as a server or client certificate";
@@ -34,17 +40,24 @@ const NOT_TLS: &str = "the peer does not use TLS";
 
 /// Replaces the rustls identifiers in an error message with descriptions.
 pub fn describe(error: &str) -> String {
-    let next_prefix = |text: &str| PREFIXES.into_iter().filter_map(|prefix| Some((text.find(prefix)?, prefix))).min();
+    let next_prefix = |text: &str| {
+        PREFIXES.into_iter().filter_map(|prefix| Some((text.find(prefix)?, prefix))).min()
+    };
     let (mut described, mut rest) = (String::new(), error);
     while let Some((start, prefix)) = next_prefix(rest) {
         described.push_str(&rest[..start]);
         rest = &rest[start + prefix.len()..];
         if rest.starts_with(|first: char| first.is_ascii_uppercase()) {
-            let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && !"()".contains(c)).unwrap_or(rest.len());
+            let end = rest
+                .find(|c: char| !c.is_ascii_alphanumeric() && !"()".contains(c))
+                .unwrap_or(rest.len());
             // A closing parenthesis can also belong to the surrounding text.
             let name = rest[..end].trim_end_matches(')');
             let end = end.min(name.len() + name.matches('(').count());
-            described.push_str(&describe_identifier(prefix, name.trim_start_matches("Other(OtherError(")));
+            described.push_str(&describe_identifier(
+                prefix,
+                name.trim_start_matches("Other(OtherError("),
+            ));
             rest = &rest[end..];
         } else {
             described.push_str(prefix);
@@ -60,11 +73,17 @@ fn describe_identifier(prefix: &str, identifier: &str) -> String {
         (INVALID_CERTIFICATE, "CaUsedAsEndEntity") => IS_CA.to_owned(),
         (INVALID_CERTIFICATE, "UnsupportedCertVersion") => OLD_VERSION.to_owned(),
         (ALERT, "CertificateRequired") => CERTIFICATE_REQUIRED.to_owned(),
-        (ALERT, "UnknownCA" | "BadCertificate" | "CertificateUnknown" | "CertificateExpired" | "DecryptError") => {
+        (
+            ALERT,
+            "UnknownCA" | "BadCertificate" | "CertificateUnknown" | "CertificateExpired"
+            | "DecryptError",
+        ) => {
             format!("{REJECTED} ({})", words(identifier))
         }
         (CORRUPT_MESSAGE, "InvalidContentType") => NOT_TLS.to_owned(),
-        (INCONSISTENT_KEYS, "KeyMismatch") => "the private key does not belong to the certificate".to_owned(),
+        (INCONSISTENT_KEYS, "KeyMismatch") => {
+            "the private key does not belong to the certificate".to_owned()
+        }
         _ => format!("{prefix}{}", words(identifier)),
     }
 }
@@ -73,7 +92,9 @@ fn describe_identifier(prefix: &str, identifier: &str) -> String {
 fn words(identifier: &str) -> String {
     let (mut words, mut previous) = (String::new(), ' ');
     for character in identifier.chars().filter(char::is_ascii_alphanumeric) {
-        if character.is_ascii_uppercase() && (previous.is_ascii_lowercase() || previous.is_ascii_digit()) {
+        if character.is_ascii_uppercase()
+            && (previous.is_ascii_lowercase() || previous.is_ascii_digit())
+        {
             words.push(' ');
         }
         words.push(character.to_ascii_lowercase());
@@ -85,8 +106,9 @@ fn words(identifier: &str) -> String {
 /// Replaces `DnsName("a")` with `"a"` in the list of names for which a certificate is valid.
 fn without_name_types(mut text: String) -> String {
     for wrapper in ["DnsName(", "IpAddress(", "UniformResourceIdentifier("] {
-        while let Some((before, (name, after))) =
-            text.split_once(wrapper).and_then(|(before, rest)| Some((before, rest.split_once(')')?)))
+        while let Some((before, (name, after))) = text
+            .split_once(wrapper)
+            .and_then(|(before, rest)| Some((before, rest.split_once(')')?)))
         {
             text = [before, name, after].concat();
         }
@@ -107,7 +129,9 @@ pub fn remedy(described: &str, options: &TlsOptionNames) -> Option<String> {
     } else if has(OLD_VERSION) {
         "reissue the certificate with a subjectAltName extension".to_owned()
     } else if has("certificate not valid for name") {
-        format!("add the name to the certificate's subjectAltName, or set {server_name} to a name that it lists")
+        format!(
+            "add the name to the certificate's subjectAltName, or set {server_name} to a name that it lists"
+        )
     } else if has(CERTIFICATE_REQUIRED) || has(REJECTED) {
         format!("set {identity} to a valid certificate that the server trusts, and its key")
     } else if has(NOT_TLS) || has("tls handshake eof") {
@@ -128,9 +152,18 @@ mod tests {
     #[test]
     fn identifiers_are_replaced_and_other_text_is_kept() {
         for (error, described) in [
-            ("a: invalid peer certificate: Other(OtherError(CaUsedAsEndEntity)); b", format!("a: {IS_CA}; b")),
-            ("a (invalid peer certificate: BadEncoding); b", "a (invalid peer certificate: bad encoding); b".to_owned()),
-            ("(invalid peer certificate: Other(OtherError(UnsupportedCertVersion)))", format!("({OLD_VERSION})")),
+            (
+                "a: invalid peer certificate: Other(OtherError(CaUsedAsEndEntity)); b",
+                format!("a: {IS_CA}; b"),
+            ),
+            (
+                "a (invalid peer certificate: BadEncoding); b",
+                "a (invalid peer certificate: bad encoding); b".to_owned(),
+            ),
+            (
+                "(invalid peer certificate: Other(OtherError(UnsupportedCertVersion)))",
+                format!("({OLD_VERSION})"),
+            ),
             (
                 "received fatal alert: UnknownCA: peer is incompatible: Tls12NotOffered",
                 format!("{REJECTED} (unknown ca): peer is incompatible: tls12 not offered"),

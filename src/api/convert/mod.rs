@@ -10,7 +10,9 @@ use redlockd_cluster::coordinator::acquire::attempt::AcquireSpec;
 use redlockd_cluster::coordinator::acquire::request::CallerInfo;
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::trace::Trace;
-use redlockd_engine::lease::{HoldMode, LockName, LockSelector, NamePrefix, OwnerLabel, Ttl, TtlBounds};
+use redlockd_engine::lease::{
+    HoldMode, LockName, LockSelector, NamePrefix, OwnerLabel, Ttl, TtlBounds,
+};
 use redlockd_engine::lock_listing::LockPageQuery;
 use redlockd_engine::lock_summary::owner_without_pid;
 use redlockd_engine::semaphore::{MAX_NAME_BYTES, MAX_SLOTS, slot_of};
@@ -75,12 +77,14 @@ pub fn acquire(
 }
 
 fn owner(text: &str) -> Result<Option<OwnerLabel>, InvalidField> {
-    OwnerLabel::new(text).map_err(|error| invalid_field("owner", format!("{:?} {error}", abbreviate(text))))
+    OwnerLabel::new(text)
+        .map_err(|error| invalid_field("owner", format!("{:?} {error}", abbreviate(text))))
 }
 
 /// Validates a lock name.
 pub fn name(text: &str) -> Result<LockName, InvalidField> {
-    LockName::new(text).map_err(|error| invalid_field("name", format!("{:?} {error}", abbreviate(text))))
+    LockName::new(text)
+        .map_err(|error| invalid_field("name", format!("{:?} {error}", abbreviate(text))))
 }
 
 /// Validates the number of slots of a semaphore. Returns 1 for a plain lock.
@@ -91,11 +95,15 @@ pub fn slots(field: u32, name: &LockName) -> Result<u32, InvalidField> {
         2..=MAX_SLOTS if bytes <= MAX_NAME_BYTES => Ok(field),
         2..=MAX_SLOTS => Err(invalid_field(
             "name",
-            format!("the name has {bytes} bytes, but the name of a semaphore can have at most {MAX_NAME_BYTES} bytes"),
+            format!(
+                "the name has {bytes} bytes, but the name of a semaphore can have at most {MAX_NAME_BYTES} bytes"
+            ),
         )),
         _ => Err(invalid_field(
             "slots",
-            format!("the number of semaphore slots is {field}; the allowed range is 1 to {MAX_SLOTS}"),
+            format!(
+                "the number of semaphore slots is {field}; the allowed range is 1 to {MAX_SLOTS}"
+            ),
         )),
     }
 }
@@ -126,7 +134,8 @@ fn decode_page_token(token: &str, prefix: &NamePrefix) -> Result<Option<LockName
     if token.is_empty() {
         return Ok(None);
     }
-    let last_name = page_token::decode(token).map_err(|problem| invalid_field("page_token", problem))?;
+    let last_name =
+        page_token::decode(token).map_err(|problem| invalid_field("page_token", problem))?;
     if !last_name.as_str().starts_with(prefix.as_str()) {
         return Err(invalid_field(
             "page_token",
@@ -153,7 +162,8 @@ pub fn scope(message: proto::WatchRequest) -> Result<LockSelector, InvalidField>
 
 /// Validates a lock-name prefix.
 pub fn prefix(text: &str) -> Result<NamePrefix, InvalidField> {
-    NamePrefix::new(text).map_err(|error| invalid_field("prefix", format!("{:?} {error}", abbreviate(text))))
+    NamePrefix::new(text)
+        .map_err(|error| invalid_field("prefix", format!("{:?} {error}", abbreviate(text))))
 }
 
 /// Validates the owner filter of an `Overview` request and strips a trailing process ID (`:PID`)
@@ -161,15 +171,19 @@ pub fn prefix(text: &str) -> Result<NamePrefix, InvalidField> {
 ///
 /// Returns `None` for an empty filter, which matches all owners.
 pub fn share(text: &str) -> Result<Option<String>, InvalidField> {
-    let owner = OwnerLabel::new(text).map_err(|error| invalid_field("owner", format!("{:?} {error}", abbreviate(text))))?;
+    let owner = OwnerLabel::new(text)
+        .map_err(|error| invalid_field("owner", format!("{:?} {error}", abbreviate(text))))?;
     Ok(owner.map(|owner| owner_without_pid(owner.as_str()).to_owned()))
 }
 
 /// Validates a host filter. Returns `None` for an empty filter, which matches all hosts.
 pub(super) fn host(text: &str) -> Result<Option<&str>, InvalidField> {
-    OwnerLabel::new(text).map_err(|error| invalid_field("host", format!("{:?} {error}", abbreviate(text))))?;
+    OwnerLabel::new(text)
+        .map_err(|error| invalid_field("host", format!("{:?} {error}", abbreviate(text))))?;
     if text.contains('@') {
-        let problem = format!("{text:?} contains `@`; pass only the host name, such as `web-3`, or filter by owner instead");
+        let problem = format!(
+            "{text:?} contains `@`; pass only the host name, such as `web-3`, or filter by owner instead"
+        );
         return Err(invalid_field("host", problem));
     }
     Ok(Some(text).filter(|text| !text.is_empty()))
@@ -178,7 +192,10 @@ pub(super) fn host(text: &str) -> Result<Option<&str>, InvalidField> {
 /// Decodes a lock ID. The ID is a secret, so errors never include it.
 pub fn lock_id(text: &str) -> Result<LockId, InvalidField> {
     if text.is_empty() {
-        return Err(invalid_field("lock_id", "the lock ID is empty; pass the lock ID that Acquire returned"));
+        return Err(invalid_field(
+            "lock_id",
+            "the lock ID is empty; pass the lock ID that Acquire returned",
+        ));
     }
     LockId::decode(text).map_err(|error| invalid_field("lock_id", error.to_string()))
 }
@@ -204,17 +221,24 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
 ///
 /// The result may exceed `bounds`, because the lease may be older than the limit. The caller must
 /// shorten it.
-pub(crate) fn renewal_ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, InvalidField> {
+pub(crate) fn renewal_ttl(
+    field: Option<ProtoDuration>,
+    bounds: &TtlBounds,
+) -> Result<Ttl, InvalidField> {
     let requested = field.map(|field| duration("ttl", field)).transpose()?;
     let ms = requested.map(|requested| requested.min(Ttl::LONGEST.as_duration()).as_millis());
     // The cast is lossless: the value is at most an hour.
-    ms.and_then(|ms| Ttl::from_millis(ms as u64, Ttl::LONGEST)).map_or_else(|| ttl(field, bounds), Ok)
+    ms.and_then(|ms| Ttl::from_millis(ms as u64, Ttl::LONGEST))
+        .map_or_else(|| ttl(field, bounds), Ok)
 }
 
 /// Validates `keep_for`, the duration for which a released lock stays unavailable to other callers.
 ///
 /// Returns zero if the field is unset.
-pub fn keep_for(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Duration, InvalidField> {
+pub fn keep_for(
+    field: Option<ProtoDuration>,
+    bounds: &TtlBounds,
+) -> Result<Duration, InvalidField> {
     keep_for_within(field, bounds.longest.as_duration())
 }
 
@@ -226,13 +250,18 @@ pub(super) fn keep_for_any_hold(field: Option<ProtoDuration>) -> Result<Duration
     keep_for_within(field, redlockd_engine::long_hold::MAX_HOLD_LIMIT)
 }
 
-fn keep_for_within(field: Option<ProtoDuration>, longest: Duration) -> Result<Duration, InvalidField> {
+fn keep_for_within(
+    field: Option<ProtoDuration>,
+    longest: Duration,
+) -> Result<Duration, InvalidField> {
     let keep_for = field.map(|field| duration("keep_for", field)).transpose()?.unwrap_or_default();
     if keep_for > longest {
         let longest = super::acquire_options::format_days(longest);
         return Err(invalid_field(
             "keep_for",
-            format!("the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest}"),
+            format!(
+                "the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest}"
+            ),
         ));
     }
     Ok(keep_for)
@@ -241,7 +270,10 @@ fn keep_for_within(field: Option<ProtoDuration>, longest: Duration) -> Result<Du
 fn wait(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
     let wait = field.map(|field| duration("wait", field)).transpose()?.unwrap_or_default();
     if wait > MAX_WAIT {
-        return Err(invalid_field("wait", format!("the requested wait time is {wait:?}; the maximum is 1h")));
+        return Err(invalid_field(
+            "wait",
+            format!("the requested wait time is {wait:?}; the maximum is 1h"),
+        ));
     }
     Ok(wait)
 }
@@ -265,8 +297,12 @@ fn min_validity(field: Option<ProtoDuration>, ttl: Ttl) -> Result<u64, InvalidFi
 /// Converts a protobuf duration. Fails if it is negative.
 pub fn duration(field: &'static str, duration: ProtoDuration) -> Result<Duration, InvalidField> {
     let (seconds, nanos) = (duration.seconds, duration.nanos);
-    Duration::try_from(duration)
-        .map_err(|_| invalid_field(field, format!("the duration must not be negative, but is {seconds} s and {nanos} ns")))
+    Duration::try_from(duration).map_err(|_| {
+        invalid_field(
+            field,
+            format!("the duration must not be negative, but is {seconds} s and {nanos} ns"),
+        )
+    })
 }
 
 fn mode(field: i32) -> Result<HoldMode, InvalidField> {
@@ -322,7 +358,10 @@ fn request(message: &proto::AcquireRequest) -> Result<Option<(Vec<u8>, u32)>, In
     if !(16..=64).contains(&id.len()) {
         return Err(invalid_field(
             "request_id",
-            format!("the request ID has {} bytes; use 16 to 64 bytes, such as 16 random bytes or a UUID string", id.len()),
+            format!(
+                "the request ID has {} bytes; use 16 to 64 bytes, such as 16 random bytes or a UUID string",
+                id.len()
+            ),
         ));
     }
     Ok(Some((id.to_vec(), self::attempt(attempt)?)))
@@ -333,6 +372,9 @@ pub fn attempt(number: u32) -> Result<u32, InvalidField> {
     match number {
         0 => Ok(1),
         1..=0x7fff_ffff => Ok(number),
-        _ => Err(invalid_field("attempt", format!("the attempt number is {number}; the allowed range is 1 to 2147483647"))),
+        _ => Err(invalid_field(
+            "attempt",
+            format!("the attempt number is {number}; the allowed range is 1 to 2147483647"),
+        )),
     }
 }

@@ -24,7 +24,9 @@ pub fn granted(grant: &Grant, validity: Validity, served_for: Duration) -> proto
     let fencing = match &grant.token {
         Ok(token) => Fencing::FencingToken(token.get()),
         Err(why) => Fencing::NoToken(proto::NoToken {
-            reason: format!("no fencing token was issued because the fencing counter failed: {why}"),
+            reason: format!(
+                "no fencing token was issued because the fencing counter failed: {why}"
+            ),
         }),
     };
     let id = grant.lock_id();
@@ -80,7 +82,8 @@ pub fn release_outcome(released: ReleaseOutcome) -> proto::ReleaseOutcome {
 /// Builds the `Renew` response, which reports the lease as either renewed or lost.
 pub fn renewed(lease: LeaseStatus) -> proto::RenewResponse {
     use proto::renew_response::Outcome;
-    let validity = Some(proto_duration(lease.validity.map(Validity::as_duration).unwrap_or_default()));
+    let validity =
+        Some(proto_duration(lease.validity.map(Validity::as_duration).unwrap_or_default()));
     let served_for = Some(proto_duration(lease.served_for));
     let outcome = if lease.held {
         Outcome::Renewed(proto::Renewed { validity, served_for })
@@ -116,13 +119,24 @@ pub fn granted_without_token() -> proto::NoToken {
 }
 
 /// Builds the `Get` response for a lock: its holders, waiters and per-node votes.
-pub fn holding(holding: LockStatus, around: &RelatedPathLocks, waiters: usize, line: Vec<proto::Waiter>) -> proto::GetResponse {
+pub fn holding(
+    holding: LockStatus,
+    around: &RelatedPathLocks,
+    waiters: usize,
+    line: Vec<proto::Waiter>,
+) -> proto::GetResponse {
     use proto::get_response::State;
-    let state = holding.held.as_ref().map_or(State::Free(proto::Free {}), |held| State::Held(holder(0, held)));
+    let state = holding
+        .held
+        .as_ref()
+        .map_or(State::Free(proto::Free {}), |held| State::Held(holder(0, held)));
     let votes = holding.votes.into_iter().map(|(node, vote)| node_vote(&node, vote)).collect();
     let holders = holding.sharers.iter().map(|held| holder(0, held)).collect();
     let tree = around.above.as_ref();
-    let tree = tree.map(|(name, held)| proto::TreeHolder { name: name.as_str().to_owned(), holder: Some(holder(0, held)) });
+    let tree = tree.map(|(name, held)| proto::TreeHolder {
+        name: name.as_str().to_owned(),
+        holder: Some(holder(0, held)),
+    });
     proto::GetResponse {
         state: Some(state),
         votes,
@@ -139,12 +153,27 @@ pub fn holding(holding: LockStatus, around: &RelatedPathLocks, waiters: usize, l
 ///
 /// The state is `Held` only if all slots are taken. It then shows the holder whose lease expires
 /// first.
-pub fn holders(holders: &[(u32, HolderInfo)], slots: u32, waiters: usize, line: Vec<proto::Waiter>) -> proto::GetResponse {
+pub fn holders(
+    holders: &[(u32, HolderInfo)],
+    slots: u32,
+    waiters: usize,
+    line: Vec<proto::Waiter>,
+) -> proto::GetResponse {
     use proto::get_response::State;
-    let first = holders.iter().min_by_key(|(_, held)| held.left).filter(|_| holders.len() == slots as usize);
-    let state = first.map_or(State::Free(proto::Free {}), |(slot, held)| State::Held(holder(*slot, held)));
+    let first = holders
+        .iter()
+        .min_by_key(|(_, held)| held.left)
+        .filter(|_| holders.len() == slots as usize);
+    let state =
+        first.map_or(State::Free(proto::Free {}), |(slot, held)| State::Held(holder(*slot, held)));
     let holders = holders.iter().map(|(slot, held)| holder(*slot, held)).collect();
-    proto::GetResponse { state: Some(state), waiters: saturating_u32(waiters), line, holders, ..proto::GetResponse::default() }
+    proto::GetResponse {
+        state: Some(state),
+        waiters: saturating_u32(waiters),
+        line,
+        holders,
+        ..proto::GetResponse::default()
+    }
 }
 
 fn holder(slot: u32, held: &HolderInfo) -> proto::Holder {
@@ -166,7 +195,11 @@ fn node_vote(node: &str, vote: NodeLockState) -> proto::NodeVote {
     let (state, stored, detail) = match vote {
         NodeLockState::Holder(stored) => (NodeVoteState::Holder, Some(stored), String::new()),
         NodeLockState::Other(stored) => {
-            let detail = if stored.value.is_none() { "wrong type: the Redis key holds a value that is not a lock" } else { "" };
+            let detail = if stored.value.is_none() {
+                "wrong type: the Redis key holds a value that is not a lock"
+            } else {
+                ""
+            };
             (NodeVoteState::Other, Some(stored), detail.to_owned())
         }
         NodeLockState::Free => (NodeVoteState::Free, None, String::new()),
@@ -176,7 +209,9 @@ fn node_vote(node: &str, vote: NodeLockState) -> proto::NodeVote {
         node: node.to_owned(),
         state: state.into(),
         owner: label(stored.as_ref().and_then(StoredLock::owner).as_ref()),
-        time_left: stored.and_then(|stored| stored.left_ms).map(|ms| proto_duration(Duration::from_millis(ms))),
+        time_left: stored
+            .and_then(|stored| stored.left_ms)
+            .map(|ms| proto_duration(Duration::from_millis(ms))),
         detail,
     }
 }
@@ -232,10 +267,18 @@ pub fn event(event: WatchEvent) -> proto::WatchResponse {
         ..of(kind, name, mode)
     };
     match event {
-        WatchEvent::Complete => proto::WatchResponse { kind: Kind::Complete.into(), ..proto::WatchResponse::default() },
-        WatchEvent::Gap(detail) => proto::WatchResponse { kind: Kind::Gap.into(), detail, ..proto::WatchResponse::default() },
+        WatchEvent::Complete => {
+            proto::WatchResponse { kind: Kind::Complete.into(), ..proto::WatchResponse::default() }
+        }
+        WatchEvent::Gap(detail) => proto::WatchResponse {
+            kind: Kind::Gap.into(),
+            detail,
+            ..proto::WatchResponse::default()
+        },
         WatchEvent::Granted(name, mode, owner, ttl) => held(Kind::Granted, &name, mode, owner, ttl),
-        WatchEvent::HandedOver(name, owner, ttl) => held(Kind::HandedOver, &name, HoldMode::Alone, owner, ttl),
+        WatchEvent::HandedOver(name, owner, ttl) => {
+            held(Kind::HandedOver, &name, HoldMode::Alone, owner, ttl)
+        }
         WatchEvent::Released(name, mode) => of(Kind::Released, &name, mode),
         WatchEvent::Expired(name, mode) => of(Kind::Expired, &name, mode),
     }

@@ -7,8 +7,8 @@ use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, LockEvent};
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, Op, PubSubChannel, ReleaseNotification,
-    ServerInfo, channel_number,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, Op, PubSubChannel,
+    ReleaseNotification, ServerInfo, channel_number,
 };
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::{FencingCounterKind, listed_key_prefixes};
@@ -39,7 +39,11 @@ pub(super) struct Observation {
 }
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
-pub(super) async fn inspect_server(node: &RedisNode, config: &Config, votes: bool) -> Result<Inspection, String> {
+pub(super) async fn inspect_server(
+    node: &RedisNode,
+    config: &Config,
+    votes: bool,
+) -> Result<Inspection, String> {
     let (connection, (mut server, observed)) = within_timeout(async {
         let connection = node.connect().await?;
         let inspection = inspect_connection(&*connection, config, votes).await?;
@@ -49,42 +53,63 @@ pub(super) async fn inspect_server(node: &RedisNode, config: &Config, votes: boo
     // Check pub/sub only if the commands passed, because one refusal often causes others.
     if votes && observed.is_some() && server.refused.is_empty() {
         // The timeout starts after the wait for other servers' checks.
-        match one_subscriber_at_a_time(within_timeout(check_notifications(node, &*connection, config))).await {
+        match one_subscriber_at_a_time(within_timeout(check_notifications(
+            node,
+            &*connection,
+            config,
+        )))
+        .await
+        {
             Ok(problem) => server.refused.extend(problem.map(str::to_owned)),
-            Err(why) => server.refused.push(format!("cannot use Redis pub/sub to notify waiters and watchers: {why}")),
+            Err(why) => server
+                .refused
+                .push(format!("cannot use Redis pub/sub to notify waiters and watchers: {why}")),
         }
     }
     Ok((server, observed))
 }
 
 /// Runs `check` for at most `INSPECT_TIMEOUT`, counted from the first poll.
-async fn within_timeout<T>(check: impl Future<Output = Result<T, ConnectionError>>) -> Result<T, String> {
+async fn within_timeout<T>(
+    check: impl Future<Output = Result<T, ConnectionError>>,
+) -> Result<T, String> {
     match timeout(INSPECT_TIMEOUT, check).await {
         Ok(outcome) => outcome.map_err(|error| error.to_string()),
         Err(_) => Err(format!("no response within {} s", INSPECT_TIMEOUT.as_secs())),
     }
 }
 
-async fn inspect_connection(connection: &dyn Connection, config: &Config, votes: bool) -> Result<Inspection, ConnectionError> {
+async fn inspect_connection(
+    connection: &dyn Connection,
+    config: &Config,
+    votes: bool,
+) -> Result<Inspection, ConnectionError> {
     let probed = SystemEnv.now();
     let probe = connection.probe().await?;
     let probe_duration = SystemEnv.now() - probed;
     // Skip the remaining checks on a replica or a Redis Cluster node, which would redirect the
     // commands.
     let is_node = &*probe.role == "master" && !probe.cluster;
-    let mut refused = if is_node { check_commands(connection, config, votes).await? } else { Vec::new() };
+    let mut refused =
+        if is_node { check_commands(connection, config, votes).await? } else { Vec::new() };
     let (sent, mut round_trip) = (SystemEnv.now(), Duration::ZERO);
     let (mut clock_offset_us, mut observed) = (0, None);
     if is_node && let Ok(replies) = call(connection, &[]).await {
         round_trip = SystemEnv.now() - sent;
-        let wall_us = SystemEnv.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let between =
-            i128::try_from(wall_us).unwrap_or_default() - i128::try_from(round_trip.as_micros() / 2).unwrap_or_default();
-        clock_offset_us = i64::try_from(i128::from(replies.time.micros) - between).unwrap_or(i64::MAX);
+        let wall_us =
+            SystemEnv.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let between = i128::try_from(wall_us).unwrap_or_default()
+            - i128::try_from(round_trip.as_micros() / 2).unwrap_or_default();
+        clock_offset_us =
+            i64::try_from(i128::from(replies.time.micros) - between).unwrap_or(i64::MAX);
         if refused.is_empty() {
             refused = check_other_prefixes(connection, config, &replies.record).await;
         }
-        observed = Some(Observation { info: probe.clone(), replies, backlog_ttl: connection.backlog_ttl() });
+        observed = Some(Observation {
+            info: probe.clone(),
+            replies,
+            backlog_ttl: connection.backlog_ttl(),
+        });
     }
     let ServerInfo { run_id, version, role, cluster, settings, replication, .. } = probe;
     let server = ServerProperties {
@@ -106,16 +131,23 @@ async fn inspect_connection(connection: &dyn Connection, config: &Config, votes:
 }
 
 /// Returns an error for each key prefix of another proxy in `record` that the Redis user may not read.
-async fn check_other_prefixes(connection: &dyn Connection, config: &Config, record: &str) -> Vec<String> {
+async fn check_other_prefixes(
+    connection: &dyn Connection,
+    config: &Config,
+    record: &str,
+) -> Vec<String> {
     let mut refused = Vec::new();
     // Nodes that serve an empty prefix are never resynced.
-    for prefix in
-        listed_key_prefixes(record).iter().filter(|prefix| !prefix.is_empty() && ***prefix != *config.nodes.key_prefix)
+    for prefix in listed_key_prefixes(record)
+        .iter()
+        .filter(|prefix| !prefix.is_empty() && ***prefix != *config.nodes.key_prefix)
     {
         if let Err(ConnectionError::Server(why)) =
             call(connection, &[Op::Inspect { key: format!("{prefix}redlockd:check").into() }]).await
         {
-            refused.push(format!("cannot restore the locks of other proxies under the key prefix {prefix:?}: {why}"));
+            refused.push(format!(
+                "cannot restore the locks of other proxies under the key prefix {prefix:?}: {why}"
+            ));
         }
     }
     refused
@@ -164,7 +196,8 @@ async fn check_notifications(
     let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
     let acquire = Op::Acquire { key: key.clone(), value: value.clone(), ttl, bucket: None };
     let wake = Some(ReleaseNotification { sender: "check".into() });
-    let replies = call(connection, &[acquire, Op::Release { key: key.clone(), value, wake }]).await?.replies;
+    let replies =
+        call(connection, &[acquire, Op::Release { key: key.clone(), value, wake }]).await?.replies;
     if let [_, Reply::Released { heard: None }] = replies[..] {
         return Ok(Some(
             "the Redis server refused the PUBLISH command, so waiters at other proxies are not notified of releases",
@@ -174,13 +207,18 @@ async fn check_notifications(
         loop {
             // Skip events for other clients' locks.
             match listener.next().await {
-                Ok(message) if LockEvent::read(&message).is_some_and(|event| *event.key == *key) => return Ok(None),
+                Ok(message)
+                    if LockEvent::read(&message).is_some_and(|event| *event.key == *key) =>
+                {
+                    return Ok(None);
+                }
                 Ok(_) => {}
                 Err(why) => return Err(why),
             }
         }
     };
-    let nothing = "the Redis server refused the PUBSUB NUMSUB command, so watchers receive no events";
+    let nothing =
+        "the Redis server refused the PUBSUB NUMSUB command, so watchers receive no events";
     let problem = timeout(EVENT_TIMEOUT, event).await.unwrap_or(Ok(Some(nothing)))?;
     listener.unsubscribe(&channels).await?;
     Ok(problem)
@@ -190,12 +228,17 @@ async fn check_notifications(
 /// each refusal.
 ///
 /// The test runs lock operations on short-lived keys.
-async fn check_commands(connection: &dyn Connection, config: &Config, votes: bool) -> Result<Vec<String>, ConnectionError> {
+async fn check_commands(
+    connection: &dyn Connection,
+    config: &Config,
+    votes: bool,
+) -> Result<Vec<String>, ConnectionError> {
     let nonce = SystemEnv.secret();
     let value = LockValue::new(nonce, None, None);
     // One second is enough for these calls, and keys left by a lost connection expire quickly.
     let ttl = Ttl::from_millis(1_000, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
-    let acquire = |key: &str| Op::Acquire { key: key.into(), value: value.clone(), ttl, bucket: None };
+    let acquire =
+        |key: &str| Op::Acquire { key: key.into(), value: value.clone(), ttl, bucket: None };
     let release = |key: &str| Op::Release { key: key.into(), value: value.clone(), wake: None };
     let own = format!("redlockd:check:{nonce:032x}");
     // The proxy never deletes keys on the counter's server, so a release is not tested there.
@@ -207,7 +250,12 @@ async fn check_commands(connection: &dyn Connection, config: &Config, votes: boo
         let longer = Ttl::from_millis(1_500, Ttl::LONGEST).unwrap_or(Ttl::LONGEST);
         let renew = Op::Renew { key: lock.as_str().into(), value: value.clone(), ttl: longer };
         // A conflicting acquire makes the script read the current holder's remaining TTL.
-        let other = Op::Acquire { key: lock.as_str().into(), value: LockValue::new(!nonce, None, None), ttl, bucket: None };
+        let other = Op::Acquire {
+            key: lock.as_str().into(),
+            value: LockValue::new(!nonce, None, None),
+            ttl,
+            bucket: None,
+        };
         let scan = Op::Scan { key: lock.as_str().into(), from: "0".into(), all: false };
         let key = || Key::from(lock.as_str());
         let join = Op::Join { key: key(), value: value.clone(), ttl, waited_ms: 0, bucket: None };
@@ -219,7 +267,8 @@ async fn check_commands(connection: &dyn Connection, config: &Config, votes: boo
             Op::renew(HoldMode::Shared, key(), value.clone(), longer),
             Op::release(HoldMode::Shared, key(), value.clone(), None),
         ];
-        batch.extend([acquire(&lock), renew, other, release(&lock), scan].into_iter().chain(shared));
+        batch
+            .extend([acquire(&lock), renew, other, release(&lock), scan].into_iter().chain(shared));
         let has_quorum_counter = config.fencing.counter == FencingCounterKind::Quorum;
         batch.push(Op::test_permissions(format!("{own}:scratch").into(), has_quorum_counter));
         if has_quorum_counter {
@@ -233,7 +282,8 @@ async fn check_commands(connection: &dyn Connection, config: &Config, votes: boo
                 Reply::Unknown(why) => Some(why.kind.to_string()),
                 _ => None,
             };
-            let mut refused: Vec<String> = replies.replies.into_iter().filter_map(refused).collect();
+            let mut refused: Vec<String> =
+                replies.replies.into_iter().filter_map(refused).collect();
             refused.dedup();
             Ok(refused)
         }

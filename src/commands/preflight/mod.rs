@@ -14,8 +14,12 @@ use redlockd_cluster::node::ServerInfo;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_engine::clock_step::ClockSample;
-use redlockd_engine::membership::{ClusterConfig, MembershipView, StoredSettings, VoteStatus, listed_key_prefixes};
-use redlockd_engine::preflight::{self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties};
+use redlockd_engine::membership::{
+    ClusterConfig, MembershipView, StoredSettings, VoteStatus, listed_key_prefixes,
+};
+use redlockd_engine::preflight::{
+    self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
+};
 use redlockd_engine::quorum::Quorum;
 use serde_json::{Value, json};
 
@@ -64,7 +68,8 @@ impl Report {
             findings: Vec::new(),
         };
         for group in config.each_group() {
-            let Self { servers, has_spare_servers, stored, standby, prefixes, findings } = Self::for_group(&group).await?;
+            let Self { servers, has_spare_servers, stored, standby, prefixes, findings } =
+                Self::for_group(&group).await?;
             all.has_spare_servers &= has_spare_servers;
             all.servers.extend(servers);
             all.stored.extend(stored);
@@ -73,9 +78,11 @@ impl Report {
             all.findings.extend(findings);
         }
         // Also detect a server that is listed in more than one group.
-        let duplicates =
-            preflight::findings(&all.servers, config.nodes.timeout).into_iter().filter(|finding| finding.name == "same-server");
-        let new: Vec<PreflightFinding> = duplicates.filter(|twin| !all.findings.contains(twin)).collect();
+        let duplicates = preflight::findings(&all.servers, config.nodes.timeout)
+            .into_iter()
+            .filter(|finding| finding.name == "same-server");
+        let new: Vec<PreflightFinding> =
+            duplicates.filter(|twin| !all.findings.contains(twin)).collect();
         all.findings.extend(new);
         Ok(all)
     }
@@ -84,11 +91,18 @@ impl Report {
         let tls = config.tls()?;
         let nodes = config.nodes.addresses.iter().map(|address| (address, true));
         let inspect = |(address, votes): (&RedisAddress, bool)| {
-            let node = RedisNode::new(address, tls.clone(), INSPECT_TIMEOUT, votes).with_small_buffer().ignoring_eviction();
+            let node = RedisNode::new(address, tls.clone(), INSPECT_TIMEOUT, votes)
+                .with_small_buffer()
+                .ignoring_eviction();
             let address = Arc::from(address.label());
-            async move { (address, votes, inspect_server(&node, config, votes).await.map_err(Arc::from)) }
+            async move {
+                (address, votes, inspect_server(&node, config, votes).await.map_err(Arc::from))
+            }
         };
-        let inspected = join_all(nodes.chain(config.fencing.address.iter().map(|address| (address, false))).map(inspect)).await;
+        let inspected = join_all(
+            nodes.chain(config.fencing.address.iter().map(|address| (address, false))).map(inspect),
+        )
+        .await;
         let (markers, members) = marker_states(
             &config.cluster(),
             config.nodes.quorum,
@@ -96,30 +110,48 @@ impl Report {
         );
         let undetectable = inspected.iter().filter_map(|(address, votes, inspected)| {
             let (server, observed) = inspected.as_ref().ok()?;
-            let Observation { info: ServerInfo { replication, .. }, backlog_ttl, .. } = observed.as_ref()?;
+            let Observation { info: ServerInfo { replication, .. }, backlog_ttl, .. } =
+                observed.as_ref()?;
             preflight::undetectable_failover(address, replication)
                 .or_else(|| preflight::hidden_failover(address, server, replication))
                 .or_else(|| preflight::short_backlog_ttl(address, backlog_ttl.filter(|_| *votes)?))
         });
         let undetectable: Vec<PreflightFinding> = undetectable.collect();
-        let listed = inspected.iter().filter(|(_, votes, _)| *votes).filter_map(|(address, _, inspected)| {
-            Some((address.clone(), listed_key_prefixes(&inspected.as_ref().ok()?.1.as_ref()?.replies.record)))
-        });
+        let listed = inspected.iter().filter(|(_, votes, _)| *votes).filter_map(
+            |(address, _, inspected)| {
+                Some((
+                    address.clone(),
+                    listed_key_prefixes(&inspected.as_ref().ok()?.1.as_ref()?.replies.record),
+                ))
+            },
+        );
         let prefixes = listed.collect();
-        let servers = inspected.into_iter().enumerate().map(|(index, (address, votes, inspected))| {
-            let server = inspected
-                .map(|(server, _)| ServerProperties { marker: markers.get(index).cloned().unwrap_or_default(), ..server });
-            ServerProbe { address, votes, server }
-        });
+        let servers =
+            inspected.into_iter().enumerate().map(|(index, (address, votes, inspected))| {
+                let server = inspected.map(|(server, _)| ServerProperties {
+                    marker: markers.get(index).cloned().unwrap_or_default(),
+                    ..server
+                });
+                ServerProbe { address, votes, server }
+            });
         let servers: Vec<ServerProbe> = servers.collect();
-        let mut findings = [preflight::findings(&servers, config.nodes.timeout), undetectable].concat();
+        let mut findings =
+            [preflight::findings(&servers, config.nodes.timeout), undetectable].concat();
         preflight::tolerate_managed_eviction(&servers, &mut findings);
-        let is_foreign =
-            findings.iter().any(|finding| finding.name == "foreign" && finding.severity == FindingSeverity::Unsafe);
-        let (settings, standby) = (members.stored_settings(), (0..markers.len()).filter(|node| members.is_standby(*node)));
+        let is_foreign = findings.iter().any(|finding| {
+            finding.name == "foreign" && finding.severity == FindingSeverity::Unsafe
+        });
+        let (settings, standby) = (
+            members.stored_settings(),
+            (0..markers.len()).filter(|node| members.is_standby(*node)),
+        );
         let standby = standby.map(|node| servers[node].address.clone()).collect();
-        let label = if config.group.is_empty() { String::new() } else { format!("group {}", config.group) };
-        for (value, advice) in settings.iter().filter(|_| !is_foreign).flat_map(|settings| differences(settings, &config.group))
+        let label =
+            if config.group.is_empty() { String::new() } else { format!("group {}", config.group) };
+        for (value, advice) in settings
+            .iter()
+            .filter(|_| !is_foreign)
+            .flat_map(|settings| differences(settings, &config.group))
         {
             findings.push(PreflightFinding {
                 name: "settings",
@@ -130,12 +162,17 @@ impl Report {
             });
         }
         let describe = |settings: StoredSettings| {
-            let (nodes, max_ttl) = (settings.nodes.join(","), humantime::format_duration(settings.max_ttl));
-            format!("{label} stored node list: {nodes}; stored max_ttl: {max_ttl}").trim_start().to_owned()
+            let (nodes, max_ttl) =
+                (settings.nodes.join(","), humantime::format_duration(settings.max_ttl));
+            format!("{label} stored node list: {nodes}; stored max_ttl: {max_ttl}")
+                .trim_start()
+                .to_owned()
         };
-        let in_use: Vec<String> = members.stored_key_prefixes().iter().map(|prefix| format!("{prefix:?}")).collect();
-        let in_use =
-            (!in_use.is_empty()).then(|| format!("{label} key prefixes in use: {}", in_use.join(", ")).trim_start().to_owned());
+        let in_use: Vec<String> =
+            members.stored_key_prefixes().iter().map(|prefix| format!("{prefix:?}")).collect();
+        let in_use = (!in_use.is_empty()).then(|| {
+            format!("{label} key prefixes in use: {}", in_use.join(", ")).trim_start().to_owned()
+        });
         let stored = settings.map(describe).into_iter().chain(in_use).collect();
         Ok(Self {
             has_spare_servers: preflight::works_without_unusable_servers(&servers),
@@ -163,14 +200,23 @@ impl Report {
             Format::Json => {
                 let servers = self.servers.iter().map(|facts| {
                     let prefixes = self.prefixes.get(&facts.address).filter(|_| facts.votes);
-                    server_json(facts, self.standby.contains(&facts.address), prefixes.map_or(&[], Vec::as_slice))
+                    server_json(
+                        facts,
+                        self.standby.contains(&facts.address),
+                        prefixes.map_or(&[], Vec::as_slice),
+                    )
                 });
                 output::objects(servers.chain(self.findings.iter().map(finding_json)))
             }
             Format::Text => {
                 let findings = self.findings.iter().map(ToString::to_string);
-                let lines: Vec<String> =
-                    self.table().into_iter().chain(self.stored.clone()).chain(findings).chain([self.summary()]).collect();
+                let lines: Vec<String> = self
+                    .table()
+                    .into_iter()
+                    .chain(self.stored.clone())
+                    .chain(findings)
+                    .chain([self.summary()])
+                    .collect();
                 output::lines(&lines.join("\n"))
             }
         }
@@ -232,33 +278,54 @@ pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Err
 }
 
 /// Runs the checks of [`must_be_safe`] for a bootstrap, which needs every configured server.
-pub(super) async fn must_be_safe_to_bootstrap(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+pub(super) async fn must_be_safe_to_bootstrap(
+    config: &Config,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     Ok(refuse_unsafe(config, &Report::of(config).await?.findings, false)?)
 }
 
 /// Logs the findings, and fails with the unsafe ones that the configuration does not allow.
 ///
 /// The error suggests `--allow-unsafe` only if locks can be granted with it.
-fn refuse_unsafe(config: &Config, findings: &[PreflightFinding], has_spare_servers: bool) -> Result<(), String> {
+fn refuse_unsafe(
+    config: &Config,
+    findings: &[PreflightFinding],
+    has_spare_servers: bool,
+) -> Result<(), String> {
     let is_unsafe = |finding: &&PreflightFinding| {
-        finding.severity == FindingSeverity::Unsafe && preflight::UNSAFE_FINDINGS.contains(&finding.name)
+        finding.severity == FindingSeverity::Unsafe
+            && preflight::UNSAFE_FINDINGS.contains(&finding.name)
     };
-    let is_allowed = |finding: &&PreflightFinding| config.allow_unsafe.iter().any(|name| name == finding.name);
+    let is_allowed =
+        |finding: &&PreflightFinding| config.allow_unsafe.iter().any(|name| name == finding.name);
     findings.iter().for_each(|finding| tracing::warn!("{finding}"));
-    let refused: Vec<String> =
-        findings.iter().filter(is_unsafe).filter(|finding| !is_allowed(finding)).map(ToString::to_string).collect();
+    let refused: Vec<String> = findings
+        .iter()
+        .filter(is_unsafe)
+        .filter(|finding| !is_allowed(finding))
+        .map(ToString::to_string)
+        .collect();
     if refused.is_empty() {
         return Ok(());
     }
-    let mut names: Vec<&str> = findings.iter().filter(is_unsafe).map(|finding| finding.name).collect();
+    let mut names: Vec<&str> =
+        findings.iter().filter(is_unsafe).map(|finding| finding.name).collect();
     names.sort_unstable();
     names.dedup();
-    let effects: Option<Vec<&str>> = names.iter().map(|name| preflight::override_effect(name, has_spare_servers)).collect();
+    let effects: Option<Vec<&str>> =
+        names.iter().map(|name| preflight::override_effect(name, has_spare_servers)).collect();
     let alternative = effects.map_or(String::new(), |mut effects| {
         effects.dedup();
-        format!(" or pass --allow-unsafe {}, with which {}", names.join(","), effects.join(", and "))
+        format!(
+            " or pass --allow-unsafe {}, with which {}",
+            names.join(","),
+            effects.join(", and ")
+        )
     });
-    Err(format!("{}\nrefusing to start because locks would not be safe; fix these findings{alternative}", refused.join("\n")))
+    Err(format!(
+        "{}\nrefusing to start because locks would not be safe; fix these findings{alternative}",
+        refused.join("\n")
+    ))
 }
 
 /// Determines whether each node is a member of the cluster, using the same rules as a running proxy
@@ -269,8 +336,10 @@ fn marker_states<'a>(
     inspected: impl Iterator<Item = Option<&'a Inspection>>,
 ) -> (Vec<MembershipStatus>, MembershipView) {
     // Judge the replies as if the wait for unreachable nodes were over.
-    let (mut members, now) = (MembershipView::new(cluster.clone(), quorum, 0), Duration::from_secs(60));
-    let observed: Vec<_> = inspected.take(quorum.nodes()).map(|inspected| inspected?.1.as_ref()).collect();
+    let (mut members, now) =
+        (MembershipView::new(cluster.clone(), quorum, 0), Duration::from_secs(60));
+    let observed: Vec<_> =
+        inspected.take(quorum.nodes()).map(|inspected| inspected?.1.as_ref()).collect();
     for (node, Observation { info: probe, replies, .. }) in
         observed.iter().enumerate().filter_map(|(node, observed)| Some((node, (*observed)?)))
     {
@@ -279,16 +348,21 @@ fn marker_states<'a>(
         members.on_batch(node, &replies.record, &replies.block, sample);
     }
     members.review();
-    let state = |(node, observed): (usize, &Option<&Observation>)| match members.vote_status(node, now) {
-        // The `settings` finding covers standby nodes.
-        _ if members.is_standby(node) => MembershipStatus::Member,
-        _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => MembershipStatus::None,
-        VoteStatus::Foreign(why) => MembershipStatus::Foreign(why.to_string()),
-        VoteStatus::Votes | VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing | VoteStatus::Elsewhere => {
-            MembershipStatus::Member
-        }
-        status => MembershipStatus::Joining(status.to_string()),
-    };
+    let state =
+        |(node, observed): (usize, &Option<&Observation>)| match members.vote_status(node, now) {
+            // The `settings` finding covers standby nodes.
+            _ if members.is_standby(node) => MembershipStatus::Member,
+            _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
+                MembershipStatus::None
+            }
+            VoteStatus::Foreign(why) => MembershipStatus::Foreign(why.to_string()),
+            VoteStatus::Votes
+            | VoteStatus::Unread
+            | VoteStatus::Raising
+            | VoteStatus::Listing
+            | VoteStatus::Elsewhere => MembershipStatus::Member,
+            status => MembershipStatus::Joining(status.to_string()),
+        };
     (observed.iter().enumerate().map(state).collect(), members)
 }
 

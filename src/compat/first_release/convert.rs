@@ -16,7 +16,8 @@ use tonic::metadata::MetadataMap;
 
 use crate::api::convert as current;
 pub use crate::api::convert::{
-    attempt, checked, duration, event, granted, granted_without_token, lock_id, name, page, renewed, scope, ttl,
+    attempt, checked, duration, event, granted, granted_without_token, lock_id, name, page,
+    renewed, scope, ttl,
 };
 pub use crate::api::field_error::invalid_field as bad;
 use crate::proto;
@@ -39,7 +40,11 @@ pub fn acquire(
 
 /// Builds the response for an exclusive lock that another caller holds.
 #[deprecated = "use `api::convert::contended`"]
-pub fn contended(owner: Option<OwnerLabel>, retry_after: Duration, line: QueuePosition) -> proto::Contended {
+pub fn contended(
+    owner: Option<OwnerLabel>,
+    retry_after: Duration,
+    line: QueuePosition,
+) -> proto::Contended {
     current::contended(owner, retry_after, 0, line, None)
 }
 
@@ -85,10 +90,16 @@ mod tests {
     fn the_deadline_leaves_a_bounded_margin() {
         let now = Instant::now();
         assert_eq!(deadline(&MetadataMap::new(), now), None);
-        for (header, expected_ms) in [("1S", Some(990)), ("50m", Some(45)), ("5m", Some(4)), ("1u", Some(0)), ("soon", None)] {
+        for (header, expected_ms) in
+            [("1S", Some(990)), ("50m", Some(45)), ("5m", Some(4)), ("1u", Some(0)), ("soon", None)]
+        {
             let mut metadata = MetadataMap::new();
             metadata.insert("grpc-timeout", header.parse().unwrap());
-            assert_eq!(deadline(&metadata, now), expected_ms.map(|ms| now + Duration::from_millis(ms)), "{header}");
+            assert_eq!(
+                deadline(&metadata, now),
+                expected_ms.map(|ms| now + Duration::from_millis(ms)),
+                "{header}"
+            );
         }
     }
 }

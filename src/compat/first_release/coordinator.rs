@@ -4,7 +4,9 @@
 pub(crate) mod root {
     /// A backward-compatible alias for the module that is now `coordinator::acquire::attempt`.
     pub mod attempt {
-        pub use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, AcquireSpec, Grant};
+        pub use redlockd_cluster::coordinator::acquire::attempt::{
+            AcquireFailure, AcquireSpec, Grant,
+        };
     }
 
     /// A backward-compatible alias for the module that is now `coordinator::token::quorum_counter`.
@@ -42,10 +44,12 @@ pub(crate) mod root {
     pub mod session {
         pub use crate::admission::MAX_SESSIONS;
         pub use crate::session::{
-            ClientInput as Inbound, ClientRequest as Request, InvalidField as BadField, LeaseNumber, MAX_LEASES,
-            MAX_LEASES_PER_MESSAGE as LISTED, MAX_PENDING_REQUESTS as UNANSWERED, MAX_REATTACH as LONGEST_REATTACH, Message,
-            RequestError as Failure, Response as Told, Seq, SessionEndReason as End, SessionEvent as What,
-            SessionLeaseInfo as LeaseView, SessionOptions as Options, SessionOutbox as Outbox,
+            ClientInput as Inbound, ClientRequest as Request, InvalidField as BadField,
+            LeaseNumber, MAX_LEASES, MAX_LEASES_PER_MESSAGE as LISTED,
+            MAX_PENDING_REQUESTS as UNANSWERED, MAX_REATTACH as LONGEST_REATTACH, Message,
+            RequestError as Failure, Response as Told, Seq, SessionEndReason as End,
+            SessionEvent as What, SessionLeaseInfo as LeaseView, SessionOptions as Options,
+            SessionOutbox as Outbox,
         };
     }
 

@@ -5,14 +5,17 @@ pub(crate) mod root {
     /// A backward-compatible alias for the module that is now `engine::renewal_schedule`.
     pub mod tenure {
         pub use redlockd_engine::renewal_schedule::{
-            CompactInstant as Moment, RenewalAction as Due, RenewalBlocker as Hindrance, RenewalSchedule as Tenure,
+            CompactInstant as Moment, RenewalAction as Due, RenewalBlocker as Hindrance,
+            RenewalSchedule as Tenure,
         };
     }
 }
 
 /// Backward-compatible aliases for renamed items of `engine::fencing`.
 pub(crate) mod fencing {
-    pub use redlockd_engine::fencing::{QuorumTokenRound as Counts, QuorumTokenStep as Count, TokenBlockEnd as Ceiling};
+    pub use redlockd_engine::fencing::{
+        QuorumTokenRound as Counts, QuorumTokenStep as Count, TokenBlockEnd as Ceiling,
+    };
 }
 
 /// Backward-compatible aliases for renamed items of `engine::line`, the old wait queue module.

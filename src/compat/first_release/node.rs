@@ -36,6 +36,8 @@ pub(crate) mod mailbox {
 
 /// Backward-compatible aliases for items of `node::script` that were moved or renamed.
 pub(crate) mod script {
-    pub use redlockd_cluster::node::lua_scripts::{BLOCK_KEY as CEILING_KEY, RECORD_KEY as MARKER_KEY};
+    pub use redlockd_cluster::node::lua_scripts::{
+        BLOCK_KEY as CEILING_KEY, RECORD_KEY as MARKER_KEY,
+    };
     pub use redlockd_cluster::node::script_replies::{decode, decode_free, server_error, time};
 }

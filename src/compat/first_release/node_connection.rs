@@ -10,7 +10,9 @@ use redlockd_cluster::node::lua_scripts::Scripts;
 use redlockd_cluster::node::pipeline::CommandTransport;
 use redlockd_cluster::node::resp::RespReply;
 use redlockd_cluster::node::socket::RedisConnection;
-use redlockd_cluster::node::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo};
+use redlockd_cluster::node::{
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo,
+};
 use rustls::ClientConfig;
 
 /// A connection to a lock node.

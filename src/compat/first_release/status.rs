@@ -110,15 +110,28 @@ mod tests {
             (exhausted("full".to_owned(), Duration::from_secs(3)), Duration::from_secs(3)),
         ];
         for (Failure { outcome, status }, delay) in cases {
-            assert_eq!((outcome, status.code()), (RequestOutcome::ResourceExhausted, Code::ResourceExhausted));
-            assert_eq!(status.get_details_retry_info().unwrap().retry_delay, Some(delay), "{status}");
+            assert_eq!(
+                (outcome, status.code()),
+                (RequestOutcome::ResourceExhausted, Code::ResourceExhausted)
+            );
+            assert_eq!(
+                status.get_details_retry_info().unwrap().retry_delay,
+                Some(delay),
+                "{status}"
+            );
         }
     }
 
     #[test]
     fn other_failures_keep_their_code() {
         let codes = |failure: Failure| (failure.outcome, failure.status.code());
-        assert_eq!(codes(deadline_exceeded()), (RequestOutcome::DeadlineExceeded, Code::DeadlineExceeded));
-        assert_eq!(codes(acquire_failure(AcquireFailure::Draining)), (RequestOutcome::Unavailable, Code::Unavailable));
+        assert_eq!(
+            codes(deadline_exceeded()),
+            (RequestOutcome::DeadlineExceeded, Code::DeadlineExceeded)
+        );
+        assert_eq!(
+            codes(acquire_failure(AcquireFailure::Draining)),
+            (RequestOutcome::Unavailable, Code::Unavailable)
+        );
     }
 }

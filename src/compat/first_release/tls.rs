@@ -12,7 +12,10 @@ use rustls::ClientConfig;
 /// Trusts `ca`, or the system's certificate authorities for `None`. `identity` is the client
 /// certificate and its private key.
 #[deprecated = "use `tls::nodes::Tls`, which reloads changed files"]
-pub fn client_config(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<ClientConfig, TlsError> {
+pub fn client_config(
+    ca: Option<&Path>,
+    identity: Option<(&Path, &Path)>,
+) -> Result<ClientConfig, TlsError> {
     let (cert, key) = identity.map(|(cert, key)| (cert.to_owned(), key.to_owned())).unzip();
     Ok(NodeTls::open(&TlsFiles { ca: ca.map(Path::to_owned), cert, key })?.config())
 }
@@ -29,7 +32,12 @@ mod tests {
         std::fs::write(&cert, generated.cert.pem()).unwrap();
         std::fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
 
-        assert!(client_config(Some(&cert), Some((&cert, &key))).unwrap().client_auth_cert_resolver.has_certs());
+        assert!(
+            client_config(Some(&cert), Some((&cert, &key)))
+                .unwrap()
+                .client_auth_cert_resolver
+                .has_certs()
+        );
         assert!(!client_config(Some(&cert), None).unwrap().client_auth_cert_resolver.has_certs());
         assert!(client_config(Some(&key), None).unwrap_err().to_string().contains("key.pem"));
     }

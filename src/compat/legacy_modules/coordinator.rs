@@ -1,8 +1,9 @@
 //! Re-exports that keep the `redlockd::coordinator` import paths of earlier releases working.
 
 pub use redlockd_cluster::coordinator::{
-    Coordinator, CoordinatorSettings as Settings, FencingCounter as Counter, NoQuorum, NodeDiagnostic as NodeWord,
-    ServerHealth as Condition, ServerStatusSnapshot as ServerView, background_scan as overview,
+    Coordinator, CoordinatorSettings as Settings, FencingCounter as Counter, NoQuorum,
+    NodeDiagnostic as NodeWord, ServerHealth as Condition, ServerStatusSnapshot as ServerView,
+    background_scan as overview,
 };
 
 pub use crate::compat::first_release::coordinator::root::*;
@@ -10,7 +11,9 @@ pub mod about {
     pub use redlockd_cluster::coordinator::caller_info::CallerInfo as About;
 }
 pub mod acquire {
-    pub use redlockd_cluster::coordinator::acquire::{multi_key as bundle, vote_collector as ballot, wait_queue as line};
+    pub use redlockd_cluster::coordinator::acquire::{
+        multi_key as bundle, vote_collector as ballot, wait_queue as line,
+    };
     pub mod attempt {
         pub use redlockd_cluster::coordinator::acquire::attempt::{
             AcquireFailure, AcquireSpec, Grant, QueuePosition as LineView,
@@ -21,8 +24,8 @@ pub mod acquire {
     }
     pub mod spec {
         pub use redlockd_cluster::coordinator::acquire::request::{
-            AcquireFailure, AcquireSpec, CallerInfo as About, GroupMigrationRole as Half, LeaseRequestContext as Demand,
-            QueuePosition as LineView,
+            AcquireFailure, AcquireSpec, CallerInfo as About, GroupMigrationRole as Half,
+            LeaseRequestContext as Demand, QueuePosition as LineView,
         };
     }
 }
@@ -31,11 +34,14 @@ pub mod company {
 }
 pub mod history {
     pub use redlockd_cluster::coordinator::history::{
-        HistoryEntry as Told, HistoryQueryResult as Recalled, LeaseEvent as Fate, LeaseObserver as Witness,
+        HistoryEntry as Told, HistoryQueryResult as Recalled, LeaseEvent as Fate,
+        LeaseObserver as Witness,
     };
 }
 pub mod holder {
-    pub use redlockd_cluster::coordinator::holder_queries::{HolderInfo as Held, LockStatus as Holding, NodeLockState as Vote};
+    pub use redlockd_cluster::coordinator::holder_queries::{
+        HolderInfo as Held, LockStatus as Holding, NodeLockState as Vote,
+    };
 }
 pub mod lease {
     pub use redlockd_cluster::coordinator::lease::{
@@ -46,18 +52,26 @@ pub mod lease_id {
     pub use redlockd_engine::lease_identity::lease_id;
 }
 pub mod listing {
-    pub use redlockd_cluster::coordinator::listing::{ListedLock as HeldName, LockListPage as Listing};
+    pub use redlockd_cluster::coordinator::listing::{
+        ListedLock as HeldName, LockListPage as Listing,
+    };
 
     pub use crate::compat::first_release::coordinator::listing::*;
 }
 pub mod lock_id {
-    pub use redlockd_cluster::coordinator::lock_id::{HeldKey, LockId, LockIdError, MultiKeyLeaseKeys as Keys};
+    pub use redlockd_cluster::coordinator::lock_id::{
+        HeldKey, LockId, LockIdError, MultiKeyLeaseKeys as Keys,
+    };
 }
 pub mod observer {
-    pub use redlockd_cluster::coordinator::node_observer::{NodeObserver, RequestMetricsObserver as CallObserver};
+    pub use redlockd_cluster::coordinator::node_observer::{
+        NodeObserver, RequestMetricsObserver as CallObserver,
+    };
 }
 pub mod revoke {
-    pub use redlockd_cluster::coordinator::revoke::{RevokeMode as Manner, RevokeOutcome as Revoked, RevokedLease as Taken};
+    pub use redlockd_cluster::coordinator::revoke::{
+        RevokeMode as Manner, RevokeOutcome as Revoked, RevokedLease as Taken,
+    };
 }
 pub mod seating {
     pub use redlockd_cluster::coordinator::node_recovery::NodeRecovery as Seating;

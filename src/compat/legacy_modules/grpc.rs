@@ -3,7 +3,8 @@
 pub use crate::compat::first_release::grpc::root::*;
 pub mod arrival {
     pub use crate::server::grpc::body_limit::{
-        LimitedBody as Arriving, limit_json as text_in_time, limit_streaming as in_conversation, limit_unary as in_time,
+        LimitedBody as Arriving, limit_json as text_in_time, limit_streaming as in_conversation,
+        limit_unary as in_time,
     };
 }
 pub mod connect {
@@ -21,20 +22,23 @@ pub mod delivery {
     };
 }
 pub mod ending {
-    pub use crate::server::grpc::half_close::{HalfCloseFlag as Ending, detect_half_close as watch};
+    pub use crate::server::grpc::half_close::{
+        HalfCloseFlag as Ending, detect_half_close as watch,
+    };
 }
 pub mod json {
     pub use crate::server::grpc::json::{method, parse, print, value};
 }
 pub mod plain {
     pub use crate::server::grpc::unary_fast_path::{
-        BodyBuffer as Read, BoxError, FRAME_HEADER_LEN as PREFIX, MAX_MESSAGE_SIZE as LONGEST, ResponseBody as Content, call,
-        framed,
+        BodyBuffer as Read, BoxError, FRAME_HEADER_LEN as PREFIX, MAX_MESSAGE_SIZE as LONGEST,
+        ResponseBody as Content, call, framed,
     };
 }
 pub mod room {
     pub use crate::server::grpc::memory_budget::{
-        CALL_OVERHEAD as CALL, MemoryBudget as Room, MemoryReservation as Share, RESPONSE_OVERHEAD as ANSWER,
+        CALL_OVERHEAD as CALL, MemoryBudget as Room, MemoryReservation as Share,
+        RESPONSE_OVERHEAD as ANSWER,
     };
 }
 pub mod routes {

@@ -11,12 +11,15 @@ pub mod admin {
 
 pub mod args {
     pub use crate::commands::args::{
-        BootstrapArgs, CanArgs, CheckArgs, Cli, Command, CompletionsArgs, DevArgs, ManArgs, ServeArgs, TokenArgs,
+        BootstrapArgs, CanArgs, CheckArgs, Cli, Command, CompletionsArgs, DevArgs, ManArgs,
+        ServeArgs, TokenArgs,
     };
 }
 
 pub mod audit {
-    pub use crate::telemetry::audit::{AuditEntry as Line, AuditFields as Facts, AuditLog as Audit};
+    pub use crate::telemetry::audit::{
+        AuditEntry as Line, AuditFields as Facts, AuditLog as Audit,
+    };
 }
 
 pub mod contract {
@@ -25,14 +28,16 @@ pub mod contract {
 
 pub mod files {
     pub use crate::proxy::reload::{
-        audit_proxy_event as tell, audit_shutdown as tell_of_the_end, certificate_expiry_warning as ends_soon,
-        check_token_transport as may_take_tokens, load_rules as rules, run_reloader as read_again,
+        audit_proxy_event as tell, audit_shutdown as tell_of_the_end,
+        certificate_expiry_warning as ends_soon, check_token_transport as may_take_tokens,
+        load_rules as rules, run_reloader as read_again,
     };
 }
 
 pub mod groups {
     pub use redlockd_cluster::groups::{
-        MultiGroupWatch as Watching, NodeGroup as Group, NodeGroupRouter as Groups, WorkerConnections as Shard,
+        MultiGroupWatch as Watching, NodeGroup as Group, NodeGroupRouter as Groups,
+        WorkerConnections as Shard,
     };
     pub mod moves {
         pub use redlockd_cluster::groups::prefix_migration::MigrationStartError as NotMoved;
@@ -45,8 +50,9 @@ pub mod markup {
 
 pub mod metrics {
     pub use redlockd_cluster::metrics::{
-        AttemptOutcome, CATALOGUE, LossReason, MetricKind as Kind, Metrics, NodeMetrics, Registry, RenewalOutcome,
-        RequestOutcome as Outcome, Rpc, TlsHandshakeOutcome as Handshake, WakeCause,
+        AttemptOutcome, CATALOGUE, LossReason, MetricKind as Kind, Metrics, NodeMetrics, Registry,
+        RenewalOutcome, RequestOutcome as Outcome, Rpc, TlsHandshakeOutcome as Handshake,
+        WakeCause,
     };
 }
 
@@ -70,7 +76,9 @@ pub mod people {
         pub use redlockd_cli::format::counts::{count, lock_count_summary as extent, number};
     }
     pub mod span {
-        pub use redlockd_cli::format::duration::{format_duration as span, format_proto_duration as lasts, from_proto as of};
+        pub use redlockd_cli::format::duration::{
+            format_duration as span, format_proto_duration as lasts, from_proto as of,
+        };
     }
     pub mod verdict {
         pub use redlockd_cli::format::health::{
@@ -94,7 +102,8 @@ pub mod tls {
     }
     pub mod server {
         pub use redlockd_cluster::tls::server::{
-            AlpnProtocols as Speaks, ServerTls, ServerTlsFiles as ServerFiles, subject_names as names,
+            AlpnProtocols as Speaks, ServerTls, ServerTlsFiles as ServerFiles,
+            subject_names as names,
         };
     }
 }
@@ -104,5 +113,7 @@ pub mod trace {
 }
 
 pub mod transport {
-    pub use crate::server::transport::{ClientStream as Stream, ConnectionAcceptor as Door, UnixSocketListener as Socket};
+    pub use crate::server::transport::{
+        ClientStream as Stream, ConnectionAcceptor as Door, UnixSocketListener as Socket,
+    };
 }

@@ -16,8 +16,8 @@ use super::layers::{ConfigError, Layers, Origin, RawConfigValue};
 use super::log_filter;
 use super::trace_export::{ENDPOINT, RATIO, check_endpoint, ratio};
 use super::{
-    AccessRules, AuditRules, Config, ExtraConfig, FrontEndConfig, Limits, Log, LogFormat, ServerTlsFiles, Tracing,
-    WaitQueueLimits,
+    AccessRules, AuditRules, Config, ExtraConfig, FrontEndConfig, Limits, Log, LogFormat,
+    ServerTlsFiles, Tracing, WaitQueueLimits,
 };
 
 mod servers;
@@ -40,7 +40,8 @@ impl Layers {
     /// Returns a warning if `limits.max_hold` uses the unit `M`. No other key allows a month.
     pub(crate) fn max_hold_warning(&self) -> Option<String> {
         let value = ConfigValidator { layers: self, errors: Vec::new() }.text("limits.max_hold");
-        redlock_types::text::month_unit_warning(&value).map(|warning| format!("limits.max_hold: {warning}"))
+        redlock_types::text::month_unit_warning(&value)
+            .map(|warning| format!("limits.max_hold: {warning}"))
     }
 }
 
@@ -78,7 +79,8 @@ impl ConfigValidator<'_> {
         let audit = self.audit();
         let threads = self.number("threads", 1, 64);
         let drain_delay = self.duration("drain_delay", Duration::ZERO, Duration::from_secs(600));
-        let drain_timeout = self.duration("drain_timeout", Duration::ZERO, Duration::from_secs(600));
+        let drain_timeout =
+            self.duration("drain_timeout", Duration::ZERO, Duration::from_secs(600));
         let allow_unsafe = self.allow_unsafe();
         let nodes = self.nodes();
         let fencing = self.fencing();
@@ -108,15 +110,20 @@ impl ConfigValidator<'_> {
 
     fn front_ends(&mut self) -> Option<FrontEndConfig> {
         let socket = self.text("socket");
-        let [cert, key, client_ca] = ["cert", "key", "client_ca"].map(|file| self.path(&format!("tls.{file}_file")));
-        let [plaintext, metrics_tls, page] = ["tls.plaintext", "tls.metrics", "page"].map(|path| self.boolean(path));
+        let [cert, key, client_ca] =
+            ["cert", "key", "client_ca"].map(|file| self.path(&format!("tls.{file}_file")));
+        let [plaintext, metrics_tls, page] =
+            ["tls.plaintext", "tls.metrics", "page"].map(|path| self.boolean(path));
         let is_set = |path: &str| self.layers.value(path).is_some_and(|text| !text.is_empty());
         let tls = match (cert, key) {
             (Some(cert), Some(key)) => Some(ServerTlsFiles { cert, key, client_ca }),
             (None, None) if client_ca.is_none() && metrics_tls != Some(true) => None,
             _ => {
-                let missing = ["tls.cert_file", "tls.key_file"].into_iter().find(|path| !is_set(path))?;
-                let problem = format!("{missing} is not set; TLS requires both a certificate and its private key");
+                let missing =
+                    ["tls.cert_file", "tls.key_file"].into_iter().find(|path| !is_set(path))?;
+                let problem = format!(
+                    "{missing} is not set; TLS requires both a certificate and its private key"
+                );
                 return self.invalid(missing, &problem);
             }
         };
@@ -135,7 +142,9 @@ impl ConfigValidator<'_> {
 
     fn page_hosts(&mut self) -> Option<Vec<String>> {
         let names = self.list("page_hosts");
-        let is_name = |name: &String| name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter));
+        let is_name = |name: &String| {
+            name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-._".contains(letter))
+        };
         match names.iter().find(|name| !is_name(name)) {
             Some(name) => self.invalid(
                 "page_hosts",
@@ -146,7 +155,11 @@ impl ConfigValidator<'_> {
     }
 
     fn cors_origins(&mut self) -> Option<Vec<String>> {
-        let origins = self.list("cors_origins").into_iter().zip(1..).map(|(text, number)| web_origin(&text).ok_or(number));
+        let origins = self
+            .list("cors_origins")
+            .into_iter()
+            .zip(1..)
+            .map(|(text, number)| web_origin(&text).ok_or(number));
         origins.collect::<Result<_, usize>>().map(Some).unwrap_or_else(|number| {
             let wanted = "each entry must be an origin such as https://app.example.com or http://localhost:3000, without \
                  a user, path or `*`";
@@ -171,7 +184,10 @@ impl ConfigValidator<'_> {
         // The file need not exist yet.
         let file = (!file.is_empty()).then(|| PathBuf::from(file));
         if leases && file.is_none() {
-            return self.invalid("audit.file", "audit.file is not set, but audit.leases requires an audit log file");
+            return self.invalid(
+                "audit.file",
+                "audit.file is not set, but audit.leases requires an audit log file",
+            );
         }
         Some(AuditRules { file, leases })
     }
@@ -185,7 +201,10 @@ impl ConfigValidator<'_> {
         match names.iter().find(|name| !UNSAFE_FINDINGS.contains(&name.as_str())) {
             Some(name) => self.invalid(
                 "allow_unsafe",
-                &format!("{name:?} is not a known safety check; expected one of {}", UNSAFE_FINDINGS.join(", ")),
+                &format!(
+                    "{name:?} is not a known safety check; expected one of {}",
+                    UNSAFE_FINDINGS.join(", ")
+                ),
             ),
             None => Some(names),
         }
@@ -193,11 +212,16 @@ impl ConfigValidator<'_> {
 
     fn extra(&mut self) -> Option<ExtraConfig> {
         let mut duration = |path: &str, longest: Duration, expected: &str| {
-            let duration = humantime::parse_duration(&self.text(path)).ok().filter(|duration| *duration <= longest);
-            duration.or_else(|| self.invalid(path, &format!("the value must be a duration such as {expected}")))
+            let duration = humantime::parse_duration(&self.text(path))
+                .ok()
+                .filter(|duration| *duration <= longest);
+            duration.or_else(|| {
+                self.invalid(path, &format!("the value must be a duration such as {expected}"))
+            })
         };
         let max_hold = duration("limits.max_hold", MAX_HOLD_LIMIT, "25h or 35d, from 0s to 400d");
-        let failover_margin = duration("nodes.failover_margin", Duration::from_secs(3_600), "30s, from 0s to 1h");
+        let failover_margin =
+            duration("nodes.failover_margin", Duration::from_secs(3_600), "30s, from 0s to 1h");
         Some(ExtraConfig { max_hold: max_hold?, failover_margin: failover_margin? })
     }
 
@@ -206,9 +230,10 @@ impl ConfigValidator<'_> {
         let max_ttl = self.ttl("limits.max_ttl", Ttl::LONGEST);
         // If `default_ttl` is unset, cap it at `max_ttl` instead of reporting an error.
         let default_ttl = match self.raw_value("limits.default_ttl").1 {
-            Origin::Default => {
-                self.ttl("limits.default_ttl", Ttl::LONGEST).zip(max_ttl).map(|(default, longest)| default.min(longest))
-            }
+            Origin::Default => self
+                .ttl("limits.default_ttl", Ttl::LONGEST)
+                .zip(max_ttl)
+                .map(|(default, longest)| default.min(longest)),
             _ => self.ttl("limits.default_ttl", max_ttl.unwrap_or(Ttl::LONGEST)),
         };
         let max_inflight = self.number("limits.max_inflight", 1, 1_000_000);
@@ -218,17 +243,27 @@ impl ConfigValidator<'_> {
         let handover_limit = self.number("limits.handover_limit", 0, 10_000);
         let waiters = WaitQueueLimits { per_name: per_name?, in_all: in_all? };
         // The cast is lossless: the value is at most 10,000.
-        Some(Limits { ttl, max_inflight: max_inflight?, waiters, handover_limit: handover_limit? as u32 })
+        Some(Limits {
+            ttl,
+            max_inflight: max_inflight?,
+            waiters,
+            handover_limit: handover_limit? as u32,
+        })
     }
 
     fn tracing(&mut self) -> Option<Tracing> {
-        let sample_ratio = ratio(&self.text(RATIO))
-            .or_else(|| self.invalid(RATIO, "the trace sample ratio must be a number from 0 to 1, such as 0.01"));
+        let sample_ratio = ratio(&self.text(RATIO)).or_else(|| {
+            self.invalid(RATIO, "the trace sample ratio must be a number from 0 to 1, such as 0.01")
+        });
         let endpoint = Some(self.text(ENDPOINT)).filter(|endpoint| !endpoint.is_empty());
         if let Some(Err(why)) = endpoint.as_deref().map(check_endpoint) {
             return self.invalid(ENDPOINT, why);
         }
-        Some(Tracing { endpoint, sample_ratio: sample_ratio?, ignored: self.layers.ignored.clone() })
+        Some(Tracing {
+            endpoint,
+            sample_ratio: sample_ratio?,
+            ignored: self.layers.ignored.clone(),
+        })
     }
 
     fn log(&mut self) -> Option<Log> {
@@ -240,13 +275,18 @@ impl ConfigValidator<'_> {
                  such as info,redlockd=debug",
             )
         });
-        let format = self.choice("log.format", &[("text", LogFormat::Text), ("json", LogFormat::Json)]);
+        let format =
+            self.choice("log.format", &[("text", LogFormat::Text), ("json", LogFormat::Json)]);
         Some(Log { level: level?, format: format? })
     }
 
     fn raw_value(&self, path: &str) -> (RawConfigValue, Origin) {
         // Every path used in this file is in `KEYS`; the tests resolve all of them.
-        self.layers.raw_value(KEYS.iter().find(|key| key.path == path).expect("configuration key should be listed in KEYS"))
+        self.layers.raw_value(
+            KEYS.iter()
+                .find(|key| key.path == path)
+                .expect("configuration key should be listed in KEYS"),
+        )
     }
 
     fn text(&self, path: &str) -> String {
@@ -276,7 +316,10 @@ impl ConfigValidator<'_> {
 
     fn choice<T: Copy>(&mut self, path: &str, choices: &[(&str, T)]) -> Option<T> {
         let text = self.text(path);
-        let chosen = choices.iter().find(|(name, _)| text.eq_ignore_ascii_case(name)).map(|(_, choice)| *choice);
+        let chosen = choices
+            .iter()
+            .find(|(name, _)| text.eq_ignore_ascii_case(name))
+            .map(|(_, choice)| *choice);
         chosen.or_else(|| {
             let names: Vec<&str> = choices.iter().map(|(name, _)| *name).collect();
             self.invalid(path, &format!("expected {}", names.join(" or ")))
@@ -285,24 +328,35 @@ impl ConfigValidator<'_> {
 
     fn socket(&mut self, path: &str) -> Option<SocketAddr> {
         let value = self.text(path);
-        value
-            .parse()
-            .ok()
-            .or_else(|| self.invalid(path, "the value must be an address and a port such as 127.0.0.1:50051 or [::1]:50051"))
+        value.parse().ok().or_else(|| {
+            self.invalid(
+                path,
+                "the value must be an address and a port such as 127.0.0.1:50051 or [::1]:50051",
+            )
+        })
     }
 
     fn number(&mut self, path: &str, min: usize, max: usize) -> Option<usize> {
         let value = self.text(path);
         let number = value.parse().ok().filter(|number| (min..=max).contains(number));
-        number.or_else(|| self.invalid(path, &format!("the value must be a whole number from {min} to {max}")))
+        number.or_else(|| {
+            self.invalid(path, &format!("the value must be a whole number from {min} to {max}"))
+        })
     }
 
     fn duration(&mut self, path: &str, min: Duration, max: Duration) -> Option<Duration> {
         let value = self.text(path);
-        let duration = humantime::parse_duration(&value).ok().filter(|duration| (min..=max).contains(duration));
+        let duration = humantime::parse_duration(&value)
+            .ok()
+            .filter(|duration| (min..=max).contains(duration));
         duration.or_else(|| {
             let (min, max) = (humantime::format_duration(min), humantime::format_duration(max));
-            self.invalid(path, &format!("the value must be a duration such as 250ms, 10s or 1h, from {min} to {max}"))
+            self.invalid(
+                path,
+                &format!(
+                    "the value must be a duration such as 250ms, 10s or 1h, from {min} to {max}"
+                ),
+            )
         })
     }
 

@@ -18,14 +18,19 @@ impl ConfigValidator<'_> {
         let drift = self.drift();
         let bootstrap = self.bootstrap();
         let stale_bootstrap = self.stale_bootstrap().filter(|_| bootstrap == Some(true));
-        let probe_interval = self.duration("nodes.probe_interval", Duration::from_millis(10), Duration::from_secs(3_600));
+        let probe_interval = self.duration(
+            "nodes.probe_interval",
+            Duration::from_millis(10),
+            Duration::from_secs(3_600),
+        );
         let tls = TlsFiles {
             ca: self.path("nodes.tls_ca_file"),
             cert: self.path("nodes.tls_cert_file"),
             key: self.path("nodes.tls_key_file"),
         };
         if tls.cert.is_some() != tls.key.is_some() {
-            let (given, missing) = if tls.cert.is_some() { ("cert", "key") } else { ("key", "cert") };
+            let (given, missing) =
+                if tls.cert.is_some() { ("cert", "key") } else { ("key", "cert") };
             self.invalid::<()>(
                 &format!("nodes.tls_{given}_file"),
                 &format!("this setting requires nodes.tls_{missing}_file, which is not set"),
@@ -58,7 +63,10 @@ impl ConfigValidator<'_> {
             );
         }
         if urls.len() > MAX_NODES {
-            return self.invalid("nodes.urls", &format!("the list has {} nodes; 1 to {MAX_NODES} are allowed", urls.len()));
+            return self.invalid(
+                "nodes.urls",
+                &format!("the list has {} nodes; 1 to {MAX_NODES} are allowed", urls.len()),
+            );
         }
         let credentials = self.credentials("nodes");
         let mut addresses: Vec<RedisAddress> = Vec::new();
@@ -66,15 +74,19 @@ impl ConfigValidator<'_> {
         for (index, url) in urls.iter().enumerate() {
             let wrong = match RedisAddress::parse(url) {
                 Err(error) => error,
-                Ok(address) => match addresses.iter().find(|known| known.label() == address.label()) {
-                    Some(known) => {
-                        format!("this URL is the same server as {known}; list each server only once, or it would vote twice")
+                Ok(address) => {
+                    match addresses.iter().find(|known| known.label() == address.label()) {
+                        Some(known) => {
+                            format!(
+                                "this URL is the same server as {known}; list each server only once, or it would vote twice"
+                            )
+                        }
+                        None => {
+                            addresses.push(credentials.apply_to(address));
+                            continue;
+                        }
                     }
-                    None => {
-                        addresses.push(credentials.apply_to(address));
-                        continue;
-                    }
-                },
+                }
             };
             complete = false;
             self.errors.push(ConfigError(format!("nodes.urls[{index}] ({origin}): {wrong}")));
@@ -109,16 +121,28 @@ impl ConfigValidator<'_> {
         let names: Vec<Arc<str>> = self.list("nodes.names").into_iter().map(Arc::from).collect();
         if names.is_empty() {
             // The stored node list is comma-separated, and a socket path can contain a comma.
-            return Some(addresses.iter().map(|address| address.label().replace(',', "%2C").into()).collect());
+            return Some(
+                addresses
+                    .iter()
+                    .map(|address| address.label().replace(',', "%2C").into())
+                    .collect(),
+            );
         }
         let different: std::collections::BTreeSet<&Arc<str>> = names.iter().collect();
         if names.len() != addresses.len() || different.len() != names.len() {
-            let wanted = format!("the list must have {} distinct names, one for each entry of nodes.urls", addresses.len());
+            let wanted = format!(
+                "the list must have {} distinct names, one for each entry of nodes.urls",
+                addresses.len()
+            );
             return self.invalid("nodes.names", &wanted);
         }
-        if let Some(name) = names.iter().find(|name| name.len() > 128 || name.contains(|c: char| c.is_control() || c == ',')) {
-            let wrong =
-                format!("{name:?} is not a valid node name; expected at most 128 bytes without commas or control characters");
+        if let Some(name) = names
+            .iter()
+            .find(|name| name.len() > 128 || name.contains(|c: char| c.is_control() || c == ','))
+        {
+            let wrong = format!(
+                "{name:?} is not a valid node name; expected at most 128 bytes without commas or control characters"
+            );
             return self.invalid("nodes.names", &wrong);
         }
         Some(names)
@@ -127,7 +151,8 @@ impl ConfigValidator<'_> {
     pub(in crate::config) fn fencing(&mut self) -> Option<Fencing> {
         let timeout = self.timeout("fencing.timeout");
         let credentials = self.credentials("fencing");
-        let kinds = [FencingCounterKind::Designated, FencingCounterKind::Quorum].map(|kind| (kind.as_str(), kind));
+        let kinds = [FencingCounterKind::Designated, FencingCounterKind::Quorum]
+            .map(|kind| (kind.as_str(), kind));
         let counter = self.choice("fencing.counter", &kinds)?;
         let url = self.text("fencing.url");
         if counter == FencingCounterKind::Quorum {
@@ -159,9 +184,14 @@ impl ConfigValidator<'_> {
     fn drift(&mut self) -> Option<DriftFactor> {
         let value = self.text("nodes.drift_factor");
         let millionths = value.parse::<f64>().ok().map(|factor| (factor * 1e6).ceil());
-        let factor = millionths.filter(|m| (0.0..=100_000.0).contains(m)).and_then(|m| DriftFactor::from_millionths(m as u32));
+        let factor = millionths
+            .filter(|m| (0.0..=100_000.0).contains(m))
+            .and_then(|m| DriftFactor::from_millionths(m as u32));
         factor.or_else(|| {
-            self.invalid("nodes.drift_factor", "the clock drift factor must be a number from 0 to 0.1, such as 0.002")
+            self.invalid(
+                "nodes.drift_factor",
+                "the clock drift factor must be a number from 0 to 0.1, such as 0.002",
+            )
         })
     }
 
@@ -170,7 +200,8 @@ impl ConfigValidator<'_> {
         let ours = redlockd_engine::lease::RESERVED_PREFIX;
         // With the prefix `redlock`, for example, the lock `d:fence:counter` would use the
         // counter's key.
-        let overlaps_reserved = prefix.starts_with(ours) || (!prefix.is_empty() && ours.starts_with(&prefix));
+        let overlaps_reserved =
+            prefix.starts_with(ours) || (!prefix.is_empty() && ours.starts_with(&prefix));
         if prefix.len() > 128 || prefix.chars().any(char::is_control) || overlaps_reserved {
             return self.invalid(
                 "nodes.key_prefix",
@@ -184,7 +215,8 @@ impl ConfigValidator<'_> {
     }
 
     fn credentials(&mut self, table: &str) -> DefaultCredentials {
-        let (username, password) = (self.text(&format!("{table}.username")), self.text(&format!("{table}.password")));
+        let (username, password) =
+            (self.text(&format!("{table}.username")), self.text(&format!("{table}.password")));
         let file = format!("{table}.password_file");
         let password = match self.path(&file) {
             Some(_) if !password.is_empty() => self.invalid(

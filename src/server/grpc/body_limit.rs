@@ -46,11 +46,18 @@ pub fn limit_json<B>(request: Request<B>, budget: &Arc<MemoryBudget>) -> Request
 
 /// Applies the size limit and a longer time limit to a request body that can contain several
 /// messages.
-pub fn limit_streaming<B>(request: Request<B>, budget: &Arc<MemoryBudget>) -> Request<LimitedBody<B>> {
+pub fn limit_streaming<B>(
+    request: Request<B>,
+    budget: &Arc<MemoryBudget>,
+) -> Request<LimitedBody<B>> {
     limit_body(request, budget, STREAMING_BODY_TIMEOUT)
 }
 
-fn limit_body<B>(request: Request<B>, budget: &Arc<MemoryBudget>, time_limit: Duration) -> Request<LimitedBody<B>> {
+fn limit_body<B>(
+    request: Request<B>,
+    budget: &Arc<MemoryBudget>,
+    time_limit: Duration,
+) -> Request<LimitedBody<B>> {
     let header_len = header_bytes(request.headers());
     request.map(|body| LimitedBody {
         body,
@@ -90,7 +97,9 @@ impl<B> LimitedBody<B> {
         // Check the length prefix of the first message, to reject an oversized one without waiting
         // for it.
         let announced = match data.first_chunk::<FRAME_HEADER_LEN>() {
-            Some([_, a, b, c, d]) if self.received == 0 && !self.is_json => u32::from_be_bytes([*a, *b, *c, *d]) as usize,
+            Some([_, a, b, c, d]) if self.received == 0 && !self.is_json => {
+                u32::from_be_bytes([*a, *b, *c, *d]) as usize
+            }
             _ => 0,
         };
         self.received += data.len();
@@ -115,16 +124,21 @@ where
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if self.received == 0 && self.body.size_hint().lower() > MAX_DECLARED_LENGTH {
             return Poll::Ready(Some(Err(too_long().into())));
         }
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             return Poll::Ready(match frame {
-                Some(Ok(frame)) => match frame.data_ref().map_or(Ok(()), |data| self.account_for(data)) {
-                    Ok(()) => Some(Ok(frame)),
-                    Err(refused) => Some(Err(refused)),
-                },
+                Some(Ok(frame)) => {
+                    match frame.data_ref().map_or(Ok(()), |data| self.account_for(data)) {
+                        Ok(()) => Some(Ok(frame)),
+                        Err(refused) => Some(Err(refused)),
+                    }
+                }
                 Some(Err(error)) => Some(Err(Status::from_error(error.into()))),
                 None => None,
             });
@@ -137,7 +151,10 @@ where
         if let Some((timer, _)) = &mut self.waiting {
             ready!(timer.as_mut().poll(context));
         }
-        let late = format!("the request body was not received within {} ms; nothing was done", self.time_limit.as_millis());
+        let late = format!(
+            "the request body was not received within {} ms; nothing was done",
+            self.time_limit.as_millis()
+        );
         Poll::Ready(Some(Err(Status::deadline_exceeded(late))))
     }
 

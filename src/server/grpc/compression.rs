@@ -32,8 +32,12 @@ impl Compression {
             Some(value) if value.eq_ignore_ascii_case(b"gzip") => Ok(Self::Gzip),
             Some(value) => {
                 let value = abbreviate(&String::from_utf8_lossy(value));
-                let mut status = Status::unimplemented(format!("{name} {value:?} is not supported; use gzip or identity"));
-                status.metadata_mut().insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
+                let mut status = Status::unimplemented(format!(
+                    "{name} {value:?} is not supported; use gzip or identity"
+                ));
+                status
+                    .metadata_mut()
+                    .insert("grpc-accept-encoding", MetadataValue::from_static("gzip,identity"));
                 Err(status)
             }
         }
@@ -46,7 +50,10 @@ impl Compression {
             return Ok(message);
         }
         let mut output = Vec::new();
-        match MultiGzDecoder::new(&*message).take(MAX_MESSAGE_SIZE as u64 + 1).read_to_end(&mut output) {
+        match MultiGzDecoder::new(&*message)
+            .take(MAX_MESSAGE_SIZE as u64 + 1)
+            .read_to_end(&mut output)
+        {
             Ok(length) if length > MAX_MESSAGE_SIZE => Err(too_long().into()),
             Ok(_) => Ok(output.into()),
             Err(error) => Err(Status::invalid_argument(format!(

@@ -49,7 +49,9 @@ impl Codec {
 
     fn from_headers(headers: &HeaderMap, is_stream: bool) -> Option<Self> {
         let content_type = headers.get(CONTENT_TYPE)?.to_str().ok()?.split(';').next()?.trim();
-        Self::ALL.into_iter().find(|codec| content_type.eq_ignore_ascii_case(codec.content_type(is_stream)))
+        Self::ALL
+            .into_iter()
+            .find(|codec| content_type.eq_ignore_ascii_case(codec.content_type(is_stream)))
     }
 }
 
@@ -84,7 +86,9 @@ impl From<ConnectRejection> for Response<ResponseBody> {
     fn from(ConnectRejection { status, http, header }: ConnectRejection) -> Self {
         let mut response = error_response(&status);
         *response.status_mut() = http;
-        response.headers_mut().extend(header.map(|(name, value)| (name, HeaderValue::from_static(value))));
+        response
+            .headers_mut()
+            .extend(header.map(|(name, value)| (name, HeaderValue::from_static(value))));
         response
     }
 }
@@ -92,10 +96,15 @@ impl From<ConnectRejection> for Response<ResponseBody> {
 /// Validates a Connect request, rewrites its headers to their gRPC equivalents, and returns the
 /// requested method.
 pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRejection> {
-    let refused = |http, header, why| Err(ConnectRejection { status: Status::unimplemented(why), http, header });
+    let refused = |http, header, why| {
+        Err(ConnectRejection { status: Status::unimplemented(why), http, header })
+    };
     let (path, headers) = (request.uri().path(), request.headers());
     let Some(method) = json::method(path) else {
-        let why = format!("unknown RPC path {:?}; use a path such as POST /redlock.v1.LockService/Acquire", abbreviate(path));
+        let why = format!(
+            "unknown RPC path {:?}; use a path such as POST /redlock.v1.LockService/Acquire",
+            abbreviate(path)
+        );
         return refused(StatusCode::NOT_FOUND, None, why);
     };
     let name = method.name();
@@ -117,8 +126,9 @@ pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRe
         return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, Some((ACCEPT, json)), why);
     };
     let encoding = if is_stream { "connect-content-encoding" } else { "content-encoding" };
-    let compression = Compression::from_header(headers, encoding)
-        .map_err(|status| ConnectRejection { header: Some((ACCEPT_ENCODING, "gzip")), ..status.into() })?;
+    let compression = Compression::from_header(headers, encoding).map_err(|status| {
+        ConnectRejection { header: Some((ACCEPT_ENCODING, "gzip")), ..status.into() }
+    })?;
     translate_headers(request.headers_mut())?;
     request.extensions_mut().insert(ConnectEncoding { codec, compression });
     Ok(method)
@@ -132,11 +142,17 @@ pub(super) fn is_streaming(method: &MethodDescriptor) -> bool {
 /// Replaces Connect headers with their gRPC equivalents.
 fn translate_headers(headers: &mut HeaderMap) -> Result<(), Status> {
     if headers.get("connect-protocol-version").is_some_and(|version| version != "1") {
-        return Err(Status::invalid_argument("the connect-protocol-version header must be 1 or omitted"));
+        return Err(Status::invalid_argument(
+            "the connect-protocol-version header must be 1 or omitted",
+        ));
     }
     if let Some(timeout) = headers.get("connect-timeout-ms") {
-        let timeout = timeout::from_connect(timeout.to_str().unwrap_or_default())
-            .ok_or_else(|| Status::invalid_argument("the connect-timeout-ms header must be a number of at most ten digits"))?;
+        let timeout =
+            timeout::from_connect(timeout.to_str().unwrap_or_default()).ok_or_else(|| {
+                Status::invalid_argument(
+                    "the connect-timeout-ms header must be a number of at most ten digits",
+                )
+            })?;
         headers.insert("grpc-timeout", timeout);
     }
     headers.insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
@@ -169,7 +185,10 @@ where
 }
 
 /// Converts a unary gRPC response to a Connect JSON response.
-pub async fn encode_response(method: &MethodDescriptor, response: Response<ResponseBody>) -> Response<ResponseBody> {
+pub async fn encode_response(
+    method: &MethodDescriptor,
+    response: Response<ResponseBody>,
+) -> Response<ResponseBody> {
     encode_response_as(Codec::Json, method, response).await
 }
 
@@ -186,7 +205,9 @@ pub(super) async fn encode_response_as(
         let message = framed.slice(FRAME_HEADER_LEN.min(framed.len())..);
         match (Status::from_header_map(trailers.as_ref().unwrap_or(&head.headers)), codec) {
             (Some(status), _) if status.code() != Code::Ok => Err(status),
-            (_, Codec::Json) => Ok(json_response(StatusCode::OK, json::print(method.output(), &message)?)),
+            (_, Codec::Json) => {
+                Ok(json_response(StatusCode::OK, json::print(method.output(), &message)?))
+            }
             (_, Codec::Proto) => Ok(unary_response(codec, message)),
         }
     });
@@ -224,7 +245,9 @@ fn json_response(status: StatusCode, mut text: Vec<u8>) -> Response<ResponseBody
 
 fn unary_response(codec: Codec, message: Bytes) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Plain { message: Some(message), status: false });
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(codec.content_type(false)));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(codec.content_type(false)));
     response
 }
 
@@ -261,7 +284,9 @@ fn detail(detail: &prost_types::Any) -> Value {
 fn code(code: Code) -> (&'static str, StatusCode) {
     match code {
         // HTTP has no standard status for a cancelled request.
-        Code::Cancelled => ("canceled", StatusCode::from_u16(499).unwrap_or(StatusCode::REQUEST_TIMEOUT)),
+        Code::Cancelled => {
+            ("canceled", StatusCode::from_u16(499).unwrap_or(StatusCode::REQUEST_TIMEOUT))
+        }
         Code::InvalidArgument => ("invalid_argument", StatusCode::BAD_REQUEST),
         Code::DeadlineExceeded => ("deadline_exceeded", StatusCode::GATEWAY_TIMEOUT),
         Code::NotFound => ("not_found", StatusCode::NOT_FOUND),

@@ -27,7 +27,9 @@ pub(super) fn encode_response(
     response: Response<ResponseBody>,
 ) -> Response<ResponseBody> {
     let body = match Status::from_header_map(response.headers()) {
-        Some(status) => ResponseBody::Plain { message: Some(end_of_stream(&status)), status: false },
+        Some(status) => {
+            ResponseBody::Plain { message: Some(end_of_stream(&status)), status: false }
+        }
         None => ResponseBody::Tonic(Body::new(ConnectStream {
             body: Some(response.into_body()),
             json: (codec == Codec::Json).then(|| method.output()),
@@ -42,7 +44,8 @@ pub(super) fn encode_response(
 }
 
 fn end_of_stream(status: &Status) -> Bytes {
-    let end = if status.code() == Code::Ok { json!({}) } else { json!({ "error": error_json(status) }) };
+    let end =
+        if status.code() == Code::Ok { json!({}) } else { json!({ "error": error_json(status) }) };
     frame(END_OF_STREAM, end.to_string().as_bytes())
 }
 
@@ -58,7 +61,10 @@ impl HttpBody for ConnectStream {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let data = |data| Poll::Ready(Some(Ok(Frame::data(data))));
@@ -69,7 +75,9 @@ impl HttpBody for ConnectStream {
                     Err(status) => break status,
                 }
             }
-            let trailers = match ready!(Pin::new(&mut *body).poll_frame(context)).map(|frame| frame.map(Frame::into_data)) {
+            let trailers = match ready!(Pin::new(&mut *body).poll_frame(context))
+                .map(|frame| frame.map(Frame::into_data))
+            {
                 Some(Ok(Ok(messages))) if this.json.is_none() => return data(messages),
                 Some(Ok(Ok(messages))) => {
                     this.messages.push(&messages);
@@ -80,7 +88,8 @@ impl HttpBody for ConnectStream {
                 None => None,
             };
             let status = trailers.as_ref().and_then(Status::from_header_map);
-            break status.unwrap_or_else(|| Status::internal("the response ended without a status"));
+            break status
+                .unwrap_or_else(|| Status::internal("the response ended without a status"));
         };
         this.body = None;
         data(end_of_stream(&status))

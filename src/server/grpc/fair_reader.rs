@@ -46,7 +46,15 @@ impl<S> FairReader<S> {
     /// Wraps the connection of the client with the given ID.
     pub fn new(stream: S, activity: Arc<ClientActivity>, client_id: usize) -> Self {
         let last_read = activity.now();
-        Self { stream, buffered: BytesMut::new(), reads_ahead: false, activity, client_id, last_read, deferred_read: None }
+        Self {
+            stream,
+            buffered: BytesMut::new(),
+            reads_ahead: false,
+            activity,
+            client_id,
+            last_read,
+            deferred_read: None,
+        }
     }
 
     /// Pushes `bytes` back, so that the next read returns them first.
@@ -88,7 +96,11 @@ impl<S: AsyncRead + Unpin> FairReader<S> {
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for FairReader<S> {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         ready!(this.poll_deferred_read(context))?;
         if !this.buffered.is_empty() {
@@ -106,7 +118,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for FairReader<S> {
             this.activity.record_activity(this.client_id);
         }
         let last = std::mem::replace(&mut this.last_read, this.activity.now());
-        let Some(turn) = this.activity.throttle_resume(this.last_read - last) else { return Poll::Ready(read) };
+        let Some(turn) = this.activity.throttle_resume(this.last_read - last) else {
+            return Poll::Ready(read);
+        };
         this.buffered.extend_from_slice(&buffer.filled()[before..]);
         buffer.set_filled(before);
         this.deferred_read = Some((turn, read));
@@ -115,7 +129,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for FairReader<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FairReader<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
@@ -155,7 +173,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_active_connection_overtakes_a_herd_of_idle_ones_without_data_loss() {
         const HERD: usize = 1_000;
-        let (activity, served) = (Arc::new(ClientActivity::new(Arc::new(TokioClockEnv))), Arc::new(AtomicUsize::new(0)));
+        let (activity, served) =
+            (Arc::new(ClientActivity::new(Arc::new(TokioClockEnv))), Arc::new(AtomicUsize::new(0)));
         let (mut clients, mut readers) = (Vec::new(), Vec::new());
         for number in 0..=HERD {
             if number == HERD {
@@ -176,7 +195,8 @@ mod tests {
         for (number, mut client) in clients.into_iter().enumerate() {
             client.write_all(&b"bye"[..number % 4]).await.unwrap();
         }
-        let order = futures::future::try_join_all(readers.into_iter().map(tokio::spawn)).await.unwrap();
+        let order =
+            futures::future::try_join_all(readers.into_iter().map(tokio::spawn)).await.unwrap();
         assert!(order[HERD] < HERD / 10, "{}", order[HERD]);
     }
 }

@@ -43,7 +43,8 @@ impl FrameBuffer {
 
     /// Removes the next message and returns it with its flags. Returns `None` if it is incomplete.
     pub(super) fn pop(&mut self) -> Option<(u8, Bytes)> {
-        let length = self.next_length().filter(|length| *length <= self.0.len() - FRAME_HEADER_LEN)?;
+        let length =
+            self.next_length().filter(|length| *length <= self.0.len() - FRAME_HEADER_LEN)?;
         let flags = self.0[0];
         self.0.advance(FRAME_HEADER_LEN);
         let message = self.0.split_to(length).freeze();

@@ -43,7 +43,8 @@ pub fn track_delivery<B>(
     reservation: MemoryReservation,
     permit: Option<Permit>,
 ) -> http::Response<GrantTrackingBody<B>> {
-    let grant = response.extensions_mut().remove::<PendingGrant>().and_then(|delivery| delivery.take());
+    let grant =
+        response.extensions_mut().remove::<PendingGrant>().and_then(|delivery| delivery.take());
     response.map(|body| GrantTrackingBody { body, grant, _resources: (reservation, permit) })
 }
 
@@ -59,7 +60,10 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for GrantTrackingBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         // Trailers, if present, are the last frame of a response.
         let last = match &frame {

@@ -26,7 +26,9 @@ pub(super) enum HttpVersion {
 ///
 /// For HTTP/1.1 this reads the whole first request head. A timeout around this function therefore
 /// catches clients that never complete one, while established clients can stay idle for hours.
-pub(super) async fn detect_version<S: AsyncRead + Unpin>(stream: &mut FairReader<S>) -> io::Result<HttpVersion> {
+pub(super) async fn detect_version<S: AsyncRead + Unpin>(
+    stream: &mut FairReader<S>,
+) -> io::Result<HttpVersion> {
     let mut first = BytesMut::new();
     loop {
         let read = stream.read_buf(&mut first).await?;
@@ -57,7 +59,8 @@ fn classify(first: &[u8], new: usize) -> Option<HttpVersion> {
     }
     let end = &first[(first.len() - new).saturating_sub(3)..];
     // The head ends with an empty line. Accept bare LF line endings too.
-    let is_complete = end.windows(2).any(|end| end == b"\n\n") || end.windows(3).any(|end| end == b"\n\r\n");
+    let is_complete =
+        end.windows(2).any(|end| end == b"\n\n") || end.windows(3).any(|end| end == b"\n\r\n");
     (is_complete || first.len() >= MAX_HEAD_SIZE).then_some(HttpVersion::Http1)
 }
 
@@ -74,8 +77,16 @@ mod tests {
     fn http2_needs_four_bytes_and_http1_a_complete_head() {
         assert_eq!(detect_bytewise("PRI * HTTP/2.0\r\n\r\nSM"), Some((4, HttpVersion::Http2)));
         for head in ["POST / HTTP/1.1\r\na: b\r\n\r\n", "PRINT / HTTP/1.1\n\n", "G\n\r\n"] {
-            assert_eq!(detect_bytewise(&format!("{head}{{}}")), Some((head.len(), HttpVersion::Http1)), "{head:?}");
-            assert_eq!(classify(head.as_bytes(), head.len()), Some(HttpVersion::Http1), "in a single read");
+            assert_eq!(
+                detect_bytewise(&format!("{head}{{}}")),
+                Some((head.len(), HttpVersion::Http1)),
+                "{head:?}"
+            );
+            assert_eq!(
+                classify(head.as_bytes(), head.len()),
+                Some(HttpVersion::Http1),
+                "in a single read"
+            );
         }
         assert_eq!(detect_bytewise("POST / HTTP/1.1\r\na: b\r\n"), None);
         assert_eq!(

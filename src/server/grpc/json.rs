@@ -20,20 +20,23 @@ pub fn method(path: &str) -> Option<MethodDescriptor> {
 /// Parses JSON into a message of the given type. The error names the invalid field.
 pub fn parse(descriptor: MessageDescriptor, text: &[u8]) -> Result<DynamicMessage, Status> {
     let mut json = Deserializer::from_slice(text);
-    let parsed = DynamicMessage::deserialize(descriptor.clone(), &mut json).and_then(|message| json.end().map(|()| message));
+    let parsed = DynamicMessage::deserialize(descriptor.clone(), &mut json)
+        .and_then(|message| json.end().map(|()| message));
     parsed.map_err(|_| parse_error(&descriptor, text))
 }
 
 /// Converts an encoded protobuf message of the given type to JSON.
 pub fn print(descriptor: MessageDescriptor, message: &[u8]) -> Result<Vec<u8>, Status> {
-    let message = DynamicMessage::decode(descriptor, message).map_err(|error| Status::internal(error.to_string()))?;
+    let message = DynamicMessage::decode(descriptor, message)
+        .map_err(|error| Status::internal(error.to_string()))?;
     serde_json::to_vec(&message).map_err(|error| Status::internal(error.to_string()))
 }
 
 /// Converts an encoded message of the type `name` to a JSON value. Returns `None` if the type is
 /// unknown or decoding fails.
 pub fn value(name: &str, message: &[u8]) -> Option<Value> {
-    let message = DynamicMessage::decode(DESCRIPTOR_POOL.get_message_by_name(name)?, message).ok()?;
+    let message =
+        DynamicMessage::decode(DESCRIPTOR_POOL.get_message_by_name(name)?, message).ok()?;
     serde_json::to_value(&message).ok()
 }
 
@@ -55,10 +58,17 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
         }
     };
     for (name, value) in fields {
-        let Some(field) = descriptor.get_field_by_json_name(&name).or_else(|| descriptor.get_field_by_name(&name)) else {
+        let Some(field) = descriptor
+            .get_field_by_json_name(&name)
+            .or_else(|| descriptor.get_field_by_name(&name))
+        else {
             return invalid_field(
                 &abbreviate(&name),
-                &format!("the field is unknown; the fields of {} are: {}", descriptor.name(), field_names(descriptor)),
+                &format!(
+                    "the field is unknown; the fields of {} are: {}",
+                    descriptor.name(),
+                    field_names(descriptor)
+                ),
             );
         };
         let single_field = Value::Object(Map::from_iter([(name, value)]));
@@ -66,7 +76,9 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
             return invalid_field(field.name(), &format!("the value must be {}", expected(&field)));
         }
     }
-    Status::invalid_argument("the request sets several mutually exclusive fields; set only one of them; nothing was done")
+    Status::invalid_argument(
+        "the request sets several mutually exclusive fields; set only one of them; nothing was done",
+    )
 }
 
 fn invalid_field(field: &str, problem: &str) -> Status {
@@ -75,7 +87,8 @@ fn invalid_field(field: &str, problem: &str) -> Status {
 }
 
 fn field_names(descriptor: &MessageDescriptor) -> String {
-    let field_names: Vec<String> = descriptor.fields().map(|field| field.json_name().to_owned()).collect();
+    let field_names: Vec<String> =
+        descriptor.fields().map(|field| field.json_name().to_owned()).collect();
     if field_names.is_empty() { "none".to_owned() } else { field_names.join(", ") }
 }
 
@@ -83,12 +96,18 @@ fn field_names(descriptor: &MessageDescriptor) -> String {
 fn expected(field: &FieldDescriptor) -> String {
     let what = match field.kind() {
         Kind::Message(descriptor) if field.is_list() => {
-            let fields = descriptor.fields().map(|field| format!("{} ({})", field.json_name(), expected(&field)));
-            return format!("a list of objects with these fields: {}", fields.collect::<Vec<_>>().join(", "));
+            let fields = descriptor
+                .fields()
+                .map(|field| format!("{} ({})", field.json_name(), expected(&field)));
+            return format!(
+                "a list of objects with these fields: {}",
+                fields.collect::<Vec<_>>().join(", ")
+            );
         }
         _ if field.is_list() => "a list",
         Kind::Enum(values) => {
-            let field_names: Vec<String> = values.values().map(|value| value.name().to_owned()).collect();
+            let field_names: Vec<String> =
+                values.values().map(|value| value.name().to_owned()).collect();
             return format!("one of {}", field_names.join(", "));
         }
         Kind::Message(descriptor) if descriptor.full_name() == "google.protobuf.Duration" => {
@@ -118,15 +137,20 @@ mod tests {
     fn any_message(descriptor: MessageDescriptor, rng: &mut StdRng) -> DynamicMessage {
         let mut message = DynamicMessage::new(descriptor.clone());
         if descriptor.full_name() == "google.protobuf.Duration" {
-            let (seconds, nanos) =
-                (rng.random_range(-315_576_000_000..=315_576_000_000_i64), rng.random_range(0..1_000_000_000));
+            let (seconds, nanos) = (
+                rng.random_range(-315_576_000_000..=315_576_000_000_i64),
+                rng.random_range(0..1_000_000_000),
+            );
             message.set_field_by_name("seconds", Field::I64(seconds));
-            message.set_field_by_name("nanos", Field::I32(if seconds < 0 { -nanos } else { nanos }));
+            message
+                .set_field_by_name("nanos", Field::I32(if seconds < 0 { -nanos } else { nanos }));
             return message;
         }
         for field in descriptor.fields().filter(|_| rng.random()).collect::<Vec<_>>() {
             let value = match field.is_list() {
-                true => Field::List((0..rng.random_range(1..4)).map(|_| any_value(&field, rng)).collect()),
+                true => Field::List(
+                    (0..rng.random_range(1..4)).map(|_| any_value(&field, rng)).collect(),
+                ),
                 false => any_value(&field, rng),
             };
             message.set_field(&field, value);
@@ -138,8 +162,12 @@ mod tests {
         match field.kind() {
             Kind::Message(descriptor) => Field::Message(any_message(descriptor, rng)),
             Kind::Enum(_) => Field::EnumNumber(rng.random_range(0..9)),
-            Kind::String => Field::String((0..rng.random_range(0..9)).map(|_| rng.random::<char>()).collect()),
-            Kind::Bytes => Field::Bytes((0..rng.random_range(0..9)).map(|_| rng.random::<u8>()).collect()),
+            Kind::String => {
+                Field::String((0..rng.random_range(0..9)).map(|_| rng.random::<char>()).collect())
+            }
+            Kind::Bytes => {
+                Field::Bytes((0..rng.random_range(0..9)).map(|_| rng.random::<u8>()).collect())
+            }
             Kind::Bool => Field::Bool(rng.random()),
             Kind::Uint32 => Field::U32(rng.random()),
             Kind::Uint64 => Field::U64(rng.random()),
@@ -173,31 +201,42 @@ mod tests {
     #[test]
     fn output_is_canonical_and_input_accepts_alternative_forms() {
         let descriptor = method("/redlock.v1.LockService/Acquire").unwrap().input();
-        let read =
-            |text: &str| proto::AcquireRequest::decode(&*parse(descriptor.clone(), text.as_bytes()).unwrap().encode_to_vec());
-        let text =
-            r#"{"name":"a","ttl":"1.500s","token":"TOKEN_REQUIREMENT_BEST_EFFORT","requestId":"/+8=","minValidity":"0.001s"}"#;
+        let read = |text: &str| {
+            proto::AcquireRequest::decode(
+                &*parse(descriptor.clone(), text.as_bytes()).unwrap().encode_to_vec(),
+            )
+        };
+        let text = r#"{"name":"a","ttl":"1.500s","token":"TOKEN_REQUIREMENT_BEST_EFFORT","requestId":"/+8=","minValidity":"0.001s"}"#;
         let message = read(text).unwrap();
         assert_eq!(message.request_id, vec![0xff, 0xef]);
         assert_eq!(print(descriptor.clone(), &message.encode_to_vec()).unwrap(), text.as_bytes());
-        let others =
-            r#"{"name":"a","ttl":"1.5s","token":2,"request_id":"_-8","min_validity":"0.001s","wait":null,"attempt":"0"}"#;
+        let others = r#"{"name":"a","ttl":"1.5s","token":2,"request_id":"_-8","min_validity":"0.001s","wait":null,"attempt":"0"}"#;
         assert_eq!(read(others).unwrap(), message);
     }
 
     #[test]
     fn an_invalid_list_entry_is_explained_without_its_values() {
         let descriptor = method("/redlock.v1.BatchService/RenewBatch").unwrap().input();
-        let status = parse(descriptor, br#"{"renewals":[{"lockId":"rl1_secret","ttl":"x"}]}"#).unwrap_err();
-        assert!(status.message().contains("ttl (a string of seconds") && !status.message().contains("secret"), "{status:?}");
+        let status =
+            parse(descriptor, br#"{"renewals":[{"lockId":"rl1_secret","ttl":"x"}]}"#).unwrap_err();
+        assert!(
+            status.message().contains("ttl (a string of seconds")
+                && !status.message().contains("secret"),
+            "{status:?}"
+        );
     }
 
     #[test]
     fn only_exact_rpc_paths_resolve_to_a_method() {
         assert!(method("/redlock.v1.OperatorService/Revoke").is_some());
-        for other in
-            ["", "/", "/redlock.v1.LockService", "/redlock.v1.LockService/", "/redlock.v1.LockService/Acquire/", "Acquire"]
-        {
+        for other in [
+            "",
+            "/",
+            "/redlock.v1.LockService",
+            "/redlock.v1.LockService/",
+            "/redlock.v1.LockService/Acquire/",
+            "Acquire",
+        ] {
             assert!(method(other).is_none(), "{other}");
         }
     }

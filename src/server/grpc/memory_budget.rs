@@ -96,7 +96,8 @@ mod tests {
     #[test]
     fn reservations_are_limited_and_freed_on_drop() {
         let budget = Arc::new(MemoryBudget::default());
-        let mut reservations: Vec<MemoryReservation> = (0..7).map(|_| budget.reserve(SOFT_LIMIT / 8)).collect();
+        let mut reservations: Vec<MemoryReservation> =
+            (0..7).map(|_| budget.reserve(SOFT_LIMIT / 8)).collect();
         assert!(budget.check().is_ok());
         reservations.iter_mut().for_each(|reservation| reservation.grow(SOFT_LIMIT / 8));
         assert_eq!(budget.check().unwrap_err().code(), tonic::Code::ResourceExhausted);

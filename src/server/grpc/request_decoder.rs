@@ -40,9 +40,21 @@ pub(super) struct DecodedBody<B> {
 impl<B> DecodedBody<B> {
     /// Wraps `body`. The size limit applies to each message of a session, and to all messages
     /// together for any other call.
-    pub(super) fn new(body: B, encoding: MessageEncoding, is_session: bool, budget: &Arc<MemoryBudget>) -> Self {
+    pub(super) fn new(
+        body: B,
+        encoding: MessageEncoding,
+        is_session: bool,
+        budget: &Arc<MemoryBudget>,
+    ) -> Self {
         let remaining = (!is_session).then_some(FRAME_HEADER_LEN + MAX_MESSAGE_SIZE);
-        Self { body, encoding, input: FrameBuffer::default(), remaining, peak: 0, reservation: budget.reserve(0) }
+        Self {
+            body,
+            encoding,
+            input: FrameBuffer::default(),
+            remaining,
+            peak: 0,
+            reservation: budget.reserve(0),
+        }
     }
 
     /// Decodes the next message. Returns `None` if it is incomplete.
@@ -50,7 +62,9 @@ impl<B> DecodedBody<B> {
         if self.input.next_length().is_some_and(|length| length > MAX_MESSAGE_SIZE) {
             return Err(too_long().into());
         }
-        let Some((flags, message)) = self.input.pop() else { return self.reserve(self.input.len()).map(|()| None) };
+        let Some((flags, message)) = self.input.pop() else {
+            return self.reserve(self.input.len()).map(|()| None);
+        };
         let message = match (flags, self.encoding.compression) {
             (UNCOMPRESSED, _) => message,
             (COMPRESSED, gzip @ Compression::Gzip) => gzip.decompress(message)?,
@@ -87,17 +101,28 @@ impl<B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin> HttpBody for Deco
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         loop {
             if let Some(message) = self.next_message()? {
                 return Poll::Ready(Some(Ok(Frame::data(message))));
             }
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 // Request trailers are ignored.
-                Some(Ok(frame)) => frame.data_ref().into_iter().for_each(|data| self.input.push(data)),
-                Some(Err(error)) => return Poll::Ready(Some(Err(Status::from_error(error.into())))),
+                Some(Ok(frame)) => {
+                    frame.data_ref().into_iter().for_each(|data| self.input.push(data))
+                }
+                Some(Err(error)) => {
+                    return Poll::Ready(Some(Err(Status::from_error(error.into()))));
+                }
                 None if self.input.len() == 0 => return Poll::Ready(None),
-                None => return Poll::Ready(Some(Err(Status::internal("the request ended in the middle of a message")))),
+                None => {
+                    return Poll::Ready(Some(Err(Status::internal(
+                        "the request ended in the middle of a message",
+                    ))));
+                }
             }
         }
     }
@@ -125,8 +150,13 @@ mod tests {
         type Data = Bytes;
         type Error = Status;
 
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-            self.0.pop_front().map_or(Poll::Pending, |data| Poll::Ready(Some(Ok(Frame::data(data)))))
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            self.0
+                .pop_front()
+                .map_or(Poll::Pending, |data| Poll::Ready(Some(Ok(Frame::data(data)))))
         }
     }
 
@@ -136,31 +166,57 @@ mod tests {
         frame(COMPRESSED, &encoder.finish().unwrap())
     }
 
-    fn open(data: &[u8], chunk: usize, is_session: bool, budget: &Arc<MemoryBudget>) -> DecodedBody<OpenBody> {
+    fn open(
+        data: &[u8],
+        chunk: usize,
+        is_session: bool,
+        budget: &Arc<MemoryBudget>,
+    ) -> DecodedBody<OpenBody> {
         let body = OpenBody(data.chunks(chunk).map(Bytes::copy_from_slice).collect());
-        DecodedBody::new(body, MessageEncoding { compression: Compression::Gzip, json: None }, is_session, budget)
+        DecodedBody::new(
+            body,
+            MessageEncoding { compression: Compression::Gzip, json: None },
+            is_session,
+            budget,
+        )
     }
 
     /// Returns the length of each message that is available, or the first error's code.
     fn lengths(body: &mut DecodedBody<OpenBody>) -> Result<Vec<usize>, Code> {
         let mut lengths = Vec::new();
-        while let Poll::Ready(Some(frame)) = Pin::new(&mut *body).poll_frame(&mut Context::from_waker(Waker::noop())) {
-            lengths.push(frame.map_err(|status| status.code())?.into_data().unwrap().len() - FRAME_HEADER_LEN);
+        while let Poll::Ready(Some(frame)) =
+            Pin::new(&mut *body).poll_frame(&mut Context::from_waker(Waker::noop()))
+        {
+            lengths.push(
+                frame.map_err(|status| status.code())?.into_data().unwrap().len()
+                    - FRAME_HEADER_LEN,
+            );
         }
         Ok(lengths)
     }
 
     #[test]
     fn messages_are_decoded_regardless_of_chunk_boundaries() {
-        let data = [compressed(b"abc"), frame(UNCOMPRESSED, b"de"), compressed(b""), frame(COMPRESSED, b"")].concat();
+        let data = [
+            compressed(b"abc"),
+            frame(UNCOMPRESSED, b"de"),
+            compressed(b""),
+            frame(COMPRESSED, b""),
+        ]
+        .concat();
         for chunk in 1..=data.len() {
-            assert_eq!(lengths(&mut open(&data, chunk, true, &Arc::default())), Ok(vec![3, 2, 0, 0]), "{chunk}");
+            assert_eq!(
+                lengths(&mut open(&data, chunk, true, &Arc::default())),
+                Ok(vec![3, 2, 0, 0]),
+                "{chunk}"
+            );
         }
     }
 
     #[test]
     fn the_size_limit_applies_after_decompression() {
-        let read = |data: &[u8], is_session| lengths(&mut open(data, 1_000, is_session, &Arc::default()));
+        let read =
+            |data: &[u8], is_session| lengths(&mut open(data, 1_000, is_session, &Arc::default()));
         let largest = compressed(&[0; MAX_MESSAGE_SIZE]);
         assert_eq!(read(&largest, false), Ok(vec![MAX_MESSAGE_SIZE]));
         assert_eq!(read(&largest.repeat(2), true), Ok(vec![MAX_MESSAGE_SIZE; 2]));

@@ -65,7 +65,8 @@ impl GrpcRouter {
     }
 
     fn with(service: GrpcService, others: Routes, origins: AllowedOrigins) -> Self {
-        let locks = LockServiceServer::new(service.clone()).max_decoding_message_size(unary_fast_path::MAX_MESSAGE_SIZE);
+        let locks = LockServiceServer::new(service.clone())
+            .max_decoding_message_size(unary_fast_path::MAX_MESSAGE_SIZE);
         Self(Arc::new(GrpcRouterState {
             service,
             locks,
@@ -126,19 +127,29 @@ impl hyper::service::Service<Request<Incoming>> for GrpcRouter {
             return Box::pin(async move { Ok(all.serve_http(request).await) });
         }
         match all.admit(&request) {
-            RequestAdmission::Refused(refusal) => Box::pin(std::future::ready(Ok(all.finish_response(refusal, None)))),
-            RequestAdmission::LockService => Box::pin(async move { Ok(all.finish_response(all.serve(request).await, None)) }),
-            RequestAdmission::OtherService(permit) => {
-                Box::pin(async move { Ok(all.finish_response(all.serve_others(request).await, Some(permit))) })
+            RequestAdmission::Refused(refusal) => {
+                Box::pin(std::future::ready(Ok(all.finish_response(refusal, None))))
             }
+            RequestAdmission::LockService => {
+                Box::pin(async move { Ok(all.finish_response(all.serve(request).await, None)) })
+            }
+            RequestAdmission::OtherService(permit) => Box::pin(async move {
+                Ok(all.finish_response(all.serve_others(request).await, Some(permit)))
+            }),
         }
     }
 }
 
 /// Shorthand for the trait bounds on a request body.
-trait RequestBody: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static {}
+trait RequestBody:
+    HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static
+{
+}
 
-impl<B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static> RequestBody for B {}
+impl<B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static> RequestBody
+    for B
+{
+}
 
 /// Whether a request is rejected or passed on, and to which kind of gRPC service.
 enum RequestAdmission {
@@ -158,7 +169,8 @@ const GRPC_CONTENT_TYPE_PREFIX: &[u8] = b"application/grpc";
 /// Returns whether a request is gRPC. That requires HTTP/2, because the status is sent in trailers.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-    matches!(kind.strip_prefix(GRPC_CONTENT_TYPE_PREFIX), Some([] | [b'+' | b';', ..])) && request.version() == Version::HTTP_2
+    matches!(kind.strip_prefix(GRPC_CONTENT_TYPE_PREFIX), Some([] | [b'+' | b';', ..]))
+        && request.version() == Version::HTTP_2
 }
 
 impl GrpcRouterState {
@@ -169,7 +181,8 @@ impl GrpcRouterState {
         if lock_method(request.uri().path()).is_some() {
             return RequestAdmission::LockService;
         }
-        let is_known = if is_reflection(request) { self.service.authenticate(request) } else { Ok(()) };
+        let is_known =
+            if is_reflection(request) { self.service.authenticate(request) } else { Ok(()) };
         if let Err(unknown) = is_known {
             return RequestAdmission::Refused(Status::from(unknown).into_http());
         }
@@ -180,7 +193,10 @@ impl GrpcRouterState {
     }
 
     /// Serves a request that is not gRPC: applies CORS and treats it as a Connect call.
-    async fn serve_http(&self, mut request: Request<Incoming>) -> Response<GrantTrackingBody<ResponseBody>> {
+    async fn serve_http(
+        &self,
+        mut request: Request<Incoming>,
+    ) -> Response<GrantTrackingBody<ResponseBody>> {
         let (origin, method) = match self.origins.admit(request.headers()) {
             Ok(origin) => (origin, connect_protocol::accept(&mut request)),
             Err(refused) => (None, Err(refused.into())),
@@ -189,7 +205,9 @@ impl GrpcRouterState {
             return self.finish_response(allowed, None);
         }
         let mut response = match method {
-            Ok(method) if connect_protocol::is_streaming(&method) => Box::pin(self.serve_connect_stream(method, request)).await,
+            Ok(method) if connect_protocol::is_streaming(&method) => {
+                Box::pin(self.serve_connect_stream(method, request)).await
+            }
             method => self.serve_connect(method, request).await,
         };
         if let Some(origin) = origin {
@@ -205,12 +223,16 @@ impl GrpcRouterState {
         request: Request<Incoming>,
     ) -> Response<GrantTrackingBody<ResponseBody>> {
         let codec = ConnectEncoding::of(&request).codec;
-        let (method, request) = match connect_protocol::read_request(method, limit_json(request, &self.budget)).await {
-            Ok(call) => call,
-            Err(refusal) => return self.finish_response(refusal.into(), None),
-        };
+        let (method, request) =
+            match connect_protocol::read_request(method, limit_json(request, &self.budget)).await {
+                Ok(call) => call,
+                Err(refusal) => return self.finish_response(refusal.into(), None),
+            };
         let (response, permit) = self.serve_translated(request).await;
-        self.finish_response(connect_protocol::encode_response_as(codec, &method, response).await, permit)
+        self.finish_response(
+            connect_protocol::encode_response_as(codec, &method, response).await,
+            permit,
+        )
     }
 
     /// Serves a streaming Connect request by executing the equivalent gRPC call.
@@ -220,21 +242,31 @@ impl GrpcRouterState {
         request: Request<Incoming>,
     ) -> Response<GrantTrackingBody<ResponseBody>> {
         let ConnectEncoding { codec, compression } = ConnectEncoding::of(&request);
-        let encoding = MessageEncoding { compression, json: (codec == Codec::Json).then(|| method.input()) };
+        let encoding =
+            MessageEncoding { compression, json: (codec == Codec::Json).then(|| method.input()) };
         let (response, permit) = self.serve_translated(self.decode(request, encoding)).await;
         self.finish_response(connect_stream::encode_response(codec, &method, response), permit)
     }
 
     /// Admits and serves a Connect request that has been translated to gRPC.
-    async fn serve_translated(&self, request: Request<impl RequestBody>) -> (Response<ResponseBody>, Option<Permit>) {
+    async fn serve_translated(
+        &self,
+        request: Request<impl RequestBody>,
+    ) -> (Response<ResponseBody>, Option<Permit>) {
         match self.admit(&request) {
             RequestAdmission::Refused(refusal) => (refusal, None),
             RequestAdmission::LockService => (self.serve(request).await, None),
-            RequestAdmission::OtherService(permit) => (self.serve_others(request).await, Some(permit)),
+            RequestAdmission::OtherService(permit) => {
+                (self.serve_others(request).await, Some(permit))
+            }
         }
     }
 
-    fn decode(&self, request: Request<impl RequestBody>, encoding: MessageEncoding) -> Request<Body> {
+    fn decode(
+        &self,
+        request: Request<impl RequestBody>,
+        encoding: MessageEncoding,
+    ) -> Request<Body> {
         let is_session = lock_method(request.uri().path()) == Some("Session");
         request.map(|body| Body::new(DecodedBody::new(body, encoding, is_session, &self.budget)))
     }
@@ -270,7 +302,9 @@ impl GrpcRouterState {
             Some("Check") => self.serve_unary(request, |request| service.check(request)).await,
             Some("Get") => self.serve_unary(request, |request| service.get(request)).await,
             Some("List") => self.serve_unary(request, |request| service.list(request)).await,
-            Some("Session") => self.serve_with_tonic(half_close::detect_half_close(request.map(Body::new))).await,
+            Some("Session") => {
+                self.serve_with_tonic(half_close::detect_half_close(request.map(Body::new))).await
+            }
             _ => self.serve_with_tonic(limit_unary(request, &self.budget).map(Body::new)).await,
         }
     }
@@ -325,7 +359,9 @@ fn from_tonic(response: Result<Response<Body>, Infallible>) -> Response<Response
 
 /// Returns the method name if `path` belongs to the lock service.
 fn lock_method(path: &str) -> Option<&str> {
-    path.strip_prefix('/')?.strip_prefix(<LockServiceServer<GrpcService> as NamedService>::NAME)?.strip_prefix('/')
+    path.strip_prefix('/')?
+        .strip_prefix(<LockServiceServer<GrpcService> as NamedService>::NAME)?
+        .strip_prefix('/')
 }
 
 #[cfg(test)]

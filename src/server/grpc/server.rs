@@ -120,7 +120,9 @@ impl ApiServer {
             let stream = stream.into_std().and_then(TcpStream::from_std).ok()?;
             // hyper's keep-alive starts only after the first bytes, which a dead client never
             // sends.
-            let has_data = tokio::time::timeout(KEEPALIVE_INTERVAL, has_first_byte(&stream)).await.unwrap_or(false);
+            let has_data = tokio::time::timeout(KEEPALIVE_INTERVAL, has_first_byte(&stream))
+                .await
+                .unwrap_or(false);
             if has_data { door.open(stream, peer).await } else { None }
         });
     }
@@ -144,7 +146,8 @@ impl ApiServer {
         let Some(permit) = services.connection_permit() else {
             return debug!(%peer, "connection rejected: the connection limit is reached");
         };
-        let (watcher, http2, http1) = (self.connections.watcher(), self.http2.clone(), self.http1.clone());
+        let (watcher, http2, http1) =
+            (self.connections.watcher(), self.http2.clone(), self.http1.clone());
         let ended = self.ended.clone();
         thread.spawn(async move {
             let _permit = permit;
@@ -175,7 +178,11 @@ async fn establish(
     let stream = handshake.await?;
     services.record_credentials(&stream);
     let mut stream = services.fair_reader(stream);
-    let version = tokio::time::timeout(KEEPALIVE_INTERVAL, http_version::detect_version(&mut stream)).await.ok()?.ok()?;
+    let version =
+        tokio::time::timeout(KEEPALIVE_INTERVAL, http_version::detect_version(&mut stream))
+            .await
+            .ok()?
+            .ok()?;
     Some((stream, version))
 }
 
@@ -192,7 +199,9 @@ async fn accept_unix(socket: Option<&UnixSocketListener>) -> UnixStream {
 
 /// Accepts the next TCP connection, retrying after errors. Returns `None` if the listener has
 /// ended.
-async fn accept(incoming: &mut (impl futures::Stream<Item = io::Result<TcpStream>> + Unpin)) -> Option<TcpStream> {
+async fn accept(
+    incoming: &mut (impl futures::Stream<Item = io::Result<TcpStream>> + Unpin),
+) -> Option<TcpStream> {
     let mut is_logged = false;
     loop {
         match incoming.next().await? {
@@ -216,8 +225,13 @@ async fn has_first_byte(stream: &TcpStream) -> bool {
 
 /// Returns whether an `accept` error affects only one connection and not the listener.
 fn is_connection_error(error: &io::Error) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, Interrupted, TimedOut, WouldBlock};
-    matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | Interrupted | TimedOut | WouldBlock)
+    use io::ErrorKind::{
+        BrokenPipe, ConnectionAborted, ConnectionReset, Interrupted, TimedOut, WouldBlock,
+    };
+    matches!(
+        error.kind(),
+        BrokenPipe | ConnectionAborted | ConnectionReset | Interrupted | TimedOut | WouldBlock
+    )
 }
 
 fn http2(threads: usize) -> http2::Builder<RequestExecutor> {

@@ -73,7 +73,10 @@ impl LockService for GrpcService {
     type WatchStream = BoxStream<'static, Result<proto::WatchResponse, Status>>;
     type SessionStream = MapErr<ResponseStream, fn(ApiError) -> Status>;
 
-    async fn acquire(&self, request: Request<proto::AcquireRequest>) -> Result<Response<proto::AcquireResponse>, Status> {
+    async fn acquire(
+        &self,
+        request: Request<proto::AcquireRequest>,
+    ) -> Result<Response<proto::AcquireResponse>, Status> {
         let (message, context) = self.split_request(request);
         let (answer, grant) = self.0.acquire(message, context).await?;
         let mut response = Response::new(answer);
@@ -83,32 +86,50 @@ impl LockService for GrpcService {
         Ok(response)
     }
 
-    async fn release(&self, request: Request<proto::ReleaseRequest>) -> Result<Response<proto::ReleaseResponse>, Status> {
+    async fn release(
+        &self,
+        request: Request<proto::ReleaseRequest>,
+    ) -> Result<Response<proto::ReleaseResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.release(message, context).await?))
     }
 
-    async fn renew(&self, request: Request<proto::RenewRequest>) -> Result<Response<proto::RenewResponse>, Status> {
+    async fn renew(
+        &self,
+        request: Request<proto::RenewRequest>,
+    ) -> Result<Response<proto::RenewResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.renew(message, context).await?))
     }
 
-    async fn check(&self, request: Request<proto::CheckRequest>) -> Result<Response<proto::CheckResponse>, Status> {
+    async fn check(
+        &self,
+        request: Request<proto::CheckRequest>,
+    ) -> Result<Response<proto::CheckResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.check(message, context).await?))
     }
 
-    async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
+    async fn get(
+        &self,
+        request: Request<proto::GetRequest>,
+    ) -> Result<Response<proto::GetResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.get(message, context).await?))
     }
 
-    async fn list(&self, request: Request<proto::ListRequest>) -> Result<Response<proto::ListResponse>, Status> {
+    async fn list(
+        &self,
+        request: Request<proto::ListRequest>,
+    ) -> Result<Response<proto::ListResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.list(message, context).await?))
     }
 
-    async fn watch(&self, request: Request<proto::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<proto::WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.watch(message, context)?.map_err(Status::from).boxed()))
     }
@@ -124,16 +145,17 @@ impl LockService for GrpcService {
             Err(status) => SessionStreamInput::Broken(match status.code() {
                 Code::OutOfRange => Some(too_long()),
                 // The request decoder has rejected a message.
-                Code::InvalidArgument => Some(ApiError::new(ErrorCode::InvalidArgument, status.message().to_owned())),
+                Code::InvalidArgument => {
+                    Some(ApiError::new(ErrorCode::InvalidArgument, status.message().to_owned()))
+                }
                 Code::ResourceExhausted => Some(ApiError::exhausted(status.message().to_owned())),
                 _ => None,
             }),
         };
         let is_orderly = move || ending.as_ref().is_some_and(HalfCloseFlag::is_orderly);
-        let end =
-            stream::once(
-                async move { if is_orderly() { SessionStreamInput::Ended } else { SessionStreamInput::Broken(None) } },
-            );
+        let end = stream::once(async move {
+            if is_orderly() { SessionStreamInput::Ended } else { SessionStreamInput::Broken(None) }
+        });
         let responses = self.0.session(messages.map(to_input).chain(end), context)?;
         Ok(Response::new(responses.map_err(Status::from as fn(ApiError) -> Status)))
     }
@@ -155,7 +177,10 @@ impl BatchService for GrpcService {
 
 #[tonic::async_trait]
 impl SettingsService for GrpcService {
-    async fn set_nodes(&self, request: Request<proto::SetNodesRequest>) -> Result<Response<proto::SetNodesResponse>, Status> {
+    async fn set_nodes(
+        &self,
+        request: Request<proto::SetNodesRequest>,
+    ) -> Result<Response<proto::SetNodesResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.set_nodes(message, context).await?))
     }
@@ -201,7 +226,10 @@ impl OperatorService for GrpcService {
         Ok(Response::new(self.0.list_nodes(context).await?))
     }
 
-    async fn who_am_i(&self, request: Request<proto::WhoAmIRequest>) -> Result<Response<proto::WhoAmIResponse>, Status> {
+    async fn who_am_i(
+        &self,
+        request: Request<proto::WhoAmIRequest>,
+    ) -> Result<Response<proto::WhoAmIResponse>, Status> {
         let (_, context) = self.split_request(request);
         Ok(Response::new(self.0.who_am_i(context).await?))
     }
@@ -222,17 +250,26 @@ impl OperatorService for GrpcService {
         Ok(Response::new(self.0.list_waits(message, context).await?))
     }
 
-    async fn revoke(&self, request: Request<proto::RevokeRequest>) -> Result<Response<proto::RevokeResponse>, Status> {
+    async fn revoke(
+        &self,
+        request: Request<proto::RevokeRequest>,
+    ) -> Result<Response<proto::RevokeResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.revoke(message, context).await?))
     }
 
-    async fn history(&self, request: Request<proto::HistoryRequest>) -> Result<Response<proto::HistoryResponse>, Status> {
+    async fn history(
+        &self,
+        request: Request<proto::HistoryRequest>,
+    ) -> Result<Response<proto::HistoryResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.history(message, context).await?))
     }
 
-    async fn overview(&self, request: Request<proto::OverviewRequest>) -> Result<Response<proto::OverviewResponse>, Status> {
+    async fn overview(
+        &self,
+        request: Request<proto::OverviewRequest>,
+    ) -> Result<Response<proto::OverviewResponse>, Status> {
         let (message, context) = self.split_request(request);
         Ok(Response::new(self.0.overview(message, context).await?))
     }

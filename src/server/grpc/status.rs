@@ -17,7 +17,9 @@ const DOMAIN: &str = "redlockd";
 pub fn too_long() -> ApiError {
     ApiError::new(
         error::ErrorCode::InvalidArgument,
-        format!("the request exceeds the maximum size of {MAX_MESSAGE_SIZE} bytes; nothing was done"),
+        format!(
+            "the request exceeds the maximum size of {MAX_MESSAGE_SIZE} bytes; nothing was done"
+        ),
     )
 }
 
@@ -44,14 +46,20 @@ impl From<ApiError> for Status {
         match failure.detail {
             ApiErrorDetail::None if failure.retry_after.is_none() => return Self::new(code, text),
             ApiErrorDetail::None => {}
-            ApiErrorDetail::Field(InvalidField { field, problem }) => drop(details.add_bad_request_violation(field, problem)),
+            ApiErrorDetail::Field(InvalidField { field, problem }) => {
+                drop(details.add_bad_request_violation(field, problem))
+            }
             ApiErrorDetail::Facts(reason, facts) => {
                 let facts = facts.into_iter().map(|(key, fact)| (key.to_owned(), fact));
                 details.set_error_info(reason, DOMAIN, facts.collect::<HashMap<_, _>>());
             }
             ApiErrorDetail::Nodes(reason, diagnostics) => {
                 let said = |NodeDiagnostic { node, said }: NodeDiagnostic| (node.to_string(), said);
-                details.set_error_info(reason, DOMAIN, diagnostics.into_iter().map(said).collect::<HashMap<_, _>>());
+                details.set_error_info(
+                    reason,
+                    DOMAIN,
+                    diagnostics.into_iter().map(said).collect::<HashMap<_, _>>(),
+                );
             }
         }
         Self::with_error_details(code, text, details)
@@ -64,7 +72,8 @@ impl From<ApiError> for Status {
 fn shorten(text: &mut String, longest: usize) {
     let (count, half) = (text.chars().count(), longest / 2);
     if count > longest {
-        let (begin, end): (String, String) = (text.chars().take(half).collect(), text.chars().skip(count - half).collect());
+        let (begin, end): (String, String) =
+            (text.chars().take(half).collect(), text.chars().skip(count - half).collect());
         *text = format!("{begin} .. {end}");
     }
 }
@@ -80,8 +89,15 @@ mod tests {
     }
 
     fn no_quorum_status_in(domain: &str, nodes: usize, said: &str) -> Status {
-        let diagnostic = |n| NodeDiagnostic { node: format!("redis-{n}.{domain}:6379").into(), said: said.to_owned() };
-        ApiError::from(NoQuorum { needed: nodes / 2 + 1, nodes: (0..nodes).map(diagnostic).collect() }).into()
+        let diagnostic = |n| NodeDiagnostic {
+            node: format!("redis-{n}.{domain}:6379").into(),
+            said: said.to_owned(),
+        };
+        ApiError::from(NoQuorum {
+            needed: nodes / 2 + 1,
+            nodes: (0..nodes).map(diagnostic).collect(),
+        })
+        .into()
     }
 
     #[test]
@@ -90,19 +106,25 @@ mod tests {
             "MISCONF {}and now do this",
             "Redis is configured to save snapshots, and it can not persist to disk. ".repeat(9)
         );
-        for domain in
-            ["example", "redis.production.svc.cluster.local", "redis-headless.production-europe-west.svc.cluster.local"]
-        {
+        for domain in [
+            "example",
+            "redis.production.svc.cluster.local",
+            "redis-headless.production-europe-west.svc.cluster.local",
+        ] {
             let status = no_quorum_status_in(domain, 9, &said);
             assert_eq!(status.message().matches("do this").count(), 9, "{}", status.message());
-            let size: usize = status.into_http::<()>().headers().values().map(http::HeaderValue::len).sum();
+            let size: usize =
+                status.into_http::<()>().headers().values().map(http::HeaderValue::len).sum();
             assert!((4_000..8_000).contains(&size), "{domain}: {size}");
         }
     }
 
     #[test]
     fn typical_diagnostics_of_five_nodes_are_not_truncated() {
-        let said = format!("quarantined for another 300.0 s: {}", redlockd_engine::membership::RecoveryReason::Missing);
+        let said = format!(
+            "quarantined for another 300.0 s: {}",
+            redlockd_engine::membership::RecoveryReason::Missing
+        );
         assert_eq!(no_quorum_status(5, &said).message().matches(&said).count(), 5);
     }
 }

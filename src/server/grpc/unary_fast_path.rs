@@ -55,11 +55,16 @@ where
         Ok(bytes) => match single_message(&bytes).map(M::decode) {
             Some(Ok(message)) => {
                 let metadata = MetadataMap::from_headers(parts.headers);
-                let outcome = serve(tonic::Request::from_parts(metadata, parts.extensions, message)).await;
+                let outcome =
+                    serve(tonic::Request::from_parts(metadata, parts.extensions, message)).await;
                 return Ok(outcome.map_or_else(Status::into_http, encode_response));
             }
             // For example a name that is not UTF-8, which some clients do not validate.
-            Some(Err(error)) => return Ok(Status::invalid_argument(format!("{error}; nothing was done")).into_http()),
+            Some(Err(error)) => {
+                return Ok(
+                    Status::invalid_argument(format!("{error}; nothing was done")).into_http()
+                );
+            }
             None => ReplayBody { first: Some(bytes), failed: None, rest: None },
         },
         Err(fallback) => fallback,
@@ -86,10 +91,20 @@ where
             Ok(Ok(data)) => read.push(data),
             // Request trailers are ignored.
             Ok(Err(_)) => {}
-            Err(error) => return Err(ReplayBody { first: Some(read.into_bytes()), failed: Some(error), rest: None }),
+            Err(error) => {
+                return Err(ReplayBody {
+                    first: Some(read.into_bytes()),
+                    failed: Some(error),
+                    rest: None,
+                });
+            }
         }
         if read.needs_fallback() {
-            return Err(ReplayBody { first: Some(read.into_bytes()), failed: None, rest: Some(body) });
+            return Err(ReplayBody {
+                first: Some(read.into_bytes()),
+                failed: None,
+                rest: Some(body),
+            });
         }
     }
     Ok(read.into_bytes())
@@ -123,7 +138,8 @@ impl BodyBuffer {
     /// Returns whether the message is compressed or too long, and must therefore be handled by
     /// tonic.
     fn needs_fallback(&self) -> bool {
-        let length = |bytes| split_frame_header(bytes).map_or(0, |(length, _)| length.unwrap_or(usize::MAX));
+        let length =
+            |bytes| split_frame_header(bytes).map_or(0, |(length, _)| length.unwrap_or(usize::MAX));
         length(self.bytes()).max(self.bytes().len()) > MAX_MESSAGE_SIZE
     }
 
@@ -160,7 +176,8 @@ pub fn framed(message: &impl Message) -> Bytes {
 
 fn encode_response<R: Message>(response: tonic::Response<R>) -> Response<ResponseBody> {
     let (metadata, message, extensions) = response.into_parts();
-    let mut response = Response::new(ResponseBody::Plain { message: Some(framed(&message)), status: true });
+    let mut response =
+        Response::new(ResponseBody::Plain { message: Some(framed(&message)), status: true });
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
     *response.extensions_mut() = extensions;
@@ -183,7 +200,10 @@ impl<B: HttpBody<Data = Bytes> + Unpin> HttpBody for ReplayBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         if let Some(first) = self.first.take() {
             return Poll::Ready(Some(Ok(Frame::data(first))));
         }
@@ -228,14 +248,21 @@ impl HttpBody for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Poll::Ready(match self.get_mut() {
             Self::Tonic(body) => return Pin::new(body).poll_frame(context),
             Self::Plain { message: Some(message), .. } if message.len() > RESPONSE_CHUNK_SIZE => {
                 Some(Ok(Frame::data(message.split_to(RESPONSE_CHUNK_SIZE))))
             }
-            Self::Plain { message: message @ Some(_), .. } => message.take().map(|message| Ok(Frame::data(message))),
-            Self::Plain { status, .. } => std::mem::take(status).then(|| Ok(Frame::trailers(ok_trailers()))),
+            Self::Plain { message: message @ Some(_), .. } => {
+                message.take().map(|message| Ok(Frame::data(message)))
+            }
+            Self::Plain { status, .. } => {
+                std::mem::take(status).then(|| Ok(Frame::trailers(ok_trailers())))
+            }
         })
     }
 
@@ -249,7 +276,9 @@ impl HttpBody for ResponseBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Tonic(body) => body.size_hint(),
-            Self::Plain { message: Some(text), status: false } => SizeHint::with_exact(text.len() as u64),
+            Self::Plain { message: Some(text), status: false } => {
+                SizeHint::with_exact(text.len() as u64)
+            }
             Self::Plain { .. } => SizeHint::default(),
         }
     }
@@ -276,7 +305,10 @@ mod tests {
         type Data = Bytes;
         type Error = Status;
 
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
             Poll::Ready(self.0.pop_front())
         }
     }
@@ -292,8 +324,11 @@ mod tests {
 
     /// Calls a handler that doubles a number. Returns its response, or the request if the fast path
     /// declines it.
-    async fn double(frames: Vec<Result<Frame<Bytes>, Status>>) -> Result<Response<ResponseBody>, Request<Body>> {
-        let request = Request::builder().uri("/a/b").header("a", "b").body(Frames(frames.into())).unwrap();
+    async fn double(
+        frames: Vec<Result<Frame<Bytes>, Status>>,
+    ) -> Result<Response<ResponseBody>, Request<Body>> {
+        let request =
+            Request::builder().uri("/a/b").header("a", "b").body(Frames(frames.into())).unwrap();
         call(request, async |request: tonic::Request<u64>| {
             assert_eq!(request.metadata().get("a").unwrap(), "b");
             match request.into_inner() {
@@ -305,7 +340,9 @@ mod tests {
     }
 
     /// Reads a body to its end and returns its bytes, trailers and error.
-    async fn drain<B: HttpBody<Data = Bytes> + Unpin>(mut body: B) -> (Vec<u8>, Option<HeaderMap>, Option<B::Error>) {
+    async fn drain<B: HttpBody<Data = Bytes> + Unpin>(
+        mut body: B,
+    ) -> (Vec<u8>, Option<HeaderMap>, Option<B::Error>) {
         let (mut bytes, mut trailers) = (Vec::new(), None);
         while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
             match frame.map(Frame::into_data) {
@@ -321,7 +358,8 @@ mod tests {
     async fn a_message_split_across_frames_is_served() {
         let whole = framed(0, &21_u64.encode_to_vec());
         let split: Vec<_> = whole.chunks(1).map(data).collect();
-        let trailing = vec![data(&[]), data(&whole), data(&[]), Ok(Frame::trailers(HeaderMap::new()))];
+        let trailing =
+            vec![data(&[]), data(&whole), data(&[]), Ok(Frame::trailers(HeaderMap::new()))];
         for frames in [vec![data(&whole)], split, trailing] {
             let response = double(frames).await.ok().unwrap();
             assert_eq!(response.headers().get(CONTENT_TYPE).unwrap(), "application/grpc");
@@ -335,7 +373,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_error_is_a_trailers_only_response() {
-        for (message, code) in [(13_u64.encode_to_vec(), Code::OutOfRange), (vec![0xff; 3], Code::InvalidArgument)] {
+        for (message, code) in
+            [(13_u64.encode_to_vec(), Code::OutOfRange), (vec![0xff; 3], Code::InvalidArgument)]
+        {
             let response = double(vec![data(&framed(0, &message))]).await.ok().unwrap();
             assert_eq!(Status::from_header_map(response.headers()).unwrap().code(), code);
             assert!(response.body().is_end_stream());
@@ -363,11 +403,19 @@ mod tests {
             assert_eq!(replayed, bytes);
             assert!(error.is_none());
         }
-        let compressed = Request::builder().header("grpc-encoding", "gzip").body(Frames([data(&good)].into())).unwrap();
-        let fallback = call(compressed, async |_: tonic::Request<u64>| Ok(tonic::Response::new(1_u64))).await.err().unwrap();
+        let compressed = Request::builder()
+            .header("grpc-encoding", "gzip")
+            .body(Frames([data(&good)].into()))
+            .unwrap();
+        let fallback =
+            call(compressed, async |_: tonic::Request<u64>| Ok(tonic::Response::new(1_u64)))
+                .await
+                .err()
+                .unwrap();
         assert_eq!(drain(fallback.into_body()).await.0, good);
 
-        let fallback = double(vec![data(&good[..4]), Err(Status::cancelled("reset"))]).await.err().unwrap();
+        let fallback =
+            double(vec![data(&good[..4]), Err(Status::cancelled("reset"))]).await.err().unwrap();
         let (replayed, _, error) = drain(fallback.into_body()).await;
         assert_eq!(replayed, good[..4]);
         assert!(error.is_some_and(|error| error.code() == Code::Cancelled));

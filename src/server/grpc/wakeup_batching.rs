@@ -34,7 +34,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Request
 /// This must be the task's top-level future, because it captures the task's waker only once.
 async fn with_batched_wakeups(call: impl Future<Output = ()>) {
     let task = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-    let (waker, mut call) = (Waker::from(Arc::new(BatchingWaker { home: Handle::current(), task })), pin!(call));
+    let (waker, mut call) =
+        (Waker::from(Arc::new(BatchingWaker { home: Handle::current(), task })), pin!(call));
     poll_fn(|_| call.as_mut().poll(&mut Context::from_waker(&waker))).await;
 }
 
@@ -101,7 +102,8 @@ mod tests {
     #[test]
     fn each_thread_is_woken_once_per_batch_even_during_runtime_shutdown() {
         for ends in [false, true] {
-            let [waker, homes @ ..] = [(); 3].map(|()| Builder::new_current_thread().build().unwrap());
+            let [waker, homes @ ..] =
+                [(); 3].map(|()| Builder::new_current_thread().build().unwrap());
             let call = |home: &Runtime| {
                 let (_there, (reply, replied)) = (home.enter(), oneshot::channel::<()>());
                 RequestExecutor { threads: 3 }.execute(async move { drop(replied.await) });

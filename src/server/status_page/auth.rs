@@ -16,21 +16,29 @@ use crate::access::authorization::Credentials;
 /// password is treated as a bearer token.
 pub fn credentials(peer: &Arc<PeerCredentials>, headers: &HeaderMap) -> Credentials {
     let authorization = headers.get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
-    let token = authorization.and_then(basic_auth_password).map(|token| [b"Bearer ", &*token].concat());
+    let token =
+        authorization.and_then(basic_auth_password).map(|token| [b"Bearer ", &*token].concat());
     Credentials::new(peer.clone(), token.as_deref().or(authorization))
 }
 
 /// Returns the password from an HTTP Basic `Authorization` header, ignoring the user name.
 fn basic_auth_password(authorization: &[u8]) -> Option<Vec<u8>> {
     let (scheme, rest) = authorization.split_at_checked("basic ".len())?;
-    let text = STANDARD.decode(rest.trim_ascii()).ok().filter(|_| scheme.eq_ignore_ascii_case(b"basic "))?;
+    let text = STANDARD
+        .decode(rest.trim_ascii())
+        .ok()
+        .filter(|_| scheme.eq_ignore_ascii_case(b"basic "))?;
     let colon = text.iter().position(|byte| *byte == b':')?;
     Some(text[colon + 1..].to_vec())
 }
 
 /// Returns whether the request asks for JSON, by a `.json` path or by its `Accept` header.
 pub fn wants_json(path: &str, headers: &HeaderMap) -> bool {
-    let accepts = |kind| headers.get(header::ACCEPT).is_some_and(|accept| accept.to_str().unwrap_or_default().contains(kind));
+    let accepts = |kind| {
+        headers
+            .get(header::ACCEPT)
+            .is_some_and(|accept| accept.to_str().unwrap_or_default().contains(kind))
+    };
     path.ends_with(".json") || (accepts("application/json") && !accepts("text/html"))
 }
 

@@ -29,7 +29,9 @@ pub(super) fn untrusted_text(page: &mut HtmlBuilder, text: &str) {
 
 /// Appends a lock name as a link to the lock's page.
 pub(super) fn lock(page: &mut HtmlBuilder, name: &str) {
-    page.tag("a", &[("href", &address("./lock", &[("name", name)]))], |link| untrusted_text(link, &text::name(name)));
+    page.tag("a", &[("href", &address("./lock", &[("name", name)]))], |link| {
+        untrusted_text(link, &text::name(name))
+    });
 }
 
 /// Appends the name of a lock's owner as a link to the list of that owner's locks.
@@ -38,9 +40,11 @@ pub(super) fn lock(page: &mut HtmlBuilder, name: &str) {
 pub(super) fn owner(page: &mut HtmlBuilder, label: &str) {
     match label {
         "" => page.leaf("span", &[("class", &"soft")], "no label"),
-        _ => page.tag("a", &[("href", &address("./locks", &[("owner", owner_without_pid(label))]))], |link| {
-            untrusted_text(link, label)
-        }),
+        _ => page.tag(
+            "a",
+            &[("href", &address("./locks", &[("owner", owner_without_pid(label))]))],
+            |link| untrusted_text(link, label),
+        ),
     }
 }
 
@@ -67,7 +71,9 @@ pub(super) fn heads(table: &mut HtmlBuilder, labels: &[&str]) {
 pub(super) fn held(page: &mut HtmlBuilder, locks: &[HeldLock]) {
     page.tag("table", &[], |table| {
         heads(table, &["Lock", "#Held for", "#Time left"]);
-        table.tag("tbody", &[], |body| locks.iter().for_each(|lock| body.tag("tr", &[], |row| held_lock(row, lock))));
+        table.tag("tbody", &[], |body| {
+            locks.iter().for_each(|lock| body.tag("tr", &[], |row| held_lock(row, lock)))
+        });
     });
 }
 
@@ -102,7 +108,8 @@ fn held_lock(row: &mut HtmlBuilder, held: &HeldLock) {
 /// Invisible characters become explicit escapes, so that the copied command is exactly what the
 /// user sees.
 pub(super) fn shell_quote(word: &str) -> Cow<'_, str> {
-    let is_plain = |character: char| character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character);
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/._:@%+=,-".contains(character);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.into();
     }

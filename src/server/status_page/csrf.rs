@@ -46,11 +46,15 @@ impl CsrfTokens {
         let mut issued = self.issued.lock();
         issued.retain(|_, token| token.expires_at > now);
         if issued.len() >= MAX_TOKENS {
-            let first = issued.iter().min_by_key(|(_, token)| token.expires_at).map(|(hash, _)| *hash);
+            let first =
+                issued.iter().min_by_key(|(_, token)| token.expires_at).map(|(hash, _)| *hash);
             first.map(|hash| issued.remove(&hash));
         }
-        let token =
-            IssuedCsrfToken { identity: identity.to_owned(), action: action.to_owned(), expires_at: now + TOKEN_LIFETIME };
+        let token = IssuedCsrfToken {
+            identity: identity.to_owned(),
+            action: action.to_owned(),
+            expires_at: now + TOKEN_LIFETIME,
+        };
         issued.insert(Sha256::digest(&secret).into(), token);
         secret
     }
@@ -59,7 +63,11 @@ impl CsrfTokens {
     /// expired.
     pub(super) fn redeem(&self, secret: &str, identity: &str, action: &str) -> bool {
         let token = self.issued.lock().remove(&<[u8; 32]>::from(Sha256::digest(secret)));
-        token.is_some_and(|token| token.expires_at > self.env.now() && token.identity == identity && token.action == action)
+        token.is_some_and(|token| {
+            token.expires_at > self.env.now()
+                && token.identity == identity
+                && token.action == action
+        })
     }
 }
 
@@ -98,7 +106,10 @@ mod tests {
         let clock = Arc::new(ManualClock(Mutex::new(SystemEnv.now())));
         let tokens = CsrfTokens::new(clock.clone());
         let token = tokens.issue("oncall", "revoke a");
-        assert!(tokens.redeem(&token, "oncall", "revoke a") && !tokens.redeem(&token, "oncall", "revoke a"));
+        assert!(
+            tokens.redeem(&token, "oncall", "revoke a")
+                && !tokens.redeem(&token, "oncall", "revoke a")
+        );
         assert!(!tokens.redeem(&tokens.issue("oncall", "revoke a"), "ci", "revoke a"));
         assert!(!tokens.redeem(&tokens.issue("oncall", "revoke a"), "oncall", "revoke b"));
         assert!(!tokens.redeem("", "oncall", "revoke a"));
@@ -107,7 +118,11 @@ mod tests {
         assert!(!tokens.redeem(&late, "oncall", "revoke a"));
         let first = tokens.issue("oncall", "revoke a");
         *clock.0.lock() += Duration::from_secs(1);
-        let others: Vec<String> = (0..MAX_TOKENS).map(|_| tokens.issue("oncall", "revoke a")).collect();
-        assert!(!tokens.redeem(&first, "oncall", "revoke a") && tokens.redeem(&others[0], "oncall", "revoke a"));
+        let others: Vec<String> =
+            (0..MAX_TOKENS).map(|_| tokens.issue("oncall", "revoke a")).collect();
+        assert!(
+            !tokens.redeem(&first, "oncall", "revoke a")
+                && tokens.redeem(&others[0], "oncall", "revoke a")
+        );
     }
 }

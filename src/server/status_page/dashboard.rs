@@ -8,8 +8,8 @@ use redlockd_cli::format::settings;
 use super::components::{heads, held, lock, number_cell, owner};
 use super::wait_queues::{self, SlowQueue};
 use crate::proto::{
-    Deadlock, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState, NodeStatus, OverviewResponse,
-    OwnerShare,
+    Deadlock, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState,
+    NodeStatus, OverviewResponse, OwnerShare,
 };
 use crate::server::html_builder::HtmlBuilder;
 
@@ -35,18 +35,24 @@ pub(super) fn render(
     page: &mut HtmlBuilder,
     &DashboardData { verdict, overview, waits, ref stuck, nodes }: &DashboardData<'_>,
 ) {
-    page.tag("section", &[("class", &format!("verdict {}", super::css_class(verdict.mood)))], |section| {
-        section.leaf("h1", &[], &verdict.sentence);
-        if !verdict.wrong.is_empty() {
-            section.tag("ul", &[], |list| verdict.wrong.iter().for_each(|wrong| list.leaf("li", &[], wrong)));
-        }
-        if let Some(step) = &verdict.step {
-            section.tag("p", &[], |line| {
-                line.leaf("strong", &[], "Next step: ");
-                text_with_code(line, step);
-            });
-        }
-    });
+    page.tag(
+        "section",
+        &[("class", &format!("verdict {}", super::css_class(verdict.mood)))],
+        |section| {
+            section.leaf("h1", &[], &verdict.sentence);
+            if !verdict.wrong.is_empty() {
+                section.tag("ul", &[], |list| {
+                    verdict.wrong.iter().for_each(|wrong| list.leaf("li", &[], wrong))
+                });
+            }
+            if let Some(step) = &verdict.step {
+                section.tag("p", &[], |line| {
+                    line.leaf("strong", &[], "Next step: ");
+                    text_with_code(line, step);
+                });
+            }
+        },
+    );
     // The table of nodes comes first only while it explains a problem.
     let has_failing_node = !verdict.wrong.is_empty();
     nodes.into_iter().filter(|_| has_failing_node).for_each(|nodes| servers(page, nodes));
@@ -85,7 +91,10 @@ fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[L
                         lock(cell, &lease.name);
                         cell.tag("small", &[], |small| {
                             owner(small, &lease.owner);
-                            small.text(format!(": {}", lease.detail.lines().next().unwrap_or_default()));
+                            small.text(format!(
+                                ": {}",
+                                lease.detail.lines().next().unwrap_or_default()
+                            ));
                         });
                     });
                     number_cell(row, format_proto_duration(lease.validity));
@@ -94,7 +103,11 @@ fn current_problems(page: &mut HtmlBuilder, deadlocks: &[Deadlock], at_risk: &[L
         });
     });
     if at_risk.len() > MAX_TABLE_ROWS {
-        page.leaf("p", &[("class", &"soft")], format!("And {} more.", at_risk.len() - MAX_TABLE_ROWS));
+        page.leaf(
+            "p",
+            &[("class", &"soft")],
+            format!("And {} more.", at_risk.len() - MAX_TABLE_ROWS),
+        );
     }
 }
 
@@ -103,7 +116,8 @@ fn locks(section: &mut HtmlBuilder, overview: &OverviewResponse) {
     section.leaf("p", &[("class", &"soft")], lock_count_summary(overview));
     let longest = &overview.longest_held;
     // Very recent leases have no recorded age yet, so fill the table with other held locks.
-    let others = overview.first.iter().filter(|lock| longest.iter().all(|known| known.name != lock.name));
+    let others =
+        overview.first.iter().filter(|lock| longest.iter().all(|known| known.name != lock.name));
     let locks: Vec<HeldLock> = longest.iter().chain(others).take(MAX_TABLE_ROWS).cloned().collect();
     if locks.is_empty() {
         return;
@@ -119,7 +133,11 @@ fn owners(section: &mut HtmlBuilder, shares: &[OwnerShare]) {
         return;
     }
     section.leaf("h2", &[], "Locks by owner");
-    section.leaf("p", &[("class", &"soft")], "Locks whose owners differ only in their process ID are counted together.");
+    section.leaf(
+        "p",
+        &[("class", &"soft")],
+        "Locks whose owners differ only in their process ID are counted together.",
+    );
     section.tag("table", &[], |table| {
         heads(table, &["Owner", "#Locks"]);
         table.tag("tbody", &[], |body| {
@@ -148,13 +166,18 @@ fn servers(page: &mut HtmlBuilder, nodes: &ListNodesResponse) {
             });
         });
         table.tag("tbody", &[], |body| {
-            failing_nodes_first(nodes).into_iter().for_each(|node| body.tag("tr", &[], |row| server(row, node)))
+            failing_nodes_first(nodes)
+                .into_iter()
+                .for_each(|node| body.tag("tr", &[], |row| server(row, node)))
         });
     });
     for group in &nodes.groups {
-        let label = if nodes.groups.len() > 1 { format!("Group {}: ", group.name) } else { String::new() };
+        let label =
+            if nodes.groups.len() > 1 { format!("Group {}: ", group.name) } else { String::new() };
         for line in group.settings.iter().flat_map(settings::lines) {
-            page.tag("p", &[("class", &"soft")], |paragraph| text_with_code(paragraph, &format!("{label}{line}")));
+            page.tag("p", &[("class", &"soft")], |paragraph| {
+                text_with_code(paragraph, &format!("{label}{line}"))
+            });
         }
     }
 }
@@ -177,7 +200,8 @@ fn server(row: &mut HtmlBuilder, node: &NodeStatus) {
     let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
     let micros = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3));
     number_cell(row, micros.unwrap_or_default());
-    let tenths = |ahead: prost_types::Duration| ahead.seconds * 10_000 + i64::from(ahead.nanos) / 100_000;
+    let tenths =
+        |ahead: prost_types::Duration| ahead.seconds * 10_000 + i64::from(ahead.nanos) / 100_000;
     let clock = node.clock_offset.map(|ahead| format!("{:+.1} ms", tenths(ahead) as f64 / 10.0));
     for wide in [clock.unwrap_or_default(), format_proto_duration(node.uptime)] {
         row.leaf("td", &[("class", &"number wide")], wide);
@@ -194,7 +218,10 @@ mod tests {
     fn page(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> String {
         let mut page = HtmlBuilder::default();
         let (verdict, waits) = (summarize_health(overview, nodes), ListWaitsResponse::default());
-        render(&mut page, &DashboardData { verdict: &verdict, overview, waits: &waits, stuck: Vec::new(), nodes });
+        render(
+            &mut page,
+            &DashboardData { verdict: &verdict, overview, waits: &waits, stuck: Vec::new(), nodes },
+        );
         page.finish()
     }
 
@@ -211,7 +238,12 @@ mod tests {
                 && page.contains("No clients are waiting."),
             "{page}"
         );
-        assert!(["Current problems", "Locks by owner", "Nodes", "<table"].iter().all(|part| !page.contains(part)), "{page}");
+        assert!(
+            ["Current problems", "Locks by owner", "Nodes", "<table"]
+                .iter()
+                .all(|part| !page.contains(part)),
+            "{page}"
+        );
     }
 
     #[test]
@@ -223,7 +255,10 @@ mod tests {
                 ..NodeStatus::default()
             };
             let nodes = [("r1", NodeState::Up), ("r2", state)].map(node).into();
-            let page = page(&healthy(), Some(&ListNodesResponse { nodes, ..ListNodesResponse::default() }));
+            let page = page(
+                &healthy(),
+                Some(&ListNodesResponse { nodes, ..ListNodesResponse::default() }),
+            );
             let mut parts = ["<td>r1", "<td>r2", "Longest wait queues"];
             parts.sort_by_key(|part| page.find(part).unwrap());
             parts
@@ -235,20 +270,34 @@ mod tests {
     #[test]
     fn names_owners_and_reasons_are_escaped() {
         let (odd, link) = ("<i>a/b?\"&'#</i>", "%3Ci%3Ea%2Fb%3F%22%26%27%23%3C%2Fi%3E");
-        let node = NodeStatus { node: odd.to_owned(), detail: odd.to_owned(), ..NodeStatus::default() };
-        let lease = LeaseAtRisk { name: odd.to_owned(), owner: odd.to_owned(), detail: odd.to_owned(), validity: None };
+        let node =
+            NodeStatus { node: odd.to_owned(), detail: odd.to_owned(), ..NodeStatus::default() };
+        let lease = LeaseAtRisk {
+            name: odd.to_owned(),
+            owner: odd.to_owned(),
+            detail: odd.to_owned(),
+            validity: None,
+        };
         let overview = OverviewResponse {
             locks: 1,
             not_ready: vec![odd.to_owned()],
-            first: vec![HeldLock { name: odd.to_owned(), owner: odd.to_owned(), ..HeldLock::default() }],
+            first: vec![HeldLock {
+                name: odd.to_owned(),
+                owner: odd.to_owned(),
+                ..HeldLock::default()
+            }],
             owners: vec![OwnerShare { owner: odd.to_owned(), locks: 1 }],
             at_risk: vec![lease],
             ..healthy()
         };
-        let page = page(&overview, Some(&ListNodesResponse { nodes: vec![node], ..ListNodesResponse::default() }));
+        let page = page(
+            &overview,
+            Some(&ListNodesResponse { nodes: vec![node], ..ListNodesResponse::default() }),
+        );
         assert!(!page.contains("<i>") && page.matches("&lt;i&gt;").count() >= 8, "{page}");
         assert!(
-            page.contains(&format!("href=\"./lock?name={link}\"")) && page.contains(&format!("href=\"./locks?owner={link}\""))
+            page.contains(&format!("href=\"./lock?name={link}\""))
+                && page.contains(&format!("href=\"./locks?owner={link}\""))
         );
     }
 }

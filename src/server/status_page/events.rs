@@ -18,13 +18,21 @@ pub(super) fn render(page: &mut HtmlBuilder, history: &HistoryResponse) {
     page.leaf("h2", &[], "Recent events");
     if history.events.is_empty() {
         let back = format_proto_duration(history.reaches_back);
-        return page.leaf("p", &[("class", &"soft")], format!("No events recorded by this proxy in the last {back}."));
+        return page.leaf(
+            "p",
+            &[("class", &"soft")],
+            format!("No events recorded by this proxy in the last {back}."),
+        );
     }
     page.tag("table", &[], |table| {
         table.tag("tbody", &[], |body| {
             for event in history.events.iter().rev() {
                 body.tag("tr", &[], |row| {
-                    row.leaf("td", &[("class", &"when")], format!("{} ago", format_proto_duration(event.ago)));
+                    row.leaf(
+                        "td",
+                        &[("class", &"when")],
+                        format!("{} ago", format_proto_duration(event.ago)),
+                    );
                     row.tag("td", &[], |cell| render_event(cell, event, &history.proxy));
                 });
             }
@@ -49,7 +57,11 @@ fn render_event(cell: &mut HtmlBuilder, event: &HistoryEvent, proxy: &str) {
     }
     // Unlike `redlockd history`, the page cannot check an expiry against other proxies' events.
     if event.kind() == HistoryEventKind::Expired {
-        cell.leaf("small", &[], "The lease may have been renewed or released through another proxy.");
+        cell.leaf(
+            "small",
+            &[],
+            "The lease may have been renewed or released through another proxy.",
+        );
     }
 }
 
@@ -80,16 +92,26 @@ mod tests {
     }
 
     fn history(events: Vec<HistoryEvent>) -> HistoryResponse {
-        HistoryResponse { events, reaches_back: Some(proto_duration(Duration::from_secs(60))), ..HistoryResponse::default() }
+        HistoryResponse {
+            events,
+            reaches_back: Some(proto_duration(Duration::from_secs(60))),
+            ..HistoryResponse::default()
+        }
     }
 
     #[test]
     fn events_are_rendered_newest_first() {
         let kinds = (1..=8).filter_map(|kind| HistoryEventKind::try_from(kind).ok());
         let mut page = HtmlBuilder::default();
-        render(&mut page, &history(kinds.zip((1..=8).rev()).map(|(kind, ago)| event(kind, ago)).collect()));
+        render(
+            &mut page,
+            &history(kinds.zip((1..=8).rev()).map(|(kind, ago)| event(kind, ago)).collect()),
+        );
         let page = page.finish();
-        assert!(!page.contains("<b>") && !page.contains("<i>") && !page.contains("unspecified"), "{page}");
+        assert!(
+            !page.contains("<b>") && !page.contains("<i>") && !page.contains("unspecified"),
+            "{page}"
+        );
         assert!(page.find("refused to ").unwrap() < page.find("granted to ").unwrap(), "{page}");
         assert_eq!(page.matches("<tr>").count(), 8);
         let mut page = HtmlBuilder::default();
@@ -101,7 +123,12 @@ mod tests {
     fn typical_hold_time_needs_three_releases() {
         let released = |seconds| event(HistoryEventKind::Released, seconds);
         assert_eq!(typical_hold_time(&history(vec![released(1), released(2)])), None);
-        let known = history(vec![released(100), released(1), released(2), event(HistoryEventKind::Granted, 50)]);
+        let known = history(vec![
+            released(100),
+            released(1),
+            released(2),
+            event(HistoryEventKind::Granted, 50),
+        ]);
         assert_eq!(typical_hold_time(&known), Some(Duration::from_secs(2)));
     }
 }

@@ -39,7 +39,11 @@ impl HostAllowlist {
     fn is_allowed(&self, named: &[u8]) -> bool {
         let Ok(authority) = Authority::try_from(named) else { return named.is_empty() };
         let name = normalize(authority.host());
-        let is_local = || LOCAL_SUFFIXES.iter().any(|end| name.strip_suffix(end).is_some_and(|rest| rest.ends_with('.')));
+        let is_local = || {
+            LOCAL_SUFFIXES
+                .iter()
+                .any(|end| name.strip_suffix(end).is_some_and(|rest| rest.ends_with('.')))
+        };
         let is_address = || name.starts_with('[') || name.parse::<IpAddr>().is_ok();
         !name.contains('.') || is_address() || is_local() || self.0.contains(&name)
     }
@@ -67,8 +71,11 @@ mod tests {
     use super::*;
 
     fn check(uri: &str, hosts: &[&str]) -> Result<(), ApiError> {
-        let ours = HostAllowlist::new(["Locks.Example.com", "web-1.prod.example"].map(str::to_owned));
-        let request = hosts.iter().fold(Request::get(uri), |request, host| request.header(header::HOST, *host));
+        let ours =
+            HostAllowlist::new(["Locks.Example.com", "web-1.prod.example"].map(str::to_owned));
+        let request = hosts
+            .iter()
+            .fold(Request::get(uri), |request, host| request.header(header::HOST, *host));
         ours.check(&request.body(()).unwrap().into_parts().0)
     }
 
@@ -114,7 +121,11 @@ mod tests {
             "a b",
         ] {
             let refused = check("/", &[host]).expect_err(host);
-            assert!(refused.message.contains(host) && refused.message.contains("page_hosts"), "{}", refused.message);
+            assert!(
+                refused.message.contains(host) && refused.message.contains("page_hosts"),
+                "{}",
+                refused.message
+            );
         }
         assert!(check("/", &["localhost", "evil.example"]).is_err());
     }

@@ -11,7 +11,8 @@ use crate::server::proto_descriptors::DESCRIPTOR_POOL;
 /// yields `null`.
 pub(super) fn object(name: &str, message: &impl Message) -> Value {
     let descriptor = DESCRIPTOR_POOL.get_message_by_name(&format!("redlock.v1.{name}"));
-    let read = descriptor.and_then(|descriptor| DynamicMessage::decode(descriptor, &*message.encode_to_vec()).ok());
+    let read = descriptor
+        .and_then(|descriptor| DynamicMessage::decode(descriptor, &*message.encode_to_vec()).ok());
     read.map_or(Value::Null, |message| fields(&message))
 }
 
@@ -22,7 +23,11 @@ fn fields(message: &DynamicMessage) -> Value {
         if field.supports_presence() && !message.has_field(&field) {
             continue;
         }
-        let name = if is_duration(&field) { format!("{}_ms", field.name()) } else { field.name().to_owned() };
+        let name = if is_duration(&field) {
+            format!("{}_ms", field.name())
+        } else {
+            field.name().to_owned()
+        };
         all.insert(name, value(&field, &message.get_field(&field)));
     }
     Value::Object(all)
@@ -67,7 +72,8 @@ fn millis(duration: &DynamicMessage) -> Value {
 fn enum_name(field: &FieldDescriptor, number: i32) -> Value {
     let Kind::Enum(words) = field.kind() else { return json!(number) };
     let Some(known) = words.get_value(number) else { return json!(number) };
-    let common: usize = words.name().chars().map(|letter| 1 + usize::from(letter.is_uppercase())).sum();
+    let common: usize =
+        words.name().chars().map(|letter| 1 + usize::from(letter.is_uppercase())).sum();
     json!(known.name().get(common..).unwrap_or(known.name()).to_lowercase())
 }
 
@@ -98,7 +104,10 @@ mod tests {
 
     #[test]
     fn only_the_set_oneof_field_is_included() {
-        let free = proto::GetResponse { state: Some(proto::get_response::State::Free(proto::Free {})), ..Default::default() };
+        let free = proto::GetResponse {
+            state: Some(proto::get_response::State::Free(proto::Free {})),
+            ..Default::default()
+        };
         let json = object("GetResponse", &free);
         assert!(json["free"].is_object() && json.get("held").is_none(), "{json}");
     }

@@ -70,14 +70,19 @@ impl PageLayout<'_> {
 
     fn head(&self, head: &mut HtmlBuilder) {
         head.void("meta", &[("charset", &"utf-8")]);
-        head.void("meta", &[("name", &"viewport"), ("content", &"width=device-width, initial-scale=1")]);
+        head.void(
+            "meta",
+            &[("name", &"viewport"), ("content", &"width=device-width, initial-scale=1")],
+        );
         head.leaf("title", &[], &self.title);
         head.void("link", &[("rel", &"icon"), ("href", &self.favicon_url())]);
         head.style(STYLE);
         if self.is_live {
             head.script(REFRESH_SCRIPT);
             // Without JavaScript a reload cannot wait for typing to finish, so reload less often.
-            head.tag("noscript", &[], |head| head.void("meta", &[("http-equiv", &"refresh"), ("content", &"15")]));
+            head.tag("noscript", &[], |head| {
+                head.void("meta", &[("http-equiv", &"refresh"), ("content", &"15")])
+            });
         }
     }
 
@@ -121,7 +126,11 @@ impl PageLayout<'_> {
             let Some(PageSource { cluster, proxy }) = self.source else { return };
             header.tag("p", &[("class", &"source")], |line| {
                 if let Some(nodes) = cluster {
-                    line.leaf("span", &[("title", &nodes.join(", "))], format!("Cluster {}", cluster_label(nodes)));
+                    line.leaf(
+                        "span",
+                        &[("title", &nodes.join(", "))],
+                        format!("Cluster {}", cluster_label(nodes)),
+                    );
                 }
                 line.leaf("span", &[], format!("Proxy {proxy}"));
                 line.leaf("span", &[], concat!("Version ", env!("CARGO_PKG_VERSION")));
@@ -133,7 +142,9 @@ impl PageLayout<'_> {
         let Some(source) = self.source else { return };
         let links = [("Overview", "./"), ("Locks", "./locks"), ("Waits", "./#waits")];
         header.tag("nav", &[], |nav| {
-            for (label, url) in links.into_iter().chain(source.cluster.is_some().then_some(("Nodes", "./#nodes"))) {
+            for (label, url) in
+                links.into_iter().chain(source.cluster.is_some().then_some(("Nodes", "./#nodes")))
+            {
                 match label == self.section {
                     true => nav.leaf("a", &[("href", &url), ("aria-current", &"page")], label),
                     false => nav.leaf("a", &[("href", &url)], label),
@@ -164,7 +175,8 @@ mod tests {
                 && !CONTENT_SECURITY_POLICY.contains('*')
         );
         assert_eq!(CONTENT_SECURITY_POLICY.matches("'sha256-").count(), 2);
-        let source = PageSource { cluster: Some(vec!["\"><script>".to_owned()]), proxy: "<b>".to_owned() };
+        let source =
+            PageSource { cluster: Some(vec!["\"><script>".to_owned()]), proxy: "<b>".to_owned() };
         let frame = PageLayout {
             source: Some(&source),
             section: "",

@@ -6,13 +6,17 @@ use std::time::Duration;
 use redlock_types::text;
 use redlockd_cli::format::counts::lock_count_summary;
 use redlockd_cli::format::duration::{format_duration, format_proto_duration, from_proto};
-use redlockd_cli::format::holder::{REVOKED_NOTICE, end_time, held_for, lease_state, other_holders};
+use redlockd_cli::format::holder::{
+    REVOKED_NOTICE, end_time, held_for, lease_state, other_holders,
+};
 
 use super::components::{address, heads, held, number_cell, owner, shell_quote, untrusted_text};
 use super::dashboard::text_with_code;
 use super::{events, wait_queues};
 use crate::proto::get_response::State;
-use crate::proto::{GetResponse, HistoryResponse, Holder, NodeVote, NodeVoteState, OverviewResponse};
+use crate::proto::{
+    GetResponse, HistoryResponse, Holder, NodeVote, NodeVoteState, OverviewResponse,
+};
 use crate::server::html_builder::HtmlBuilder;
 
 /// How the status page lets the current user revoke a lock: with a form, with a CLI command, or not
@@ -57,7 +61,9 @@ pub(super) fn render(
         _ => page.leaf("p", &[], "This lock is not held."),
     }
     wait_queues::line(page, &lock.line, lock.total_waiters);
-    if let Some(prefix_matches) = prefix_matches.filter(|prefix_matches| !prefix_matches.first.is_empty()) {
+    if let Some(prefix_matches) =
+        prefix_matches.filter(|prefix_matches| !prefix_matches.first.is_empty())
+    {
         page.leaf("h2", &[], "Locks with this prefix");
         page.leaf("p", &[("class", &"soft")], lock_count_summary(prefix_matches));
         held(page, &prefix_matches.first);
@@ -75,9 +81,16 @@ fn holder_summary(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
         let unless = if holder.revoked { "" } else { " unless renewed" };
         line.text(match from_proto(holder.hold_ends_in.or(holder.hold_left)) {
             Some(left) => {
-                format!(". A hold keeps the lock unavailable for another {}, until {}.", format_duration(left), end_time(left))
+                format!(
+                    ". A hold keeps the lock unavailable for another {}, until {}.",
+                    format_duration(left),
+                    end_time(left)
+                )
             }
-            None => format!(". The lease expires in {}{unless}.", format_proto_duration(holder.time_left)),
+            None => format!(
+                ". The lease expires in {}{unless}.",
+                format_proto_duration(holder.time_left)
+            ),
         });
     });
     if holder.revoked {
@@ -90,10 +103,18 @@ fn holder_summary(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse) {
 
 /// Formats the time of a lease's last renewal. Returns an empty string if none is recorded.
 fn last_renewed(holder: &Holder) -> String {
-    holder.renewed_ago.map(|ago| format!("{} ago", format_proto_duration(Some(ago)))).unwrap_or_default()
+    holder
+        .renewed_ago
+        .map(|ago| format!("{} ago", format_proto_duration(Some(ago))))
+        .unwrap_or_default()
 }
 
-fn lease_details(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse, typical_hold: Option<Duration>) {
+fn lease_details(
+    page: &mut HtmlBuilder,
+    holder: &Holder,
+    lock: &GetResponse,
+    typical_hold: Option<Duration>,
+) {
     page.tag("dl", &[], |list| {
         let mut fact = |what: &str, text: String| {
             if !text.is_empty() {
@@ -107,11 +128,16 @@ fn lease_details(page: &mut HtmlBuilder, holder: &Holder, lock: &GetResponse, ty
         fact("Last renewed", last_renewed(holder));
         fact(
             "Typical hold time",
-            typical_hold.map(|typical_hold| format!("about {}", format_duration(typical_hold))).unwrap_or_default(),
+            typical_hold
+                .map(|typical_hold| format!("about {}", format_duration(typical_hold)))
+                .unwrap_or_default(),
         );
         fact("Client address", holder.peer.clone());
         fact("Proxy", holder.proxy.clone());
-        fact("Fencing token", holder.fencing_token.map(|token| token.to_string()).unwrap_or_default());
+        fact(
+            "Fencing token",
+            holder.fencing_token.map(|token| token.to_string()).unwrap_or_default(),
+        );
         fact("Lease ID", holder.lease.clone());
     });
     if lock.holders.len() > 1 {
@@ -157,12 +183,22 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
 /// Renders the `redlockd revoke` command for this lease, quoted for a shell.
 pub(super) fn revoke_command(page: &mut HtmlBuilder, name: &str, holder: &Holder) {
     let now = if holder.hold_left.is_some() { " --now" } else { "" };
-    let command = if holder.released { "unhold".to_owned() } else { format!("revoke{now} --lease {}", holder.lease) };
+    let command = if holder.released {
+        "unhold".to_owned()
+    } else {
+        format!("revoke{now} --lease {}", holder.lease)
+    };
     let text = format!("redlockd {command} --reason 'why' -- {}", shell_quote(name));
     page.leaf("code", &[("class", &"copy")], text);
 }
 
-fn revoke_section(page: &mut HtmlBuilder, name: &str, holder: &Holder, lock: &GetResponse, revoke_method: RevokeMethod) {
+fn revoke_section(
+    page: &mut HtmlBuilder,
+    name: &str,
+    holder: &Holder,
+    lock: &GetResponse,
+    revoke_method: RevokeMethod,
+) {
     if holder.revoked || revoke_method == RevokeMethod::None {
         return;
     }
@@ -170,10 +206,12 @@ fn revoke_section(page: &mut HtmlBuilder, name: &str, holder: &Holder, lock: &Ge
     revoke_consequences(page, holder, lock);
     match revoke_method {
         // The form only stops renewals, which does not end a hold.
-        RevokeMethod::Form if holder.hold_left.is_none() => page.tag("form", &[("action", &"./revoke")], |form| {
-            form.void("input", &[("type", &"hidden"), ("name", &"name"), ("value", &name)]);
-            form.leaf("button", &[], "Revoke…");
-        }),
+        RevokeMethod::Form if holder.hold_left.is_none() => {
+            page.tag("form", &[("action", &"./revoke")], |form| {
+                form.void("input", &[("type", &"hidden"), ("name", &"name"), ("value", &name)]);
+                form.leaf("button", &[], "Revoke…");
+            })
+        }
         _ => revoke_command(page, name, holder),
     }
 }
@@ -214,7 +252,9 @@ fn votes(page: &mut HtmlBuilder, votes: &[NodeVote]) {
     page.leaf("h2", &[], "State on each node");
     page.tag("table", &[], |table| {
         heads(table, &["Node", "State", "#Time left"]);
-        table.tag("tbody", &[], |body| votes.iter().for_each(|vote| body.tag("tr", &[], |row| one_vote(row, vote))));
+        table.tag("tbody", &[], |body| {
+            votes.iter().for_each(|vote| body.tag("tr", &[], |row| one_vote(row, vote)))
+        });
     });
 }
 
@@ -263,17 +303,22 @@ mod tests {
 
     #[test]
     fn revoke_section_explains_the_consequences() {
-        let (form, revoke_command, none) =
-            (page(&held(), RevokeMethod::Form), page(&held(), RevokeMethod::Command), page(&held(), RevokeMethod::None));
+        let (form, revoke_command, none) = (
+            page(&held(), RevokeMethod::Form),
+            page(&held(), RevokeMethod::Command),
+            page(&held(), RevokeMethod::None),
+        );
         for page in [&form, &revoke_command] {
             assert!(
-                page.contains("may keep working for up to 7s") && page.contains("The first of 3 waiting clients"),
+                page.contains("may keep working for up to 7s")
+                    && page.contains("The first of 3 waiting clients"),
                 "{page}"
             );
         }
         assert!(form.contains("action=\"./revoke\"") && !form.contains("redlockd revoke"));
         assert!(
-            revoke_command.contains("redlockd revoke --lease 0123456789abcdef --reason") && !revoke_command.contains("<form")
+            revoke_command.contains("redlockd revoke --lease 0123456789abcdef --reason")
+                && !revoke_command.contains("<form")
         );
         assert!(!none.contains("Revoke this lock") && none.contains("Held by"));
     }
@@ -284,12 +329,19 @@ mod tests {
         let Some(State::Held(holder)) = &mut lock.state else { unreachable!() };
         holder.hold_left = holder.time_left;
         let page = page(&lock, RevokeMethod::Form);
-        assert!(page.contains("unavailable for another 7s") && page.contains("redlockd revoke --now --lease"), "{page}");
+        assert!(
+            page.contains("unavailable for another 7s")
+                && page.contains("redlockd revoke --now --lease"),
+            "{page}"
+        );
         assert!(!page.contains("<form") && !page.contains("may keep working"), "{page}");
         let Some(State::Held(holder)) = &mut lock.state else { unreachable!() };
         (holder.released, holder.identity) = (true, "oncall".into());
         let page = self::page(&lock, RevokeMethod::Form);
-        assert!(page.contains("redlockd unhold --reason") && page.contains("<dd>oncall</dd>"), "{page}");
+        assert!(
+            page.contains("redlockd unhold --reason") && page.contains("<dd>oncall</dd>"),
+            "{page}"
+        );
     }
 
     #[test]
@@ -297,7 +349,9 @@ mod tests {
         let free = GetResponse { state: Some(State::Free(Free {})), ..GetResponse::default() };
         let page = page(&free, RevokeMethod::Form);
         assert!(
-            page.contains("This lock is not held.") && !page.contains("Revoke this lock") && !page.contains("<table"),
+            page.contains("This lock is not held.")
+                && !page.contains("Revoke this lock")
+                && !page.contains("<table"),
             "{page}"
         );
     }
@@ -308,6 +362,11 @@ mod tests {
         revoke(&mut markup, NAME, &held(), "slip");
         let page = markup.finish();
         let fields = page.matches("<input").count();
-        assert!(fields == 4 && page.contains("method=\"post\"") && page.contains("value=\"0123456789abcdef\""), "{page}");
+        assert!(
+            fields == 4
+                && page.contains("method=\"post\"")
+                && page.contains("value=\"0123456789abcdef\""),
+            "{page}"
+        );
     }
 }

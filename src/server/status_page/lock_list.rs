@@ -8,7 +8,11 @@ use crate::proto::{OverviewRequest, OverviewResponse};
 use crate::server::html_builder::HtmlBuilder;
 
 /// Renders the locks that match `filter`.
-pub(super) fn render(page: &mut HtmlBuilder, filter: &OverviewRequest, overview: &OverviewResponse) {
+pub(super) fn render(
+    page: &mut HtmlBuilder,
+    filter: &OverviewRequest,
+    overview: &OverviewResponse,
+) {
     page.tag("h1", &[], |head| heading(head, filter));
     filter_form(page, filter);
     page.leaf("p", &[("class", &"soft")], lock_count_summary(overview));
@@ -39,11 +43,20 @@ fn heading(head: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: &Ove
 
 fn filter_form(page: &mut HtmlBuilder, OverviewRequest { prefix, owner, host }: &OverviewRequest) {
     page.tag("form", &[("action", &"./locks"), ("class", &"filters")], |form| {
-        for (text, name, value) in [("Name prefix", "prefix", prefix), ("Owner", "owner", owner), ("Host", "host", host)] {
+        for (text, name, value) in
+            [("Name prefix", "prefix", prefix), ("Owner", "owner", owner), ("Host", "host", host)]
+        {
             form.tag("label", &[], |label| {
                 label.text(text);
-                label
-                    .void("input", &[("name", &name), ("value", value), ("autocapitalize", &"none"), ("spellcheck", &"false")]);
+                label.void(
+                    "input",
+                    &[
+                        ("name", &name),
+                        ("value", value),
+                        ("autocapitalize", &"none"),
+                        ("spellcheck", &"false"),
+                    ],
+                );
             });
         }
         form.leaf("button", &[], "Filter");

@@ -32,7 +32,9 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::{Api, RequestContext};
 use crate::proto::get_response::State as Held;
 use crate::proto::revoke_response::Outcome;
-use crate::proto::{self, GetResponse, HistoryResponse, Holder, ListWaitsResponse, OverviewResponse, WhoAmIResponse};
+use crate::proto::{
+    self, GetResponse, HistoryResponse, Holder, ListWaitsResponse, OverviewResponse, WhoAmIResponse,
+};
 use crate::server::transport::ClientStream;
 
 pub mod auth;
@@ -116,22 +118,37 @@ impl StatusPages {
     ///
     /// `names` lists the allowed host names besides local ones. `is_encrypted` means that an
     /// external layer encrypts the traffic to this port.
-    pub fn new(api: Api, env: Arc<dyn Env>, names: impl IntoIterator<Item = String>, is_encrypted: bool) -> Self {
-        Self { api, csrf_tokens: Arc::new(CsrfTokens::new(env)), hosts: Arc::new(HostAllowlist::new(names)), is_encrypted }
+    pub fn new(
+        api: Api,
+        env: Arc<dyn Env>,
+        names: impl IntoIterator<Item = String>,
+        is_encrypted: bool,
+    ) -> Self {
+        Self {
+            api,
+            csrf_tokens: Arc::new(CsrfTokens::new(env)),
+            hosts: Arc::new(HostAllowlist::new(names)),
+            is_encrypted,
+        }
     }
 
     /// Returns the router for one connection, bound to that connection's peer credentials.
     pub fn routes(&self, stream: &ClientStream) -> Router {
         let shown = stream.peer_credentials();
-        let is_loopback = shown.address.is_some_and(|address| address.ip().to_canonical().is_loopback());
+        let is_loopback =
+            shown.address.is_some_and(|address| address.ip().to_canonical().is_loopback());
         let is_tls = matches!(stream, ClientStream::Tls(_));
         let may_send_tokens = self.is_encrypted || is_loopback || is_tls;
         let api = match shown.address {
             Some(address) => self.api.for_peer(Peer::Address(address.ip().to_canonical())),
             None => self.api.clone(),
         };
-        let connection =
-            PageConnection { pages: Self { api, ..self.clone() }, peer_credentials: Arc::new(shown), may_send_tokens, is_tls };
+        let connection = PageConnection {
+            pages: Self { api, ..self.clone() },
+            peer_credentials: Arc::new(shown),
+            may_send_tokens,
+            is_tls,
+        };
         Router::new()
             .route("/", get(front_page))
             .route("/index.json", get(front_page))
@@ -150,15 +167,29 @@ impl PageConnection {
     async fn authenticate(&self, request: &Parts) -> Result<PageRequest, Response> {
         let wants_json = auth::wants_json(request.uri.path(), &request.headers);
         let api = self.pages.api.clone();
-        let credentials = api.needs_credentials().then(|| auth::credentials(&self.peer_credentials, &request.headers));
+        let credentials = api
+            .needs_credentials()
+            .then(|| auth::credentials(&self.peer_credentials, &request.headers));
         let query = request.uri.query().unwrap_or_default();
         let fields = form_urlencoded::parse(query.as_bytes()).into_owned().collect();
-        let mut page_request =
-            PageRequest { api, credentials, who: WhoAmIResponse::default(), source: None, wants_json, fields };
+        let mut page_request = PageRequest {
+            api,
+            credentials,
+            who: WhoAmIResponse::default(),
+            source: None,
+            wants_json,
+            fields,
+        };
         if !self.is_tls {
-            self.pages.hosts.check(request).map_err(|failure| page_request.error_response(&failure))?;
+            self.pages
+                .hosts
+                .check(request)
+                .map_err(|failure| page_request.error_response(&failure))?;
         }
-        if request.headers.contains_key(header::AUTHORIZATION) && !self.may_send_tokens && page_request.credentials.is_some() {
+        if request.headers.contains_key(header::AUTHORIZATION)
+            && !self.may_send_tokens
+            && page_request.credentials.is_some()
+        {
             let failure = ApiError::new(
                 ErrorCode::PermissionDenied,
                 format!(
@@ -193,16 +224,19 @@ impl PageConnection {
             });
         }
         let mut response = page_request.error_response(failure);
-        for challenge in ["Basic realm=\"redlockd: enter a token as the password\", charset=\"UTF-8\"", "Bearer"] {
-            response.headers_mut().append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
+        for challenge in
+            ["Basic realm=\"redlockd: enter a token as the password\", charset=\"UTF-8\"", "Bearer"]
+        {
+            response
+                .headers_mut()
+                .append(header::WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         }
         response
     }
 }
 
 /// Error text that explains how to send an access token securely.
-const TOKEN_TRANSPORT_HINT: &str =
-    "Tokens are accepted only over TLS (tls.metrics = true) or from the proxy's own machine, for example through `ssh -L`";
+const TOKEN_TRANSPORT_HINT: &str = "Tokens are accepted only over TLS (tls.metrics = true) or from the proxy's own machine, for example through `ssh -L`";
 
 impl PageRequest {
     fn request_context(&self) -> RequestContext {
@@ -215,7 +249,8 @@ impl PageRequest {
     }
 
     fn frame(&self, title: &str) -> PageLayout<'_> {
-        let proxy = self.source.as_ref().map(|source| format!(" {}", source.proxy)).unwrap_or_default();
+        let proxy =
+            self.source.as_ref().map(|source| format!(" {}", source.proxy)).unwrap_or_default();
         let title = format!("{title} · redlockd{proxy}");
         PageLayout {
             title,
@@ -239,7 +274,9 @@ impl PageRequest {
                 let text = failure.text();
                 let mut lines = text.lines();
                 section.leaf("h1", &[], to_sentence(lines.next().unwrap_or_default()));
-                section.tag("ul", &[], |list| lines.for_each(|line| list.leaf("li", &[], line.trim())));
+                section.tag("ul", &[], |list| {
+                    lines.for_each(|line| list.leaf("li", &[], line.trim()))
+                });
             });
         });
         response::html(response::status(failure), page)
@@ -251,17 +288,28 @@ impl PageRequest {
     }
 
     async fn lock(&self, name: &str) -> Result<GetResponse, ApiError> {
-        self.api.get(proto::GetRequest { name: name.to_owned(), ..Default::default() }, self.request_context()).await
+        self.api
+            .get(
+                proto::GetRequest { name: name.to_owned(), ..Default::default() },
+                self.request_context(),
+            )
+            .await
     }
 
     async fn waits(&self) -> ListWaitsResponse {
-        self.api.list_waits(proto::ListWaitsRequest::default(), self.request_context()).await.unwrap_or_default()
+        self.api
+            .list_waits(proto::ListWaitsRequest::default(), self.request_context())
+            .await
+            .unwrap_or_default()
     }
 
     async fn history(&self, name: &str) -> HistoryResponse {
         let scope = Some(proto::history_request::Scope::Name(name.to_owned()));
         self.api
-            .history(proto::HistoryRequest { scope, limit: MAX_HISTORY_EVENTS }, self.request_context())
+            .history(
+                proto::HistoryRequest { scope, limit: MAX_HISTORY_EVENTS },
+                self.request_context(),
+            )
             .await
             .unwrap_or_default()
     }
@@ -274,13 +322,14 @@ impl PageRequest {
     }
 
     async fn slow_queues<'a>(&self, waits: &'a ListWaitsResponse) -> Vec<SlowQueue<'a>> {
-        let asked = wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES).map(|line| async move {
-            SlowQueue {
-                line,
-                holder: self.holder(&line.name).await,
-                typical_hold: events::typical_hold_time(&self.history(&line.name).await),
-            }
-        });
+        let asked =
+            wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES).map(|line| async move {
+                SlowQueue {
+                    line,
+                    holder: self.holder(&line.name).await,
+                    typical_hold: events::typical_hold_time(&self.history(&line.name).await),
+                }
+            });
         join_all(asked).await.into_iter().filter(SlowQueue::needs_attention).collect()
     }
 
@@ -312,12 +361,18 @@ async fn front_page(State(connection): State<PageConnection>, request: Parts) ->
     };
     // Skip the call without the `operate` permission, so that each refresh does not cause another
     // denied request.
-    let may_list_nodes = page_request.source.as_ref().is_some_and(|source| source.cluster.is_some());
-    let nodes = if may_list_nodes { page_request.api.list_nodes(page_request.request_context()).await.ok() } else { None };
+    let may_list_nodes =
+        page_request.source.as_ref().is_some_and(|source| source.cluster.is_some());
+    let nodes = if may_list_nodes {
+        page_request.api.list_nodes(page_request.request_context()).await.ok()
+    } else {
+        None
+    };
     let verdict = summarize_health(&overview, nodes.as_ref());
     let waits = page_request.waits().await;
     if page_request.wants_json {
-        let nodes = nodes.map(|nodes| json::object("ListNodesResponse", &nodes)).unwrap_or_default();
+        let nodes =
+            nodes.map(|nodes| json::object("ListNodesResponse", &nodes)).unwrap_or_default();
         let overview = json::object("OverviewResponse", &overview);
         let body = object!({
             "granting": verdict.mood != HealthLevel::Bad, "sentence": verdict.sentence, "wrong": verdict.wrong, "first_step": verdict.step,
@@ -325,7 +380,8 @@ async fn front_page(State(connection): State<PageConnection>, request: Parts) ->
         });
         return response::json(StatusCode::OK, &body);
     }
-    let title = if verdict.mood == HealthLevel::Bad { "No locks are granted" } else { "Locks are granted" };
+    let title =
+        if verdict.mood == HealthLevel::Bad { "No locks are granted" } else { "Locks are granted" };
     let frame = PageLayout {
         mood: verdict.mood,
         is_live: true,
@@ -335,7 +391,13 @@ async fn front_page(State(connection): State<PageConnection>, request: Parts) ->
     };
     let overview = with_total_waiters(overview, &waits);
     let stuck = page_request.slow_queues(&waits).await;
-    let page_data = DashboardData { verdict: &verdict, overview: &overview, waits: &waits, stuck, nodes: nodes.as_ref() };
+    let page_data = DashboardData {
+        verdict: &verdict,
+        overview: &overview,
+        waits: &waits,
+        stuck,
+        nodes: nodes.as_ref(),
+    };
     response::html(StatusCode::OK, frame.render(|page| dashboard::render(page, &page_data)))
 }
 
@@ -344,15 +406,25 @@ async fn list_page(State(connection): State<PageConnection>, request: Parts) -> 
         Ok(page_request) => page_request,
         Err(refusal) => return refusal,
     };
-    let [prefix, owner, host] = ["prefix", "owner", "host"].map(|field| page_request.field(field).to_owned());
+    let [prefix, owner, host] =
+        ["prefix", "owner", "host"].map(|field| page_request.field(field).to_owned());
     let filter = proto::OverviewRequest { prefix, owner, host };
     match page_request.api.overview(filter.clone(), page_request.request_context()).await {
         Err(failure) => page_request.error_response(&failure),
-        Ok(overview) if page_request.wants_json => response::json(StatusCode::OK, &json::object("OverviewResponse", &overview)),
+        Ok(overview) if page_request.wants_json => {
+            response::json(StatusCode::OK, &json::object("OverviewResponse", &overview))
+        }
         Ok(overview) => {
-            let (json, overview) = (lock_list::json_url(&filter), with_total_waiters(overview, &page_request.waits().await));
-            let frame = PageLayout { is_live: true, section: "Locks", json, ..page_request.frame("Locks") };
-            response::html(StatusCode::OK, frame.render(|page| lock_list::render(page, &filter, &overview)))
+            let (json, overview) = (
+                lock_list::json_url(&filter),
+                with_total_waiters(overview, &page_request.waits().await),
+            );
+            let frame =
+                PageLayout { is_live: true, section: "Locks", json, ..page_request.frame("Locks") };
+            response::html(
+                StatusCode::OK,
+                frame.render(|page| lock_list::render(page, &filter, &overview)),
+            )
         }
     }
 }
@@ -386,10 +458,17 @@ async fn lock_page(State(connection): State<PageConnection>, request: Parts) -> 
         None => RevokeMethod::None,
     };
     let json = components::address("./lock.json", &[("name", name)]);
-    let frame = PageLayout { is_live: true, name, json, ..page_request.frame(&redlock_types::text::visible(name)) };
+    let frame = PageLayout {
+        is_live: true,
+        name,
+        json,
+        ..page_request.frame(&redlock_types::text::visible(name))
+    };
     response::html(
         StatusCode::OK,
-        frame.render(|page| lock::render(page, name, &lock, &history, revoke_method, prefix_matches.as_ref())),
+        frame.render(|page| {
+            lock::render(page, name, &lock, &history, revoke_method, prefix_matches.as_ref())
+        }),
     )
 }
 
@@ -427,13 +506,20 @@ async fn revoke_page(State(connection): State<PageConnection>, request: Request)
             let csrf_token = connection.pages.csrf_tokens.issue(&who, &name);
             response::html(
                 StatusCode::OK,
-                page_request.frame("Revoke").render(|page| lock::revoke(page, &name, &lock, &csrf_token)),
+                page_request
+                    .frame("Revoke")
+                    .render(|page| lock::revoke(page, &name, &lock, &csrf_token)),
             )
         }
     }
 }
 
-async fn revoke(connection: &PageConnection, page_request: &PageRequest, name: &str, who: &str) -> Response {
+async fn revoke(
+    connection: &PageConnection,
+    page_request: &PageRequest,
+    name: &str,
+    who: &str,
+) -> Response {
     if !connection.pages.csrf_tokens.redeem(page_request.field("slip"), who, name) {
         let message = "the form was already submitted, is older than five minutes, or was not issued by this page; nothing \
              was revoked. Open the form again";
@@ -443,11 +529,15 @@ async fn revoke(connection: &PageConnection, page_request: &PageRequest, name: &
     let request = proto::RevokeRequest { name: name.to_owned(), reason, if_lease, now: false };
     match page_request.api.revoke(request, page_request.request_context()).await {
         Err(failure) => page_request.error_response(&failure),
-        Ok(proto::RevokeResponse { outcome }) if page_request.wants_json => {
-            response::json(StatusCode::OK, &json::object("RevokeResponse", &proto::RevokeResponse { outcome }))
-        }
+        Ok(proto::RevokeResponse { outcome }) if page_request.wants_json => response::json(
+            StatusCode::OK,
+            &json::object("RevokeResponse", &proto::RevokeResponse { outcome }),
+        ),
         Ok(proto::RevokeResponse { outcome: Some(Outcome::Free(_)) }) => page_request
-            .error_response(&ApiError::new(ErrorCode::FailedPrecondition, "the lock is no longer held; nothing was revoked")),
+            .error_response(&ApiError::new(
+                ErrorCode::FailedPrecondition,
+                "the lock is no longer held; nothing was revoked",
+            )),
         // Redirect, so that reloading the page does not resubmit the form.
         Ok(_) => redirect(&components::address("./lock", &[("name", name)])),
     }
@@ -464,7 +554,8 @@ fn redirect(address: &str) -> Response {
 }
 
 async fn read_form(body: Body) -> Option<Vec<(String, String)>> {
-    let body = tokio::time::timeout(REQUEST_TIMEOUT, to_bytes(body, MAX_FORM_BYTES)).await.ok()?.ok()?;
+    let body =
+        tokio::time::timeout(REQUEST_TIMEOUT, to_bytes(body, MAX_FORM_BYTES)).await.ok()?.ok()?;
     Some(form_urlencoded::parse(&body).into_owned().collect())
 }
 
@@ -473,9 +564,10 @@ async fn read_form(body: Body) -> Option<Vec<(String, String)>> {
 async fn log_in(State(connection): State<PageConnection>, request: Parts) -> Response {
     match connection.authenticate(&request).await {
         Err(refusal) => refusal,
-        Ok(visit) if visit.who.identity == crate::access::ANYBODY => {
-            connection.challenge(&visit, &ApiError::new(ErrorCode::Unauthenticated, "to log in, enter a token as the password"))
-        }
+        Ok(visit) if visit.who.identity == crate::access::ANYBODY => connection.challenge(
+            &visit,
+            &ApiError::new(ErrorCode::Unauthenticated, "to log in, enter a token as the password"),
+        ),
         Ok(_) => redirect("./").into_response(),
     }
 }

@@ -10,10 +10,15 @@ use super::layout::CONTENT_SECURITY_POLICY;
 
 /// Builds a response with headers that forbid caching, framing, content sniffing and sending a
 /// referrer.
-pub(super) fn with_security_headers(status: StatusCode, content_type: &'static str, body: String) -> Response {
+pub(super) fn with_security_headers(
+    status: StatusCode,
+    content_type: &'static str,
+    body: String,
+) -> Response {
     let mut response = (status, body).into_response();
     // The policy contains only characters that are valid in a header, so the fallback is not used.
-    let policy = HeaderValue::from_str(&CONTENT_SECURITY_POLICY).unwrap_or(HeaderValue::from_static("default-src 'none'"));
+    let policy = HeaderValue::from_str(&CONTENT_SECURITY_POLICY)
+        .unwrap_or(HeaderValue::from_static("default-src 'none'"));
     let of = HeaderValue::from_static;
     let headers = [
         (header::CONTENT_TYPE, of(content_type)),

@@ -39,8 +39,10 @@ impl SlowQueue<'_> {
     /// That is the case if the first waiter has waited for a minute, or the lock has been held much
     /// longer than usual.
     pub(super) fn needs_attention(&self) -> bool {
-        let held_for = self.holder.as_ref().and_then(|holder| from_proto(holder.held_for)).unwrap_or_default();
-        waited(self.line) >= ALWAYS_REPORTED_WAIT || self.typical_hold.is_some_and(|rule| held_for >= SLOW_HOLD_FACTOR * rule)
+        let held_for =
+            self.holder.as_ref().and_then(|holder| from_proto(holder.held_for)).unwrap_or_default();
+        waited(self.line) >= ALWAYS_REPORTED_WAIT
+            || self.typical_hold.is_some_and(|rule| held_for >= SLOW_HOLD_FACTOR * rule)
     }
 }
 
@@ -52,16 +54,24 @@ fn waited(line: &WaitingLine) -> Duration {
 /// Returns the queues whose first waiter has waited for at least `MIN_REPORTED_WAIT`, longest wait
 /// first.
 pub(super) fn long(waits: &ListWaitsResponse) -> Vec<&WaitingLine> {
-    let mut long: Vec<&WaitingLine> = waits.lines.iter().filter(|line| waited(line) >= MIN_REPORTED_WAIT).collect();
+    let mut long: Vec<&WaitingLine> =
+        waits.lines.iter().filter(|line| waited(line) >= MIN_REPORTED_WAIT).collect();
     long.sort_by_key(|line| std::cmp::Reverse(waited(line)));
     long
 }
 
 /// Replaces this proxy's waiter counts in `overview` with those of all proxies, which the tables of
 /// wait queues show.
-pub(super) fn with_total_waiters(mut overview: OverviewResponse, waits: &ListWaitsResponse) -> OverviewResponse {
+pub(super) fn with_total_waiters(
+    mut overview: OverviewResponse,
+    waits: &ListWaitsResponse,
+) -> OverviewResponse {
     for lock in overview.first.iter_mut().chain(&mut overview.longest_held) {
-        lock.waiters = waits.lines.iter().find(|line| line.name == lock.name).map_or(lock.waiters, |line| line.waiters);
+        lock.waiters = waits
+            .lines
+            .iter()
+            .find(|line| line.name == lock.name)
+            .map_or(lock.waiters, |line| line.waiters);
     }
     overview
 }
@@ -103,11 +113,16 @@ pub(super) fn stuck(page: &mut HtmlBuilder, lines: &[SlowQueue<'_>]) {
     page.leaf("h2", &[], "Long waits");
     page.tag("table", &[], |table| {
         heads(table, &["Lock", "#Longest wait"]);
-        table.tag("tbody", &[], |body| lines.iter().for_each(|queue| body.tag("tr", &[], |row| slow_queue_row(row, queue))));
+        table.tag("tbody", &[], |body| {
+            lines.iter().for_each(|queue| body.tag("tr", &[], |row| slow_queue_row(row, queue)))
+        });
     });
 }
 
-fn slow_queue_row(row: &mut HtmlBuilder, SlowQueue { line, holder, typical_hold: rule }: &SlowQueue<'_>) {
+fn slow_queue_row(
+    row: &mut HtmlBuilder,
+    SlowQueue { line, holder, typical_hold: rule }: &SlowQueue<'_>,
+) {
     row.tag("td", &[], |cell| {
         lock(cell, &line.name);
         cell.tag("small", &[], |small| {
@@ -116,9 +131,15 @@ fn slow_queue_row(row: &mut HtmlBuilder, SlowQueue { line, holder, typical_hold:
             small.text("Held by ");
             owner(small, &holder.owner);
             small.text(held_for(holder));
-            small.text(rule.map(|rule| format!(", typically for {}", format_duration(rule))).unwrap_or_default());
+            small.text(
+                rule.map(|rule| format!(", typically for {}", format_duration(rule)))
+                    .unwrap_or_default(),
+            );
             if holder.renewed_ago.is_some() {
-                small.text(format!(", last renewed {} ago", format_proto_duration(holder.renewed_ago)));
+                small.text(format!(
+                    ", last renewed {} ago",
+                    format_proto_duration(holder.renewed_ago)
+                ));
             }
             if !holder.reason.is_empty() {
                 small.text(": ");
@@ -135,7 +156,11 @@ pub(super) fn lines(section: &mut HtmlBuilder, waits: &ListWaitsResponse) {
     if waits.lines.is_empty() {
         return section.leaf("p", &[("class", &"soft")], "No clients are waiting.");
     }
-    section.leaf("p", &[("class", &"soft")], format!("{} waiting in total.", count(waits.waiters.into(), "client")));
+    section.leaf(
+        "p",
+        &[("class", &"soft")],
+        format!("{} waiting in total.", count(waits.waiters.into(), "client")),
+    );
     section.tag("table", &[], |table| {
         heads(table, &["Lock", "#Waiters", "#Longest wait"]);
         table.tag("tbody", &[], |body| {
@@ -143,7 +168,10 @@ pub(super) fn lines(section: &mut HtmlBuilder, waits: &ListWaitsResponse) {
                 body.tag("tr", &[], |row| {
                     row.tag("td", &[], |cell| lock(cell, &line.name));
                     number_cell(row, line.waiters);
-                    number_cell(row, format_proto_duration(line.first.first().and_then(|first| first.waited)));
+                    number_cell(
+                        row,
+                        format_proto_duration(line.first.first().and_then(|first| first.waited)),
+                    );
                 });
             }
         });
@@ -183,14 +211,30 @@ mod tests {
 
     fn waiter(seconds: u64) -> Waiter {
         let owner = "<b>me</b>".to_owned();
-        Waiter { owner, waited: Some(proto_duration(Duration::from_secs(seconds))), ..Waiter::default() }
+        Waiter {
+            owner,
+            waited: Some(proto_duration(Duration::from_secs(seconds))),
+            ..Waiter::default()
+        }
     }
 
     fn waits() -> ListWaitsResponse {
-        let line = |name: &str, seconds| WaitingLine { name: name.to_owned(), waiters: 40, first: vec![waiter(seconds)] };
-        let member = DeadlockMember { waiter: Some(waiter(3)), holds: "<i>a</i>".to_owned(), wants: "<i>b</i>".to_owned() };
+        let line = |name: &str, seconds| WaitingLine {
+            name: name.to_owned(),
+            waiters: 40,
+            first: vec![waiter(seconds)],
+        };
+        let member = DeadlockMember {
+            waiter: Some(waiter(3)),
+            holds: "<i>a</i>".to_owned(),
+            wants: "<i>b</i>".to_owned(),
+        };
         ListWaitsResponse {
-            lines: vec![line("<i>short</i>", 9), line("<i>long</i>", 11), line("<i>longer</i>", 600)],
+            lines: vec![
+                line("<i>short</i>", 9),
+                line("<i>long</i>", 11),
+                line("<i>longer</i>", 600),
+            ],
             deadlocks: vec![Deadlock { members: vec![member.clone(), member] }],
             waiters: 120,
             restricted: false,
@@ -201,8 +245,15 @@ mod tests {
     fn slow_queues_are_rendered_with_their_holders() {
         let waits = waits();
         let long = long(&waits);
-        assert_eq!(long.iter().map(|line| line.name.as_str()).collect::<Vec<_>>(), ["<i>longer</i>", "<i>long</i>"]);
-        let holder = Holder { owner: "<b>it</b>".to_owned(), reason: "<b>why</b>".to_owned(), ..Holder::default() };
+        assert_eq!(
+            long.iter().map(|line| line.name.as_str()).collect::<Vec<_>>(),
+            ["<i>longer</i>", "<i>long</i>"]
+        );
+        let holder = Holder {
+            owner: "<b>it</b>".to_owned(),
+            reason: "<b>why</b>".to_owned(),
+            ..Holder::default()
+        };
         let mut page = HtmlBuilder::default();
         let rule = Some(Duration::from_millis(2_500));
         stuck(
@@ -235,11 +286,20 @@ mod tests {
     fn queue_needs_attention_after_a_minute_or_an_unusually_long_hold() {
         let waits = waits();
         let is_trouble = |line: usize, held: u64, rule: Option<u64>| {
-            let holder = Holder { held_for: Some(proto_duration(Duration::from_secs(held))), ..Holder::default() };
-            SlowQueue { line: long(&waits)[line], holder: Some(holder), typical_hold: rule.map(Duration::from_secs) }
-                .needs_attention()
+            let holder = Holder {
+                held_for: Some(proto_duration(Duration::from_secs(held))),
+                ..Holder::default()
+            };
+            SlowQueue {
+                line: long(&waits)[line],
+                holder: Some(holder),
+                typical_hold: rule.map(Duration::from_secs),
+            }
+            .needs_attention()
         };
         assert!(is_trouble(0, 1, None) && is_trouble(0, 20, Some(20)));
-        assert!(is_trouble(1, 20, Some(4)) && !is_trouble(1, 20, Some(5)) && !is_trouble(1, 20, None));
+        assert!(
+            is_trouble(1, 20, Some(4)) && !is_trouble(1, 20, Some(5)) && !is_trouble(1, 20, None)
+        );
     }
 }

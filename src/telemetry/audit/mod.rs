@@ -69,12 +69,26 @@ impl AuditLog {
     ///
     /// Every entry includes the name `proxy`. `leases` enables entries for grants, releases and
     /// other lease events.
-    pub fn open(path: &Path, leases: bool, proxy: &str, env: Arc<dyn Env>, metrics: Arc<Metrics>) -> io::Result<Self> {
+    pub fn open(
+        path: &Path,
+        leases: bool,
+        proxy: &str,
+        env: Arc<dyn Env>,
+        metrics: Arc<Metrics>,
+    ) -> io::Result<Self> {
         let (commands, received) = sync_channel(QUEUE_CAPACITY);
         let dropped = Arc::new(AtomicU64::new(0));
-        let writer = AuditWriter::new(AuditOutput::open(path)?, proxy, dropped.clone(), env.clone(), metrics.clone());
+        let writer = AuditWriter::new(
+            AuditOutput::open(path)?,
+            proxy,
+            dropped.clone(),
+            env.clone(),
+            metrics.clone(),
+        );
         // The thread exits when the last sender is dropped.
-        std::thread::Builder::new().name("audit".to_owned()).spawn(move || writer.run(&received))?;
+        std::thread::Builder::new()
+            .name("audit".to_owned())
+            .spawn(move || writer.run(&received))?;
         Ok(Self { commands, dropped, leases, env, metrics })
     }
 
@@ -101,9 +115,17 @@ impl AuditLog {
 
     /// Writes an entry and waits for the result. Fails if the queue is full, or the write fails or
     /// times out.
-    pub async fn log_confirmed(&self, event: &'static str, fields: AuditFields) -> Result<(), String> {
+    pub async fn log_confirmed(
+        &self,
+        event: &'static str,
+        fields: AuditFields,
+    ) -> Result<(), String> {
         let (confirm, is_written) = oneshot::channel();
-        if self.commands.try_send(WriterCommand::WriteAndConfirm(self.entry(event, fields, None), confirm)).is_err() {
+        if self
+            .commands
+            .try_send(WriterCommand::WriteAndConfirm(self.entry(event, fields, None), confirm))
+            .is_err()
+        {
             return Err(format!("the audit queue is full with {QUEUE_CAPACITY} entries"));
         }
         let timeout = self.env.sleep_until(self.env.now() + CONFIRM_TIMEOUT);
@@ -120,12 +142,19 @@ impl AuditLog {
         let _ = self.commands.try_send(WriterCommand::Reopen);
     }
 
-    fn entry(&self, event: &'static str, fields: impl Into<JsonEncodedFields>, dedup_key: Option<String>) -> AuditEntry {
+    fn entry(
+        &self,
+        event: &'static str,
+        fields: impl Into<JsonEncodedFields>,
+        dedup_key: Option<String>,
+    ) -> AuditEntry {
         AuditEntry { event, fields: fields.into(), dedup_key, at: self.env.wall_clock() }
     }
 
     fn send(&self, command: WriterCommand) {
-        if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) = self.commands.try_send(command) {
+        if let Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) =
+            self.commands.try_send(command)
+        {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             self.metrics.audit_dropped(1);
         }
@@ -152,8 +181,15 @@ mod tests {
         loop {
             let text = std::fs::read_to_string(path).unwrap_or_default();
             if text.lines().count() >= count && text.ends_with('\n') {
-                let mut lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-                assert!(lines.iter_mut().all(|line| line.as_object_mut().unwrap().remove("time").is_some()));
+                let mut lines: Vec<Value> =
+                    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+                assert!(
+                    lines.iter_mut().all(|line| line
+                        .as_object_mut()
+                        .unwrap()
+                        .remove("time")
+                        .is_some())
+                );
                 return lines;
             }
             std::thread::sleep(Duration::from_millis(5));
@@ -201,8 +237,10 @@ mod tests {
         audit.log_confirmed("three", Vec::new()).await.unwrap();
         let told = lines(&path, 2);
         // The gap entry can come before or after the next entry.
-        let mut what: Vec<(&str, Option<u64>)> =
-            told.iter().map(|line| (line["event"].as_str().unwrap(), line["count"].as_u64())).collect();
+        let mut what: Vec<(&str, Option<u64>)> = told
+            .iter()
+            .map(|line| (line["event"].as_str().unwrap(), line["count"].as_u64()))
+            .collect();
         what.sort_unstable();
         assert_eq!(what, [("gap", Some(2)), ("three", None)]);
         assert!(open(&folder.path().join("no folder/audit.log")).is_err());

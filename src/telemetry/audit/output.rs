@@ -33,7 +33,8 @@ impl AuditOutput {
     pub(super) fn reopen_if_rotated(&mut self) -> io::Result<()> {
         let Self::File { path, file } = self else { return Ok(()) };
         let ours = file.metadata()?;
-        let is_same_file = std::fs::metadata(&*path).is_ok_and(|there| (there.dev(), there.ino()) == (ours.dev(), ours.ino()));
+        let is_same_file = std::fs::metadata(&*path)
+            .is_ok_and(|there| (there.dev(), there.ino()) == (ours.dev(), ours.ino()));
         if !is_same_file {
             *self = Self::open(path)?;
         }

@@ -94,7 +94,11 @@ impl AuditWriter {
             let mut next = command.ok();
             while let Some(command) = next.take() {
                 self.execute(command);
-                next = if self.buffer.len() < FLUSH_THRESHOLD { commands.try_recv().ok() } else { None };
+                next = if self.buffer.len() < FLUSH_THRESHOLD {
+                    commands.try_recv().ok()
+                } else {
+                    None
+                };
             }
             let is_drained = self.buffer.len() < FLUSH_THRESHOLD;
             self.append_repeat_counts(is_last);
@@ -136,7 +140,10 @@ impl AuditWriter {
             return;
         }
         if self.repeats.len() < MAX_DEDUP_KEYS {
-            self.repeats.insert(dedup_key.clone(), RepeatedEntry { line: line.clone(), since: line.at, suppressed: 0 });
+            self.repeats.insert(
+                dedup_key.clone(),
+                RepeatedEntry { line: line.clone(), since: line.at, suppressed: 0 },
+            );
         }
         self.append(&line, 1);
     }
@@ -148,12 +155,19 @@ impl AuditWriter {
         let now = self.env.wall_clock();
         // If the wall clock stepped back, end the window immediately.
         let is_over = |repeated: &RepeatedEntry| {
-            all || now.duration_since(repeated.since).is_ok_and(|since| since >= DEDUP_WINDOW) || now < repeated.since
+            all || now.duration_since(repeated.since).is_ok_and(|since| since >= DEDUP_WINDOW)
+                || now < repeated.since
         };
-        let over: Vec<String> =
-            self.repeats.iter().filter(|(_, repeated)| is_over(repeated)).map(|(dedup_key, _)| dedup_key.clone()).collect();
+        let over: Vec<String> = self
+            .repeats
+            .iter()
+            .filter(|(_, repeated)| is_over(repeated))
+            .map(|(dedup_key, _)| dedup_key.clone())
+            .collect();
         for dedup_key in over {
-            if let Some(RepeatedEntry { line, suppressed: suppressed @ 1.., .. }) = self.repeats.remove(&dedup_key) {
+            if let Some(RepeatedEntry { line, suppressed: suppressed @ 1.., .. }) =
+                self.repeats.remove(&dedup_key)
+            {
                 self.append(&line, suppressed);
             }
         }
@@ -166,7 +180,12 @@ impl AuditWriter {
         let missing = self.dropped.swap(0, Ordering::Relaxed);
         if missing > 0 {
             self.append(
-                &AuditEntry { event: "gap", fields: JsonEncodedFields::default(), dedup_key: None, at: self.env.wall_clock() },
+                &AuditEntry {
+                    event: "gap",
+                    fields: JsonEncodedFields::default(),
+                    dedup_key: None,
+                    at: self.env.wall_clock(),
+                },
                 missing,
             );
             if self.write().is_err() {
@@ -179,7 +198,8 @@ impl AuditWriter {
         let ms = line.at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         if self.cached_prefix.0 != Some(ms) {
             let time = humantime::format_rfc3339_millis(line.at);
-            self.cached_prefix = (Some(ms), format!(r#"{{"time":"{time}","proxy":{},"event":""#, self.proxy));
+            self.cached_prefix =
+                (Some(ms), format!(r#"{{"time":"{time}","proxy":{},"event":""#, self.proxy));
         }
         let out = &mut self.buffer;
         // Event names are static and need no escaping.

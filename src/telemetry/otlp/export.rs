@@ -45,10 +45,15 @@ pub(super) struct SpanSender {
 impl SpanSender {
     /// Starts the thread that exports to the collector at `endpoint`. `proxy` becomes the
     /// `service.instance.id`.
-    pub(super) fn start(endpoint: String, proxy: String, metrics: Arc<Metrics>) -> std::io::Result<Self> {
+    pub(super) fn start(
+        endpoint: String,
+        proxy: String,
+        metrics: Arc<Metrics>,
+    ) -> std::io::Result<Self> {
         let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
         let (ending, ended) = (CancellationToken::new(), CancellationToken::new());
-        let sender = Self { queue, metrics: metrics.clone(), ending: ending.clone(), ended: ended.clone() };
+        let sender =
+            Self { queue, metrics: metrics.clone(), ending: ending.clone(), ended: ended.clone() };
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             let _ended = ended.drop_guard();
             let runtime = match Builder::new_current_thread().enable_all().build() {
@@ -85,7 +90,10 @@ impl SpanSender {
 
 /// Builds the OTLP exporter, which requires a Tokio runtime. The standard `OTEL_*` variables
 /// configure headers, timeout, compression and resource attributes.
-fn exporter(endpoint: String, proxy: String) -> Result<SpanExporter, opentelemetry_otlp::ExporterBuildError> {
+fn exporter(
+    endpoint: String,
+    proxy: String,
+) -> Result<SpanExporter, opentelemetry_otlp::ExporterBuildError> {
     let is_encrypted = endpoint.starts_with("https:");
     let builder = SpanExporter::builder().with_tonic().with_endpoint(endpoint);
     let mut exporter = match is_encrypted {
@@ -102,9 +110,10 @@ fn resource(proxy: String) -> Resource {
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
         KeyValue::new("service.instance.id", proxy),
     ];
-    let builder = Resource::builder_empty()
-        .with_attributes(ours)
-        .with_detectors(&[Box::new(TelemetryResourceDetector), Box::new(EnvResourceDetector::new())]);
+    let builder = Resource::builder_empty().with_attributes(ours).with_detectors(&[
+        Box::new(TelemetryResourceDetector),
+        Box::new(EnvResourceDetector::new()),
+    ]);
     match std::env::var("OTEL_SERVICE_NAME") {
         Ok(name) if !name.is_empty() => builder.with_service_name(name).build(),
         _ => builder.build(),
@@ -112,7 +121,12 @@ fn resource(proxy: String) -> Resource {
 }
 
 /// Exports batches of spans until shutdown has begun and the queue is empty.
-async fn send(exporter: SpanExporter, mut spans: mpsc::Receiver<SpanData>, ending: &CancellationToken, metrics: &Metrics) {
+async fn send(
+    exporter: SpanExporter,
+    mut spans: mpsc::Receiver<SpanData>,
+    ending: &CancellationToken,
+    metrics: &Metrics,
+) {
     let (mut batch, mut is_failing) = (Vec::new(), false);
     loop {
         tokio::select! {
@@ -129,7 +143,9 @@ async fn send(exporter: SpanExporter, mut spans: mpsc::Receiver<SpanData>, endin
         };
         metrics.spans_dropped(if failure.is_some() { count as u64 } else { 0 });
         match (&failure, is_failing) {
-            (Some(why), false) => warn!(%why, "cannot export traces to the collector; spans are dropped until it recovers"),
+            (Some(why), false) => {
+                warn!(%why, "cannot export traces to the collector; spans are dropped until it recovers")
+            }
             (None, true) => info!("exporting traces to the collector works again"),
             _ => {}
         }

@@ -10,10 +10,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::SystemTime;
 
 use http::HeaderMap;
-use opentelemetry::trace::{SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState};
+use opentelemetry::trace::{
+    SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
+};
 use opentelemetry::{InstrumentationScope, KeyValue};
 use opentelemetry_sdk::trace::{
-    IdGenerator, RandomIdGenerator, Sampler, SamplingDecision, ShouldSample, SpanData, SpanEvents, SpanLinks,
+    IdGenerator, RandomIdGenerator, Sampler, SamplingDecision, ShouldSample, SpanData, SpanEvents,
+    SpanLinks,
 };
 use redlockd_cluster::metrics::{Metrics, RequestOutcome, Rpc};
 use redlockd_cluster::node::time_and_random::Env;
@@ -56,7 +59,13 @@ impl Tracer {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> std::io::Result<Arc<Self>> {
-        Self::start_with(endpoint, Sampling { ratio: sample_ratio, follows_caller: true }, proxy, env, metrics)
+        Self::start_with(
+            endpoint,
+            Sampling { ratio: sample_ratio, follows_caller: true },
+            proxy,
+            env,
+            metrics,
+        )
     }
 
     /// Starts a tracer like [`Self::start`], with any sampling rule.
@@ -67,9 +76,19 @@ impl Tracer {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> std::io::Result<Arc<Self>> {
-        let scope = InstrumentationScope::builder("redlockd").with_version(env!("CARGO_PKG_VERSION")).build();
-        let (sampler, sender) = (Sampler::TraceIdRatioBased(ratio), SpanSender::start(endpoint, proxy, metrics)?);
-        Ok(Arc::new(Self { sampler, follows_caller, ids: RandomIdGenerator::default(), scope, env, sender }))
+        let scope = InstrumentationScope::builder("redlockd")
+            .with_version(env!("CARGO_PKG_VERSION"))
+            .build();
+        let (sampler, sender) =
+            (Sampler::TraceIdRatioBased(ratio), SpanSender::start(endpoint, proxy, metrics)?);
+        Ok(Arc::new(Self {
+            sampler,
+            follows_caller,
+            ids: RandomIdGenerator::default(),
+            scope,
+            env,
+            sender,
+        }))
     }
 
     /// Starts a trace for a request with these headers. The trace is inactive if the request is not
@@ -79,7 +98,9 @@ impl Tracer {
             None => self.sample(received, None),
             Some(parent) if self.follows_caller && !parent.is_sampled() => Trace::default(),
             Some(parent) => {
-                let context = parent.context().filter(|context| self.follows_caller || self.is_in_sample(context.trace_id()));
+                let context = parent
+                    .context()
+                    .filter(|context| self.follows_caller || self.is_in_sample(context.trace_id()));
                 context.map(|context| self.start_trace(context, received, None)).unwrap_or_default()
             }
         }
@@ -97,7 +118,8 @@ impl Tracer {
     }
 
     fn is_in_sample(&self, trace: TraceId) -> bool {
-        self.sampler.should_sample(None, trace, "", &SpanKind::Server, &[], &[]).decision == SamplingDecision::RecordAndSample
+        self.sampler.should_sample(None, trace, "", &SpanKind::Server, &[], &[]).decision
+            == SamplingDecision::RecordAndSample
     }
 
     fn sample(self: &Arc<Self>, received: Instant, stream_rpc: Option<Rpc>) -> Trace {
@@ -105,11 +127,22 @@ impl Tracer {
         if !self.is_in_sample(trace) {
             return Trace::default();
         }
-        let root = SpanContext::new(trace, SpanId::INVALID, TraceFlags::SAMPLED, false, TraceState::default());
+        let root = SpanContext::new(
+            trace,
+            SpanId::INVALID,
+            TraceFlags::SAMPLED,
+            false,
+            TraceState::default(),
+        );
         self.start_trace(root, received, stream_rpc)
     }
 
-    fn start_trace(self: &Arc<Self>, parent: SpanContext, received: Instant, stream_rpc: Option<Rpc>) -> Trace {
+    fn start_trace(
+        self: &Arc<Self>,
+        parent: SpanContext,
+        received: Instant,
+        stream_rpc: Option<Rpc>,
+    ) -> Trace {
         Trace::new(Arc::new(RequestSpanRecorder {
             traces: self.clone(),
             span_id: self.ids.new_span_id(),
@@ -166,12 +199,23 @@ impl RequestSpanRecorder {
 
     fn child_span(&self, name: &'static str, attributes: Vec<KeyValue>) -> SpanFields {
         let id = self.traces.ids.new_span_id();
-        SpanFields { name: name.into(), id, parent: self.span_id, kind: SpanKind::Internal, attributes, status: Status::Unset }
+        SpanFields {
+            name: name.into(),
+            id,
+            parent: self.span_id,
+            kind: SpanKind::Internal,
+            attributes,
+            status: Status::Unset,
+        }
     }
 
     fn server_span(&self, rpc: Rpc, outcome: RequestOutcome) -> SpanFields {
         let method = method(self.stream_rpc.unwrap_or(rpc));
-        let name = if self.stream_rpc.is_some() { format!("{method} {}", rpc.as_str()) } else { method.clone() };
+        let name = if self.stream_rpc.is_some() {
+            format!("{method} {}", rpc.as_str())
+        } else {
+            method.clone()
+        };
         let (code, is_server_error) = status_code(outcome);
         let mut attributes = vec![
             KeyValue::new("rpc.system.name", "grpc"),
@@ -205,13 +249,17 @@ impl SpanRecorder for RequestSpanRecorder {
             TraceSpan::Line => self.child_span("line", Vec::new()),
             TraceSpan::Token => self.child_span("token", Vec::new()),
             TraceSpan::Votes { number, outcome } => {
-                let span = self.child_span("votes", vec![KeyValue::new("redlock.outcome", outcome.as_str())]);
+                let span = self
+                    .child_span("votes", vec![KeyValue::new("redlock.outcome", outcome.as_str())]);
                 SpanFields { id: self.votes_span_id(number), ..span }
             }
             TraceSpan::Vote { of, node, answer, is_known, sent } => {
                 let (node, answer) = (node.to_owned(), answer.to_owned());
                 let status = if is_known { Status::Unset } else { Status::error(answer.clone()) };
-                let mut attributes = vec![KeyValue::new("redlock.node", node), KeyValue::new("redlock.answer", answer)];
+                let mut attributes = vec![
+                    KeyValue::new("redlock.node", node),
+                    KeyValue::new("redlock.answer", answer),
+                ];
                 if let Some(sent) = sent {
                     let round_trip = until.saturating_duration_since(sent).as_secs_f64() * 1_000.0;
                     attributes.push(KeyValue::new("redlock.round_trip_ms", round_trip));
@@ -224,7 +272,8 @@ impl SpanRecorder for RequestSpanRecorder {
         self.traces.sender.enqueue(SpanData {
             span_context: SpanContext::new(trace, span.id, TraceFlags::SAMPLED, false, state),
             parent_span_id: span.parent,
-            parent_span_is_remote: matches!(part, TraceSpan::Call { .. }) && self.parent.is_remote(),
+            parent_span_is_remote: matches!(part, TraceSpan::Call { .. })
+                && self.parent.is_remote(),
             span_kind: span.kind,
             name: span.name,
             start_time: self.wall_clock(from),
@@ -241,9 +290,13 @@ impl SpanRecorder for RequestSpanRecorder {
 
 fn method(rpc: Rpc) -> String {
     let service = match rpc {
-        Rpc::ListNodes | Rpc::WhoAmI | Rpc::Revoke | Rpc::ListWaits | Rpc::History | Rpc::Overview | Rpc::MoveNames => {
-            "OperatorService"
-        }
+        Rpc::ListNodes
+        | Rpc::WhoAmI
+        | Rpc::Revoke
+        | Rpc::ListWaits
+        | Rpc::History
+        | Rpc::Overview
+        | Rpc::MoveNames => "OperatorService",
         _ => "LockService",
     };
     format!("redlock.v1.{service}/{}", rpc.as_str())

@@ -31,8 +31,16 @@ impl<'a> TraceParent<'a> {
 
     /// Returns the caller's span context, including its `tracestate`.
     pub(super) fn context(&self) -> Option<SpanContext> {
-        let (trace, span) = (TraceId::from_hex(&self.text[3..35]).ok()?, SpanId::from_hex(&self.text[36..52]).ok()?);
-        let states: Vec<&str> = self.headers.get_all("tracestate").iter().filter_map(|value| value.to_str().ok()).collect();
+        let (trace, span) = (
+            TraceId::from_hex(&self.text[3..35]).ok()?,
+            SpanId::from_hex(&self.text[36..52]).ok()?,
+        );
+        let states: Vec<&str> = self
+            .headers
+            .get_all("tracestate")
+            .iter()
+            .filter_map(|value| value.to_str().ok())
+            .collect();
         let state = states.join(",").parse::<TraceState>().unwrap_or_default();
         Some(SpanContext::new(trace, span, TraceFlags::SAMPLED, true, state))
     }
@@ -54,7 +62,10 @@ fn is_well_formed(text: &str) -> bool {
         // Later versions can append fields.
         _ => rest.first().is_none_or(|byte| *byte == b'-'),
     };
-    is_valid_suffix && bytes.iter().enumerate().all(fits) && !is_zero(&bytes[3..35]) && !is_zero(&bytes[36..52])
+    is_valid_suffix
+        && bytes.iter().enumerate().all(fits)
+        && !is_zero(&bytes[3..35])
+        && !is_zero(&bytes[36..52])
 }
 
 #[cfg(test)]
@@ -69,7 +80,8 @@ mod tests {
 
     #[test]
     fn traceparent_and_tracestate_are_parsed() {
-        let headers = headers(&[("traceparent", GOOD), ("tracestate", "a=1"), ("tracestate", "b=2")]);
+        let headers =
+            headers(&[("traceparent", GOOD), ("tracestate", "a=1"), ("tracestate", "b=2")]);
         let parent = TraceParent::from_headers(&headers).unwrap();
         let context = parent.context().unwrap();
         assert!(parent.is_sampled() && context.is_sampled() && context.is_remote());
@@ -89,7 +101,11 @@ mod tests {
             (format!("cc{}-what-comes-later", &GOOD[2..]), true),
         ] {
             let headers = headers(&[("traceparent", &text)]);
-            assert_eq!(TraceParent::from_headers(&headers).map(|parent| parent.is_sampled()), Some(is_sampled), "{text}");
+            assert_eq!(
+                TraceParent::from_headers(&headers).map(|parent| parent.is_sampled()),
+                Some(is_sampled),
+                "{text}"
+            );
         }
     }
 
@@ -109,12 +125,21 @@ mod tests {
             &GOOD.replace("b7ad6b7169203331", &"0".repeat(16)),
             &GOOD.replace("b7ad", "+7ad"),
         ] {
-            assert!(TraceParent::from_headers(&headers(&[("traceparent", text)])).is_none(), "{text}");
+            assert!(
+                TraceParent::from_headers(&headers(&[("traceparent", text)])).is_none(),
+                "{text}"
+            );
         }
         let twice = headers(&[("traceparent", GOOD), ("traceparent", GOOD)]);
-        assert!(TraceParent::from_headers(&twice).is_none() && TraceParent::from_headers(&HeaderMap::new()).is_none());
+        assert!(
+            TraceParent::from_headers(&twice).is_none()
+                && TraceParent::from_headers(&HeaderMap::new()).is_none()
+        );
         // An invalid `tracestate` does not invalidate `traceparent`.
         let odd = headers(&[("traceparent", GOOD), ("tracestate", "no state")]);
-        assert_eq!(TraceParent::from_headers(&odd).unwrap().context().unwrap().trace_state().header(), "");
+        assert_eq!(
+            TraceParent::from_headers(&odd).unwrap().context().unwrap().trace_state().header(),
+            ""
+        );
     }
 }

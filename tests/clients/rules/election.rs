@@ -13,7 +13,9 @@ async fn resign(stage: &mut RuleFixture, id: u64) {
 }
 
 pub async fn one_leader_at_a_time(mut stage: RuleFixture) {
-    let first = stage.program.send_and_expect(lead(1, "a", json!({"owner": "bob"})), "leads").await["token"].as_u64();
+    let first = stage.program.send_and_expect(lead(1, "a", json!({"owner": "bob"})), "leads").await
+        ["token"]
+        .as_u64();
     stage.program.send(&lead(2, "a", json!({})));
     stage.wait_for_waiters(1).await;
     assert_eq!(stage.leader("a").await, "bob");
@@ -23,7 +25,10 @@ pub async fn one_leader_at_a_time(mut stage: RuleFixture) {
     stage.lose("a").await;
     stage.program.expect_event(2, "follows").await;
     let third = stage.program.expect_event(2, "leads").await["token"].as_u64();
-    assert!(first.is_some() && first < second && second < third, "{first:?}, {second:?}, {third:?}");
+    assert!(
+        first.is_some() && first < second && second < third,
+        "{first:?}, {second:?}, {third:?}"
+    );
     resign(&mut stage, 2).await;
     stage.assert_free("a", json!({})).await;
     assert!(stage.leader("a").await.is_null());

@@ -4,7 +4,10 @@ use super::*;
 
 pub async fn readers_share_and_a_writer_waits_for_all(mut stage: RuleFixture) {
     let read = json!({"ttl": LONG_MS, "shared": true});
-    let tokens = [stage.program.lock(1, "a", read.clone()).await, stage.program.lock(2, "a", read.clone()).await];
+    let tokens = [
+        stage.program.lock(1, "a", read.clone()).await,
+        stage.program.lock(2, "a", read.clone()).await,
+    ];
     stage.assert_taken("a", json!({})).await;
     stage.program.release(1, "released").await;
     stage.assert_taken("a", json!({})).await;
@@ -54,7 +57,10 @@ pub async fn a_subtree_excludes_what_is_below(mut stage: RuleFixture) {
     }
     stage.assert_free("//w", json!({"shared": true})).await;
     stage.rival_holds("//w/europe", json!({})).await;
-    assert_eq!([stage.leader("//w/eu").await, stage.leader("//w/eu/7").await], [json!("bob"), Value::Null]);
+    assert_eq!(
+        [stage.leader("//w/eu").await, stage.leader("//w/eu/7").await],
+        [json!("bob"), Value::Null]
+    );
     stage.program.release(1, "released").await;
     let below = stage.rival_holds("//w/eu/7", json!({})).await;
     stage.program.send_and_expect(lock_command(2, "//w/eu", tree.clone()), "contended").await;
@@ -67,7 +73,8 @@ pub async fn a_semaphore_admits_one_holder_per_slot(mut stage: RuleFixture) {
     let semaphore = json!({"ttl": LONG_MS, "slots": 2});
     let mut holders = [0; 2];
     for id in [1, 2] {
-        let event = stage.program.send_and_expect(lock_command(id, "a", semaphore.clone()), "held").await;
+        let event =
+            stage.program.send_and_expect(lock_command(id, "a", semaphore.clone()), "held").await;
         holders[event["slot"].as_u64().unwrap() as usize] = id;
     }
     assert!(!holders.contains(&0), "both holders have one slot");

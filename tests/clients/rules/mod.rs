@@ -45,12 +45,20 @@ fn with(mut options: Value, more: Value) -> Value {
 impl RuleFixture {
     pub async fn with_proxies(program: Program) -> Self {
         let servers = Servers::start(&program).await;
-        Self { program: ConformanceDriver::start(program.command, &servers.urls()), servers: Some(servers), last_id: 1_000 }
+        Self {
+            program: ConformanceDriver::start(program.command, &servers.urls()),
+            servers: Some(servers),
+            last_id: 1_000,
+        }
     }
 
     pub async fn with_double(mut program: Program) -> Self {
         program.command.env("CONFORMANCE_DOUBLE", "1");
-        Self { program: ConformanceDriver::start(program.command, &[]), servers: None, last_id: 1_000 }
+        Self {
+            program: ConformanceDriver::start(program.command, &[]),
+            servers: None,
+            last_id: 1_000,
+        }
     }
 
     fn next_id(&mut self) -> u64 {
@@ -67,7 +75,11 @@ impl RuleFixture {
     /// Requests a lock with the competing client, whose owner label is `ann`. Returns the ID.
     fn send_rival(&mut self, name: &str, options: Value) -> u64 {
         let id = self.next_id();
-        self.program.send(&lock_command(id, name, with(json!({"rival": true, "owner": "ann", "ttl": LONG_MS}), options)));
+        self.program.send(&lock_command(
+            id,
+            name,
+            with(json!({"rival": true, "owner": "ann", "ttl": LONG_MS}), options),
+        ));
         id
     }
 

@@ -17,16 +17,33 @@ pub async fn deleted_lease_is_reported_lost(mut stage: RuleFixture) {
 /// Checks that a period far above `limits.max_ttl` blocks the lock, unless the work failed.
 pub async fn a_daily_job_keeps_a_long_hold(mut stage: RuleFixture) {
     for (id, name) in [(1, "done"), (2, "failed")] {
-        stage.program.lock(id, name, json!({"ttl": TTL_MS, "at_most_every": DAILY_MS, "reason": "daily report"})).await;
+        stage
+            .program
+            .lock(
+                id,
+                name,
+                json!({"ttl": TTL_MS, "at_most_every": DAILY_MS, "reason": "daily report"}),
+            )
+            .await;
     }
     stage.program.release(1, "released").await;
-    stage.program.send_and_expect(json!({"do": "release", "id": 2, "failed": true}), "released").await;
+    stage
+        .program
+        .send_and_expect(json!({"do": "release", "id": 2, "failed": true}), "released")
+        .await;
     stage.assert_free("failed", json!({})).await;
-    let refusal = stage.program.send_and_expect(lock_command(4, "done", json!({})), "contended").await;
+    let refusal =
+        stage.program.send_and_expect(lock_command(4, "done", json!({})), "contended").await;
     assert_eq!(refusal["reason"], "daily report");
-    assert!(refusal["hold_left"].as_u64().is_some_and(|left| left.abs_diff(DAILY_MS) < DAILY_MS / 100), "{refusal}");
+    assert!(
+        refusal["hold_left"].as_u64().is_some_and(|left| left.abs_diff(DAILY_MS) < DAILY_MS / 100),
+        "{refusal}"
+    );
     let too_long = lock_command(5, "yearly", json!({"at_most_every": 40 * DAILY_MS}));
-    assert_contains(stage.program.send_and_expect(too_long, "invalid").await["detail"].as_str().unwrap(), &["limits.max_hold"]);
+    assert_contains(
+        stage.program.send_and_expect(too_long, "invalid").await["detail"].as_str().unwrap(),
+        &["limits.max_hold"],
+    );
     stage.program.end().await;
 }
 
@@ -35,13 +52,20 @@ pub async fn a_short_period_ends(mut stage: RuleFixture) {
     stage.program.lock(1, "a", json!({"ttl": LONG_MS, "at_most_every": period})).await;
     stage.program.release(1, "released").await;
     stage.assert_free("a", json!({})).await;
-    assert!(sent.elapsed() >= Duration::from_millis(period), "the lock was free after {:?}", sent.elapsed());
+    assert!(
+        sent.elapsed() >= Duration::from_millis(period),
+        "the lock was free after {:?}",
+        sent.elapsed()
+    );
     stage.finish().await;
 }
 
 pub async fn at_most_for_signals_the_holder_and_frees_the_lock(mut stage: RuleFixture) {
     let sent = Instant::now();
-    let token = stage.program.lock(1, "a", json!({"ttl": TTL_MS, "notice": TTL_MS / 2, "at_most_for": 2 * TTL_MS})).await;
+    let token = stage
+        .program
+        .lock(1, "a", json!({"ttl": TTL_MS, "notice": TTL_MS / 2, "at_most_for": 2 * TTL_MS}))
+        .await;
     let rival = stage.send_rival("a", json!({"wait": LONG_MS}));
     assert!(stage.program.expect_loss(1).await > 0, "the holder has no time to stop");
     assert!(sent.elapsed() > TTL, "the lease was not renewed");

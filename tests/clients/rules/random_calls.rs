@@ -19,9 +19,16 @@ fn random_request(random: &mut StdRng, round: u64, id: u64) -> Value {
     match random.random_range(0..10) {
         // A proxy may choose any free slot, so the semaphore has a name of its own.
         0 => lock_command(id, &format!("s{round}"), with(options, json!({"slots": 2}))),
-        1 => lock_command(id, plain.choose(random).unwrap(), with(options, json!({"at_most_every": LONG_MS}))),
+        1 => lock_command(
+            id,
+            plain.choose(random).unwrap(),
+            with(options, json!({"at_most_every": LONG_MS})),
+        ),
         _ => {
-            options = with(options, json!({"shared": random.random_bool(0.3), "subtree": random.random_bool(0.25)}));
+            options = with(
+                options,
+                json!({"shared": random.random_bool(0.3), "subtree": random.random_bool(0.25)}),
+            );
             if random.random_bool(0.2) {
                 options["and"] = json!([names.choose(random)]);
             }
@@ -34,7 +41,8 @@ fn random_request(random: &mut StdRng, round: u64, id: u64) -> Value {
 pub async fn compare_random_calls(real: Program, double: Program) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = StdRng::seed_from_u64(seed);
-    let mut stages = [RuleFixture::with_proxies(real).await, RuleFixture::with_double(double).await];
+    let mut stages =
+        [RuleFixture::with_proxies(real).await, RuleFixture::with_double(double).await];
     // A first request can fail while a busy machine reserves the first token block.
     stages[0].assert_free("first", json!({})).await;
     for round in 0..ROUNDS {
@@ -43,9 +51,15 @@ pub async fn compare_random_calls(real: Program, double: Program) {
             let request = random_request(&mut random, round, id);
             let index = random.random_range(0..held.len().max(1));
             let command = match (random.random_range(0..10), held.get(index)) {
-                (0..3, Some(_)) => json!({"do": "release", "id": held.remove(index)["id"], "failed": random.random_bool(0.5)}),
-                (3, Some(lease)) if lease["slots"].is_null() => json!({"do": "downgrade", "id": lease["id"]}),
-                (4, _) if request["slots"].is_null() => json!({"do": "leader", "id": id, "name": request["name"]}),
+                (0..3, Some(_)) => {
+                    json!({"do": "release", "id": held.remove(index)["id"], "failed": random.random_bool(0.5)})
+                }
+                (3, Some(lease)) if lease["slots"].is_null() => {
+                    json!({"do": "downgrade", "id": lease["id"]})
+                }
+                (4, _) if request["slots"].is_null() => {
+                    json!({"do": "leader", "id": id, "name": request["name"]})
+                }
                 _ => request,
             };
             let mut results = Vec::new();
@@ -53,9 +67,15 @@ pub async fn compare_random_calls(real: Program, double: Program) {
                 stage.program.send(&command);
                 let event = stage.program.next_event(command["id"].as_u64().unwrap()).await;
                 log += &format!("{command} -> {event}\n");
-                results.push((event["is"].clone(), event["is"] == "leader" && event["owner"].is_null()));
+                results.push((
+                    event["is"].clone(),
+                    event["is"] == "leader" && event["owner"].is_null(),
+                ));
             }
-            assert_eq!(results[0], results[1], "seed {seed}; each call goes to the proxy and then to the double:\n{log}");
+            assert_eq!(
+                results[0], results[1],
+                "seed {seed}; each call goes to the proxy and then to the double:\n{log}"
+            );
             if results[0].0 == "held" {
                 held.push(command);
             }

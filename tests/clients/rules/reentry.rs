@@ -11,8 +11,12 @@ fn inner(outer_id: u64, options: Value) -> Value {
 }
 
 pub async fn the_outermost_block_releases_the_lock(mut stage: RuleFixture) {
-    let kinds =
-        [("a", json!({})), ("b", json!({"shared": true})), ("c", json!({"and": ["d"]})), ("//e", json!({"subtree": true}))];
+    let kinds = [
+        ("a", json!({})),
+        ("b", json!({"shared": true})),
+        ("c", json!({"and": ["d"]})),
+        ("//e", json!({"subtree": true})),
+    ];
     for (id, (name, kind)) in (1..).step_by(2).zip(kinds) {
         let token = stage.program.lock(id, name, outer(kind.clone())).await;
         assert_eq!(stage.program.lock(id + 1, name, inner(id, kind)).await, token);
@@ -49,7 +53,10 @@ pub async fn a_stronger_request_does_not_join_the_outer_lease(mut stage: RuleFix
 async fn assert_refused(stage: &mut RuleFixture, command: Value) {
     stage.program.send(&command);
     let event = stage.program.next_event(command["id"].as_u64().unwrap()).await;
-    assert!(["invalid", "contended"].contains(&event["is"].as_str().unwrap()), "{command}: {event}");
+    assert!(
+        ["invalid", "contended"].contains(&event["is"].as_str().unwrap()),
+        "{command}: {event}"
+    );
 }
 
 pub async fn an_inner_block_cannot_downgrade_or_detach(mut stage: RuleFixture) {
@@ -71,7 +78,14 @@ pub async fn an_inner_block_cannot_downgrade_or_detach(mut stage: RuleFixture) {
 
 pub async fn an_inner_block_does_not_change_the_outer_options(mut stage: RuleFixture) {
     stage.program.lock(1, "plain", outer(json!({}))).await;
-    stage.program.lock(2, "plain", inner(1, json!({"ttl": 200, "at_most_for": 200, "at_most_every": LONG_MS}))).await;
+    stage
+        .program
+        .lock(
+            2,
+            "plain",
+            inner(1, json!({"ttl": 200, "at_most_for": 200, "at_most_every": LONG_MS})),
+        )
+        .await;
     stage.program.send(&json!({"do": "release", "id": 2}));
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(stage.program.valid_for(1).await > TTL_MS);
@@ -80,7 +94,10 @@ pub async fn an_inner_block_does_not_change_the_outer_options(mut stage: RuleFix
 
     stage.program.lock(3, "periodic", outer(json!({"at_most_every": LONG_MS}))).await;
     stage.program.lock(4, "periodic", inner(3, json!({}))).await;
-    stage.program.send_and_expect(json!({"do": "release", "id": 4, "failed": true}), "released").await;
+    stage
+        .program
+        .send_and_expect(json!({"do": "release", "id": 4, "failed": true}), "released")
+        .await;
     stage.program.release(3, "released").await;
     stage.assert_taken("periodic", json!({})).await;
     stage.program.end().await;

@@ -53,7 +53,9 @@ pub async fn requests_beyond_the_default_limits_are_rejected(mut stage: RuleFixt
         ("//a", json!({"subtree": true, "and": ["b"]})),
         ("//a", json!({"subtree": true, "slots": 2})),
     ];
-    for (name, options) in requests(1).into_iter().chain(malformed.map(|(name, options)| (name.to_owned(), options))) {
+    for (name, options) in
+        requests(1).into_iter().chain(malformed.map(|(name, options)| (name.to_owned(), options)))
+    {
         let id = stage.send_rival(&name, options.clone());
         let event = stage.program.next_event(id).await;
         assert_eq!(event["is"], "invalid", "{name:?} with {options}: {event}");

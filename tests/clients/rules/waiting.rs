@@ -7,7 +7,10 @@ pub async fn contended_without_a_wait_and_with_one(mut stage: RuleFixture) {
     let token = stage.program.expect_event(held, "held").await["token"].as_u64().unwrap();
     for (id, wait) in [(1, 0), (2, 1_500)] {
         let began = Instant::now();
-        let event = stage.program.send_and_expect(lock_command(id, "a", json!({"wait": wait})), "contended").await;
+        let event = stage
+            .program
+            .send_and_expect(lock_command(id, "a", json!({"wait": wait})), "contended")
+            .await;
         assert!(began.elapsed() >= Duration::from_millis(wait), "{event}");
         assert_eq!(event["owner"], "ann");
     }
@@ -45,7 +48,9 @@ pub async fn waiters_are_served_in_order(mut stage: RuleFixture) {
         let mut served = Vec::new();
         while !waiters.is_empty() {
             stage.program.release(holder, "released").await;
-            let next = || async { waiters.iter().position(|id| stage.program.pending_event(*id).is_some()) };
+            let next = || async {
+                waiters.iter().position(|id| stage.program.pending_event(*id).is_some())
+            };
             holder = waiters.remove(until("the next holder", next).await);
             stage.program.expect_event(holder, "held").await;
             served.push(holder);
@@ -66,6 +71,9 @@ pub async fn try_lock_tells_busy_from_unavailable(mut stage: RuleFixture) {
         stage.program.release(id, "released").await;
     }
     stage.start_outage().await;
-    stage.program.send_and_expect(lock_command(3, "free", json!({"try": true})), "unavailable").await;
+    stage
+        .program
+        .send_and_expect(lock_command(3, "free", json!({"try": true})), "unavailable")
+        .await;
     stage.program.end().await;
 }

@@ -24,7 +24,8 @@ const BOUNDARY_NUMBERS: [&str; 11] = [
 pub fn write_seeds(seeds: impl IntoIterator<Item = impl AsRef<[u8]>>) {
     let Some(corpus) = env::var_os("FUZZ_CORPUS").map(PathBuf::from) else { return };
     for (index, seed) in seeds.into_iter().enumerate() {
-        fs::write(corpus.join(format!("seed-{index}")), seed).expect("FUZZ_CORPUS must name a writable directory");
+        fs::write(corpus.join(format!("seed-{index}")), seed)
+            .expect("FUZZ_CORPUS must name a writable directory");
     }
 }
 
@@ -46,9 +47,18 @@ pub fn mutate_text(data: &mut [u8], size: usize, max_size: usize, seed: u32) -> 
 
 /// Replaces one run of digits with a boundary number. Returns `None` if `text` has no digits.
 fn replace_number(text: &[u8], random: usize) -> Option<Vec<u8>> {
-    let is_start = |at: &usize| text[*at].is_ascii_digit() && !text[..*at].last().is_some_and(u8::is_ascii_digit);
+    let is_start = |at: &usize| {
+        text[*at].is_ascii_digit() && !text[..*at].last().is_some_and(u8::is_ascii_digit)
+    };
     let starts: Vec<usize> = (0..text.len()).filter(is_start).collect();
     let start = starts[(random / BOUNDARY_NUMBERS.len()).checked_rem(starts.len())?];
     let end = start + text[start..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-    Some([&text[..start], BOUNDARY_NUMBERS[random % BOUNDARY_NUMBERS.len()].as_bytes(), &text[end..]].concat())
+    Some(
+        [
+            &text[..start],
+            BOUNDARY_NUMBERS[random % BOUNDARY_NUMBERS.len()].as_bytes(),
+            &text[end..],
+        ]
+        .concat(),
+    )
 }

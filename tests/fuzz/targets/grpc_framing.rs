@@ -82,8 +82,13 @@ const DELAYED: u8 = 2;
 const PADDED: u8 = 4;
 
 /// The runtime, whose clock is paused so that the machine's load cannot cause a body timeout.
-static RUNTIME: LazyLock<Runtime> =
-    LazyLock::new(|| Builder::new_current_thread().enable_time().start_paused(true).build().expect("the runtime starts"));
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        .build()
+        .expect("the runtime starts")
+});
 
 fuzz_target!(init: redlockd_fuzz::write_seeds(seeds()), |input: &[u8]| {
     let [flags, chunk_size, data @ ..] = input else { return };
@@ -103,15 +108,27 @@ fuzz_target!(init: redlockd_fuzz::write_seeds(seeds()), |input: &[u8]| {
 
 fn seeds() -> Vec<Vec<u8>> {
     let request = |name: String| framed(&AcquireRequest { name, ..AcquireRequest::default() });
-    let (short, longest) = (request("jobs/a".to_owned()), request("x".repeat(MAX_MESSAGE_SIZE - 4)));
-    let texts: [&[u8]; 5] = [&short, b"100m", b"9999999999", b"PRI * HTTP/2.0\r\n\r\n", b"POST / HTTP/1.1\r\na: b\r\n\r\n{}"];
+    let (short, longest) =
+        (request("jobs/a".to_owned()), request("x".repeat(MAX_MESSAGE_SIZE - 4)));
+    let texts: [&[u8]; 5] = [
+        &short,
+        b"100m",
+        b"9999999999",
+        b"PRI * HTTP/2.0\r\n\r\n",
+        b"POST / HTTP/1.1\r\na: b\r\n\r\n{}",
+    ];
     let mut seeds: Vec<_> = texts.iter().map(|data| [&[0, 3], *data].concat()).collect();
     seeds.push([&[PADDED, 31], &longest[..FRAME_HEADER_LEN + 16]].concat());
     seeds
 }
 
 fn check_timeouts(data: &[u8]) {
-    let parse = |value| timeout::timeout(&HeaderMap::from_iter([("grpc-timeout".parse().expect("the name is valid"), value)]));
+    let parse = |value| {
+        timeout::timeout(&HeaderMap::from_iter([(
+            "grpc-timeout".parse().expect("the name is valid"),
+            value,
+        )]))
+    };
     if let Ok(value) = HeaderValue::from_bytes(data) {
         parse(value);
     }
@@ -131,7 +148,10 @@ impl Body for ChunkedBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.has_waited = self.flags & DELAYED != 0 && !self.has_waited;
         if self.has_waited {
             context.waker().wake_by_ref();
@@ -150,21 +170,43 @@ async fn check_unary_call(data: &[u8], chunks: VecDeque<Bytes>, flags: u8) {
     let is_single_message = |(header, message): &(&[u8], &[u8])| {
         header[0] == 0 && header[1..] == (message.len() as u32).to_be_bytes() && flags & RESET == 0
     };
-    let message = data.split_at_checked(FRAME_HEADER_LEN).filter(is_single_message).map(|(_, message)| message);
+    let message = data
+        .split_at_checked(FRAME_HEADER_LEN)
+        .filter(is_single_message)
+        .map(|(_, message)| message);
 
-    let request = body_limit::limit_unary(Request::new(ChunkedBody { chunks, flags, has_waited: false }), &Arc::default());
-    let echo = async |request: tonic::Request<AcquireRequest>| Ok(tonic::Response::new(request.into_inner()));
+    let request = body_limit::limit_unary(
+        Request::new(ChunkedBody { chunks, flags, has_waited: false }),
+        &Arc::default(),
+    );
+    let echo = async |request: tonic::Request<AcquireRequest>| {
+        Ok(tonic::Response::new(request.into_inner()))
+    };
     match unary_fast_path::call(request, echo).await {
-        Ok(response) => match AcquireRequest::decode(message.expect("the fast path accepted invalid framing")) {
-            Ok(request) => assert_eq!(read_body(response.into_body()).await, (framed(&request).into(), true)),
-            Err(_) => {
-                assert_eq!(Status::from_header_map(response.headers()).map(|status| status.code()), Some(Code::InvalidArgument))
+        Ok(response) => {
+            match AcquireRequest::decode(message.expect("the fast path accepted invalid framing")) {
+                Ok(request) => assert_eq!(
+                    read_body(response.into_body()).await,
+                    (framed(&request).into(), true)
+                ),
+                Err(_) => {
+                    assert_eq!(
+                        Status::from_header_map(response.headers()).map(|status| status.code()),
+                        Some(Code::InvalidArgument)
+                    )
+                }
             }
-        },
+        }
         Err(fallback) => {
             let (replayed, is_complete) = read_body(fallback.into_body()).await;
-            assert!(replayed.len() <= FRAME_HEADER_LEN + MAX_MESSAGE_SIZE, "the body exceeds the size limit");
-            assert!(if is_complete { replayed == data } else { data.starts_with(&replayed) }, "the replay changed the data");
+            assert!(
+                replayed.len() <= FRAME_HEADER_LEN + MAX_MESSAGE_SIZE,
+                "the body exceeds the size limit"
+            );
+            assert!(
+                if is_complete { replayed == data } else { data.starts_with(&replayed) },
+                "the replay changed the data"
+            );
             assert!(!is_complete || flags & RESET == 0, "the replay lost a stream reset");
             if let Some(message) = message {
                 assert!(data.len() > MAX_MESSAGE_SIZE, "the fast path declined a short message");
@@ -188,10 +230,12 @@ async fn read_body(mut body: impl Body<Data = Bytes> + Unpin) -> (Vec<u8>, bool)
 async fn check_version_detection(data: &[u8], chunks: VecDeque<Bytes>) {
     let stream = StreamReader::new(tokio_stream::iter(chunks.into_iter().map(io::Result::Ok)));
     let mut reader = FairReader::new(stream, Arc::new(ClientActivity::new(Arc::new(SystemEnv))), 1);
-    let has_empty_line = || data.windows(2).any(|end| end == b"\n\n") || data.windows(3).any(|end| end == b"\n\r\n");
+    let has_empty_line =
+        || data.windows(2).any(|end| end == b"\n\n") || data.windows(3).any(|end| end == b"\n\r\n");
     let expected = match data {
         [b'P', b'R', b'I', b' ', ..] => Some(HttpVersion::Http2),
-        _ => (data.len() >= http_version::MAX_HEAD_SIZE || has_empty_line()).then_some(HttpVersion::Http1),
+        _ => (data.len() >= http_version::MAX_HEAD_SIZE || has_empty_line())
+            .then_some(HttpVersion::Http1),
     };
     assert_eq!(detect_version(&mut reader).await.ok(), expected);
     if expected.is_some() {

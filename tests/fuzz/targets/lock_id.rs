@@ -23,15 +23,24 @@ fuzz_target!(init: redlockd_fuzz::write_seeds(seeds()), |input: &[u8]| {
 
 fn check_id(text: &str) {
     let Ok(id) = LockId::decode(text) else { return };
-    assert!(LockId::decode(&id.encode()).as_ref() == Ok(&id), "the ID must survive a round trip: {text}");
+    assert!(
+        LockId::decode(&id.encode()).as_ref() == Ok(&id),
+        "the ID must survive a round trip: {text}"
+    );
     assert!(id.names().next().is_some(), "the permission check needs at least one name: {text}");
     for part in id.parts().unwrap_or_else(|| vec![id.clone()]) {
-        assert!(!part.value.has_reserved_head(), "a client must not present a revoked value: {text}");
+        assert!(
+            !part.value.has_reserved_head(),
+            "a client must not present a revoked value: {text}"
+        );
     }
     assert!(!id.supports_minimum_hold() || id.can_downgrade());
     if id.can_downgrade() {
         let shared = id.shared();
-        assert!(LockId::decode(&shared.encode()) == Ok(shared), "a downgrade must return a valid ID: {text}");
+        assert!(
+            LockId::decode(&shared.encode()) == Ok(shared),
+            "a downgrade must return a valid ID: {text}"
+        );
     }
 }
 
@@ -39,15 +48,25 @@ fn check_id(text: &str) {
 fn seeds() -> Vec<Vec<u8>> {
     let names = ["//a/b", "c"].map(|name| LockName::new(name).expect("the name is valid"));
     let mut ids = Vec::new();
-    for (mode, owner) in [(HoldMode::Alone, ""), (HoldMode::Alone, "ann"), (HoldMode::Shared, "ann")] {
+    for (mode, owner) in
+        [(HoldMode::Alone, ""), (HoldMode::Alone, "ann"), (HoldMode::Shared, "ann")]
+    {
         let owner = OwnerLabel::new(owner).expect("the label is valid");
         let value = LockValue::with_head(7, None, owner.as_ref());
         let granted_at = UNIX_EPOCH + Duration::from_secs(1_700_000_000);
-        let single =
-            LockId { name: names[0].clone(), mode, value: value.clone(), token: Token::new(12), granted_at, bundle: None };
+        let single = LockId {
+            name: names[0].clone(),
+            mode,
+            value: value.clone(),
+            token: Token::new(12),
+            granted_at,
+            bundle: None,
+        };
         for subtree in [false, true] {
             let keys = required_keys(&names, mode, 1, subtree).into_iter();
-            let keys = keys.map(|key| HeldKey { name: key.name, mode: key.mode, value: value.clone() }).collect();
+            let keys = keys
+                .map(|key| HeldKey { name: key.name, mode: key.mode, value: value.clone() })
+                .collect();
             ids.push(LockId { bundle: Some(Box::new(MultiKeyLeaseKeys(keys))), ..single.clone() });
         }
         ids.push(single);

@@ -21,7 +21,9 @@ use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::fencing::next_block;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, MembershipRecordChange, MembershipView, ReplicationInfo};
+use redlockd_engine::membership::{
+    ClusterConfig, FencingCounterKind, MembershipRecordChange, MembershipView, ReplicationInfo,
+};
 use redlockd_engine::membership_record::MembershipRecord;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::validity::DriftFactor;
@@ -45,8 +47,12 @@ fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
 });
 
 fn seeds() -> Vec<String> {
-    let record = |fields: &str| format!("record abc redlockd/1 run_id=r max_ttl_ms=10000 counter=designated {fields}\n");
-    let current = record("listed_ms=0 id=5.0000000a seats=5.0000000a,5.0000000a,5.0000000a replid=p nodes=a,b,c");
+    let record = |fields: &str| {
+        format!("record abc redlockd/1 run_id=r max_ttl_ms=10000 counter=designated {fields}\n")
+    };
+    let current = record(
+        "listed_ms=0 id=5.0000000a seats=5.0000000a,5.0000000a,5.0000000a replid=p nodes=a,b,c",
+    );
     let scenarios = [
         "\n\nwait 20000\n".to_owned(),
         format!("{current}block abc 2000000 r\nrestart a s\n\nwait 2000\n"),
@@ -55,9 +61,14 @@ fn seeds() -> Vec<String> {
         record("listed_ms=1 nodes=a,b,c,d") + "\nwait 30000\n",
         record("listed_ms=1700000000000 before=a,b,c nodes=a,b") + "wait 30000\n",
         record("joining=m because=clock since_ms=5 seen_ms=6 ahead_ms=7 listed_ms=0 nodes=a,b,c"),
-        record("joining=m because=missing since_ms=5 listed_ms=0 routes=2;eu/>default!eu nodes=a,b,c"),
+        record(
+            "joining=m because=missing since_ms=5 listed_ms=0 routes=2;eu/>default!eu nodes=a,b,c",
+        ),
     ];
-    scenarios.iter().flat_map(|commands| ['0', '1', '2'].map(|flags| format!("{flags}{commands}"))).collect()
+    scenarios
+        .iter()
+        .flat_map(|commands| ['0', '1', '2'].map(|flags| format!("{flags}{commands}")))
+        .collect()
 }
 
 /// The state of one simulated Redis server.
@@ -79,16 +90,25 @@ impl Cluster {
     fn new(flags: u8) -> Self {
         let config = ClusterConfig {
             nodes: NODE_NAMES.map(Arc::from).into(),
-            counter: if flags & 4 == 0 { FencingCounterKind::Designated } else { FencingCounterKind::Quorum },
+            counter: if flags & 4 == 0 {
+                FencingCounterKind::Designated
+            } else {
+                FencingCounterKind::Quorum
+            },
             max_ttl: Ttl::from_millis(10_000, Ttl::LONGEST).expect("the TTL is in range"),
             drift: DriftFactor::DEFAULT,
             bootstrap: flags & 2 != 0,
             teaches: flags & 1 != 0,
             group: Default::default(),
         };
-        let view = MembershipView::new(config, Quorum::of(NODE_NAMES.len()).expect("the cluster size is valid"), 0);
+        let view = MembershipView::new(
+            config,
+            Quorum::of(NODE_NAMES.len()).expect("the cluster size is valid"),
+            0,
+        );
         let node = Node { record: "".into(), block: "".into(), clock_us: 1_700_000_000_000_000 };
-        let mut cluster = Self { view, nodes: vec![node; NODE_NAMES.len()], now: Duration::from_secs(1) };
+        let mut cluster =
+            Self { view, nodes: vec![node; NODE_NAMES.len()], now: Duration::from_secs(1) };
         cluster.view.on_counter(true);
         (0..NODE_NAMES.len()).for_each(|node| cluster.connect(node, "r"));
         cluster
@@ -125,7 +145,10 @@ impl Cluster {
         let Node { record, block, clock_us } = &self.nodes[node];
         let sample = ClockSample { sent: self.now, received: self.now, node_us: *clock_us };
         if let Some(vote) = self.view.on_batch(node, record, block, sample) {
-            assert!(next_block(vote.block_end, *clock_us) >= vote.block_end, "the token ceiling must never fall");
+            assert!(
+                next_block(vote.block_end, *clock_us) >= vote.block_end,
+                "the token ceiling must never fall"
+            );
         }
         drop(self.view.vote_status(node, self.now).to_string());
         if let Some(names) = self.view.served_names(node) {
@@ -145,14 +168,20 @@ impl Cluster {
         }
         for recovering in self.view.recovering_nodes(self.now) {
             self.view.may_lack_leases(recovering.node, &recovering.mark, self.now);
-            if let Some(change) = self.view.admission_change(recovering.node, &recovering.mark, None) {
+            if let Some(change) =
+                self.view.admission_change(recovering.node, &recovering.mark, None)
+            {
                 self.apply(recovering.node, change);
             }
         }
     }
 
     fn apply(&mut self, node: NodeIndex, change: MembershipRecordChange) {
-        assert!(MembershipRecord::parse(&change.new).is_some(), "the proxy wrote an unreadable record: {}", change.new);
+        assert!(
+            MembershipRecord::parse(&change.new).is_some(),
+            "the proxy wrote an unreadable record: {}",
+            change.new
+        );
         if self.nodes[node].record == change.expected {
             self.nodes[node].record = change.new;
         }

@@ -56,9 +56,17 @@ fuzz_mutator!(|data: &mut [u8], size: usize, max_size: usize, seed: u32| {
 fn check_reply(input: &[u8]) {
     let Ok(Some((reply, length))) = resp::read(input) else { return };
     for cut in [length / 2, length - 1] {
-        assert_eq!(resp::read(&input[..cut]), Ok(None), "a part of a valid reply must be incomplete");
+        assert_eq!(
+            resp::read(&input[..cut]),
+            Ok(None),
+            "a part of a valid reply must be incomplete"
+        );
     }
-    assert_eq!(resp::read(&input[..length]), Ok(Some((reply.clone(), length))), "later bytes must not affect a reply");
+    assert_eq!(
+        resp::read(&input[..length]),
+        Ok(Some((reply.clone(), length))),
+        "later bytes must not affect a reply"
+    );
     match reply {
         Ok(value) => {
             let mut encoded = Vec::new();
@@ -89,7 +97,8 @@ fn check_script_decoders(value: &RespValue) {
     // Decode the value as the reply to each operation, after a valid batch header.
     let header = ["1700000000", "42", "", ""].map(|text| RespValue::Bytes(text.as_bytes().into()));
     let entries = header.into_iter().chain(batch.iter().map(|_| value.clone())).collect();
-    let decoded = script_replies::decode(&batch, entries).expect("a malformed entry must not fail its batch");
+    let decoded =
+        script_replies::decode(&batch, entries).expect("a malformed entry must not fail its batch");
     assert_eq!(decoded.replies.len(), batch.len());
     for reply in decoded.replies {
         if let Reply::Tokens { last, .. } = reply {
@@ -102,7 +111,9 @@ fn check_script_decoders(value: &RespValue) {
         drop(script_replies::decode(&batch[..2], entries.clone()));
     }
 
-    if let Ok(replies) = script_replies::decode_free(&[&OPERATIONS[0], &OPERATIONS[1]], value.clone()) {
+    if let Ok(replies) =
+        script_replies::decode_free(&[&OPERATIONS[0], &OPERATIONS[1]], value.clone())
+    {
         assert_eq!(replies.len(), 2);
     }
 }

@@ -56,7 +56,9 @@ fn check_routing_table(text: &str) {
     for (prefix, _) in table.iter().take(4) {
         assert!(table.groups_below(prefix).contains(table.placement_of_prefix(prefix).group()));
         let started = table.start(prefix, "us", MigrationPhase::Copying).ok();
-        for next in [table.after(prefix, MigrationTransition::Advance), started].into_iter().flatten() {
+        for next in
+            [table.after(prefix, MigrationTransition::Advance), started].into_iter().flatten()
+        {
             assert!(next.is_later_than(&table), "a change must supersede the table");
         }
     }
@@ -82,7 +84,10 @@ fn check_lock_value(stored: &[u8], text: &str) {
 fn check_token_block_end(text: &str) {
     let Some(end) = TokenBlockEnd::parse(text) else { return };
     assert_eq!(TokenBlockEnd::parse(&end.to_string()).as_ref(), Some(&end));
-    assert!(next_block(end.number, 1_700_000_000_000_000) >= end.number, "the token ceiling must never fall");
+    assert!(
+        next_block(end.number, 1_700_000_000_000_000) >= end.number,
+        "the token ceiling must never fall"
+    );
 }
 
 fn check_wait_report(text: &str) {

@@ -16,8 +16,16 @@ fn bounds() -> TtlBounds {
 fn rejected_field(names: impl IntoIterator<Item = String>, slots: u32) -> Option<&'static str> {
     let mut names = names.into_iter();
     let (name, mode) = (names.next().unwrap(), LockMode::All.into());
-    let request = AcquireRequest { name, more_names: names.collect(), mode, slots, ..AcquireRequest::default() };
-    convert::acquire(request, Arc::default(), &bounds(), Instant::now(), None).err().map(|error| error.field)
+    let request = AcquireRequest {
+        name,
+        more_names: names.collect(),
+        mode,
+        slots,
+        ..AcquireRequest::default()
+    };
+    convert::acquire(request, Arc::default(), &bounds(), Instant::now(), None)
+        .err()
+        .map(|error| error.field)
 }
 
 #[test]
@@ -41,13 +49,16 @@ fn a_semaphore_has_at_most_1000_slots_and_a_name_of_508_bytes() {
 
 #[test]
 fn a_minimum_hold_is_at_most_max_ttl() {
-    let is_accepted = |ms| convert::keep_for(Some(Duration::from_millis(ms).try_into().unwrap()), &bounds()).is_ok();
+    let is_accepted = |ms| {
+        convert::keep_for(Some(Duration::from_millis(ms).try_into().unwrap()), &bounds()).is_ok()
+    };
     assert_eq!([0, 10_000, 10_001].map(is_accepted), [true, true, false]);
 }
 
 #[test]
 fn at_most_64_queued_readers_attempt_together() {
     let (mut queues, name) = (WaitQueues::<(), ()>::new(100), LockName::new("a").unwrap());
-    let tickets: Vec<_> = (0..65).map(|_| queues.join(&name, (), HoldMode::Shared, 1).unwrap()).collect();
+    let tickets: Vec<_> =
+        (0..65).map(|_| queues.join(&name, (), HoldMode::Shared, 1).unwrap()).collect();
     assert!(queues.is_eligible(&name, tickets[63]) && !queues.is_eligible(&name, tickets[64]));
 }

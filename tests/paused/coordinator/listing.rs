@@ -15,7 +15,13 @@ use super::*;
 const LOCK_COUNT: usize = 1_000;
 
 fn page(size: usize) -> LockPageQuery {
-    LockPageQuery { prefix: NamePrefix::new("").unwrap(), after: None, size, seen_by: None, owner: None }
+    LockPageQuery {
+        prefix: NamePrefix::new("").unwrap(),
+        after: None,
+        size,
+        seen_by: None,
+        owner: None,
+    }
 }
 
 /// Returns a cluster whose nodes reply after 10 ms and store the same locks, with ten minutes left.
@@ -26,7 +32,13 @@ async fn world_with_locks(nodes: usize) -> TestCluster {
         for number in 0..LOCK_COUNT {
             let value = LockValue::new(number as u128, None, None);
             let ends_at_ms = Some(NODES_NOW.as_millis() + 600_000);
-            node.with(|state| state.server.put(&format!("lock:{number:04}"), value.as_str().as_bytes(), ends_at_ms));
+            node.with(|state| {
+                state.server.put(
+                    &format!("lock:{number:04}"),
+                    value.as_str().as_bytes(),
+                    ends_at_ms,
+                )
+            });
         }
     }
     world
@@ -51,16 +63,21 @@ fn scans(world: &TestCluster) -> Vec<usize> {
 async fn list_subtracts_its_own_duration_from_remaining_times() {
     let world = world_with_locks(3).await;
     let first = world.list(&page(2)).await.unwrap();
-    assert_eq!((held(&first), first.next_after), (vec![(0, 3), (1, 3)], LockName::new("0001").ok()));
+    assert_eq!(
+        (held(&first), first.next_after),
+        (vec![(0, 3), (1, 3)], LockName::new("0001").ok())
+    );
     let (start, before) = (Instant::now(), scans(&world)[0]);
     let listing = world.list(&page(LOCK_COUNT)).await.unwrap();
-    let (steps, took) = ((scans(&world)[0] - before) as u64, u64::try_from(ms_since(start)).unwrap());
+    let (steps, took) =
+        ((scans(&world)[0] - before) as u64, u64::try_from(ms_since(start)).unwrap());
     assert!((4..=6).contains(&steps), "{steps}");
     assert_eq!(took, 10 * steps, "one step at a time, all nodes side by side");
     // The node clocks are frozen, so each lock had ten minutes left when its page was requested.
     let left = |sent: u64| 600_000 + sent - took - DriftFactor::DEFAULT.drift_ms(600_000 + sent);
     let expected: BTreeSet<u64> = (0..steps).map(|step| left(10 * step)).collect();
-    let lefts: BTreeSet<u64> = listing.held.iter().map(|held| u64::try_from(held.left.as_millis()).unwrap()).collect();
+    let lefts: BTreeSet<u64> =
+        listing.held.iter().map(|held| u64::try_from(held.left.as_millis()).unwrap()).collect();
     assert_eq!((lefts, listing.next_after), (expected, None));
 }
 
@@ -68,7 +85,9 @@ async fn list_subtracts_its_own_duration_from_remaining_times() {
 async fn list_pauses_between_pages_when_other_clients_are_active() {
     let world = world_with_locks(3).await;
     world.list(&page(LOCK_COUNT)).await.unwrap();
-    [1, 2].into_iter().for_each(|caller| world.coordinator.client_activity().record_activity(caller));
+    [1, 2]
+        .into_iter()
+        .for_each(|caller| world.coordinator.client_activity().record_activity(caller));
     let (start, before) = (Instant::now(), scans(&world)[0]);
     world.list(&page(LOCK_COUNT)).await.unwrap();
     let steps = (scans(&world)[0] - before) as u64;
@@ -130,7 +149,8 @@ async fn a_cancelled_list_stops_scanning() {
     let world = world_with_locks(3).await;
     for timeout_ms in [5, 15, 35] {
         let before = scans(&world);
-        let list = tokio::time::timeout(Duration::from_millis(timeout_ms), world.list(&page(2))).await;
+        let list =
+            tokio::time::timeout(Duration::from_millis(timeout_ms), world.list(&page(2))).await;
         assert!(list.is_err());
         let at_the_end = scans(&world);
         sleep(Duration::from_secs(10)).await;
@@ -163,8 +183,12 @@ async fn list_ignores_a_node_that_restarts_between_pages() {
 
 /// Reads all pages of an unordered listing, and calls `between_pages` with the number of each page
 /// except the last. Returns the distinct locks.
-async fn list_unordered(world: &TestCluster, between_pages: impl AsyncFn(usize)) -> Result<BTreeSet<usize>, NoQuorum> {
-    let (router, mut position) = (NodeGroupRouter::one(world.coordinator.clone()), ListingPosition::default());
+async fn list_unordered(
+    world: &TestCluster,
+    between_pages: impl AsyncFn(usize),
+) -> Result<BTreeSet<usize>, NoQuorum> {
+    let (router, mut position) =
+        (NodeGroupRouter::one(world.coordinator.clone()), ListingPosition::default());
     let mut all = BTreeSet::new();
     for number in 1..100 {
         let (held, next) = router.list_unordered(&page(1), None, position).await?;
@@ -194,7 +218,9 @@ async fn an_unordered_list_has_a_lock_that_is_repaired_on_a_scanned_node() {
     let repair = async |page_number| {
         for number in (0..100).filter(|_| page_number == 4) {
             let value = LockValue::new(number, None, None);
-            world.nodes[0].with(|state| state.server.put(&format!("lock:{number:04}"), value.as_str().as_bytes(), None));
+            world.nodes[0].with(|state| {
+                state.server.put(&format!("lock:{number:04}"), value.as_str().as_bytes(), None)
+            });
         }
     };
     assert_eq!(list_unordered(&world, repair).await.unwrap().len(), LOCK_COUNT);

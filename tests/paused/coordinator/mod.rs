@@ -29,8 +29,8 @@ use redlockd_cluster::node::membership::SharedMembershipState;
 use redlockd_cluster::node::pipeline::PipelinePlanner;
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op, PubSubChannel, PubSubConnection,
-    ServerInfo, channel_number,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
+    PubSubChannel, PubSubConnection, ServerInfo, channel_number,
 };
 use redlockd_cluster::trace::Trace;
 use redlockd_engine::lease::{HoldMode, LockName, LockValue, OwnerLabel, Ttl};
@@ -83,7 +83,9 @@ impl FakeNode {
         let owner = OwnerLabel::new("somebody").unwrap();
         let value = LockValue::new(1, None, owner.as_ref());
         let ends_at_ms = Some(NODES_NOW.as_millis() + 500);
-        self.with(|state| state.server.put(&format!("lock:{name}"), value.as_str().as_bytes(), ends_at_ms));
+        self.with(|state| {
+            state.server.put(&format!("lock:{name}"), value.as_str().as_bytes(), ends_at_ms)
+        });
     }
 
     /// Restarts the node with its keys and a new `run_id`, and closes its connection.
@@ -103,18 +105,28 @@ impl FakeNode {
     fn stored(&self, prefix: &str) -> Vec<(String, Option<u64>)> {
         let keys = self.with(|state| state.server.keys(NODES_NOW)).into_iter();
         keys.filter(|(key, ..)| key.starts_with(prefix))
-            .map(|(_, value, end)| (String::from_utf8(value.unwrap()).unwrap(), end.map(|ms| ms - NODES_NOW.as_millis())))
+            .map(|(_, value, end)| {
+                (
+                    String::from_utf8(value.unwrap()).unwrap(),
+                    end.map(|ms| ms - NODES_NOW.as_millis()),
+                )
+            })
             .collect()
     }
 
     fn is_empty(&self) -> bool {
-        self.with(|state| state.server.keys(NODES_NOW).iter().all(|(key, ..)| !key.starts_with("lock:")))
+        self.with(|state| {
+            state.server.keys(NODES_NOW).iter().all(|(key, ..)| !key.starts_with("lock:"))
+        })
     }
 }
 
 impl Node for FakeNode {
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
-        let line = FakeConnection { node: self.clone(), planner: PipelinePlanner::new(crate::fake_redis::scripts(), true) };
+        let line = FakeConnection {
+            node: self.clone(),
+            planner: PipelinePlanner::new(crate::fake_redis::scripts(), true),
+        };
         Box::pin(async { Ok(Box::new(line) as Box<dyn Connection>) })
     }
 
@@ -187,15 +199,28 @@ async fn world(count: usize) -> TestCluster {
     let fence = FakeNode::new("f");
     // The counter already has a token block, and the nodes have stored its end.
     fence.with(|state| state.server.put("redlockd:fence:counter", b"run f 1000 1000000000", None));
-    nodes.iter().for_each(|node| node.with(|state| state.server.put("redlockd:fence:ceiling", b"1000000000 f", None)));
+    nodes.iter().for_each(|node| {
+        node.with(|state| state.server.put("redlockd:fence:ceiling", b"1000000000 f", None))
+    });
     let link = |index, node: &FakeNode, timeout| {
-        let timing =
-            LinkConfig { places: MAILBOX_CAPACITY, ..LinkConfig::new(Duration::from_secs(timeout), Duration::from_secs(300)) };
+        let timing = LinkConfig {
+            places: MAILBOX_CAPACITY,
+            ..LinkConfig::new(Duration::from_secs(timeout), Duration::from_secs(300))
+        };
         let node = Box::new(node.clone());
         let address = format!("n{index}").into();
-        Arc::new(NodeLink::new(index, address, node, timing, env.clone(), Box::new(NoopObserver), None))
+        Arc::new(NodeLink::new(
+            index,
+            address,
+            node,
+            timing,
+            env.clone(),
+            Box::new(NoopObserver),
+            None,
+        ))
     };
-    let links: Vec<Arc<NodeLink>> = nodes.iter().enumerate().map(|(i, node)| link(i, node, 1)).collect();
+    let links: Vec<Arc<NodeLink>> =
+        nodes.iter().enumerate().map(|(i, node)| link(i, node, 1)).collect();
     let fence_link = link(0, &fence, 10);
     let all_links = Vec::from_iter(links.iter().chain([&fence_link]).map(Arc::clone));
     let labels: Vec<Arc<str>> = (0..count).map(|i| format!("n{i}").into()).collect();
@@ -219,8 +244,13 @@ async fn world(count: usize) -> TestCluster {
     };
     let membership = SharedMembershipState::new(cluster, settings.quorum, env.now(), 0);
     let blocks = || TokenBlockAllocator::new(links.clone(), settings.quorum, env.clone());
-    let counter =
-        FencingCounter::Designated(DesignatedCounter::new(fence_link, blocks(), membership, env.clone(), metrics.clone()));
+    let counter = FencingCounter::Designated(DesignatedCounter::new(
+        fence_link,
+        blocks(),
+        membership,
+        env.clone(),
+        metrics.clone(),
+    ));
     let blocks = blocks();
     let coordinator = Coordinator::new(settings, links, counter, env.clone(), metrics.clone());
     // The coordinator enables the write probes. They run now, before a test delays the nodes.
@@ -230,8 +260,10 @@ async fn world(count: usize) -> TestCluster {
     while !all_links.iter().all(|link| link.is_up()) {
         sleep(Duration::from_millis(1)).await;
     }
-    let sessions =
-        SessionManager::new(NodeGroupRouter::one(coordinator.clone()), AdmissionControl::new(100, 1_000, env, metrics));
+    let sessions = SessionManager::new(
+        NodeGroupRouter::one(coordinator.clone()),
+        AdmissionControl::new(100, 1_000, env, metrics),
+    );
     TestCluster { nodes, fence, blocks, coordinator, sessions }
 }
 
@@ -313,7 +345,11 @@ async fn the_token_is_requested_after_the_quorum_and_reduces_the_validity() {
     let grant = world.acquire(spec(10_000)).await.ok().unwrap();
     let asked = world.fence.with(|state| state.asked_for_tokens_at.clone());
     assert_eq!(asked.len(), 1);
-    assert_eq!(asked[0].duration_since(start).as_millis(), 20, "with the second of three votes, not before");
+    assert_eq!(
+        asked[0].duration_since(start).as_millis(),
+        20,
+        "with the second of three votes, not before"
+    );
     assert_eq!(ms_since(start), 420);
     assert_eq!(validity_ms(&grant), Some(10_000 - 420 - 30));
 }
@@ -327,7 +363,11 @@ async fn a_wait_ends_when_drift_would_use_up_the_lease() {
     let world = world(3).await;
     let held = world.acquire(spec(60_000)).await.ok().unwrap();
     let start = Instant::now();
-    let failure = world.acquire(AcquireSpec { wait: Duration::from_secs(60), ..spec(10) }).await.err().unwrap();
+    let failure = world
+        .acquire(AcquireSpec { wait: Duration::from_secs(60), ..spec(10) })
+        .await
+        .err()
+        .unwrap();
     assert!(matches!(failure, AcquireFailure::Contended { .. }), "{failure:?}");
     assert!(ms_since(start) > 1_000 && ms_since(start) < 3_500, "{} ms", ms_since(start));
     drop(held);
@@ -373,10 +413,15 @@ async fn a_quorum_of_refusals_ends_the_attempt_and_the_other_nodes_are_cleaned_u
     let start = Instant::now();
     let failure = world.acquire(spec(10_000)).await.err().unwrap();
     assert_eq!(ms_since(start), 20, "not with the slow ones");
-    let AcquireFailure::Contended { owner, retry_after, .. } = failure else { panic!("{failure:?}") };
+    let AcquireFailure::Contended { owner, retry_after, .. } = failure else {
+        panic!("{failure:?}")
+    };
     assert_eq!(owner, OwnerLabel::new("somebody").unwrap());
     assert_eq!(retry_after, Duration::from_millis(500));
-    assert!(!world.nodes[3].is_empty() && !world.nodes[4].is_empty(), "the SETs of the slow ones have landed");
+    assert!(
+        !world.nodes[3].is_empty() && !world.nodes[4].is_empty(),
+        "the SETs of the slow ones have landed"
+    );
     assert_eq!(world.leftovers().await, [0, 1, 2], "only what somebody else holds stays");
 }
 
@@ -389,7 +434,11 @@ async fn timeouts_do_not_count_as_refusals_and_are_cleaned_up() {
     assert_eq!(ms_since(start), 1_000, "the nodes' time-out");
     let AcquireFailure::NoQuorum(no_quorum) = failure else { panic!("{failure:?}") };
     assert_eq!(no_quorum.needed, 3);
-    assert_eq!(no_quorum.nodes.iter().filter(|word| word.said.contains("timeout")).count(), 3, "{no_quorum:?}");
+    assert_eq!(
+        no_quorum.nodes.iter().filter(|word| word.said.contains("timeout")).count(),
+        3,
+        "{no_quorum:?}"
+    );
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
 }
 
@@ -415,7 +464,8 @@ async fn cancelling_an_acquire_at_any_point_leaves_no_keys() {
     world.fence.set_delay(10);
     let mut granted = 0;
     for ms in 0..45 {
-        let impatient = tokio::time::timeout(Duration::from_millis(ms), world.acquire(spec(10_000))).await;
+        let impatient =
+            tokio::time::timeout(Duration::from_millis(ms), world.acquire(spec(10_000))).await;
         granted += usize::from(matches!(impatient, Ok(Ok(_))));
         drop(impatient);
         assert_eq!(world.leftovers().await, Vec::<usize>::new(), "after {ms} ms");
@@ -432,7 +482,8 @@ async fn a_grant_without_a_token_requires_best_effort() {
     assert!(word.said.contains("timeout"), "{word:?}");
     assert_eq!(world.leftovers().await, Vec::<usize>::new());
     world.fence.set_delay(20_000);
-    let grant = world.acquire(AcquireSpec { token_required: false, ..spec(300_000) }).await.ok().unwrap();
+    let grant =
+        world.acquire(AcquireSpec { token_required: false, ..spec(300_000) }).await.ok().unwrap();
     assert!(grant.token.is_err());
 }
 
@@ -444,8 +495,13 @@ async fn attempts_that_reach_their_quorum_together_share_one_request_for_tokens(
         let name = LockName::new(&format!("n{i}")).unwrap();
         world.acquire(AcquireSpec { name, ..spec(10_000) })
     });
-    let grants: Vec<Grant> = futures::future::join_all(attempts).await.into_iter().map(|grant| grant.ok().unwrap()).collect();
-    let mut tokens: Vec<u64> = grants.iter().map(|grant| grant.token.clone().unwrap().get()).collect();
+    let grants: Vec<Grant> = futures::future::join_all(attempts)
+        .await
+        .into_iter()
+        .map(|grant| grant.ok().unwrap())
+        .collect();
+    let mut tokens: Vec<u64> =
+        grants.iter().map(|grant| grant.token.clone().unwrap().get()).collect();
     tokens.sort_unstable();
     tokens.dedup();
     assert_eq!(tokens.len(), 100, "every grant has its own");
@@ -459,7 +515,8 @@ async fn a_waiter_is_granted_on_release_or_refused_at_its_deadline() {
     let first = world.acquire(spec(300_000)).await.ok().unwrap();
     let waiting = AcquireSpec { wait: Duration::from_secs(2), ..spec(300_000) };
     let start = Instant::now();
-    let failure = world.acquire(AcquireSpec { received: start, ..waiting.clone() }).await.err().unwrap();
+    let failure =
+        world.acquire(AcquireSpec { received: start, ..waiting.clone() }).await.err().unwrap();
     assert!(matches!(failure, AcquireFailure::Contended { .. }), "{failure:?}");
     assert_eq!(ms_since(start), 2_000);
     let start = Instant::now();
@@ -479,7 +536,9 @@ async fn a_waiter_is_granted_on_release_or_refused_at_its_deadline() {
 async fn reserving_a_token_block_reads_and_writes_a_quorum() {
     let world = world(3).await;
     let owner: Arc<str> = "f".into();
-    let full = |full| world.nodes[..2].iter().for_each(|node| node.with(|state| state.server.set_full(full)));
+    let full = |full| {
+        world.nodes[..2].iter().for_each(|node| node.with(|state| state.server.set_full(full)))
+    };
     full(true);
     let take = async || {
         let end = world.blocks.next().await?;
@@ -503,7 +562,9 @@ async fn reserving_a_token_block_reads_and_writes_a_quorum() {
     assert_eq!(take().await.unwrap(), Some(end + 1_000_000));
     let stored = world.nodes[..2].iter().all(|node| {
         let keys = node.with(|state| state.server.keys(NODES_NOW));
-        let text = keys.into_iter().find_map(|(key, bytes, _)| bytes.filter(|_| key == "redlockd:fence:ceiling"));
+        let text = keys
+            .into_iter()
+            .find_map(|(key, bytes, _)| bytes.filter(|_| key == "redlockd:fence:ceiling"));
         text.unwrap() == format!("{} f", end + 1_000_000).into_bytes()
     });
     assert!(stored);
@@ -584,7 +645,11 @@ async fn waiters_are_granted_in_order_right_after_each_release() {
             sleep(Duration::from_micros(100)).await;
         }
         // Allow time for the cleanup, the next `SET` and the token.
-        assert!(released.elapsed() <= Duration::from_millis(5), "turn {turn} after {:?}", released.elapsed());
+        assert!(
+            released.elapsed() <= Duration::from_millis(5),
+            "turn {turn} after {:?}",
+            released.elapsed()
+        );
         let grant = queue.pop().unwrap();
         // The next waiter sends nothing while the lock is held.
         sleep(Duration::from_millis(3)).await;
@@ -633,7 +698,9 @@ async fn a_timed_out_wait_reports_the_holder_and_queue_position() {
     let start = Instant::now();
     for brief in [brief, AcquireSpec { wait: Duration::ZERO, ..waiting() }] {
         let failure = world.acquire(brief).await.err().unwrap();
-        let AcquireFailure::Contended { owner, retry_after, line, .. } = failure else { panic!("{failure:?}") };
+        let AcquireFailure::Contended { owner, retry_after, line, .. } = failure else {
+            panic!("{failure:?}")
+        };
         assert_eq!(owner, OwnerLabel::new("the holder").unwrap());
         assert!(retry_after > Duration::from_millis(400), "{retry_after:?}");
         assert_eq!((line.before, line.expected), (7, None));
@@ -655,7 +722,8 @@ async fn later_waiters_do_not_inherit_the_first_waiters_failure() {
     });
     // By now, the first waiter has failed at least once for lack of a token.
     sleep(Duration::from_secs(25)).await;
-    let content = AcquireSpec { token_required: false, wait: Duration::from_millis(100), ..waiting() };
+    let content =
+        AcquireSpec { token_required: false, wait: Duration::from_millis(100), ..waiting() };
     let failure = world.acquire(content).await.err().unwrap();
     assert!(matches!(failure, AcquireFailure::Contended { .. }), "{failure:?}");
     head.abort();
@@ -703,7 +771,11 @@ async fn a_release_does_not_wait_for_a_node_that_is_much_slower_than_the_quorum(
         world.set_delays(&delays);
         let start = Instant::now();
         let released = world.coordinator.release(&held).await.unwrap();
-        assert_eq!((released, ms_since(start)), (ReleaseOutcome::Released, expected_ms), "{delays:?}");
+        assert_eq!(
+            (released, ms_since(start)),
+            (ReleaseOutcome::Released, expected_ms),
+            "{delays:?}"
+        );
     }
 }
 
@@ -717,9 +789,17 @@ async fn a_release_hands_the_lock_to_the_next_waiter_in_one_round_trip() {
     world.fence.set_delay(15);
     let (start, sets) = (Instant::now(), world.nodes[0].with(|state| state.sets));
     let released = world.coordinator.release(&held).await.unwrap();
-    assert_eq!((released, ms_since(start)), (ReleaseOutcome::Released, 30), "the release waits for the last node");
+    assert_eq!(
+        (released, ms_since(start)),
+        (ReleaseOutcome::Released, 30),
+        "the release waits for the last node"
+    );
     let grant = next_grant(&queue, 1).await;
-    assert!((35..=36).contains(&ms_since(start)), "the votes of a quorum, and the token: {}", ms_since(start));
+    assert!(
+        (35..=36).contains(&ms_since(start)),
+        "the votes of a quorum, and the token: {}",
+        ms_since(start)
+    );
     assert!(grant.token.clone().unwrap() > held.token.unwrap());
     // The validity is the waiter's TTL, measured from the start of the handover.
     let (validity, _) = grant.answer().unwrap();
@@ -756,7 +836,11 @@ async fn a_waiter_with_an_attempt_in_flight_retries_right_after_the_release() {
     let grant = next_grant(&queue, 1).await;
     assert_eq!(queue.order(), [0]);
     assert!(sets() >= before_release + 2, "the waiter makes its own attempt");
-    assert!(ms_since(start) <= 50, "the waiter does not wait for its next poll: {}", ms_since(start));
+    assert!(
+        ms_since(start) <= 50,
+        "the waiter does not wait for its next poll: {}",
+        ms_since(start)
+    );
     assert!(grant.token.clone().unwrap() > held.token.unwrap());
 }
 
@@ -885,7 +969,11 @@ async fn a_handover_token_exceeds_all_tokens_issued_before_its_quorum() {
     });
     sleep(Duration::from_millis(50)).await;
     // The other client takes its token.
-    let theirs = world.acquire(AcquireSpec { name: LockName::new("b").unwrap(), ..spec(300_000) }).await.ok().unwrap();
+    let theirs = world
+        .acquire(AcquireSpec { name: LockName::new("b").unwrap(), ..spec(300_000) })
+        .await
+        .ok()
+        .unwrap();
     // The other client releases the third node, and the delayed `SET` arrives there.
     world.nodes[2].with(|state| state.server.put("lock:a", held.value.as_str().as_bytes(), None));
     let ours = next_grant(&queue, 1).await;
@@ -910,10 +998,15 @@ async fn a_waiter_contacts_one_node_before_the_others() {
             seen.push(sets());
         }
     }
-    let tries: Vec<Vec<usize>> =
-        seen.windows(2).map(|pair| (0..3).filter(|node| pair[1][*node] > pair[0][*node]).collect()).collect();
+    let tries: Vec<Vec<usize>> = seen
+        .windows(2)
+        .map(|pair| (0..3).filter(|node| pair[1][*node] > pair[0][*node]).collect())
+        .collect();
     let first = (0..3).find(|node| tries.iter().all(|asked| asked.contains(node))).unwrap();
-    assert_eq!(tries[..6], [vec![first], vec![first], vec![0, 1, 2], vec![first], vec![first], vec![0, 1, 2]]);
+    assert_eq!(
+        tries[..6],
+        [vec![first], vec![first], vec![0, 1, 2], vec![first], vec![first], vec![0, 1, 2]]
+    );
     // Free the lock on all nodes except the one that is contacted first.
     (0..3).filter(|node| *node != first).for_each(|node| world.nodes[node].delete_lock("a"));
     let start = Instant::now();
@@ -927,11 +1020,17 @@ async fn a_waiter_contacts_one_node_before_the_others() {
 async fn a_request_without_a_wait_is_briefly_refused_from_the_cache() {
     let world = world(3).await;
     let request = |attempt| Some((b"a request id of 16+ bytes".to_vec(), attempt));
-    let holder = AcquireSpec { owner: OwnerLabel::new("holder").unwrap(), request: request(1), ..spec(10_000) };
+    let holder = AcquireSpec {
+        owner: OwnerLabel::new("holder").unwrap(),
+        request: request(1),
+        ..spec(10_000)
+    };
     let held = hold(&world, holder.clone()).await;
     let asked = || world.nodes[0].with(|state| state.sets);
     let refused = async |expected: u64| {
-        let Err(AcquireFailure::Contended { owner, retry_after, .. }) = world.acquire(spec(10_000)).await else {
+        let Err(AcquireFailure::Contended { owner, retry_after, .. }) =
+            world.acquire(spec(10_000)).await
+        else {
             panic!("not contended")
         };
         assert_eq!(owner, OwnerLabel::new("holder").unwrap());

@@ -21,7 +21,9 @@ async fn blocked_on_b(world: &TestCluster, bundle: AcquireSpec) -> (LockId, Pend
 
 /// Moves the counter to a new block, which no node has stored yet.
 fn advance_block(world: &TestCluster) {
-    world.fence.with(|state| state.server.put("redlockd:fence:counter", b"run f 1000000000 1001000000", None));
+    world.fence.with(|state| {
+        state.server.put("redlockd:fence:counter", b"run f 1000000000 1001000000", None)
+    });
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +68,11 @@ async fn a_failed_counter_raise_grants_only_with_best_effort() {
         let world = world(3).await;
         world.nodes[2].hold("a");
         world.nodes[0].hold("b");
-        let bundle = AcquireSpec { token_required, wait: Duration::from_secs(1), ..bundle_spec(&["a", "b"]) };
+        let bundle = AcquireSpec {
+            token_required,
+            wait: Duration::from_secs(1),
+            ..bundle_spec(&["a", "b"])
+        };
         let (blocker, waiter) = blocked_on_b(&world, bundle).await;
         advance_block(&world);
         // A full server still renews `a`, but cannot store the ceiling.
@@ -74,7 +80,10 @@ async fn a_failed_counter_raise_grants_only_with_best_effort() {
         world.coordinator.release(&blocker).await.unwrap();
         match waiter.await.unwrap() {
             Ok(grant) => assert!(!token_required && grant.token.is_err(), "{:?}", grant.token),
-            Err(failure) => assert!(token_required && matches!(failure, AcquireFailure::NoToken(_)), "{failure:?}"),
+            Err(failure) => assert!(
+                token_required && matches!(failure, AcquireFailure::NoToken(_)),
+                "{failure:?}"
+            ),
         }
     }
 }
@@ -84,7 +93,9 @@ async fn retained_keys_keep_their_values_and_retaken_keys_get_new_ones() {
     let world = world(3).await;
     let blocker = hold(&world, named("b", spec(300_000))).await;
     world.set_delays(&[10, 10, 10]);
-    let waiter = world.start(AcquireSpec { request: Some((vec![7; 16], 1)), ..bundle_spec(&["a", "b", "c"]) }).await;
+    let waiter = world
+        .start(AcquireSpec { request: Some((vec![7; 16], 1)), ..bundle_spec(&["a", "b", "c"]) })
+        .await;
     let value = |key| world.nodes[0].stored(key).pop().map(|(value, _)| value);
     while value("lock:c").is_none() {
         assert!(!waiter.is_finished());
@@ -103,12 +114,16 @@ async fn retained_keys_keep_their_values_and_retaken_keys_get_new_ones() {
 async fn losing_a_retained_key_releases_the_keys_after_it() {
     let world = world(3).await;
     hold(&world, named("c", spec(300_000))).await;
-    let _waiter = world.start(AcquireSpec { ttl: spec(3_000).ttl, ..bundle_spec(&["a", "b", "c"]) }).await;
+    let _waiter =
+        world.start(AcquireSpec { ttl: spec(3_000).ttl, ..bundle_spec(&["a", "b", "c"]) }).await;
     assert_eq!(world.nodes[0].stored("lock:b").len(), 1);
     world.nodes.iter().for_each(|node| node.hold("a"));
     sleep(Duration::from_millis(1_100)).await;
     assert_eq!(world.nodes[0].stored("lock:b"), []);
-    assert_eq!(["a", "c"].map(|name| world.coordinator.waiters(&LockName::new(name).unwrap())), [1, 0]);
+    assert_eq!(
+        ["a", "c"].map(|name| world.coordinator.waiters(&LockName::new(name).unwrap())),
+        [1, 0]
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,10 +141,16 @@ async fn a_bundle_blocks_new_readers_only_on_the_key_that_it_waits_for() {
 #[tokio::test(start_paused = true)]
 async fn a_retry_replaces_a_bundle_only_if_it_has_the_same_names() {
     let world = world(3).await;
-    let attempt =
-        |names, number| AcquireSpec { request: Some((vec![7; 16], number)), wait: Duration::ZERO, ..bundle_spec(names) };
+    let attempt = |names, number| AcquireSpec {
+        request: Some((vec![7; 16], number)),
+        wait: Duration::ZERO,
+        ..bundle_spec(names)
+    };
     hold(&world, attempt(&["a", "b"], 1)).await;
-    assert!(matches!(world.acquire(attempt(&["a", "c"], 2)).await, Err(AcquireFailure::Contended { .. })));
+    assert!(matches!(
+        world.acquire(attempt(&["a", "c"], 2)).await,
+        Err(AcquireFailure::Contended { .. })
+    ));
     assert!(world.acquire(attempt(&["b", "a"], 2)).await.is_ok());
 }
 

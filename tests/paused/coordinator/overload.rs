@@ -18,10 +18,16 @@ async fn slow_world() -> TestCluster {
 }
 
 /// Starts a burst of acquires, each for a different lock.
-fn spawn_burst(world: &TestCluster, wait: Duration) -> Vec<JoinHandle<Result<Grant, AcquireFailure>>> {
+fn spawn_burst(
+    world: &TestCluster,
+    wait: Duration,
+) -> Vec<JoinHandle<Result<Grant, AcquireFailure>>> {
     let caller = |number| {
-        let (coordinator, name) = (world.coordinator.clone(), LockName::new(&format!("crowd/{number}")).unwrap());
-        tokio::spawn(async move { coordinator.acquire(AcquireSpec { name, wait, ..spec(1_000) }).await })
+        let (coordinator, name) =
+            (world.coordinator.clone(), LockName::new(&format!("crowd/{number}")).unwrap());
+        tokio::spawn(
+            async move { coordinator.acquire(AcquireSpec { name, wait, ..spec(1_000) }).await },
+        )
     };
     (0..BURST_SIZE).map(caller).collect()
 }
@@ -30,9 +36,15 @@ fn spawn_burst(world: &TestCluster, wait: Duration) -> Vec<JoinHandle<Result<Gra
 async fn every_acquire_in_a_burst_succeeds_on_its_first_attempt() {
     for wait in [Duration::ZERO, Duration::from_millis(1), Duration::from_secs(10)] {
         let world = slow_world().await;
-        let grants: Vec<Grant> =
-            join_all(spawn_burst(&world, wait)).await.into_iter().map(|got| got.unwrap().unwrap()).collect();
-        assert!(validity_ms(grants.last().unwrap()) > Some(880), "the lease does not pay for the wait");
+        let grants: Vec<Grant> = join_all(spawn_burst(&world, wait))
+            .await
+            .into_iter()
+            .map(|got| got.unwrap().unwrap())
+            .collect();
+        assert!(
+            validity_ms(grants.last().unwrap()) > Some(880),
+            "the lease does not pay for the wait"
+        );
         assert_eq!(world.nodes[0].with(|state| state.sets), BURST_SIZE);
     }
 }

@@ -2,13 +2,16 @@
 //! on the membership state machine alone.
 
 use redlockd_engine::clock_step::ClockSample;
-use redlockd_engine::membership::{MembershipView, NodeGroupConfig, RecoveryAction, ReplicationInfo};
+use redlockd_engine::membership::{
+    MembershipView, NodeGroupConfig, RecoveryAction, ReplicationInfo,
+};
 use redlockd_engine::membership_record::{IncarnationId, MembershipRecord};
 use redlockd_engine::routing_table::RoutingTable;
 
 use super::*;
 
-const HEALTHY: &str = "redlockd/1 run_id=run max_ttl_ms=10000 counter=designated listed_ms=0 nodes=a,b,c";
+const HEALTHY: &str =
+    "redlockd/1 run_id=run max_ttl_ms=10000 counter=designated listed_ms=0 nodes=a,b,c";
 
 /// The length of a quarantine: `max_ttl` plus drift.
 const QUARANTINE_MS: u64 = 10_030;
@@ -29,7 +32,8 @@ fn config() -> ClusterConfig {
 fn connect(config: ClusterConfig, jitter_seed: u64) -> MembershipView {
     let mut members = MembershipView::new(config, Quorum::of(3).unwrap(), jitter_seed);
     for node in 0..3 {
-        let replication = ReplicationInfo { replid: "r".into(), was_replica: false, has_others: false };
+        let replication =
+            ReplicationInfo { replid: "r".into(), was_replica: false, has_others: false };
         members.on_connected(node, "run".into(), replication, Duration::ZERO);
     }
     members
@@ -46,7 +50,8 @@ struct Cluster {
 impl Cluster {
     fn new(config: ClusterConfig, records: [&str; 3]) -> Self {
         let (records, clocks_ms) = (records.map(str::to_owned), [NODES_NOW.as_millis(); 3]);
-        let mut cluster = Self { members: connect(config, 0), records, clocks_ms, now: Duration::ZERO };
+        let mut cluster =
+            Self { members: connect(config, 0), records, clocks_ms, now: Duration::ZERO };
         cluster.advance(0);
         cluster
     }
@@ -56,14 +61,22 @@ impl Cluster {
         self.now += Duration::from_millis(ms);
         self.clocks_ms = self.clocks_ms.map(|clock| clock + ms);
         for node in (0..3).cycle().take(15) {
-            let sample = ClockSample { sent: self.now, received: self.now, node_us: self.clocks_ms[node] * 1_000 };
+            let sample = ClockSample {
+                sent: self.now,
+                received: self.now,
+                node_us: self.clocks_ms[node] * 1_000,
+            };
             self.members.on_batch(node, &self.records[node], "", sample);
             if let Some(change) = self.members.due_change(node, self.now, || 1) {
                 self.members.on_change(node, &change);
                 self.records[node] = change.new.to_string();
             }
         }
-        self.members.recovering_nodes(self.now).into_iter().find(|newcomer| newcomer.node == 0).map(|newcomer| newcomer.care)
+        self.members
+            .recovering_nodes(self.now)
+            .into_iter()
+            .find(|newcomer| newcomer.node == 0)
+            .map(|newcomer| newcomer.care)
     }
 
     fn record(&self, node: usize) -> MembershipRecord {
@@ -73,7 +86,8 @@ impl Cluster {
 
 #[test]
 fn without_a_key_prefix_a_node_waits_instead_of_resyncing() {
-    let mut cluster = Cluster::new(ClusterConfig { teaches: false, ..config() }, ["", HEALTHY, HEALTHY]);
+    let mut cluster =
+        Cluster::new(ClusterConfig { teaches: false, ..config() }, ["", HEALTHY, HEALTHY]);
     assert_eq!(cluster.advance(QUARANTINE_MS - 1), None);
     assert_eq!(cluster.advance(1), Some(RecoveryAction::Counters));
 }
@@ -132,12 +146,20 @@ fn the_rejoin_delay_of_a_superseded_server_doubles_up_to_five_minutes() {
 fn only_a_new_default_group_stores_the_first_routing_table() {
     for (name, stores_table) in [("", true), ("eu", false)] {
         let first = Arc::new(RoutingTable::initial([("eu/".into(), "eu".into())]));
-        let group = NodeGroupConfig { name: name.into(), first: first.clone(), ..NodeGroupConfig::default() };
-        let mut cluster = Cluster::new(ClusterConfig { bootstrap: true, group, ..config() }, [""; 3]);
+        let group = NodeGroupConfig {
+            name: name.into(),
+            first: first.clone(),
+            ..NodeGroupConfig::default()
+        };
+        let mut cluster =
+            Cluster::new(ClusterConfig { bootstrap: true, group, ..config() }, [""; 3]);
         (0..3).for_each(|node| cluster.members.on_node_counters(node, true));
         cluster.members.on_counter(true);
         assert_eq!(cluster.advance(0), Some(RecoveryAction::Nothing));
-        let admission = cluster.members.admission_change(0, &cluster.record(0).joining.unwrap().mark, None).unwrap();
+        let admission = cluster
+            .members
+            .admission_change(0, &cluster.record(0).joining.unwrap().mark, None)
+            .unwrap();
         assert_eq!(MembershipRecord::parse(&admission.new).unwrap().routes == first, stores_table);
     }
 }

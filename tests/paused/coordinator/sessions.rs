@@ -5,8 +5,8 @@ use std::future::poll_fn;
 use futures::stream::StreamExt as _;
 use redlockd::access::authorization::CallerAuthorizer;
 use redlockd::session::{
-    ClientInput, ClientRequest, LeaseNumber, MAX_LEASES_PER_MESSAGE, Message, Response, Seq, SessionEvent, SessionOptions,
-    SessionOutbox,
+    ClientInput, ClientRequest, LeaseNumber, MAX_LEASES_PER_MESSAGE, Message, Response, Seq,
+    SessionEvent, SessionOptions, SessionOutbox,
 };
 use tokio::sync::mpsc;
 
@@ -21,9 +21,10 @@ struct Client {
 impl Client {
     fn of(world: &TestCluster) -> Self {
         let (inbox, messages) = mpsc::unbounded_channel();
-        let messages = futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
-            Some((messages.recv().await?, messages))
-        });
+        let messages =
+            futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
+                Some((messages.recv().await?, messages))
+            });
         Self {
             inbox,
             outbox: world
@@ -101,7 +102,10 @@ async fn a_proxy_stall_is_not_mistaken_for_node_timeouts() {
     tokio::time::advance(Duration::from_millis(1_700)).await;
     for lease in leases {
         let response = client.next().await.unwrap();
-        assert!(matches!(response.what, SessionEvent::Renewed(renewed, _) if renewed == lease), "{response:?}");
+        assert!(
+            matches!(response.what, SessionEvent::Renewed(renewed, _) if renewed == lease),
+            "{response:?}"
+        );
     }
 }
 
@@ -126,7 +130,10 @@ async fn waiting_acquires_do_not_block_other_session_messages() {
     let mut client = Client::of(&world);
     let lease = client.take(1_000).await;
     for _ in 0..90 {
-        client.send(ClientRequest::Acquire(AcquireSpec { wait: Duration::from_secs(3_000), ..spec(10_000) }, None));
+        client.send(ClientRequest::Acquire(
+            AcquireSpec { wait: Duration::from_secs(3_000), ..spec(10_000) },
+            None,
+        ));
     }
     for _ in 0..100 {
         sleep(Duration::from_millis(150)).await;
@@ -136,7 +143,9 @@ async fn waiting_acquires_do_not_block_other_session_messages() {
     loop {
         match client.next().await.unwrap().what {
             SessionEvent::Renewed(renewed, _) => assert_eq!(renewed, lease),
-            SessionEvent::Released(released, ReleaseOutcome::Released) => break assert_eq!(released, lease),
+            SessionEvent::Released(released, ReleaseOutcome::Released) => {
+                break assert_eq!(released, lease);
+            }
             what => panic!("{what:?}"),
         }
     }
@@ -149,7 +158,10 @@ async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
     let world = world(3).await;
     let (mut holder, mut waiter) = (Client::of(&world), Client::of(&world));
     let lease = holder.take(10_000).await;
-    let wanted = waiter.send(ClientRequest::Acquire(AcquireSpec { wait: Duration::from_secs(3_000), ..spec(10_000) }, None));
+    let wanted = waiter.send(ClientRequest::Acquire(
+        AcquireSpec { wait: Duration::from_secs(3_000), ..spec(10_000) },
+        None,
+    ));
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(2_400) {
         sleep(Duration::from_millis(1_500)).await;
@@ -160,9 +172,15 @@ async fn a_lease_granted_after_a_long_wait_is_renewed_immediately() {
     let response = waiter.next().await.unwrap();
     let granted = Instant::now();
     let SessionEvent::Granted(view) = response.what else { panic!("{response:?}") };
-    assert!(view.lease == wanted && (5_000..5_200).contains(&view.validity.unwrap().as_millis()), "{view:?}");
+    assert!(
+        view.lease == wanted && (5_000..5_200).contains(&view.validity.unwrap().as_millis()),
+        "{view:?}"
+    );
     let response = waiter.next().await.unwrap();
-    assert!(matches!(response.what, SessionEvent::Renewed(_, left) if left.as_millis() > 9_000), "{response:?}");
+    assert!(
+        matches!(response.what, SessionEvent::Renewed(_, left) if left.as_millis() > 9_000),
+        "{response:?}"
+    );
     assert!(ms_since(granted) < 500, "{} ms", ms_since(granted));
 }
 
@@ -174,9 +192,12 @@ async fn closing_a_session_releases_any_number_of_leases() {
     for comes_back in [false, true] {
         let world = world(1).await;
         let mut client = Client::of(&world);
-        let options = SessionOptions { reattach: Duration::from_secs(60), ..SessionOptions::default() };
+        let options =
+            SessionOptions { reattach: Duration::from_secs(60), ..SessionOptions::default() };
         client.send(ClientRequest::Open(options.clone()));
-        let SessionEvent::Opened { session_id, .. } = client.next().await.unwrap().what else { panic!() };
+        let SessionEvent::Opened { session_id, .. } = client.next().await.unwrap().what else {
+            panic!()
+        };
         for number in 0..LEASES {
             client.take_named(&format!("n{number}"), 300_000).await;
         }
@@ -221,7 +242,10 @@ async fn closing_many_sessions_does_not_delay_an_acquire() {
     for client in &mut clients {
         let mut released = 0;
         while let Some(response) = client.next().await {
-            released += usize::from(matches!(response.what, SessionEvent::Released(_, ReleaseOutcome::Released)));
+            released += usize::from(matches!(
+                response.what,
+                SessionEvent::Released(_, ReleaseOutcome::Released)
+            ));
         }
         assert_eq!(released, LEASES);
     }
@@ -234,7 +258,11 @@ async fn a_resumed_session_lists_its_leases_in_pages() {
     let options = SessionOptions { reattach: Duration::from_secs(60), ..SessionOptions::default() };
     let mut client = Client::of(&world);
     client.send(ClientRequest::Open(options.clone()));
-    let SessionEvent::Opened { session_id, leases, more: false, .. } = client.next().await.unwrap().what else { panic!() };
+    let SessionEvent::Opened { session_id, leases, more: false, .. } =
+        client.next().await.unwrap().what
+    else {
+        panic!()
+    };
     assert!(leases.is_empty());
     let mut held = Vec::new();
     for number in 0..2 * MAX_LEASES_PER_MESSAGE + 5 {
@@ -245,13 +273,20 @@ async fn a_resumed_session_lists_its_leases_in_pages() {
     back.send(ClientRequest::Open(SessionOptions { session_id, ..options }));
     let mut parts = Vec::new();
     loop {
-        let SessionEvent::Opened { resumed: true, leases, more, .. } = back.next().await.unwrap().what else { panic!() };
+        let SessionEvent::Opened { resumed: true, leases, more, .. } =
+            back.next().await.unwrap().what
+        else {
+            panic!()
+        };
         parts.push(leases.into_iter().map(|lease| lease.lease).collect::<Vec<_>>());
         if !more {
             break;
         }
     }
-    assert_eq!(parts.iter().map(Vec::len).collect::<Vec<_>>(), [MAX_LEASES_PER_MESSAGE, MAX_LEASES_PER_MESSAGE, 5]);
+    assert_eq!(
+        parts.iter().map(Vec::len).collect::<Vec<_>>(),
+        [MAX_LEASES_PER_MESSAGE, MAX_LEASES_PER_MESSAGE, 5]
+    );
     assert_eq!(parts.concat(), held);
 }
 

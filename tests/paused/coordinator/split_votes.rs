@@ -39,7 +39,10 @@ async fn a_vote_that_stays_split_is_an_error() {
         split(&world);
         let start = Instant::now();
         let failure = world.acquire(AcquireSpec { wait, ..spec(10_000) }).await.err().unwrap();
-        assert!(matches!(&failure, AcquireFailure::NoQuorum(error) if error.is_split_vote()), "{failure:?}");
+        assert!(
+            matches!(&failure, AcquireFailure::NoQuorum(error) if error.is_split_vote()),
+            "{failure:?}"
+        );
         assert!(ms_since(start) < 1_000);
         assert_eq!(world.leftovers().await, [0, 1]);
     }

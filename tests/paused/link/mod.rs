@@ -15,8 +15,8 @@ use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::membership::{MembershipHandle, SharedMembershipState};
 use redlockd_cluster::node::operation_queue::{OperationQueue, Reachability, ReplyHandler};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op, PubSubConnection,
-    ReleaseNotification, ReplyMetadata, ServerInfo, ServerSettings,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
+    PubSubConnection, ReleaseNotification, ReplyMetadata, ServerInfo, ServerSettings,
 };
 use redlockd_engine::lease::{LockValue, Ttl};
 use redlockd_engine::membership::{ClusterConfig, FencingCounterKind, ReplicationInfo};
@@ -92,7 +92,12 @@ struct FakeServerState {
 
 impl FakeServer {
     fn break_connection(&self) {
-        self.0.closers.lock().unwrap().drain(..).for_each(|closer| drop(closer.send("broken".into())));
+        self.0
+            .closers
+            .lock()
+            .unwrap()
+            .drain(..)
+            .for_each(|closer| drop(closer.send("broken".into())));
     }
 
     fn set_probes(&self, probes: impl IntoIterator<Item = ServerInfo>) {
@@ -143,8 +148,11 @@ impl Node for FakeServer {
             let (closer, closed) = oneshot::channel();
             self.0.closers.lock().unwrap().push(closer);
             self.0.open.fetch_add(1, Ordering::Relaxed);
-            Ok(Box::new(FakeConnection { number, server: self.clone(), closed: Mutex::new(Some(closed)) })
-                as Box<dyn Connection>)
+            Ok(Box::new(FakeConnection {
+                number,
+                server: self.clone(),
+                closed: Mutex::new(Some(closed)),
+            }) as Box<dyn Connection>)
         })
     }
 
@@ -168,7 +176,11 @@ impl Connection for FakeConnection {
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         let (answer, answered) = oneshot::channel();
         let ops = batch.iter().map(|op| (*op).clone()).collect();
-        self.server.0.calls.send(PendingCall { connection: self.number, ops, course, answer }).unwrap();
+        self.server
+            .0
+            .calls
+            .send(PendingCall { connection: self.number, ops, course, answer })
+            .unwrap();
         Box::pin(async move {
             match answered.await {
                 Ok(outcome) => outcome,
@@ -215,7 +227,9 @@ impl ReplyRecorder {
     /// executed the operation.
     fn only_unknown(&self) -> (NodeErrorKind, bool) {
         match &self.replies()[..] {
-            [Reply::Unknown(NodeError { kind, may_have_landed })] => (kind.clone(), *may_have_landed),
+            [Reply::Unknown(NodeError { kind, may_have_landed })] => {
+                (kind.clone(), *may_have_landed)
+            }
             other => panic!("{other:?} in place of one unknown"),
         }
     }
@@ -301,7 +315,10 @@ impl LinkFixture {
 
     /// Waits for the link's next call, advancing the clock if necessary.
     async fn call(&mut self) -> PendingCall {
-        tokio::time::timeout(Duration::from_secs(3_600), self.calls.recv()).await.expect("a call within an hour").unwrap()
+        tokio::time::timeout(Duration::from_secs(3_600), self.calls.recv())
+            .await
+            .expect("a call within an hour")
+            .unwrap()
     }
 
     /// Asserts that the link sends no call at the current time.
@@ -353,7 +370,11 @@ async fn an_unresponsive_node_gets_no_new_calls_and_releases_stay_queued() {
     let queued = fixture.post(set(2));
     let waiting = fixture.post(release(1));
     sleep(CALL_TIMEOUT + Duration::from_millis(1)).await;
-    assert_eq!(queued.only_unknown(), (NodeErrorKind::Silent, false), "what waited behind the overdue call");
+    assert_eq!(
+        queued.only_unknown(),
+        (NodeErrorKind::Silent, false),
+        "what waited behind the overdue call"
+    );
     let later = fixture.post(set(3));
     assert_eq!(later.only_unknown(), (NodeErrorKind::Silent, false), "at once");
     let also_waiting = fixture.post(release(9));
@@ -414,10 +435,17 @@ async fn an_unresponsive_connection_is_replaced_and_only_releases_are_resent() {
     let second = fixture.call().await;
     assert!(call.answer.is_closed());
     assert_eq!(second.connection, 2);
-    assert_eq!(second.ops, [release(8), release(1)], "in-flight releases are resent before queued ones");
+    assert_eq!(
+        second.ops,
+        [release(8), release(1)],
+        "in-flight releases are resent before queued ones"
+    );
     assert_eq!(fixture.server.open(), 1, "the old connection is closed");
-    let kinds: Vec<bool> =
-        lost.replies().iter().map(|reply| matches!(reply, Reply::Unknown(why) if why.may_have_landed)).collect();
+    let kinds: Vec<bool> = lost
+        .replies()
+        .iter()
+        .map(|reply| matches!(reply, Reply::Unknown(why) if why.may_have_landed))
+        .collect();
     assert_eq!(kinds, [true, true], "a time-out, then the loss: {:?}", lost.replies());
     assert_eq!(queued.only_unknown(), (NodeErrorKind::Silent, false));
     second.answer(vec![Reply::Absent, Reply::Yes]);
@@ -459,7 +487,10 @@ async fn releases_are_resent_until_they_get_a_reply() {
     let callers: Vec<_> = (0..3).map(|number| fixture.post(release(number))).collect();
     for connection in 1..=5 {
         let call = fixture.call().await;
-        assert_eq!((call.connection, &call.ops[..]), (connection, &[release(0), release(1), release(2)][..]));
+        assert_eq!(
+            (call.connection, &call.ops[..]),
+            (connection, &[release(0), release(1), release(2)][..])
+        );
         fixture.server.break_connection();
     }
     fixture.call().await.all_yes();
@@ -523,7 +554,11 @@ async fn a_failed_call_has_an_unknown_result_and_keeps_its_connection_and_releas
     }
     fixture.call().await.all_yes();
     let call = fixture.call().await;
-    assert_eq!((call.connection, &call.ops[..]), (1, &[release(9)][..]), "the release is sent again");
+    assert_eq!(
+        (call.connection, &call.ops[..]),
+        (1, &[release(9)][..]),
+        "the release is sent again"
+    );
     call.all_yes();
     settle().await;
     assert!(fixture.link.is_up());
@@ -539,7 +574,11 @@ async fn an_error_for_one_key_does_not_block_other_operations() {
     fixture.call().await.end(refused());
     fixture.call().await.all_yes();
     let both = fixture.call().await;
-    assert_eq!(both.ops, [release(1), release(2)], "nearly always it was something else, and is over");
+    assert_eq!(
+        both.ops,
+        [release(1), release(2)],
+        "nearly always it was something else, and is over"
+    );
     both.end(refused());
     let first = fixture.call().await;
     assert_eq!(first.ops, [release(1)]);
@@ -604,18 +643,22 @@ async fn one_server_under_two_names_votes_once() {
         group: Default::default(),
     };
     let membership = SharedMembershipState::new(cluster, Quorum::of(2).unwrap(), Instant::now(), 0);
-    let [first, second] = [0, 1].map(|index| LinkFixture::at(index, Some(MembershipHandle::new(&membership, index))));
+    let [first, second] =
+        [0, 1].map(|index| LinkFixture::at(index, Some(MembershipHandle::new(&membership, index))));
     first.run();
     settle().await;
     second.run();
     settle().await;
-    let Reachability::Unfit(why) = second.link.status().reach else { panic!("{:?}", second.link.status()) };
+    let Reachability::Unfit(why) = second.link.status().reach else {
+        panic!("{:?}", second.link.status())
+    };
     assert!(why.contains("n0"), "{why}");
     // Once the first name resolves to a different server, the second node may vote.
     first.server.set_probes([probe("other")]);
     first.server.break_connection();
     sleep(Duration::from_secs(5)).await;
-    let unfit = |fixture: &LinkFixture| matches!(fixture.link.status().reach, Reachability::Unfit(_));
+    let unfit =
+        |fixture: &LinkFixture| matches!(fixture.link.status().reach, Reachability::Unfit(_));
     assert!(!unfit(&first) && !unfit(&second));
 }
 
@@ -628,7 +671,9 @@ async fn a_node_recovers_when_its_third_late_reply_is_an_error() {
         let call = fixture.call().await;
         sleep(CALL_TIMEOUT + Duration::from_millis(1)).await;
         match number {
-            3 => call.end(Err(ConnectionError::Server("the node's marker changed during the call".into()))),
+            3 => call.end(Err(ConnectionError::Server(
+                "the node's marker changed during the call".into(),
+            ))),
             _ => call.all_yes(),
         }
         settle().await;
@@ -701,7 +746,9 @@ async fn a_timely_reply_resets_the_timeout_count() {
 #[tokio::test(start_paused = true)]
 async fn renewals_count_only_on_voting_nodes() {
     let record = |state: &str, ttl: u64, nodes: &str| {
-        format!("redlockd/1 run_id=first{state} max_ttl_ms={ttl} counter=designated listed_ms=0 nodes={nodes}")
+        format!(
+            "redlockd/1 run_id=first{state} max_ttl_ms={ttl} counter=designated listed_ms=0 nodes={nodes}"
+        )
     };
     let cases = [
         (record("", 300_000, "n0,n1,n2"), true),
@@ -720,7 +767,8 @@ async fn renewals_count_only_on_voting_nodes() {
             teaches: true,
             group: Default::default(),
         };
-        let membership = SharedMembershipState::new(cluster, Quorum::of(3).unwrap(), Instant::now(), 0);
+        let membership =
+            SharedMembershipState::new(cluster, Quorum::of(3).unwrap(), Instant::now(), 0);
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;
@@ -729,7 +777,8 @@ async fn renewals_count_only_on_voting_nodes() {
         settle().await;
         let ttl = Ttl::from_millis(300_000, Ttl::LONGEST).unwrap();
         let renewal = fixture.post(Op::Renew { key: "lock:1".into(), value: value(1), ttl });
-        let adoption = fixture.post(Op::Adopt { key: "lock:2".into(), old: value(2), new: value(3), ttl });
+        let adoption =
+            fixture.post(Op::Adopt { key: "lock:2".into(), old: value(2), new: value(3), ttl });
         loop {
             let call = fixture.call().await;
             let answer = |op: &Op| match op {
@@ -747,7 +796,15 @@ async fn renewals_count_only_on_voting_nodes() {
         for caller in [renewal, adoption] {
             match (&caller.replies()[..], counts) {
                 ([Reply::Held { left_ms: 300_000 }], true) => {}
-                ([Reply::Unknown(NodeError { kind: NodeErrorKind::NoVote(_), may_have_landed: true })], false) => {}
+                (
+                    [
+                        Reply::Unknown(NodeError {
+                            kind: NodeErrorKind::NoVote(_),
+                            may_have_landed: true,
+                        }),
+                    ],
+                    false,
+                ) => {}
                 (replies, _) => panic!("{replies:?} from a node with the marker {record}"),
             }
         }
@@ -798,7 +855,10 @@ async fn an_operation_behind_many_withdrawn_ones_is_sent() {
         let behind = fixture.post(release(1));
         call.all_yes();
         settle().await;
-        let next = fixture.calls.try_recv().unwrap_or_else(|_| panic!("nothing is sent after {batches} batches taken back"));
+        let next = fixture
+            .calls
+            .try_recv()
+            .unwrap_or_else(|_| panic!("nothing is sent after {batches} batches taken back"));
         assert_eq!(next.ops, [release(1)]);
         next.all_yes();
         settle().await;
@@ -812,11 +872,15 @@ fn a_mailbox_regains_all_reserved_capacity() {
     let now = Instant::now();
     mailbox.set_reach(Reachability::Up, now);
     let caller = ReplyRecorder::new();
-    let places: Vec<_> = (0..10).map(|number| mailbox.post_acquire(set(number), caller.clone(), now)).collect();
+    let places: Vec<_> =
+        (0..10).map(|number| mailbox.post_acquire(set(number), caller.clone(), now)).collect();
     assert_eq!(places.iter().flatten().count(), 4, "two places each");
-    let full = Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
+    let full =
+        Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
     assert_eq!(caller.replies(), vec![full; 6]);
-    for (number, place) in places.into_iter().enumerate().filter_map(|(number, place)| Some((number, place?))) {
+    for (number, place) in
+        places.into_iter().enumerate().filter_map(|(number, place)| Some((number, place?)))
+    {
         mailbox.post_reserved(place, release(number as u128), caller.clone(), now);
     }
     assert_eq!(mailbox.len(), 8);
@@ -848,7 +912,14 @@ impl ReplyHandler for HandoverRecorder {
 fn hand_over(old: u128, new: u128) -> Op {
     let ttl = Ttl::from_millis(10_000, Ttl::LONGEST).unwrap();
     let wake = ReleaseNotification { sender: "me".into() };
-    Op::HandOver { key: format!("lock:{old}").into(), old: value(old), new: value(new), ttl, bucket: None, wake }
+    Op::HandOver {
+        key: format!("lock:{old}").into(),
+        old: value(old),
+        new: value(new),
+        ttl,
+        bucket: None,
+        wake,
+    }
 }
 
 /// A handover includes the holder's release, which must never be dropped (protocol section 5).
@@ -864,7 +935,11 @@ async fn an_unsent_handover_becomes_a_release() {
     sleep(CALL_TIMEOUT + Duration::from_millis(1)).await;
     fixture.link.post_acquire(hand_over(3, 13), handovers[1].clone(), Instant::now());
     for handover in &handovers[..2] {
-        assert_eq!(handover.waiter.only_unknown(), (NodeErrorKind::Silent, false), "no vote, at once");
+        assert_eq!(
+            handover.waiter.only_unknown(),
+            (NodeErrorKind::Silent, false),
+            "no vote, at once"
+        );
     }
     call.all_yes();
     let call = fixture.call().await;
@@ -906,7 +981,10 @@ async fn a_withdrawn_handover_becomes_a_release() {
     assert_eq!(call.ops, [hand_over(2, 12).release_of().unwrap()]);
     call.all_yes();
     settle().await;
-    assert_eq!((plug.replies().len(), handover.waiter.replies(), handover.releaser.replies()), (1, vec![], vec![Reply::Yes]));
+    assert_eq!(
+        (plug.replies().len(), handover.waiter.replies(), handover.releaser.replies()),
+        (1, vec![], vec![Reply::Yes])
+    );
 }
 
 /// Returns the configuration of a cluster with one node.
@@ -928,7 +1006,12 @@ fn single_node_config() -> ClusterConfig {
 async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
     let record = "redlockd/1 run_id=first max_ttl_ms=10000 counter=designated listed_ms=0 nodes=n0";
     for (earlier, votes) in [(42, true), (42 + 5_000_000, false)] {
-        let membership = SharedMembershipState::new(single_node_config(), Quorum::of(1).unwrap(), Instant::now(), 0);
+        let membership = SharedMembershipState::new(
+            single_node_config(),
+            Quorum::of(1).unwrap(),
+            Instant::now(),
+            0,
+        );
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;
@@ -945,7 +1028,13 @@ async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
         let mut replies = vec![Reply::Absent; call.ops.len()];
         replies[0] = Reply::Yes;
         let [time, earlier] = [42, earlier].map(|micros| NodeTimestamp { micros });
-        call.end(Ok(BatchReplies { time, earlier: vec![earlier], record: record.into(), block: "".into(), replies }));
+        call.end(Ok(BatchReplies {
+            time,
+            earlier: vec![earlier],
+            record: record.into(),
+            block: "".into(),
+            replies,
+        }));
         settle().await;
         assert_eq!(caller.replies() == [Reply::Yes], votes, "{:?}", caller.replies());
         assert_eq!(fixture.link.status().votes_lost, u64::from(!votes));
@@ -956,8 +1045,15 @@ async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
 #[tokio::test(start_paused = true)]
 async fn a_handover_on_a_recovering_node_is_not_a_vote() {
     for (state, votes) in [("", true), (" joining=aa because=restarted since_ms=0", false)] {
-        let record = format!("redlockd/1 run_id=first{state} max_ttl_ms=10000 counter=designated listed_ms=0 nodes=n0");
-        let membership = SharedMembershipState::new(single_node_config(), Quorum::of(1).unwrap(), Instant::now(), 0);
+        let record = format!(
+            "redlockd/1 run_id=first{state} max_ttl_ms=10000 counter=designated listed_ms=0 nodes=n0"
+        );
+        let membership = SharedMembershipState::new(
+            single_node_config(),
+            Quorum::of(1).unwrap(),
+            Instant::now(),
+            0,
+        );
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;

@@ -69,23 +69,37 @@ async fn batches_do_not_overlap_for_a_nearby_server_or_an_unsuitable_connection(
 #[tokio::test(start_paused = true)]
 async fn a_batch_waits_for_the_call_that_uses_one_of_its_keys() {
     let mut fixture = distant().await;
-    let ((_, first), (_, _second)) = (fixture.send_now(set(1)).await, fixture.send_now(set(2)).await);
+    let ((_, first), (_, _second)) =
+        (fixture.send_now(set(1)).await, fixture.send_now(set(2)).await);
     fixture.post(set(3));
     fixture.post(release(1));
     sleep(ROUND_TRIP).await;
     fixture.no_call().await;
     first.all_yes();
     settle().await;
-    assert_eq!(fixture.calls.try_recv().expect("a call beside the second one").ops, [release(1), set(3)]);
+    assert_eq!(
+        fixture.calls.try_recv().expect("a call beside the second one").ops,
+        [release(1), set(3)]
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_tombstone_overlaps_with_acquires_but_not_with_a_repair() {
     let mut fixture = distant().await;
-    let tombstone = Op::Note { key: "redlockd:ended".into(), text: "r1".into(), ms: 1_000, list: "6:lock:1".into() };
-    let ((_, acquire), (_, tombstone)) = (fixture.send_now(set(1)).await, fixture.send_now(tombstone).await);
+    let tombstone = Op::Note {
+        key: "redlockd:ended".into(),
+        text: "r1".into(),
+        ms: 1_000,
+        list: "6:lock:1".into(),
+    };
+    let ((_, acquire), (_, tombstone)) =
+        (fixture.send_now(set(1)).await, fixture.send_now(tombstone).await);
     acquire.all_yes();
-    fixture.post(Op::Repair { key: "lock:1".into(), value: value(1), ends_at: NodeTimestamp { micros: 1 } });
+    fixture.post(Op::Repair {
+        key: "lock:1".into(),
+        value: value(1),
+        ends_at: NodeTimestamp { micros: 1 },
+    });
     fixture.no_call().await;
     tombstone.all_yes();
     assert!(matches!(fixture.call().await.ops[..], [Op::Repair { .. }]));
@@ -120,7 +134,10 @@ async fn no_reply_counts_after_a_call_has_closed_the_connection() {
     calls.for_each(PendingCall::all_yes);
     settle().await;
     for caller in &callers {
-        let lost = NodeError { kind: NodeErrorKind::ConnectionLost("failover".into()), may_have_landed: true };
+        let lost = NodeError {
+            kind: NodeErrorKind::ConnectionLost("failover".into()),
+            may_have_landed: true,
+        };
         assert_eq!(caller.replies()[0], Reply::Unknown(lost));
         assert!(!caller.replies().contains(&Reply::Yes));
     }
@@ -131,7 +148,8 @@ async fn no_reply_counts_after_a_call_has_closed_the_connection() {
 #[tokio::test(start_paused = true)]
 async fn the_releases_of_a_rejected_call_are_retried_before_anything_new_is_sent() {
     let mut fixture = distant().await;
-    let ((_, first), (second, second_call)) = (fixture.send_now(release(1)).await, fixture.send_now(set(2)).await);
+    let ((_, first), (second, second_call)) =
+        (fixture.send_now(release(1)).await, fixture.send_now(set(2)).await);
     first.end(Err(ConnectionError::Server("ERR killed".into())));
     settle().await;
     fixture.post(set(1));

@@ -46,7 +46,9 @@ impl ReplyHandler for AttemptTracker {
         self.replies.fetch_add(1, Ordering::Relaxed);
         match reply {
             Reply::Other(_) => self.refused.store(true, Ordering::Relaxed),
-            Reply::Unknown(why) if !why.may_have_landed => self.never_landed.store(true, Ordering::Relaxed),
+            Reply::Unknown(why) if !why.may_have_landed => {
+                self.never_landed.store(true, Ordering::Relaxed)
+            }
             _ => {}
         }
     }
@@ -87,11 +89,18 @@ impl ServerModel {
             for op in &call.ops {
                 if let Op::Acquire { value, .. } = op {
                     assert!(self.sets_sent.insert(value.clone()), "a SET was sent twice");
-                    let attempt = self.attempts.values().find(|attempt| attempt.value == *value).unwrap();
-                    assert_eq!(call.connection, attempt.connection, "a SET outlived the connection that it was queued for");
+                    let attempt =
+                        self.attempts.values().find(|attempt| attempt.value == *value).unwrap();
+                    assert_eq!(
+                        call.connection, attempt.connection,
+                        "a SET outlived the connection that it was queued for"
+                    );
                 }
             }
-            assert!(self.pending.as_ref().is_none_or(|old| old.answer.is_closed()), "two calls at a time");
+            assert!(
+                self.pending.as_ref().is_none_or(|old| old.answer.is_closed()),
+                "two calls at a time"
+            );
             self.pending = Some(call);
         }
     }
@@ -100,7 +109,8 @@ impl ServerModel {
         let attempt = self.attempts.get_mut(&number).unwrap();
         attempt.given_up = true;
         attempt.caller.given_up.store(true, Ordering::Relaxed);
-        let needed = attempt.caller.sent.load(Ordering::Relaxed) && !attempt.caller.refused.load(Ordering::Relaxed);
+        let needed = attempt.caller.sent.load(Ordering::Relaxed)
+            && !attempt.caller.refused.load(Ordering::Relaxed);
         let place = attempt.place.take();
         if needed {
             fixture.link.post_reserved(
@@ -134,11 +144,22 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
                 let place = fixture.link.post_acquire(set(number), caller.clone(), Instant::now());
                 world.attempts.insert(
                     number,
-                    Attempt { value: value(number), caller, place, given_up: false, connection: fixture.server.connects() },
+                    Attempt {
+                        value: value(number),
+                        caller,
+                        place,
+                        given_up: false,
+                        connection: fixture.server.connects(),
+                    },
                 );
             }
             4..=5 => {
-                let open: Vec<u128> = world.attempts.iter().filter(|(_, a)| !a.given_up).map(|(number, _)| *number).collect();
+                let open: Vec<u128> = world
+                    .attempts
+                    .iter()
+                    .filter(|(_, a)| !a.given_up)
+                    .map(|(number, _)| *number)
+                    .collect();
                 if !open.is_empty() {
                     let number = open[rng.random_range(0..open.len())];
                     if rng.random() {
@@ -196,7 +217,8 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
         world.take_call(&mut fixture);
     }
     // Stop injecting faults, abandon all attempts and let the link drain.
-    let open: Vec<u128> = world.attempts.iter().filter(|(_, a)| !a.given_up).map(|(number, _)| *number).collect();
+    let open: Vec<u128> =
+        world.attempts.iter().filter(|(_, a)| !a.given_up).map(|(number, _)| *number).collect();
     for number in open {
         world.give_up(&fixture, number);
     }
@@ -219,7 +241,10 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
         let replies = attempt.caller.replies.load(Ordering::Relaxed);
         assert!(!sent || replies > 0, "SET {number} was sent, but its caller got no reply");
         assert_eq!(sent, world.sets_sent.contains(&value(*number)));
-        assert!(!(sent && attempt.caller.never_landed.load(Ordering::Relaxed)), "SET {number} was sent after all");
+        assert!(
+            !(sent && attempt.caller.never_landed.load(Ordering::Relaxed)),
+            "SET {number} was sent after all"
+        );
     }
     world.ever
 }

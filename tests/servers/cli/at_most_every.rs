@@ -14,11 +14,17 @@ const CLOCK_SKEWS_MS: [u64; 5] = [0, 250, 500, 750, 1_000];
 
 /// Returns the cron command from `docs/recipes.md`, with this period and job substituted.
 fn cron_command(period: Duration, job: &str) -> String {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes.md")).unwrap();
-    let line = page.lines().find(|line| line.contains("* * * *") && line.contains("--at-most-every")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/recipes.md")).unwrap();
+    let line = page
+        .lines()
+        .find(|line| line.contains("* * * *") && line.contains("--at-most-every"))
+        .unwrap();
     let (_, command) = line.split_once("*  ").unwrap();
     let job = format!("sh -c '{job}'");
-    command.replace("4m", &format!("{}ms", period.as_millis())).replace("/usr/local/bin/report", &job)
+    command
+        .replace("4m", &format!("{}ms", period.as_millis()))
+        .replace("/usr/local/bin/report", &job)
 }
 
 /// Starts the job on every simulated machine and returns the time until all have exited.
@@ -31,8 +37,13 @@ async fn run_on_all_machines(proxy: &Proxy, period: Duration, job: &str) -> Dura
         cron.args(["-c", &command]).env("PATH", path).env("REDLOCKD_SERVER", proxy.url());
         async move {
             tokio::time::sleep(Duration::from_millis(late)).await;
-            let ran: CommandOutput = tokio::task::spawn_blocking(move || cron.output().unwrap()).await.unwrap().into();
-            assert_eq!((ran.code, ran.stdout + &ran.stderr), (DONE, String::new()), "there is nothing to mail");
+            let ran: CommandOutput =
+                tokio::task::spawn_blocking(move || cron.output().unwrap()).await.unwrap().into();
+            assert_eq!(
+                (ran.code, ran.stdout + &ran.stderr),
+                (DONE, String::new()),
+                "there is nothing to mail"
+            );
         }
     });
     futures::future::join_all(machines).await;
@@ -44,7 +55,8 @@ fn lines(file: &Path) -> usize {
 }
 
 async fn is_free(proxy: &Proxy) -> Option<()> {
-    let ran: CommandOutput = redlockd().args(["get", "report", "--server", &proxy.url()]).output().unwrap().into();
+    let ran: CommandOutput =
+        redlockd().args(["get", "report", "--server", &proxy.url()]).output().unwrap().into();
     ran.stdout.starts_with("free").then_some(())
 }
 
@@ -75,7 +87,11 @@ async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
     let often = ["--at-most-every", "4m"];
     assert_eq!(ran(&proxy, &often, &["false"]).code, 1);
     assert_eq!(ran(&proxy, &often, &["sh", "-c", "exit 7"]).code, 7, "it was free");
-    assert_eq!(ran(&proxy, &[&often[..], &["--also-after-failure"]].concat(), &["sh", "-c", "exit 7"]).code, 7);
+    assert_eq!(
+        ran(&proxy, &[&often[..], &["--also-after-failure"]].concat(), &["sh", "-c", "exit 7"])
+            .code,
+        7
+    );
     assert_failed(&ran(&proxy, &often, &["true"]), CONFLICT, &["orders/42 is held by"]);
     // The lease is released, but its minimum hold still blocks the lock until it is revoked.
     let revoked: CommandOutput = redlockd()
@@ -86,5 +102,9 @@ async fn failed_job_frees_the_lock_unless_also_after_failure_is_set() {
     assert_eq!(revoked.code, DONE, "{}", revoked.stderr);
     assert_eq!(ran(&proxy, &often, &["true"]).code, DONE);
 
-    assert_failed(&ran(&proxy, &["--at-most-every", "36d"], &["true"]), USAGE, &["--at-most-every", "limits.max_hold", "35d"]);
+    assert_failed(
+        &ran(&proxy, &["--at-most-every", "36d"], &["true"]),
+        USAGE,
+        &["--at-most-every", "limits.max_hold", "35d"],
+    );
 }

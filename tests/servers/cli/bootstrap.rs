@@ -5,17 +5,37 @@ use crate::support::*;
 const COUNTER: [&str; 2] = ["--fencing-counter", "quorum"];
 
 fn bootstrap(urls: &[String], wait: &str) -> CommandOutput {
-    let nodes = ["--nodes-urls", &urls.join(","), "--nodes-names", &node_names(urls.len()), "--nodes-timeout", "1s"];
-    redlockd().args(["bootstrap", "--wait", wait]).args(nodes).args(COUNTER).output().unwrap().into()
+    let nodes = [
+        "--nodes-urls",
+        &urls.join(","),
+        "--nodes-names",
+        &node_names(urls.len()),
+        "--nodes-timeout",
+        "1s",
+    ];
+    redlockd()
+        .args(["bootstrap", "--wait", wait])
+        .args(nodes)
+        .args(COUNTER)
+        .output()
+        .unwrap()
+        .into()
 }
 
 #[tokio::test]
 async fn bootstrap_enables_new_nodes_but_not_nodes_that_lost_data() {
     let mut nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&[])).collect();
     let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
-    let proxy = Proxy::start_without_counter_server(&urls, &[COUNTER, ["--nodes-bootstrap", "wait"]].concat()).await;
+    let proxy = Proxy::start_without_counter_server(
+        &urls,
+        &[COUNTER, ["--nodes-bootstrap", "wait"]].concat(),
+    )
+    .await;
     until("the nodes to be marked", || async {
-        nodes.iter().all(|node| node.cli(&["GET", "redlockd:member"]).contains("joining")).then_some(())
+        nodes
+            .iter()
+            .all(|node| node.cli(&["GET", "redlockd:member"]).contains("joining"))
+            .then_some(())
     })
     .await;
     let mut client = proxy.client().await;

@@ -28,12 +28,17 @@ fn check(urls: &[String], fence: &str, flags: &[&str]) -> CommandOutput {
 
 /// Parses the name, severity and node of each finding from the JSON output.
 fn findings(ran: &CommandOutput) -> Vec<(String, String, String)> {
-    let lines = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).unwrap_or_else(|_| panic!("{}", ran.stdout)));
+    let lines = ran.stdout.lines().map(|line| {
+        serde_json::from_str::<Value>(line).unwrap_or_else(|_| panic!("{}", ran.stdout))
+    });
     let text = |line: &Value, field: &str| line[field].as_str().unwrap_or_default().to_owned();
     let found = lines.filter(|line| line.get("finding").is_some());
     found
         .map(|line| {
-            assert!(!text(&line, "value").is_empty() && !text(&line, "advice").is_empty(), "{line}");
+            assert!(
+                !text(&line, "value").is_empty() && !text(&line, "advice").is_empty(),
+                "{line}"
+            );
             (text(&line, "finding"), text(&line, "severity"), text(&line, "node"))
         })
         .collect()
@@ -42,7 +47,13 @@ fn findings(ran: &CommandOutput) -> Vec<(String, String, String)> {
 /// Asserts that the check reported exactly this one finding and exited with code 1.
 #[track_caller]
 fn assert_only_finding(ran: &CommandOutput, name: &str, severity: &str, node: &str) {
-    assert_eq!(findings(ran), [(name.to_owned(), severity.to_owned(), node.to_owned())], "{} {}", ran.stdout, ran.stderr);
+    assert_eq!(
+        findings(ran),
+        [(name.to_owned(), severity.to_owned(), node.to_owned())],
+        "{} {}",
+        ran.stdout,
+        ran.stderr
+    );
     assert_eq!(ran.code, 1);
 }
 
@@ -82,16 +93,32 @@ fn until_blocking(condition: impl Fn() -> bool) {
 #[test]
 fn text_output_has_a_table_and_advice() {
     let (cluster, _) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    let args = ["check", "--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()];
-    let ran: CommandOutput =
-        redlockd().args(args).args(["--nodes-names", "n1,n2,n3", "--nodes-timeout", "1s"]).output().unwrap().into();
+    let args =
+        ["check", "--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()];
+    let ran: CommandOutput = redlockd()
+        .args(args)
+        .args(["--nodes-names", "n1,n2,n3", "--nodes-timeout", "1s"])
+        .output()
+        .unwrap()
+        .into();
     assert_eq!(ran.code, 1, "{}", ran.stderr);
     let node = cluster.nodes[1].address();
     assert_contains(
         &ran.stdout,
-        &["ROUND TRIP", "PERSISTENCE", &format!("unsafe eviction {node}: "), "allkeys-lru", "noeviction", "1 finding"],
+        &[
+            "ROUND TRIP",
+            "PERSISTENCE",
+            &format!("unsafe eviction {node}: "),
+            "allkeys-lru",
+            "noeviction",
+            "1 finding",
+        ],
     );
-    let rows = ran.stdout.lines().filter(|line| line.starts_with("lock ") || line.starts_with("fence ")).count();
+    let rows = ran
+        .stdout
+        .lines()
+        .filter(|line| line.starts_with("lock ") || line.starts_with("fence "))
+        .count();
     assert_eq!(rows, 4, "{}", ran.stdout);
 }
 
@@ -101,18 +128,28 @@ fn one_server_listed_twice_is_found_through_different_addresses() {
     let mut urls = cluster.urls();
     urls[2] = format!("redis://localhost:{}", cluster.nodes[0].port);
     let ran = check(&urls, &cluster.fence.url(), &[]);
-    assert_only_finding(&ran, "same-server", "unsafe", &format!("localhost:{}", cluster.nodes[0].port));
+    assert_only_finding(
+        &ran,
+        "same-server",
+        "unsafe",
+        &format!("localhost:{}", cluster.nodes[0].port),
+    );
 }
 
 #[test]
 fn a_replica_is_found() {
     let cluster = healthy_cluster();
     let master = Redis::start(&DURABLE);
-    let replica = Redis::start(&[&DURABLE[..], &["--replicaof", "127.0.0.1", &master.port.to_string()]].concat());
+    let replica = Redis::start(
+        &[&DURABLE[..], &["--replicaof", "127.0.0.1", &master.port.to_string()]].concat(),
+    );
     let urls = [&cluster.urls()[..2], &[replica.url()]].concat();
     let ran = check(&urls, &cluster.fence.url(), &[]);
     let found = findings(&ran);
-    assert!(found.contains(&("replica".to_owned(), "unsafe".to_owned(), replica.address())), "{found:?}");
+    assert!(
+        found.contains(&("replica".to_owned(), "unsafe".to_owned(), replica.address())),
+        "{found:?}"
+    );
     assert_eq!(ran.code, 1);
 }
 
@@ -120,10 +157,15 @@ fn a_replica_is_found() {
 fn cluster_mode_is_found() {
     let cluster = healthy_cluster();
     let port = free_port().to_string();
-    let odd = Redis::start(&[&DURABLE[..], &["--cluster-enabled", "yes", "--cluster-port", &port]].concat());
+    let odd = Redis::start(
+        &[&DURABLE[..], &["--cluster-enabled", "yes", "--cluster-port", &port]].concat(),
+    );
     let urls = [&cluster.urls()[..2], &[odd.url()]].concat();
     let found = findings(&check(&urls, &cluster.fence.url(), &[]));
-    assert!(found.contains(&("cluster-mode".to_owned(), "unsafe".to_owned(), odd.address())), "{found:?}");
+    assert!(
+        found.contains(&("cluster-mode".to_owned(), "unsafe".to_owned(), odd.address())),
+        "{found:?}"
+    );
 }
 
 #[test]
@@ -144,7 +186,12 @@ async fn replicas_are_found() {
     // failover and the node has to recover.
     let warning = |name: &str| (name.to_owned(), "warning".to_owned(), cluster.nodes[1].address());
     let ran = check(&cluster.urls(), &cluster.fence.url(), &[]);
-    assert_eq!((ran.code, findings(&ran)), (1, vec![warning("replicas"), warning("quarantined")]), "{}", ran.stdout);
+    assert_eq!(
+        (ran.code, findings(&ran)),
+        (1, vec![warning("replicas"), warning("quarantined")]),
+        "{}",
+        ran.stdout
+    );
     drop(replica);
 }
 
@@ -162,7 +209,12 @@ fn clock_offset_is_found() {
     off.seed_membership(3);
     clock.set_offset(40_000_000);
     let urls = [&cluster.urls()[..2], &[off.url()]].concat();
-    assert_only_finding(&check(&urls, &cluster.fence.url(), &[]), "clock-offset", "warning", &off.address());
+    assert_only_finding(
+        &check(&urls, &cluster.fence.url(), &[]),
+        "clock-offset",
+        "warning",
+        &off.address(),
+    );
 }
 
 #[tokio::test]
@@ -173,7 +225,10 @@ async fn slow_round_trip_is_found() {
     let urls = [&cluster.urls()[..2], &[gates[0].url()]].concat();
     let fence = cluster.fence.url();
     // The others are far below their time-out also on a busy machine.
-    let ran = tokio::task::spawn_blocking(move || check(&urls, &fence, &["--nodes-timeout", "150ms"])).await.unwrap();
+    let ran =
+        tokio::task::spawn_blocking(move || check(&urls, &fence, &["--nodes-timeout", "150ms"]))
+            .await
+            .unwrap();
     let found = findings(&ran);
     assert!(
         found.iter().any(|(name, severity, node)| name == "round-trip"
@@ -188,18 +243,44 @@ fn a_missing_permission_is_found() {
     let cluster = healthy_cluster();
     let (node, fence) = (&cluster.nodes[1], &cluster.fence);
     node.cli(&["ACL", "SETUSER", "default", "-pexpire"]);
-    assert_only_finding(&check(&cluster.urls(), &fence.url(), &[]), "permission", "warning", &node.address());
+    assert_only_finding(
+        &check(&cluster.urls(), &fence.url(), &[]),
+        "permission",
+        "warning",
+        &node.address(),
+    );
     node.cli(&["ACL", "SETUSER", "default", "+pexpire", "-scan"]);
-    assert_only_finding(&check(&cluster.urls(), &fence.url(), &[]), "permission", "warning", &node.address());
-    for (allowed, refused) in [("+scan", "-publish"), ("+publish", "-subscribe"), ("+subscribe", "-pubsub")] {
+    assert_only_finding(
+        &check(&cluster.urls(), &fence.url(), &[]),
+        "permission",
+        "warning",
+        &node.address(),
+    );
+    for (allowed, refused) in
+        [("+scan", "-publish"), ("+publish", "-subscribe"), ("+subscribe", "-pubsub")]
+    {
         node.cli(&["ACL", "SETUSER", "default", allowed, refused]);
-        assert_only_finding(&check(&cluster.urls(), &fence.url(), &[]), "permission", "warning", &node.address());
+        assert_only_finding(
+            &check(&cluster.urls(), &fence.url(), &[]),
+            "permission",
+            "warning",
+            &node.address(),
+        );
     }
     node.cli(&["ACL", "SETUSER", "default", "+pubsub", "-config"]);
-    assert_eq!(findings(&check(&cluster.urls(), &fence.url(), &[])), [], "INFO also reports the eviction policy");
+    assert_eq!(
+        findings(&check(&cluster.urls(), &fence.url(), &[])),
+        [],
+        "INFO also reports the eviction policy"
+    );
     node.cli(&["ACL", "SETUSER", "default", "+config"]);
     fence.cli(&["ACL", "SETUSER", "default", "-set"]);
-    assert_only_finding(&check(&cluster.urls(), &fence.url(), &[]), "permission", "warning", &fence.address());
+    assert_only_finding(
+        &check(&cluster.urls(), &fence.url(), &[]),
+        "permission",
+        "warning",
+        &fence.address(),
+    );
 }
 
 #[test]
@@ -208,14 +289,19 @@ fn unreachable_server_is_reported() {
     cluster.nodes[1].kill();
     let ran = check(&cluster.urls(), &cluster.fence.url(), &[]);
     assert_eq!(ran.code, 69);
-    assert_eq!(findings(&ran), [("unreachable".to_owned(), "unreachable".to_owned(), cluster.nodes[1].address())]);
+    assert_eq!(
+        findings(&ran),
+        [("unreachable".to_owned(), "unreachable".to_owned(), cluster.nodes[1].address())]
+    );
 }
 
 #[test]
 fn nodes_of_another_cluster_are_found() {
     let cluster = healthy_cluster();
     let found = || findings(&check(&cluster.urls(), &cluster.fence.url(), &[]));
-    let foreign = |severity: &str, node: usize| ("foreign".to_owned(), severity.to_owned(), cluster.nodes[node].address());
+    let foreign = |severity: &str, node: usize| {
+        ("foreign".to_owned(), severity.to_owned(), cluster.nodes[node].address())
+    };
     cluster.nodes[1].seed_membership(9);
     assert_eq!(found(), [foreign("warning", 1)], "one that was left behind");
     cluster.nodes[2].cli(&["SET", "redlockd:member", "redlockd/7 what comes after us"]);
@@ -241,15 +327,36 @@ async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
     let (cluster, _) = check_with_setting(&["CONFIG", "SET", "maxmemory-policy", "allkeys-random"]);
     let serve = |flags: &[&str]| -> CommandOutput {
         let mut command = redlockd();
-        command.args(["serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--nodes-names", "n1,n2,n3"]);
-        command.args(["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()]).args(flags);
+        command.args([
+            "serve",
+            "--listen",
+            "127.0.0.1:0",
+            "--metrics-listen",
+            "127.0.0.1:0",
+            "--nodes-names",
+            "n1,n2,n3",
+        ]);
+        command
+            .args([
+                "--nodes-urls",
+                &cluster.urls().join(","),
+                "--fencing-url",
+                &cluster.fence.url(),
+            ])
+            .args(flags);
         command.stdin(Stdio::null()).output().unwrap().into()
     };
     let refused = serve(&[]);
     assert_eq!(refused.code, 69, "{}", refused.stderr);
-    assert_contains(&refused.stderr, &["eviction", &cluster.nodes[1].address(), "allkeys-random", "--allow-unsafe eviction"]);
+    assert_contains(
+        &refused.stderr,
+        &["eviction", &cluster.nodes[1].address(), "allkeys-random", "--allow-unsafe eviction"],
+    );
     assert!(!refused.stdout.contains("listening"), "{}", refused.stdout);
-    assert_contains(&serve(&["--allow-unsafe", "evictions"]).stderr, &["evictions", "eviction", "replica"]);
+    assert_contains(
+        &serve(&["--allow-unsafe", "evictions"]).stderr,
+        &["evictions", "eviction", "replica"],
+    );
     // Allowing a different finding does not help.
     assert_eq!(serve(&["--allow-unsafe", "replica"]).code, 69);
     let proxy = Proxy::start(&cluster, &["--allow-unsafe", "eviction"]).await;
@@ -259,9 +366,23 @@ async fn serve_refuses_unsafe_servers_without_allow_unsafe() {
 
 /// Runs a command that must refuse to start on these nodes, and returns its error output.
 fn refusal(command: &str, urls: &[String]) -> String {
-    let nodes = ["--nodes-urls", &urls.join(","), "--nodes-names", &node_names(urls.len()), "--fencing-counter", "quorum"];
+    let nodes = [
+        "--nodes-urls",
+        &urls.join(","),
+        "--nodes-names",
+        &node_names(urls.len()),
+        "--fencing-counter",
+        "quorum",
+    ];
     let ports = ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"];
-    let ran: CommandOutput = redlockd().arg(command).args(nodes).args(ports).stdin(Stdio::null()).output().unwrap().into();
+    let ran: CommandOutput = redlockd()
+        .arg(command)
+        .args(nodes)
+        .args(ports)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap()
+        .into();
     assert_eq!(ran.code, 69, "{}", ran.stderr);
     ran.stderr
 }
@@ -269,14 +390,23 @@ fn refusal(command: &str, urls: &[String]) -> String {
 #[tokio::test]
 async fn allow_unsafe_is_advised_only_if_locks_are_granted_with_it() {
     let cluster = healthy_cluster();
-    let sharded = Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()]);
+    let sharded =
+        Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()]);
     let minority = [&cluster.urls()[..2], &[sharded.url()]].concat();
     for refused in [refusal("serve", &[sharded.url()]), refusal("bootstrap", &minority)] {
-        assert!(refused.contains("cluster-mode") && !refused.contains("--allow-unsafe"), "{refused}");
+        assert!(
+            refused.contains("cluster-mode") && !refused.contains("--allow-unsafe"),
+            "{refused}"
+        );
     }
     let empty = [Redis::start(&[]), Redis::start(&[])];
-    assert_contains(&refusal("serve", &[empty[0].url(), empty[1].url(), sharded.url()]), &["--allow-unsafe cluster-mode"]);
-    let proxy = Proxy::start_unready(&minority, &cluster.fence.url(), &["--allow-unsafe", "cluster-mode"]).await;
+    assert_contains(
+        &refusal("serve", &[empty[0].url(), empty[1].url(), sharded.url()]),
+        &["--allow-unsafe cluster-mode"],
+    );
+    let proxy =
+        Proxy::start_unready(&minority, &cluster.fence.url(), &["--allow-unsafe", "cluster-mode"])
+            .await;
     proxy.ready().await;
     granted(&mut proxy.client().await, request_for("a")).await;
 }
@@ -296,12 +426,28 @@ fn every_required_command_is_checked() {
     // A denied `INFO` is reported as `unreachable`, and the proxy works without `CLIENT ID` and
     // `CONFIG GET`. `EVAL` is needed only until the server has cached the scripts.
     const NOT_A_PERMISSION_FINDING: [&str; 4] = ["info", "client|id", "config|get", "eval"];
-    let rule = include_str!("../../../docs/operations.md").lines().find(|line| line.contains("~lock:* ~redlockd:*")).unwrap();
+    let rule = include_str!("../../../docs/operations.md")
+        .lines()
+        .find(|line| line.contains("~lock:* ~redlockd:*"))
+        .unwrap();
     let documented = rule.split(' ').filter_map(|word| word.strip_prefix('+'));
     let node = Redis::start(&[]);
-    let args = ["check", "-o", "json", "--nodes-urls", &node.url(), "--nodes-timeout", "1s", "--fencing-counter", "quorum"];
-    let is_reported =
-        || findings(&redlockd().args(args).output().unwrap().into()).iter().any(|(name, ..)| name == "permission");
+    let args = [
+        "check",
+        "-o",
+        "json",
+        "--nodes-urls",
+        &node.url(),
+        "--nodes-timeout",
+        "1s",
+        "--fencing-counter",
+        "quorum",
+    ];
+    let is_reported = || {
+        findings(&redlockd().args(args).output().unwrap().into())
+            .iter()
+            .any(|(name, ..)| name == "permission")
+    };
     assert!(!is_reported());
     for command in documented.chain(["hget", "hset", "hincrby", "hscan"]) {
         if !NOT_A_PERMISSION_FINDING.contains(&command) {

@@ -32,7 +32,10 @@ async fn every_outcome_has_its_json_fields_and_exit_code() {
     let acquire = ["acquire", "orders/42", "--ttl", "2m", "--owner", "ann"];
 
     let granted = answer(&proxy, &acquire, DONE);
-    assert_eq!(fields(&granted), ["outcome", "name", "lock_id", "fencing_token", "validity_ms", "served_for_ms"]);
+    assert_eq!(
+        fields(&granted),
+        ["outcome", "name", "lock_id", "fencing_token", "validity_ms", "served_for_ms"]
+    );
     assert_eq!((&granted["outcome"], &granted["name"]), (&json!("granted"), &json!("orders/42")));
     assert!(granted["fencing_token"].as_u64().unwrap() > 0);
     let validity = granted["validity_ms"].as_u64().unwrap();
@@ -44,11 +47,25 @@ async fn every_outcome_has_its_json_fields_and_exit_code() {
     assert_eq!((&contended["outcome"], &contended["owner"]), (&json!("contended"), &json!("ann")));
     assert!(contended["retry_after_ms"].as_u64().unwrap() > 0);
 
-    until("the lock on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(()) }).await;
+    until("the lock on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
+    })
+    .await;
     let held = answer(&proxy, &["get", "orders/42"], DONE);
     assert_eq!(
         fields(&held),
-        ["outcome", "name", "owner", "time_left_ms", "fencing_token", "lease", "revoked", "waiters", "line", "votes"]
+        [
+            "outcome",
+            "name",
+            "owner",
+            "time_left_ms",
+            "fencing_token",
+            "lease",
+            "revoked",
+            "waiters",
+            "line",
+            "votes"
+        ]
     );
     assert_eq!(held["fencing_token"], granted["fencing_token"]);
     assert_eq!((&held["outcome"], &held["owner"]), (&json!("held"), &json!("ann")));
@@ -78,7 +95,10 @@ async fn every_outcome_has_its_json_fields_and_exit_code() {
 
     cluster.fence.kill();
     let without = answer(&proxy, &["acquire", "orders/43", "--best-effort-token"], DONE);
-    assert_eq!(fields(&without), ["outcome", "name", "lock_id", "no_token", "validity_ms", "served_for_ms"]);
+    assert_eq!(
+        fields(&without),
+        ["outcome", "name", "lock_id", "no_token", "validity_ms", "served_for_ms"]
+    );
     assert_eq!(fields(&without["no_token"]), ["reason"]);
 }
 
@@ -88,7 +108,12 @@ async fn text_output_reports_the_same_outcomes() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let granted = run(&proxy, &["acquire", "orders/42", "--ttl", "2m"]);
     assert_eq!(granted.code, DONE, "{}", granted.stderr);
-    let lock_id = granted.stdout.split_whitespace().find(|word| word.starts_with("rl1_")).expect("a lock id").to_owned();
+    let lock_id = granted
+        .stdout
+        .split_whitespace()
+        .find(|word| word.starts_with("rl1_"))
+        .expect("a lock id")
+        .to_owned();
     assert_contains(&granted.stdout, &["granted", "orders/42", "token"]);
 
     let contended = run(&proxy, &["acquire", "orders/42"]);
@@ -109,16 +134,29 @@ async fn text_output_reports_the_same_outcomes() {
 async fn a_lock_id_comes_from_the_argument_the_environment_or_standard_input() {
     let cluster = Cluster::start(1);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let take = || text(&answer(&proxy, &["acquire", "orders/42", "--ttl", "2m"], DONE)["lock_id"]).to_owned();
+    let take = || {
+        text(&answer(&proxy, &["acquire", "orders/42", "--ttl", "2m"], DONE)["lock_id"]).to_owned()
+    };
     let piped = |args: &[&str], input: &str| -> CommandOutput {
         let mut command = redlockd();
-        command.args(args).args(["--server", &proxy.url()]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .args(args)
+            .args(["--server", &proxy.url()])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
         child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
         child.wait_with_output().unwrap().into()
     };
     let with_variable = |args: &[&str], lock_id: &str| -> CommandOutput {
-        redlockd().args(args).args(["--server", &proxy.url()]).env("REDLOCK_LOCK_ID", lock_id).output().unwrap().into()
+        redlockd()
+            .args(args)
+            .args(["--server", &proxy.url()])
+            .env("REDLOCK_LOCK_ID", lock_id)
+            .output()
+            .unwrap()
+            .into()
     };
 
     let lock_id = take();
@@ -144,8 +182,12 @@ async fn a_lock_id_comes_from_the_argument_the_environment_or_standard_input() {
         assert_failed(&ran, USAGE, &["INVALID_ARGUMENT", "lock_id", "truncated or modified"]);
         assert!(!ran.stderr.contains(&lock_id[4..]), "{}", ran.stderr);
     }
-    let help = redlockd().args(["release", "--help"]).env("REDLOCK_LOCK_ID", &lock_id).output().unwrap();
-    assert!(!String::from_utf8_lossy(&help.stdout).contains(&lock_id), "the help shows the variable's value");
+    let help =
+        redlockd().args(["release", "--help"]).env("REDLOCK_LOCK_ID", &lock_id).output().unwrap();
+    assert!(
+        !String::from_utf8_lossy(&help.stdout).contains(&lock_id),
+        "the help shows the variable's value"
+    );
 }
 
 #[tokio::test]
@@ -169,7 +211,8 @@ async fn invalid_arguments_exit_with_64() {
     }
     let nothing: CommandOutput = redlockd().output().unwrap().into();
     assert_failed(&nothing, USAGE, &["acquire", "serve"]);
-    let bad_server: CommandOutput = redlockd().args(["get", "x", "--server", "http://"]).output().unwrap().into();
+    let bad_server: CommandOutput =
+        redlockd().args(["get", "x", "--server", "http://"]).output().unwrap().into();
     assert_failed(&bad_server, USAGE, &["--server", "http://127.0.0.1:50051"]);
     for asked in ["--help", "--version"] {
         let ran: CommandOutput = redlockd().arg(asked).output().unwrap().into();
@@ -190,11 +233,16 @@ async fn missing_proxy_or_quorum_exits_with_69() {
         &["release", "x"],
         &["renew", "x"],
     ] {
-        let ran: CommandOutput = redlockd().args(args).args(["--server", &server]).output().unwrap().into();
+        let ran: CommandOutput =
+            redlockd().args(args).args(["--server", &server]).output().unwrap().into();
         assert_failed(&ran, UNAVAILABLE, &[&server, "refused", "redlockd dev", "--server"]);
         // Also by its variable.
-        let ran: CommandOutput =
-            redlockd().args(args).env("REDLOCKD_SERVER", format!("http://{server}")).output().unwrap().into();
+        let ran: CommandOutput = redlockd()
+            .args(args)
+            .env("REDLOCKD_SERVER", format!("http://{server}"))
+            .output()
+            .unwrap()
+            .into();
         assert_failed(&ran, UNAVAILABLE, &[&server]);
     }
 
@@ -202,12 +250,17 @@ async fn missing_proxy_or_quorum_exits_with_69() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     // One that answers is enough.
     let both = format!("{server},{}", proxy.url());
-    let ran: CommandOutput = redlockd().args(["get", "orders/42", "--server", &both]).output().unwrap().into();
+    let ran: CommandOutput =
+        redlockd().args(["get", "orders/42", "--server", &both]).output().unwrap().into();
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
     cluster.nodes[0].kill();
     cluster.nodes[2].kill();
     let ran = run(&proxy, &["acquire", "orders/42", "-o", "json"]);
-    assert_failed(&ran, UNAVAILABLE, &["UNAVAILABLE", "2 of 3", &cluster.nodes[0].address(), &cluster.nodes[2].address()]);
+    assert_failed(
+        &ran,
+        UNAVAILABLE,
+        &["UNAVAILABLE", "2 of 3", &cluster.nodes[0].address(), &cluster.nodes[2].address()],
+    );
 }
 
 #[tokio::test]
@@ -215,11 +268,16 @@ async fn overloaded_proxy_exits_with_75() {
     let cluster = Cluster::start(1);
     let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-waiters-per-name", "1"]).await;
     let mut client = proxy.client().await;
-    granted(&mut client, redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    granted(
+        &mut client,
+        redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
+    )
+    .await;
     let mut waiting = redlockd();
     waiting.args(["acquire", "orders/42", "--wait", "1h", "--server", &proxy.url()]);
     let _waiting = Process::spawn(waiting.stdout(Stdio::null()).stderr(Stdio::null()));
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     let ran = run(&proxy, &["acquire", "orders/42", "--wait", "1h"]);
     assert_failed(&ran, TEMPORARY, &["RESOURCE_EXHAUSTED", "max_waiters_per_name"]);
     assert_eq!(answer(&proxy, &["acquire", "orders/42"], CONFLICT)["place_in_line"], 1);
@@ -232,9 +290,12 @@ async fn acquire_waits_for_the_lock() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let first = answer(&proxy, &["acquire", "orders/42", "--ttl", "4m"], DONE);
     let mut second = redlockd();
-    second.args(["acquire", "orders/42", "-w", "4m", "-o", "json", "--server", &proxy.url()]).stdout(Stdio::piped());
+    second
+        .args(["acquire", "orders/42", "-w", "4m", "-o", "json", "--server", &proxy.url()])
+        .stdout(Stdio::piped());
     let second = second.spawn().unwrap();
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     assert_eq!(run(&proxy, &["release", text(&first["lock_id"])]).code, DONE);
     let second = tokio::task::spawn_blocking(|| second.wait_with_output().unwrap()).await.unwrap();
     let second: CommandOutput = second.into();
@@ -252,7 +313,10 @@ async fn nodes_has_a_line_for_each_server() {
     let mut cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     cluster.nodes[1].kill();
-    until("a dead node", || async { proxy.nodes().await.nodes[1].detail.contains("refused").then_some(()) }).await;
+    until("a dead node", || async {
+        proxy.nodes().await.nodes[1].detail.contains("refused").then_some(())
+    })
+    .await;
 
     let ran = run(&proxy, &["nodes", "-o", "json"]);
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
@@ -291,21 +355,36 @@ async fn nodes_has_a_line_for_each_server() {
     for server in servers {
         assert!(table.lines().any(|line| line.contains(&server.address())), "{table}");
     }
-    assert_contains(&table, &["down", "refused", "2 of 3 nodes can vote", "(quorum: 2)", "FENCING COUNTER"]);
+    assert_contains(
+        &table,
+        &["down", "refused", "2 of 3 nodes can vote", "(quorum: 2)", "FENCING COUNTER"],
+    );
 }
 
 #[tokio::test]
 async fn text_output_fits_80_columns_without_truncating_names() {
     let mut cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (name, owner) = (format!("orders/{}/42", "x".repeat(60)), format!("app@{}:7", "y".repeat(64)));
-    let acquire = |more: &[&str]| run(&proxy, &[&["acquire", &name, "--ttl", "2m", "--owner", &owner], more].concat()).code;
+    let (name, owner) =
+        (format!("orders/{}/42", "x".repeat(60)), format!("app@{}:7", "y".repeat(64)));
+    let acquire = |more: &[&str]| {
+        run(&proxy, &[&["acquire", &name, "--ttl", "2m", "--owner", &owner], more].concat()).code
+    };
     assert_eq!(acquire(&[]), DONE);
-    assert_eq!(run(&proxy, &["acquire", "pool", "--slots", "3", "--ttl", "2m", "--owner", &owner]).code, DONE);
-    assert_eq!(run(&proxy, &["acquire", "config", "--shared", "--ttl", "2m", "--owner", &owner]).code, DONE);
+    assert_eq!(
+        run(&proxy, &["acquire", "pool", "--slots", "3", "--ttl", "2m", "--owner", &owner]).code,
+        DONE
+    );
+    assert_eq!(
+        run(&proxy, &["acquire", "config", "--shared", "--ttl", "2m", "--owner", &owner]).code,
+        DONE
+    );
     assert_eq!(acquire(&["-w", "100ms"]), CONFLICT);
     cluster.nodes[2].kill();
-    until("a dead node", || async { proxy.nodes().await.nodes[2].detail.contains("refused").then_some(()) }).await;
+    until("a dead node", || async {
+        proxy.nodes().await.nodes[2].detail.contains("refused").then_some(())
+    })
+    .await;
     let cases: [(&[&str], &[&str]); 7] = [
         (&["get", &name], &[&name, &owner]),
         (&["get", "pool", "--slots", "3"], &["pool", &owner]),
@@ -319,7 +398,11 @@ async fn text_output_fits_80_columns_without_truncating_names() {
         let ran = run(&proxy, args);
         assert_eq!(ran.code, DONE, "{}", ran.stderr);
         assert_contains(&ran.stdout, facts);
-        assert!(ran.stdout.lines().all(|line| line.chars().count() <= 80), "{args:?}:\n{}", ran.stdout);
+        assert!(
+            ran.stdout.lines().all(|line| line.chars().count() <= 80),
+            "{args:?}:\n{}",
+            ran.stdout
+        );
     }
 }
 
@@ -334,22 +417,39 @@ async fn watch_prints_lock_events_as_they_happen() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let watch = |args: &[&str]| {
         let server = ["--server", &proxy.url()].map(str::to_owned);
-        Process::spawn(redlockd().arg("watch").args(args).args(server).stdin(Stdio::null()).stdout(Stdio::piped()))
+        Process::spawn(
+            redlockd()
+                .arg("watch")
+                .args(args)
+                .args(server)
+                .stdin(Stdio::null())
+                .stdout(Stdio::piped()),
+        )
     };
-    let (mut as_text, mut as_json) = (watch(&["orders/42"]), watch(&["--prefix", "orders/", "-o", "json"]));
+    let (mut as_text, mut as_json) =
+        (watch(&["orders/42"]), watch(&["--prefix", "orders/", "-o", "json"]));
     let (mut text_lines, mut json_lines) = (lines_of(&mut as_text), lines_of(&mut as_json));
     let mut next = || (text_lines.next().unwrap().unwrap(), json_lines.next().unwrap().unwrap());
     let json = |line: &str| serde_json::from_str::<Value>(line).unwrap();
 
     let (text, object) = next();
-    assert_eq!((&*text, json(&object)), ("complete: all lock events are reported from now on", json!({"kind": "complete"})));
+    assert_eq!(
+        (&*text, json(&object)),
+        ("complete: all lock events are reported from now on", json!({"kind": "complete"}))
+    );
     let granted = answer(&proxy, &["acquire", "orders/42", "--ttl", "1m", "--owner", "ann"], DONE);
     let (text, object) = next();
     assert_eq!(text, "granted: orders/42 to ann for 1m");
-    assert_eq!(json(&object), json!({"kind": "granted", "name": "orders/42", "owner": "ann", "ttl_ms": 60_000}));
+    assert_eq!(
+        json(&object),
+        json!({"kind": "granted", "name": "orders/42", "owner": "ann", "ttl_ms": 60_000})
+    );
     answer(&proxy, &["release", granted["lock_id"].as_str().unwrap()], DONE);
     let (text, object) = next();
-    assert_eq!((&*text, json(&object)), ("released: orders/42", json!({"kind": "released", "name": "orders/42"})));
+    assert_eq!(
+        (&*text, json(&object)),
+        ("released: orders/42", json!({"kind": "released", "name": "orders/42"}))
+    );
 
     proxy.process.signal(nix::sys::signal::Signal::SIGTERM);
     assert_eq!(as_text.wait_for_exit().await.code(), Some(UNAVAILABLE));

@@ -6,7 +6,8 @@ use std::net::TcpListener;
 use super::{DONE, UNAVAILABLE, USAGE, assert_failed};
 use crate::support::*;
 
-const MINIMAL: [&str; 4] = ["--nodes-urls", "redis://r1,redis://r2,redis://r3", "--fencing-url", "redis://fence"];
+const MINIMAL: [&str; 4] =
+    ["--nodes-urls", "redis://r1,redis://r2,redis://r3", "--fencing-url", "redis://fence"];
 
 fn serve(args: &[&str]) -> CommandOutput {
     redlockd().arg("serve").args(args).output().unwrap().into()
@@ -17,8 +18,18 @@ fn all_configuration_errors_are_reported_together() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "lsten = \"127.0.0.1:1\"\n[limits]\nmax_ttl = \"9h\"\n").unwrap();
     let path = file.path().display().to_string();
-    let args = [&MINIMAL[..], &["--config", &path, "--check-config", "--threads", "many", "--log-format", "xml"]].concat();
-    let ran: CommandOutput = redlockd().arg("serve").args(args).env("REDLOCKD_NODES_TIMEOUT", "fast").output().unwrap().into();
+    let args = [
+        &MINIMAL[..],
+        &["--config", &path, "--check-config", "--threads", "many", "--log-format", "xml"],
+    ]
+    .concat();
+    let ran: CommandOutput = redlockd()
+        .arg("serve")
+        .args(args)
+        .env("REDLOCKD_NODES_TIMEOUT", "fast")
+        .output()
+        .unwrap()
+        .into();
     // Each error names the key, the value, its source and what is expected.
     let expected: [&[&str]; 5] = [
         &["lsten", &path, "listen"],
@@ -29,13 +40,21 @@ fn all_configuration_errors_are_reported_together() {
     ];
     assert_failed(&ran, USAGE, &["5 errors"]);
     for facts in expected {
-        let lines: Vec<&str> = ran.stderr.lines().filter(|line| facts.iter().all(|fact| line.contains(fact))).collect();
+        let lines: Vec<&str> = ran
+            .stderr
+            .lines()
+            .filter(|line| facts.iter().all(|fact| line.contains(fact)))
+            .collect();
         assert_eq!(lines.len(), 1, "one line with {facts:?} in {}", ran.stderr);
     }
     assert_eq!(ran.stderr.lines().count(), 6, "five errors and their number: {}", ran.stderr);
 
     // Without --check-config it does not start either.
-    assert_failed(&serve(&["--threads", "many"]), USAGE, &["threads", "nodes.urls", "fencing.url", "3 errors"]);
+    assert_failed(
+        &serve(&["--threads", "many"]),
+        USAGE,
+        &["threads", "nodes.urls", "fencing.url", "3 errors"],
+    );
 }
 
 #[test]
@@ -47,7 +66,11 @@ fn check_config_accepts_a_valid_configuration() {
 
 #[test]
 fn unknown_flags_and_password_flags_exit_with_64() {
-    assert_failed(&serve(&["--nodes-timeuot", "1s"]), USAGE, &["--nodes-timeuot", "--nodes-timeout"]);
+    assert_failed(
+        &serve(&["--nodes-timeuot", "1s"]),
+        USAGE,
+        &["--nodes-timeuot", "--nodes-timeout"],
+    );
     // Arguments show in `ps`.
     assert_failed(&serve(&["--nodes-password", "hush"]), USAGE, &["--nodes-password"]);
     assert_failed(&serve(&["--config", "/nonexistent.toml"]), USAGE, &["/nonexistent.toml"]);
@@ -56,8 +79,7 @@ fn unknown_flags_and_password_flags_exit_with_64() {
 #[test]
 fn print_config_shows_every_key_with_its_origin_and_no_secret() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    let text =
-        "[nodes]\nurls = [\"redis://ann:hush@r1\", \"redis://r2\"]\npassword = \"hush\"\n[fencing]\nurl = \"redis://f\"\n";
+    let text = "[nodes]\nurls = [\"redis://ann:hush@r1\", \"redis://r2\"]\npassword = \"hush\"\n[fencing]\nurl = \"redis://f\"\n";
     std::fs::write(file.path(), text).unwrap();
     let path = file.path().display().to_string();
     let mut command = redlockd();
@@ -67,7 +89,10 @@ fn print_config_shows_every_key_with_its_origin_and_no_secret() {
     assert!(!ran.stdout.contains("hush"), "{}", ran.stdout);
 
     let line = |start: &str, facts: &[&str]| {
-        let found = ran.stdout.lines().any(|line| line.starts_with(start) && facts.iter().all(|fact| line.contains(fact)));
+        let found = ran
+            .stdout
+            .lines()
+            .any(|line| line.starts_with(start) && facts.iter().all(|fact| line.contains(fact)));
         assert!(found, "no line {start:?} with {facts:?} in {}", ran.stdout);
     };
     line("listen", &["127.0.0.1:50051", "default"]);
@@ -77,7 +102,8 @@ fn print_config_shows_every_key_with_its_origin_and_no_secret() {
     line("password", &["***", &path]);
     for key in redlockd::config::KEYS {
         let name = key.path.rsplit('.').next().unwrap();
-        let known = |line: &str| line.trim_start_matches(['#', ' ']).starts_with(&format!("{name} ="));
+        let known =
+            |line: &str| line.trim_start_matches(['#', ' ']).starts_with(&format!("{name} ="));
         assert!(ran.stdout.lines().any(known), "{} is not in {}", key.path, ran.stdout);
     }
 
@@ -86,7 +112,8 @@ fn print_config_shows_every_key_with_its_origin_and_no_secret() {
     let again = redlockd().args(["serve", "--check-config", "--config", &path]).output().unwrap();
     assert_eq!(CommandOutput::from(again).code, DONE);
     // A configuration that can not be used is printed all the same, and its errors after it.
-    let broken: CommandOutput = redlockd().args(["serve", "--print-config", "--threads", "many"]).output().unwrap().into();
+    let broken: CommandOutput =
+        redlockd().args(["serve", "--print-config", "--threads", "many"]).output().unwrap().into();
     assert_eq!(broken.code, USAGE);
     assert_contains(&broken.stdout, &["many", "listen"]);
     assert_contains(&broken.stderr, &["threads", "many"]);
@@ -108,7 +135,10 @@ async fn non_loopback_listener_without_authentication_logs_a_warning() {
     let proxy = Proxy::start_all_voting(&cluster, &["--listen", "0.0.0.0:0"]).await;
     let warnings = |proxy: &Proxy| -> Vec<String> {
         let log = proxy.log();
-        log.lines().filter(|line| line.contains("WARN") && line.contains("authentication")).map(str::to_owned).collect()
+        log.lines()
+            .filter(|line| line.contains("WARN") && line.contains("authentication"))
+            .map(str::to_owned)
+            .collect()
     };
     // The proxy has served requests, so its startup warnings are already logged.
     assert_eq!(warnings(&proxy).len(), 1, "{}", proxy.log());

@@ -23,7 +23,8 @@ struct DevServer {
 impl DevServer {
     fn cli(&self, args: &[&str]) -> String {
         let (host, port) = self.address.split_once(':').unwrap();
-        let output = Command::new("redis-cli").args(["-h", host, "-p", port]).args(args).output().unwrap();
+        let output =
+            Command::new("redis-cli").args(["-h", host, "-p", port]).args(args).output().unwrap();
         assert!(output.status.success(), "{self:?} {args:?}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     }
@@ -50,14 +51,20 @@ fn dev(temporary: &Path) -> Command {
 impl DevProcess {
     fn start(args: &[&str]) -> Self {
         let temporary = tempfile::tempdir().unwrap();
-        let mut process = Process::spawn(dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(Stdio::null()));
+        let mut process = Process::spawn(
+            dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(Stdio::null()),
+        );
         let mut lines = BufReader::new(process.stdout()).lines();
         let (mut servers, mut url) = (Vec::new(), None);
         while url.is_none() {
             let line = lines.next().expect("the line with what to type next").unwrap();
             match line.split(' ').collect::<Vec<_>>()[..] {
                 [role @ ("node" | "fence"), address, "pid", pid] => {
-                    servers.push(DevServer { fence: role == "fence", address: address.to_owned(), pid: pid.parse().unwrap() });
+                    servers.push(DevServer {
+                        fence: role == "fence",
+                        address: address.to_owned(),
+                        pid: pid.parse().unwrap(),
+                    });
                 }
                 // The suggested command includes the proxy's address, because the port is not the
                 // default.
@@ -78,8 +85,10 @@ impl DevProcess {
 
     /// Waits until all servers, helper processes and temporary files are gone.
     async fn wait_for_cleanup(&self) {
-        until("the servers to be gone", || async { self.servers.iter().all(|server| !is_alive(server.pid)).then_some(()) })
-            .await;
+        until("the servers to be gone", || async {
+            self.servers.iter().all(|server| !is_alive(server.pid)).then_some(())
+        })
+        .await;
         wait_until_unused(self.temporary.path()).await;
     }
 }
@@ -90,7 +99,10 @@ async fn wait_until_unused(temporary: &Path) {
         std::fs::read_dir(temporary).unwrap().next().is_none().then_some(())
     })
     .await;
-    until("the helpers to be gone", || async { processes_naming(temporary).is_empty().then_some(()) }).await;
+    until("the helpers to be gone", || async {
+        processes_naming(temporary).is_empty().then_some(())
+    })
+    .await;
 }
 
 /// Returns whether the process exists and is not a zombie.
@@ -101,9 +113,12 @@ fn is_alive(pid: u32) -> bool {
 
 fn processes_naming(path: &Path) -> Vec<u32> {
     let path = path.to_str().unwrap();
-    let pids = std::fs::read_dir("/proc").unwrap().filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok());
+    let pids = std::fs::read_dir("/proc")
+        .unwrap()
+        .filter_map(|entry| entry.unwrap().file_name().to_str()?.parse().ok());
     let names = |pid: &u32| {
-        std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| String::from_utf8_lossy(&line).contains(path))
+        std::fs::read(format!("/proc/{pid}/cmdline"))
+            .is_ok_and(|line| String::from_utf8_lossy(&line).contains(path))
     };
     pids.filter(names).collect()
 }
@@ -111,11 +126,20 @@ fn processes_naming(path: &Path) -> Vec<u32> {
 #[tokio::test]
 async fn dev_starts_redis_servers_and_a_proxy() {
     let dev = DevProcess::start(&["--nodes", "3"]);
-    assert_eq!(dev.servers.iter().map(|server| server.fence).collect::<Vec<_>>(), [false, false, false, true]);
+    assert_eq!(
+        dev.servers.iter().map(|server| server.fence).collect::<Vec<_>>(),
+        [false, false, false, true]
+    );
     let mut identities = BTreeSet::new();
     for server in &dev.servers {
         let info = server.cli(&["INFO", "server"]);
-        let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim().to_owned();
+        let field = |name: &str| {
+            info.lines()
+                .find_map(|line| line.strip_prefix(name))
+                .unwrap_or_default()
+                .trim()
+                .to_owned()
+        };
         assert_eq!(field("process_id:"), server.pid.to_string(), "{info}");
         identities.insert(field("run_id:"));
         assert!(server.address.starts_with("127.0.0.1:"), "{server:?}");
@@ -127,7 +151,12 @@ async fn dev_starts_redis_servers_and_a_proxy() {
     until("every server to be up", || async { is_up(&dev.run(&["nodes"])).then_some(()) }).await;
     let granted = dev.run(&["acquire", "orders/42", "--ttl", "2m"]);
     assert_eq!(granted.code, DONE, "{}", granted.stderr);
-    let holding = || dev.nodes().iter().filter(|node| node.cli(&["EXISTS", "lock:orders/42"]).trim() == "1").count();
+    let holding = || {
+        dev.nodes()
+            .iter()
+            .filter(|node| node.cli(&["EXISTS", "lock:orders/42"]).trim() == "1")
+            .count()
+    };
     until("the lock on every node", || async { (holding() == 3).then_some(()) }).await;
     let lines = objects(&dev.run(&["nodes"]));
     let seen: Vec<&str> = lines.iter().map(|line| line["node"].as_str().unwrap()).collect();
@@ -137,12 +166,18 @@ async fn dev_starts_redis_servers_and_a_proxy() {
 #[tokio::test]
 async fn first_start_prints_a_summary_and_logs_nothing_unless_asked() {
     let log_until_ready = |args: &[&str]| {
-        let (temporary, log) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let (temporary, log) =
+            (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
         // On a busy machine, the default timeouts would cause warnings.
         let args = [args, &["--nodes-timeout", "5s", "--fencing-timeout", "5s"]].concat();
-        let mut process = Process::spawn(dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(log.reopen().unwrap()));
+        let mut process = Process::spawn(
+            dev(temporary.path()).args(args).stdout(Stdio::piped()).stderr(log.reopen().unwrap()),
+        );
         let mut lines = BufReader::new(process.stdout()).lines();
-        lines.find(|line| line.as_ref().unwrap().starts_with("status page: http://")).expect("the summary").unwrap();
+        lines
+            .find(|line| line.as_ref().unwrap().starts_with("status page: http://"))
+            .expect("the summary")
+            .unwrap();
         std::fs::read_to_string(log.path()).unwrap()
     };
     assert_eq!(log_until_ready(&[]), "");
@@ -168,7 +203,10 @@ async fn five_nodes_are_the_default_and_one_may_die() {
     assert!(!is_alive(victim));
     let second = dev.run(&["acquire", "orders/43", "--wait", "1m"]);
     assert_eq!(second.code, DONE, "{}", second.stderr);
-    assert!(objects(&second)[0]["fencing_token"].as_u64() > objects(&first)[0]["fencing_token"].as_u64());
+    assert!(
+        objects(&second)[0]["fencing_token"].as_u64()
+            > objects(&first)[0]["fencing_token"].as_u64()
+    );
     assert_eq!(dev.process.exit_status(), None, "it survives the death of a server");
     assert_eq!(objects(&dev.run(&["nodes"]))[2]["state"], "down", "it is not started again");
 }
@@ -188,7 +226,10 @@ async fn graceful_shutdown_leaves_no_servers_or_files() {
         let mut dev = DevProcess::start(&["--nodes", "1"]);
         dev.process.signal(signal);
         assert_eq!(dev.process.wait_for_exit().await.code(), Some(DONE));
-        assert!(dev.servers.iter().all(|server| !is_alive(server.pid)), "the servers end before it does");
+        assert!(
+            dev.servers.iter().all(|server| !is_alive(server.pid)),
+            "the servers end before it does"
+        );
         dev.wait_for_cleanup().await;
     }
 }
@@ -213,18 +254,30 @@ async fn failed_start_leaves_no_servers_or_files() {
 #[tokio::test]
 async fn missing_redis_binary_error_explains_how_to_install_it() {
     let temporary = tempfile::tempdir().unwrap();
-    let ran: CommandOutput = dev(temporary.path()).env("PATH", temporary.path()).output().unwrap().into();
+    let ran: CommandOutput =
+        dev(temporary.path()).env("PATH", temporary.path()).output().unwrap().into();
     assert_failed(
         &ran,
         UNAVAILABLE,
-        &["redis-server", "valkey-server", "PATH", "apt-get install redis-server", "--redis-server"],
+        &[
+            "redis-server",
+            "valkey-server",
+            "PATH",
+            "apt-get install redis-server",
+            "--redis-server",
+        ],
     );
     assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
 
-    let missing: CommandOutput = dev(temporary.path()).args(["--redis-server", "/nonexistent/server"]).output().unwrap().into();
+    let missing: CommandOutput = dev(temporary.path())
+        .args(["--redis-server", "/nonexistent/server"])
+        .output()
+        .unwrap()
+        .into();
     assert_failed(&missing, UNAVAILABLE, &["--redis-server", "/nonexistent/server"]);
     // A program that is not a Redis server fails promptly, and the error names it.
-    let other: CommandOutput = dev(temporary.path()).args(["--redis-server", "/bin/false"]).output().unwrap().into();
+    let other: CommandOutput =
+        dev(temporary.path()).args(["--redis-server", "/bin/false"]).output().unwrap().into();
     assert_failed(&other, UNAVAILABLE, &["/bin/false", "failed to start"]);
     wait_until_unused(temporary.path()).await;
 }

@@ -6,12 +6,25 @@ use crate::support::*;
 #[tokio::test]
 async fn empty_variables_are_ignored() {
     let run = |args: &[&str]| -> CommandOutput {
-        let names = ["CONFIG", "SERVER", "CA_FILE", "CERT_FILE", "KEY_FILE", "TOKEN_FILE", "SERVER_NAME"];
-        redlockd().args(args).envs(names.map(|name| (format!("REDLOCKD_{name}"), ""))).output().unwrap().into()
+        let names =
+            ["CONFIG", "SERVER", "CA_FILE", "CERT_FILE", "KEY_FILE", "TOKEN_FILE", "SERVER_NAME"];
+        redlockd()
+            .args(args)
+            .envs(names.map(|name| (format!("REDLOCKD_{name}"), "")))
+            .output()
+            .unwrap()
+            .into()
     };
     let cluster = Cluster::start(1);
     let proxy = Proxy::start(&cluster, &[]).await;
-    let serve = ["serve", "--check-config", "--nodes-urls", &cluster.nodes[0].url(), "--fencing-counter", "quorum"];
+    let serve = [
+        "serve",
+        "--check-config",
+        "--nodes-urls",
+        &cluster.nodes[0].url(),
+        "--fencing-counter",
+        "quorum",
+    ];
     for args in [&serve[..], &["nodes", "--server", &proxy.url()]] {
         let ran = run(args);
         assert_eq!(ran.code, DONE, "{args:?}: {}", ran.stderr);

@@ -21,7 +21,9 @@ async fn unwritable_output_keeps_exit_codes_and_leaks_no_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
     let code = |args: &[&str]| {
         let mut command = redlockd();
         command.args(args).args(["--server", &proxy.url()]).stdout(dev_full()).stderr(dev_full());
@@ -34,7 +36,11 @@ async fn unwritable_output_keeps_exit_codes_and_leaks_no_lock() {
     assert_eq!(code(&["get", "orders/42"]), 70, "nobody got the answer");
     assert_eq!(code(&["acquire", "orders/42"]), 70, "nobody got the lock id");
     cluster.wait_for_no_keys().await;
-    let broken = run_command(&[&proxy], &["-n", "-E", "0"], &["true"]).stdout(dev_full()).stderr(dev_full()).status().unwrap();
+    let broken = run_command(&[&proxy], &["-n", "-E", "0"], &["true"])
+        .stdout(dev_full())
+        .stderr(dev_full())
+        .status()
+        .unwrap();
     assert_eq!(broken.code(), Some(DONE));
 }
 
@@ -44,13 +50,27 @@ async fn proxy_starts_with_unwritable_output() {
     let other = Proxy::start_all_voting(&cluster, &[]).await;
     let port = free_port().to_string();
     let mut command = redlockd();
-    command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--metrics-listen", "127.0.0.1:0"]);
-    command.args(["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()]);
+    command.args([
+        "serve",
+        "--listen",
+        &format!("127.0.0.1:{port}"),
+        "--metrics-listen",
+        "127.0.0.1:0",
+    ]);
+    command.args([
+        "--nodes-urls",
+        &cluster.urls().join(","),
+        "--fencing-url",
+        &cluster.fence.url(),
+    ]);
     command.args(["--nodes-names", &node_names(cluster.nodes.len())]);
     let mut process = Process::spawn(command.stdout(dev_full()).stderr(dev_full()));
     until("it to grant", || async {
         let server = format!("http://127.0.0.1:{port}");
-        let asked = redlockd().args(["acquire", "-q", "orders/42", "--ttl", "50ms", "--server", &server]).output().unwrap();
+        let asked = redlockd()
+            .args(["acquire", "-q", "orders/42", "--ttl", "50ms", "--server", &server])
+            .output()
+            .unwrap();
         asked.status.success().then_some(())
     })
     .await;
@@ -63,9 +83,16 @@ async fn quiet_flag_suppresses_the_contention_message() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    granted(&mut client, AcquireRequest { ttl: seconds(240), owner: "ann".to_owned(), ..request_for("orders/42") }).await;
+    granted(
+        &mut client,
+        AcquireRequest { ttl: seconds(240), owner: "ann".to_owned(), ..request_for("orders/42") },
+    )
+    .await;
     let reported = ran(&proxy, &["-n", "-E", "0"], &["true"]);
-    assert_eq!((reported.code, reported.stderr.as_str()), (DONE, "redlockd: orders/42 is held by ann\n"));
+    assert_eq!(
+        (reported.code, reported.stderr.as_str()),
+        (DONE, "redlockd: orders/42 is held by ann\n")
+    );
     let quiet = ran(&proxy, &["-n", "-q", "-E", "0"], &["true"]);
     assert_eq!((quiet.code, quiet.stdout + &quiet.stderr), (DONE, String::new()));
 }
@@ -78,7 +105,11 @@ async fn run_with_wait_also_waits_for_the_proxy() {
     proxy.process.wait_for_exit().await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("runs");
-    let mut job = spawn_run(&[&proxy], &["-w", "1m"], &["sh", "-c", "echo once >> $1", "x", file.to_str().unwrap()]);
+    let mut job = spawn_run(
+        &[&proxy],
+        &["-w", "1m"],
+        &["sh", "-c", "echo once >> $1", "x", file.to_str().unwrap()],
+    );
     tokio::time::sleep(std::time::Duration::from_millis(500)).await;
     assert!(job.exit_status().is_none());
     proxy.restart().await;
@@ -96,15 +127,30 @@ async fn descendants_outside_the_process_group_are_terminated() {
     let stubborn = r#"trap "" TERM HUP; echo $$ > "$0"; while :; do sleep 0.05; done"#;
     for (number, away) in ["setsid --fork", "timeout 600"].into_iter().enumerate() {
         let file = directory.path().join(number.to_string());
-        let script = format!("{away} sh -c '{stubborn}' \"$1\" & while [ ! -s \"$1\" ]; do sleep 0.01; done; exit 3");
-        let ran = ran(&proxy, &["--grace", "100ms"], &["sh", "-c", &script, "x", file.to_str().unwrap()]);
+        let script = format!(
+            "{away} sh -c '{stubborn}' \"$1\" & while [ ! -s \"$1\" ]; do sleep 0.01; done; exit 3"
+        );
+        let ran =
+            ran(&proxy, &["--grace", "100ms"], &["sh", "-c", &script, "x", file.to_str().unwrap()]);
         assert_eq!(ran.code, 3, "{away}: {}", ran.stderr);
         wait_for_process_exit(&wait_for_line(&file).await).await;
         cluster.wait_for_no_keys().await;
     }
     let file = directory.path().join("inner");
     let (server, program) = (proxy.url(), redlockd().get_program().to_owned());
-    let inner = ["run", "--server", &server, "--ttl", "3s", "inner", "--", "sh", "-c", stubborn, file.to_str().unwrap()];
+    let inner = [
+        "run",
+        "--server",
+        &server,
+        "--ttl",
+        "3s",
+        "inner",
+        "--",
+        "sh",
+        "-c",
+        stubborn,
+        file.to_str().unwrap(),
+    ];
     let command = [&[program.to_str().unwrap()][..], &inner].concat();
     let outer = spawn_run(&[&proxy], &["--ttl", "3s", "--max-hold", "3s"], &command);
     let worker = wait_for_line(&file).await;
@@ -122,7 +168,8 @@ async fn leftover_processes_are_killed_although_run_wakes_up_late() {
     let file = directory.path().join("pid");
     // The script exits when its PID file is deleted, so that a failed test leaves no process.
     let leftover = r#"trap "kill -STOP $REDLOCK_RUN" TERM; echo $$ > "$0"; while [ -e "$0" ]; do sleep 0.05; done"#;
-    let script = format!("sh -c '{leftover}' \"$1\" & while [ ! -s \"$1\" ]; do sleep 0.01; done; exit 3");
+    let script =
+        format!("sh -c '{leftover}' \"$1\" & while [ ! -s \"$1\" ]; do sleep 0.01; done; exit 3");
     let command = ["sh", "-c", &script, "x", file.to_str().unwrap()];
     let mut run = spawn_run(&[&proxy], &["--ttl", "1m", "--grace", "1s"], &command);
     let pid = wait_for_line(&file).await;
@@ -150,7 +197,8 @@ async fn inherited_child_processes_are_not_terminated() {
     let script = r#"sleep 600 > /dev/null 2>&1 & echo $! > "$1"; shift; exec "$@""#;
     let mut command = Command::new("sh");
     command.args(["-c", script, "x"]).arg(&file).arg(redlockd().get_program());
-    let ran: CommandOutput = command.args(["run", "--server", &proxy.url(), "x", "--", "true"]).output().unwrap().into();
+    let ran: CommandOutput =
+        command.args(["run", "--server", &proxy.url(), "x", "--", "true"]).output().unwrap().into();
     let pid = wait_for_line(&file).await;
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
     assert!(Command::new("kill").arg(&pid).status().unwrap().success(), "it runs on");
@@ -161,9 +209,16 @@ async fn inherited_child_processes_are_not_terminated() {
 async fn run_as_pid_1_reaps_orphans() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let run = run_command(&[&proxy], &["--ttl", "1m"], &["sh", "-c", "for i in 1 2 3; do (sleep 0.1 &); done; sleep 0.5"]);
+    let run = run_command(
+        &[&proxy],
+        &["--ttl", "1m"],
+        &["sh", "-c", "for i in 1 2 3; do (sleep 0.1 &); done; sleep 0.5"],
+    );
     let mut first = Command::new("unshare");
-    first.args(["-rpf", "--mount-proc", "--kill-child"]).arg(run.get_program()).args(run.get_args());
+    first
+        .args(["-rpf", "--mount-proc", "--kill-child"])
+        .arg(run.get_program())
+        .args(run.get_args());
     let began = std::time::Instant::now();
     let ran: CommandOutput = first.output().unwrap().into();
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
@@ -192,7 +247,17 @@ async fn command_that_cannot_be_signalled_is_reported() {
     let program = place("redlockd", redlockd().get_program().as_ref(), 0o755);
     let other = place("other", "/usr/bin/setpriv".as_ref(), 0o4755);
     let mut command = Command::new(program);
-    command.args(["run", "--server", &proxy.url(), "--ttl", "1s", "--max-hold", "1s", "report", "--"]);
+    command.args([
+        "run",
+        "--server",
+        &proxy.url(),
+        "--ttl",
+        "1s",
+        "--max-hold",
+        "1s",
+        "report",
+        "--",
+    ]);
     command.arg(other).args(["--reuid=0", "--regid=0", "--clear-groups", "sleep", "3"]);
     command.uid(65_534).gid(65_534).current_dir("/").stdout(Stdio::null()).stderr(Stdio::piped());
     let ran: CommandOutput = command.spawn().unwrap().wait_with_output().unwrap().into();
@@ -208,15 +273,26 @@ async fn signal_that_cannot_be_forwarded_is_reported() {
     }
     let cluster = Cluster::start(1);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (stdout, stderr) = (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());
-    let run = run_command(&[&proxy], &["--ttl", "1m"], &["setpriv", "--reuid=65534", "sh", "-c", "echo started; read line"]);
+    let (stdout, stderr) =
+        (tempfile::NamedTempFile::new().unwrap(), tempfile::NamedTempFile::new().unwrap());
+    let run = run_command(
+        &[&proxy],
+        &["--ttl", "1m"],
+        &["setpriv", "--reuid=65534", "sh", "-c", "echo started; read line"],
+    );
     let mut command = Command::new("setpriv");
-    command.args(["--bounding-set=-kill", "--inh-caps=-kill"]).arg(run.get_program()).args(run.get_args());
+    command
+        .args(["--bounding-set=-kill", "--inh-caps=-kill"])
+        .arg(run.get_program())
+        .args(run.get_args());
     command.stdin(Stdio::piped()).stdout(stdout.reopen().unwrap()).stderr(stderr.reopen().unwrap());
     let mut process = Process::spawn(&mut command);
     wait_for_line(stdout.path()).await;
     process.signal(nix::sys::signal::Signal::SIGTERM);
-    assert_contains(&wait_for_line(stderr.path()).await, &["orders/42", "cannot forward SIGTERM", "sh (process "]);
+    assert_contains(
+        &wait_for_line(stderr.path()).await,
+        &["orders/42", "cannot forward SIGTERM", "sh (process "],
+    );
     drop(process.stdin());
     process.wait_for_exit().await;
 }

@@ -10,28 +10,52 @@ use crate::api::access::permissions::AccessFixture;
 use crate::support::*;
 
 fn job(name: &str) -> AcquireRequest {
-    AcquireRequest { mode: LockMode::Hold.into(), hold_for: seconds(86_400), wait: seconds(60), ..request_for(name) }
+    AcquireRequest {
+        mode: LockMode::Hold.into(),
+        hold_for: seconds(86_400),
+        wait: seconds(60),
+        ..request_for(name)
+    }
 }
 
 #[tokio::test]
 async fn a_hold_is_extended_and_shortened_without_a_gap() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    assert_eq!(run(&proxy, &["hold", "deploy", "--for", "4h", "--replace", "-w", "1m", "--reason", "release"]).code, DONE);
+    assert_eq!(
+        run(
+            &proxy,
+            &["hold", "deploy", "--for", "4h", "--replace", "-w", "1m", "--reason", "release"]
+        )
+        .code,
+        DONE
+    );
     let mut client = proxy.client().await;
     let request = AcquireRequest { wait: seconds(240), ..request_for("deploy") };
     let waiter = tokio::spawn(async move { granted(&mut client, request).await });
-    until("the waiter", || async { (get(&mut proxy.client().await, "deploy").await.waiters == 1).then_some(()) }).await;
+    until("the waiter", || async {
+        (get(&mut proxy.client().await, "deploy").await.waiters == 1).then_some(())
+    })
+    .await;
 
     for (time, minutes) in [("9h", 541), ("2m", 2)] {
-        assert_contains(&run(&proxy, &["hold", "deploy", "--for", time, "--replace"]).stdout, &["held: deploy until 20"]);
+        assert_contains(
+            &run(&proxy, &["hold", "deploy", "--for", time, "--replace"]).stdout,
+            &["held: deploy until 20"],
+        );
         for node in &cluster.nodes {
             assert_eq!((node.pttl("deploy").unwrap() + 30_000) / 60_000, minutes);
         }
         assert_contains(&run(&proxy, &["list"]).stdout, &["hold until 20", ": release"]);
     }
-    assert_eq!(run(&proxy, &["hold", "deploy", "--for", "1h", "--replace", "--reason", "incident"]).code, DONE);
-    assert_contains(&run(&proxy, &["get", "deploy"]).stdout, &["reason: incident", "released: no job"]);
+    assert_eq!(
+        run(&proxy, &["hold", "deploy", "--for", "1h", "--replace", "--reason", "incident"]).code,
+        DONE
+    );
+    assert_contains(
+        &run(&proxy, &["get", "deploy"]).stdout,
+        &["reason: incident", "released: no job"],
+    );
     assert!(!waiter.is_finished(), "the lock was free during a change");
 
     assert_contains(&run(&proxy, &["unhold", "deploy"]).stdout, &["free: deploy; lifted the hold"]);
@@ -44,8 +68,15 @@ async fn the_hold_of_a_running_job_is_neither_changed_nor_lifted() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     let lease = granted(&mut client, job("backup")).await;
-    assert_contains(&run(&proxy, &["get", "backup"]).stdout, &["not released: the job is still running or has crashed"]);
-    assert_failed(&run(&proxy, &["hold", "backup", "--for", "1h", "--replace"]), CONFLICT, &["still running", "revoke --now"]);
+    assert_contains(
+        &run(&proxy, &["get", "backup"]).stdout,
+        &["not released: the job is still running or has crashed"],
+    );
+    assert_failed(
+        &run(&proxy, &["hold", "backup", "--for", "1h", "--replace"]),
+        CONFLICT,
+        &["still running", "revoke --now"],
+    );
     assert_eq!(run(&proxy, &["unhold", "backup"]).code, CONFLICT);
     assert!(is_held(&mut client, &lease.lock_id).await);
 
@@ -56,38 +87,79 @@ async fn the_hold_of_a_running_job_is_neither_changed_nor_lifted() {
         state => panic!("{state:?}"),
     };
     renew(&mut client, &lease.lock_id, seconds(1)).await;
-    until("the TTL to pass", || async { renewed_ago(client.clone()).await.filter(|ago| ago.as_secs() >= 2) }).await;
+    until("the TTL to pass", || async {
+        renewed_ago(client.clone()).await.filter(|ago| ago.as_secs() >= 2)
+    })
+    .await;
     let sent = Instant::now();
     renew(&mut client, &lease.lock_id, seconds(1)).await;
     until("the renewal", || async {
-        renewed_ago(client.clone()).await.filter(|ago| *ago < sent.elapsed() + Duration::from_secs(1))
+        renewed_ago(client.clone())
+            .await
+            .filter(|ago| *ago < sent.elapsed() + Duration::from_secs(1))
     })
     .await;
 
     granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("plain") }).await;
     assert_eq!(run(&proxy, &["hold", "plain", "--for", "1h", "--replace"]).code, CONFLICT);
-    assert_eq!((run(&proxy, &["unhold", "plain"]).code, run(&proxy, &["unhold", "free"]).code), (CONFLICT, DONE));
+    assert_eq!(
+        (run(&proxy, &["unhold", "plain"]).code, run(&proxy, &["unhold", "free"]).code),
+        (CONFLICT, DONE)
+    );
 }
 
 #[tokio::test]
 async fn every_view_shows_the_reason_the_end_and_the_identity_of_a_hold() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    access.write(&[("worker", "lock = [\"*\"]\nsee = [\"*\"]\nforce = [\"*\"]\noperate = true"), ("public", "lock = [\"*\"]")]);
+    access.write(&[
+        ("worker", "lock = [\"*\"]\nsee = [\"*\"]\nforce = [\"*\"]\noperate = true"),
+        ("public", "lock = [\"*\"]"),
+    ]);
     let proxy = access.proxy(&cluster, &[]).await;
     let command = |args: &[&str]| access.run_as(&proxy, "worker", args);
-    let hold = ["hold", "deploy", "--for", "30d", "-w", "1m", "--reason", "release freeze", "--owner", "ann"];
+    let hold = [
+        "hold",
+        "deploy",
+        "--for",
+        "30d",
+        "-w",
+        "1m",
+        "--reason",
+        "release freeze",
+        "--owner",
+        "ann",
+    ];
     assert_eq!(access.run_as(&proxy, "public", &hold).code, DONE);
-    assert_eq!(access.run_as(&proxy, "public", &["hold", "deploy", "--for", "1h", "--replace"]).code, 77);
+    assert_eq!(
+        access.run_as(&proxy, "public", &["hold", "deploy", "--for", "1h", "--replace"]).code,
+        77
+    );
 
     let listed = &objects(&command(&["list", "-o", "json"]))[0];
-    assert_eq!((listed["identity"].as_str(), listed["reason"].as_str()), (Some("public"), Some("release freeze")));
-    let left = humantime::parse_rfc3339(listed["until"].as_str().unwrap()).unwrap().duration_since(SystemTime::now()).unwrap();
-    let stored =
-        Duration::from_millis(cluster.nodes.iter().filter_map(|node| node.pttl("deploy")).max().unwrap().unsigned_abs());
-    assert!(left.abs_diff(stored).as_secs() < 60, "the listed end is {left:?} away, and the nodes' end {stored:?}");
+    assert_eq!(
+        (listed["identity"].as_str(), listed["reason"].as_str()),
+        (Some("public"), Some("release freeze"))
+    );
+    let left = humantime::parse_rfc3339(listed["until"].as_str().unwrap())
+        .unwrap()
+        .duration_since(SystemTime::now())
+        .unwrap();
+    let stored = Duration::from_millis(
+        cluster.nodes.iter().filter_map(|node| node.pttl("deploy")).max().unwrap().unsigned_abs(),
+    );
+    assert!(
+        left.abs_diff(stored).as_secs() < 60,
+        "the listed end is {left:?} away, and the nodes' end {stored:?}"
+    );
     assert_contains(&command(&["list"]).stdout, &["hold until 20", " by public: release freeze"]);
-    assert_contains(&command(&["get", "deploy"]).stdout, &["set by public", "requested from 127.0.0.1\n"]);
-    until("top to show the hold", || async { command(&["top"]).stdout.contains("public: release freeze").then_some(()) }).await;
+    assert_contains(
+        &command(&["get", "deploy"]).stdout,
+        &["set by public", "requested from 127.0.0.1\n"],
+    );
+    until("top to show the hold", || async {
+        command(&["top"]).stdout.contains("public: release freeze").then_some(())
+    })
+    .await;
 
     assert_eq!(command(&["hold", "deploy", "--for", "1h", "--replace"]).code, DONE);
     assert_contains(&command(&["list"]).stdout, &[" by worker: release freeze"]);
@@ -106,7 +178,9 @@ async fn a_hold_is_lifted_on_a_full_server() {
     assert_eq!(run(&proxy, &["hold", "finished", "--for", "1h", "-w", "1m"]).code, DONE);
     granted(&mut proxy.client().await, job("crashed")).await;
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["CONFIG", "SET", "maxmemory", "1"])));
-    for command in [&["unhold", "finished"][..], &["revoke", "crashed", "--now", "--reason", "full"]] {
+    for command in
+        [&["unhold", "finished"][..], &["revoke", "crashed", "--now", "--reason", "full"]]
+    {
         let ran = run(&proxy, command);
         assert_eq!(ran.code, DONE, "{}", ran.stderr);
     }
@@ -123,8 +197,15 @@ async fn an_ended_hold_leaves_no_lasting_data() {
     assert_eq!(run(&proxy, &["hold", "lifted", "--for", "30d", "--reason", "freeze"]).code, DONE);
     let script = "local count = 0 for _, key in ipairs(redis.call('KEYS', '*')) do \
                   if redis.call('TTL', key) > 3600 then count = count + 1 end end return count";
-    let lasting_keys = || Vec::from_iter(cluster.nodes.iter().map(|node| node.cli(&["EVAL", script, "0"]).trim().to_owned()));
-    until("the lock, its metadata and the index", || async { (lasting_keys() == ["3"; 3]).then_some(()) }).await;
+    let lasting_keys = || {
+        Vec::from_iter(
+            cluster.nodes.iter().map(|node| node.cli(&["EVAL", script, "0"]).trim().to_owned()),
+        )
+    };
+    until("the lock, its metadata and the index", || async {
+        (lasting_keys() == ["3"; 3]).then_some(())
+    })
+    .await;
     assert_eq!(run(&proxy, &["unhold", "lifted"]).code, DONE);
     until("the data to be deleted", || async { (lasting_keys() == ["0"; 3]).then_some(()) }).await;
 }

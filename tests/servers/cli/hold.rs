@@ -12,20 +12,34 @@ use crate::support::*;
 #[tokio::test]
 async fn refused_callers_see_the_reason_and_the_end_until_the_hold_is_revoked() {
     let cluster = Cluster::start(3);
-    let (proxy, other) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
-    let held = run(&proxy, &["hold", "deploy", "--for", "4h", "-w", "1m", "--reason", "release freeze"]);
+    let (proxy, other) = (
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    );
+    let held =
+        run(&proxy, &["hold", "deploy", "--for", "4h", "-w", "1m", "--reason", "release freeze"]);
     assert_eq!(held.code, DONE, "{}", held.stderr);
     drop(proxy);
 
     let refused = run(&other, &["acquire", "deploy"]);
     assert_eq!(refused.code, CONFLICT);
     assert_contains(&refused.stdout, &[" until 20", "release freeze"]);
-    let job = redlockd().args(["run", "deploy", "-n", "--server", &other.url(), "--", "true"]).output().unwrap().into();
+    let job = redlockd()
+        .args(["run", "deploy", "-n", "--server", &other.url(), "--", "true"])
+        .output()
+        .unwrap()
+        .into();
     assert_failed(&job, CONFLICT, &[" until 20", "release freeze"]);
-    assert_contains(&run(&other, &["get", "deploy"]).stdout, &["hold: unavailable until 20", "reason: release freeze"]);
+    assert_contains(
+        &run(&other, &["get", "deploy"]).stdout,
+        &["hold: unavailable until 20", "reason: release freeze"],
+    );
     assert_eq!(run(&other, &["hold", "deploy", "--for", "1h"]).code, CONFLICT);
 
-    assert_contains(&run(&other, &["revoke", "deploy", "--now", "--reason", "freeze lifted"]).stdout, &["free", "another 5m"]);
+    assert_contains(
+        &run(&other, &["revoke", "deploy", "--now", "--reason", "freeze lifted"]).stdout,
+        &["free", "another 5m"],
+    );
     assert_eq!(run(&other, &["acquire", "deploy", "-w", "1m"]).code, DONE);
 }
 
@@ -35,10 +49,16 @@ async fn the_printed_end_of_a_hold_includes_the_drift_margin() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     // The nodes add 0.2 % to 30 days, which is 86 minutes.
     let held = run(&proxy, &["hold", "a", "--for", "30d", "-w", "1m"]).stdout;
-    let job = redlockd().args(["run", "a", "-n", "--server", &proxy.url(), "--", "true"]).output().unwrap();
+    let job = redlockd()
+        .args(["run", "a", "-n", "--server", &proxy.url(), "--", "true"])
+        .output()
+        .unwrap();
     let [refused, shown] = ["acquire", "get"].map(|command| run(&proxy, &[command, "a"]).stdout);
     for text in [held, CommandOutput::from(job).stderr, refused, shown] {
-        let end = text.split_once("until ").and_then(|(_, rest)| humantime::parse_rfc3339(&rest[..20]).ok()).expect(&text);
+        let end = text
+            .split_once("until ")
+            .and_then(|(_, rest)| humantime::parse_rfc3339(&rest[..20]).ok())
+            .expect(&text);
         let minutes = end.duration_since(SystemTime::now()).unwrap().as_secs() / 60;
         assert!((80..=86).contains(&minutes.saturating_sub(30 * 24 * 60)), "{text}");
     }
@@ -48,8 +68,16 @@ async fn the_printed_end_of_a_hold_includes_the_drift_margin() {
 async fn an_invalid_hold_names_the_field_and_stores_nothing() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-hold", "2d"]).await;
-    assert_failed(&run(&proxy, &["hold", "a", "--for", "3d"]), USAGE, &["--for", "is 3d", "to 2d (limits.max_hold)"]);
-    let hold = AcquireRequest { mode: LockMode::Hold.into(), hold_for: seconds(3_600), ..request_for("a") };
+    assert_failed(
+        &run(&proxy, &["hold", "a", "--for", "3d"]),
+        USAGE,
+        &["--for", "is 3d", "to 2d (limits.max_hold)"],
+    );
+    let hold = AcquireRequest {
+        mode: LockMode::Hold.into(),
+        hold_for: seconds(3_600),
+        ..request_for("a")
+    };
     for (request, fragment) in [
         (AcquireRequest { hold_for: None, ..hold.clone() }, "set `hold_for`"),
         (AcquireRequest { hold_for: seconds(0), ..hold.clone() }, "allowed range"),
@@ -60,7 +88,11 @@ async fn an_invalid_hold_names_the_field_and_stores_nothing() {
         (AcquireRequest { waited: seconds(20), ..request_for("a") }, "earlier attempt"),
     ] {
         let status = acquire_error(&mut proxy.client().await, request).await;
-        assert_eq!((status.code(), status.message().contains(fragment)), (Code::InvalidArgument, true), "{status:?}");
+        assert_eq!(
+            (status.code(), status.message().contains(fragment)),
+            (Code::InvalidArgument, true),
+            "{status:?}"
+        );
     }
     assert_eq!(cluster.keys_on(&[0, 1, 2]), [""; 0]);
 }
@@ -70,11 +102,23 @@ async fn a_proxy_with_a_lower_limit_keeps_the_hold_of_a_released_lease() {
     let cluster = Cluster::start(3);
     let granting = Proxy::start_all_voting(&cluster, &[]).await;
     let strict = Proxy::start_all_voting(&cluster, &["--limits-max-hold", "0s"]).await;
-    assert_failed(&run(&strict, &["hold", "a", "--for", "1h"]), USAGE, &["disabled", "limits.max_hold"]);
-    let hold = AcquireRequest { mode: LockMode::Hold.into(), hold_for: seconds(7_200), wait: seconds(60), ..request_for("a") };
-    let (lock_id, mut client) = (granted(&mut granting.client().await, hold).await.lock_id, strict.client().await);
+    assert_failed(
+        &run(&strict, &["hold", "a", "--for", "1h"]),
+        USAGE,
+        &["disabled", "limits.max_hold"],
+    );
+    let hold = AcquireRequest {
+        mode: LockMode::Hold.into(),
+        hold_for: seconds(7_200),
+        wait: seconds(60),
+        ..request_for("a")
+    };
+    let (lock_id, mut client) =
+        (granted(&mut granting.client().await, hold).await.lock_id, strict.client().await);
     client.release(ReleaseRequest { lock_id, keep_for: seconds(7_000) }).await.unwrap();
-    assert!(std_duration(contended(&mut client, request_for("a")).await.hold_left).as_secs() > 6_000);
+    assert!(
+        std_duration(contended(&mut client, request_for("a")).await.hold_left).as_secs() > 6_000
+    );
 }
 
 #[tokio::test]
@@ -84,7 +128,12 @@ async fn a_waiting_command_passes_over_a_proxy_without_a_quorum() {
     lost.nodes[0].kill();
     let servers = format!("{},{}", first.url(), second.url());
     for command in [&["acquire", "a"][..], &["hold", "b", "--for", "1h"]] {
-        let ran: CommandOutput = redlockd().args(command).args(["-w", "1m", "--server", &servers]).output().unwrap().into();
+        let ran: CommandOutput = redlockd()
+            .args(command)
+            .args(["-w", "1m", "--server", &servers])
+            .output()
+            .unwrap()
+            .into();
         assert_eq!(ran.code, DONE, "{}", ran.stderr);
     }
 }
@@ -95,7 +144,8 @@ async fn the_ttl_limit_of_an_identity_bounds_its_holds_unless_it_has_max_hold() 
     let limited = "lock = [\"*\"]\nmax_ttl = \"1m\"";
     access.write(&[("public", limited), ("worker", &format!("{limited}\nmax_hold = \"1d\""))]);
     let proxy = access.proxy(&cluster, &[]).await;
-    let hold = |caller, time| access.run_as(&proxy, caller, &["hold", "a", "-w", "1m", "--for", time]);
+    let hold =
+        |caller, time| access.run_as(&proxy, caller, &["hold", "a", "-w", "1m", "--for", time]);
     assert_failed(&hold("public", "2m"), USAGE, &["to 1m", "`max_hold` of this identity"]);
     assert_failed(&hold("worker", "25h"), USAGE, &["to 1d", "`max_hold` of this identity"]);
     assert_eq!(hold("worker", "23h").code, DONE);
@@ -106,11 +156,27 @@ async fn an_upper_case_m_is_rejected_for_a_hold_and_causes_a_warning_elsewhere()
     let (cluster, access) = (Cluster::start(1), AccessFixture::new());
     access.write(&[("worker", "lock = [\"*\"]\nmax_hold = \"2M\"")]);
     let proxy = access.proxy(&cluster, &["--limits-max-hold", "3M"]).await;
-    assert_contains(&proxy.log(), &["max_hold in the access file: the unit M", "limits.max_hold: the unit M"]);
+    assert_contains(
+        &proxy.log(),
+        &["max_hold in the access file: the unit M", "limits.max_hold: the unit M"],
+    );
     let command = |args: &[&str]| access.run_as(&proxy, "worker", args);
-    assert_failed(&command(&["hold", "a", "--for", "1M"]), USAGE, &["--for", "means months", "m for minutes"]);
-    assert_failed(&command(&["run", "a", "--at-most-every", "1M", "--", "true"]), USAGE, &["--at-most-every", "means months"]);
+    assert_failed(
+        &command(&["hold", "a", "--for", "1M"]),
+        USAGE,
+        &["--for", "means months", "m for minutes"],
+    );
+    assert_failed(
+        &command(&["run", "a", "--at-most-every", "1M", "--", "true"]),
+        USAGE,
+        &["--at-most-every", "means months"],
+    );
     let waited = command(&["run", "a", "--wait", "1M", "--", "true"]);
-    assert_eq!((waited.code, waited.stderr.matches("means months").count()), (DONE, 1), "{}", waited.stderr);
+    assert_eq!(
+        (waited.code, waited.stderr.matches("means months").count()),
+        (DONE, 1),
+        "{}",
+        waited.stderr
+    );
     assert_eq!(command(&["hold", "a", "-w", "1m", "--for", "1month"]).code, DONE);
 }

@@ -8,8 +8,7 @@ use crate::support::*;
 /// Writes `count` locks owned by `ann` directly to every node, as if another proxy had granted
 /// them.
 fn seed_locks(cluster: &Cluster, prefix: &str, count: usize) {
-    let script =
-        "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
+    let script = "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
     for node in &cluster.nodes {
         node.cli(&["EVAL", script, "0", &format!("lock:{prefix}"), &count.to_string()]);
     }
@@ -34,35 +33,58 @@ async fn list_fetches_all_pages() {
     let acquire = ["acquire", "orders/0", "--ttl", "4m", "--owner", "bob", "-o", "json"];
     let granted = objects(&run(&proxy, &acquire)).remove(0);
     assert_eq!(run(&proxy, &["acquire", "users/1", "--ttl", "4m"]).code, DONE);
-    until("the locks on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 3 * 27).then_some(()) }).await;
+    until("the locks on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 3 * 27).then_some(())
+    })
+    .await;
     let mut expected: Vec<String> = (0..=25).map(|number| format!("orders/{number}")).collect();
     expected.sort();
     for size in ["1", "7", "1000"] {
-        assert_eq!(names(&run(&proxy, &["list", "orders/", "--page-size", size, "-o", "json"])), expected, "{size}");
+        assert_eq!(
+            names(&run(&proxy, &["list", "orders/", "--page-size", size, "-o", "json"])),
+            expected,
+            "{size}"
+        );
     }
     assert_eq!(names(&run(&proxy, &["list", "-o", "json"])).len(), 27);
     for limit in [1, 12, 26] {
-        let ran = run(&proxy, &["list", "orders/", "--page-size", "5", "--limit", &limit.to_string(), "-o", "json"]);
+        let ran = run(
+            &proxy,
+            &["list", "orders/", "--page-size", "5", "--limit", &limit.to_string(), "-o", "json"],
+        );
         assert_eq!(names(&ran), expected[..limit]);
     }
 
     let ran = run(&proxy, &["list", "orders/", "-o", "json"]);
     let locks = objects(&ran);
-    assert_eq!(fields(&locks[0]), ["name", "owner", "time_left_ms", "fencing_token", "waiters", "nodes", "lease", "revoked"]);
-    assert_eq!((&locks[0]["owner"], &locks[0]["fencing_token"]), (&"bob".into(), &granted["fencing_token"]));
+    assert_eq!(
+        fields(&locks[0]),
+        ["name", "owner", "time_left_ms", "fencing_token", "waiters", "nodes", "lease", "revoked"]
+    );
+    assert_eq!(
+        (&locks[0]["owner"], &locks[0]["fencing_token"]),
+        (&"bob".into(), &granted["fencing_token"])
+    );
     assert_eq!((&locks[0]["waiters"], &locks[0]["nodes"]), (&0.into(), &3.into()));
     let left = locks[0]["time_left_ms"].as_u64().unwrap();
     assert!(left > 60_000 && left < 240_000, "{left}");
-    assert_eq!(fields(&locks[1]), ["name", "owner", "time_left_ms", "waiters", "nodes", "lease", "revoked"]);
+    assert_eq!(
+        fields(&locks[1]),
+        ["name", "owner", "time_left_ms", "waiters", "nodes", "lease", "revoked"]
+    );
     assert_eq!(locks[1]["owner"], "ann");
 
     let table = run(&proxy, &["list", "orders/"]).stdout;
-    let lines: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
+    let lines: Vec<Vec<&str>> =
+        table.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(lines[0], ["NAME", "OWNER", "LEFT", "NODES", "WAITERS"]);
     assert_eq!(lines[1][..2], ["orders/0", "bob"]);
     assert_eq!(lines[1][lines[1].len() - 2..], ["3", "0"]);
     assert_eq!((lines.len(), &lines[27][..]), (28, &["26", "locks"][..]));
-    assert_contains(&run(&proxy, &["list", "--limit", "1"]).stdout, &["1 lock; stopped at --limit, so more locks may exist"]);
+    assert_contains(
+        &run(&proxy, &["list", "--limit", "1"]).stdout,
+        &["1 lock; stopped at --limit, so more locks may exist"],
+    );
     assert!(!table.contains(&format!("{:032x}", 4_097)), "a secret: {table}");
 
     for args in [["--limit", "0"], ["--page-size", "0"], ["--page-size", "1001"]] {
@@ -70,7 +92,11 @@ async fn list_fetches_all_pages() {
     }
     assert_failed(&run(&proxy, &["list", "a\nb"]), USAGE, &["INVALID_ARGUMENT", "prefix"]);
     cluster.nodes.iter_mut().skip(1).for_each(Redis::kill);
-    assert_failed(&run(&proxy, &["list"]), UNAVAILABLE, &["UNAVAILABLE", "2 of 3", &cluster.nodes[1].address()]);
+    assert_failed(
+        &run(&proxy, &["list"]),
+        UNAVAILABLE,
+        &["UNAVAILABLE", "2 of 3", &cluster.nodes[1].address()],
+    );
 }
 
 #[tokio::test]
@@ -79,7 +105,10 @@ async fn list_succeeds_when_its_output_pipe_is_closed() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     seed_locks(&cluster, "a", 3_000);
     let mut command = redlockd();
-    command.args(["list", "--page-size", "100", "--server", &proxy.url()]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+        .args(["list", "--page-size", "100", "--server", &proxy.url()])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped());
     let mut list = command.spawn().unwrap();
     drop(list.stdout.take());
     let ran: CommandOutput = list.wait_with_output().unwrap().into();
@@ -93,7 +122,9 @@ async fn list_cost_is_linear_in_the_number_of_locks() {
     let page_size = (locks / 2).min(1_000).to_string();
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let count = |node: &Redis| ["scan", "get", "pttl"].map(|command| node.command_count(command)).iter().sum::<u64>();
+    let count = |node: &Redis| {
+        ["scan", "get", "pttl"].map(|command| node.command_count(command)).iter().sum::<u64>()
+    };
     let commands = || cluster.nodes.iter().map(count).sum::<u64>();
     let mut seeded = 0;
     let [few, many] = [locks, 10 * locks].map(|total| {
@@ -104,7 +135,10 @@ async fn list_cost_is_linear_in_the_number_of_locks() {
             seeded += batch;
         }
         let before = commands();
-        assert_contains(&run(&proxy, &["list", "--page-size", &page_size]).stdout, &[&format!("\n{total} locks\n")]);
+        assert_contains(
+            &run(&proxy, &["list", "--page-size", &page_size]).stdout,
+            &[&format!("\n{total} locks\n")],
+        );
         commands() - before
     });
     println!("{few} Redis commands for {locks} locks, {many} for {}", 10 * locks);
@@ -116,23 +150,37 @@ async fn filters_match_every_holder_of_a_shared_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     for (owner, ttl) in [("app@web-1:1", "3m"), ("app@web-2:2", "4m")] {
-        assert_eq!(run(&proxy, &["acquire", "config", "--shared", "--ttl", ttl, "--owner", owner]).code, DONE);
+        assert_eq!(
+            run(&proxy, &["acquire", "config", "--shared", "--ttl", ttl, "--owner", owner]).code,
+            DONE
+        );
     }
-    assert_eq!(run(&proxy, &["acquire", "other", "--ttl", "4m", "--owner", "app@web-10:3"]).code, DONE);
+    assert_eq!(
+        run(&proxy, &["acquire", "other", "--ttl", "4m", "--owner", "app@web-10:3"]).code,
+        DONE
+    );
     // A small limit selects sorted pages.
     for limit in ["10", "10000"] {
         for filter in [["--owner", "app@web-1:1"], ["--host", "web-1"], ["--host", "WEB-2"]] {
             assert_eq!(
-                names(&run(&proxy, &["list", filter[0], filter[1], "--limit", limit, "-o", "json"])),
+                names(&run(
+                    &proxy,
+                    &["list", filter[0], filter[1], "--limit", limit, "-o", "json"]
+                )),
                 ["config"],
                 "{filter:?}"
             );
         }
     }
     let shown = until("the filtered overview", async || {
-        Some(run(&proxy, &["top", "--host", "web-1"]).stdout).filter(|shown| shown.contains("\n1 lock"))
+        Some(run(&proxy, &["top", "--host", "web-1"]).stdout)
+            .filter(|shown| shown.contains("\n1 lock"))
     })
     .await;
     assert!(shown.contains("app@web-1:1 +1") && !shown.contains("other"), "{shown}");
-    assert_failed(&run(&proxy, &["list", "--host", "app@web-1"]), USAGE, &["app@web-1", "only the host name"]);
+    assert_failed(
+        &run(&proxy, &["list", "--host", "app@web-1"]),
+        USAGE,
+        &["app@web-1", "only the host name"],
+    );
 }

@@ -29,7 +29,9 @@ const TEMPORARY: i32 = 75;
 
 /// Parses `-o json` output, which has one object per line.
 fn objects(ran: &CommandOutput) -> Vec<Value> {
-    let parse = |line: &str| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line:?}"));
+    let parse = |line: &str| {
+        serde_json::from_str(line).unwrap_or_else(|error| panic!("{error} in {line:?}"))
+    };
     ran.stdout.lines().map(parse).collect()
 }
 

@@ -81,7 +81,12 @@ async fn the_exit_code_is_that_of_the_command() {
     for (command, code) in cases {
         let ran = ran(&proxy, &[], command);
         assert_eq!(ran.code, code, "{command:?}: {}", ran.stderr);
-        assert_eq!((ran.stdout.as_str(), ran.stderr.is_empty()), ("", !(126..128).contains(&code)), "{}", ran.stderr);
+        assert_eq!(
+            (ran.stdout.as_str(), ran.stderr.is_empty()),
+            ("", !(126..128).contains(&code)),
+            "{}",
+            ran.stderr
+        );
     }
     // Each of them found the lock free: it was released.
     cluster.wait_for_no_keys().await;
@@ -121,7 +126,12 @@ async fn command_inherits_stdin_and_gets_the_lease_in_its_environment() {
     let mut tokens = Vec::new();
     for _ in 0..2 {
         let mut command = run_command(&[&proxy], &[], &["sh", "-c", script]);
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         child.stdin.take().unwrap().write_all(b"hello\n").unwrap();
         let ran: CommandOutput = child.wait_with_output().unwrap().into();
         assert_eq!(ran.code, DONE, "{}", ran.stderr);
@@ -143,9 +153,14 @@ async fn held_lock_fails_or_waits_depending_on_the_flags() {
     let sign = directory.path().join("sign");
     let touch = ["touch", sign.to_str().unwrap()];
     let mut client = proxy.client().await;
-    let held =
-        granted(&mut client, AcquireRequest { ttl: seconds(240), owner: "ann".into(), ..request_for("orders/42") }).await;
-    for (flags, code) in [(&["-n"][..], CONFLICT), (&["--try", "-E", "9"], 9), (&["-w", "300ms", "-E", "0"], 0)] {
+    let held = granted(
+        &mut client,
+        AcquireRequest { ttl: seconds(240), owner: "ann".into(), ..request_for("orders/42") },
+    )
+    .await;
+    for (flags, code) in
+        [(&["-n"][..], CONFLICT), (&["--try", "-E", "9"], 9), (&["-w", "300ms", "-E", "0"], 0)]
+    {
         let ran = ran(&proxy, flags, &touch);
         assert_eq!((ran.code, ran.stdout.as_str()), (code, ""), "{}", ran.stderr);
         assert_contains(&ran.stderr, &["orders/42", "ann"]);
@@ -153,7 +168,8 @@ async fn held_lock_fails_or_waits_depending_on_the_flags() {
     assert!(!sign.exists(), "the command ran without the lock");
 
     let mut waiting = spawn_run(&[&proxy], &[], &touch);
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     assert!(!sign.exists() && waiting.exit_status().is_none());
     release(&mut client, &held.lock_id).await;
     assert_eq!(waiting.wait_for_exit().await.code(), Some(DONE));
@@ -166,13 +182,21 @@ async fn signal_while_waiting_leaves_no_waiter_or_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
         let mut waiting = spawn_run(&[&proxy], &[], &["true"]);
-        until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+        until("the waiter", || async {
+            (proxy.metric("redlock_waiters").await == 1.0).then_some(())
+        })
+        .await;
         waiting.signal(signal);
         assert_eq!(waiting.wait_for_exit().await.code(), Some(128 + signal as i32));
-        until("no waiter", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) }).await;
+        until("no waiter", || async {
+            (proxy.metric("redlock_waiters").await == 0.0).then_some(())
+        })
+        .await;
     }
     release(&mut client, &held.lock_id).await;
     cluster.wait_for_no_keys().await;
@@ -186,13 +210,18 @@ async fn signals_are_forwarded_to_the_command() {
     for name in ["INT", "TERM", "HUP", "QUIT", "USR1", "USR2"] {
         let ready = directory.path().join(name);
         let script = format!("trap 'exit 5' {name}; echo ready > $1; while :; do sleep 0.02; done");
-        let mut process = spawn_run(&[&proxy], &[], &["sh", "-c", &script, "x", ready.to_str().unwrap()]);
+        let mut process =
+            spawn_run(&[&proxy], &[], &["sh", "-c", &script, "x", ready.to_str().unwrap()]);
         wait_for_line(&ready).await;
         process.signal(format!("SIG{name}").parse().unwrap());
         assert_eq!(process.wait_for_exit().await.code(), Some(5), "{name}");
     }
     let ready = directory.path().join("plain");
-    let mut process = spawn_run(&[&proxy], &[], &["sh", "-c", "echo ready > $1; exec sleep 600", "x", ready.to_str().unwrap()]);
+    let mut process = spawn_run(
+        &[&proxy],
+        &[],
+        &["sh", "-c", "echo ready > $1; exec sleep 600", "x", ready.to_str().unwrap()],
+    );
     wait_for_line(&ready).await;
     process.signal(Signal::SIGINT);
     assert_eq!(process.wait_for_exit().await.code(), Some(128 + 2));
@@ -207,11 +236,17 @@ async fn lost_lease_terminates_the_command_and_its_descendants() {
     let file = directory.path().join("pid");
     let command = ["sh", "-c", IGNORES_SIGTERM_SCRIPT, "x", file.to_str().unwrap()];
     let flags = ["--ttl", "3s", "--grace", "300ms"];
-    let process = run_command(&[&proxy], &flags, &command).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let pids = [wait_for_line(&file).await, wait_for_line(&directory.path().join("pid.child")).await];
+    let process = run_command(&[&proxy], &flags, &command)
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let pids =
+        [wait_for_line(&file).await, wait_for_line(&directory.path().join("pid.child")).await];
     assert!(pids.iter().all(|pid| is_running(pid)));
     cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(&["DEL", "lock:orders/42"]), "1"));
-    let ran: CommandOutput = tokio::task::spawn_blocking(|| process.wait_with_output().unwrap()).await.unwrap().into();
+    let ran: CommandOutput =
+        tokio::task::spawn_blocking(|| process.wait_with_output().unwrap()).await.unwrap().into();
     assert_eq!(ran.code, TEMPORARY, "{}", ran.stderr);
     assert_contains(&ran.stderr, &["orders/42", "lost"]);
     assert!(pids.iter().all(|pid| !is_running(pid)), "{pids:?}");
@@ -223,9 +258,11 @@ async fn lost_lease_sends_the_on_lost_signal_first() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
-    let script = "trap 'echo asked >> $1.end; exit 0' USR1; echo ready > $1; while :; do sleep 0.02; done";
+    let script =
+        "trap 'echo asked >> $1.end; exit 0' USR1; echo ready > $1; while :; do sleep 0.02; done";
     let command = ["sh", "-c", script, "x", file.to_str().unwrap()];
-    let mut process = spawn_run(&[&proxy], &["--max-hold", "8s", "--grace", "4s", "--on-lost", "usr1"], &command);
+    let mut process =
+        spawn_run(&[&proxy], &["--max-hold", "8s", "--grace", "4s", "--on-lost", "usr1"], &command);
     wait_for_line(&file).await;
     assert_eq!(process.wait_for_exit().await.code(), Some(TEMPORARY), "whatever its own code is");
     assert_eq!(wait_for_line(&directory.path().join("file.end")).await, "asked");
@@ -238,7 +275,8 @@ async fn leftover_processes_are_terminated_before_the_release() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
     let script = r#"sh -c 'trap "" TERM; echo $$ > "$1"; while :; do sleep 0.05; done' x "$1" & while [ ! -s "$1" ]; do sleep 0.01; done; exit 3"#;
-    let ran = ran(&proxy, &["--grace", "200ms"], &["sh", "-c", script, "x", file.to_str().unwrap()]);
+    let ran =
+        ran(&proxy, &["--grace", "200ms"], &["sh", "-c", script, "x", file.to_str().unwrap()]);
     assert_eq!(ran.code, 3, "{}", ran.stderr);
     assert!(!is_running(&wait_for_line(&file).await));
     cluster.wait_for_no_keys().await;
@@ -248,11 +286,18 @@ async fn leftover_processes_are_terminated_before_the_release() {
 async fn max_hold_and_no_renew_limit_the_run_time() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    for (flags, least_ms) in [(["--max-hold", "2s", "--grace", "100ms"], 1_000), (["--no-renew", "--ttl", "2s", "-n"], 500)] {
+    for (flags, least_ms) in [
+        (["--max-hold", "2s", "--grace", "100ms"], 1_000),
+        (["--no-renew", "--ttl", "2s", "-n"], 500),
+    ] {
         let started = Instant::now();
         let ran = ran(&proxy, &flags, &["sleep", "600"]);
         assert_eq!(ran.code, TEMPORARY, "{}", ran.stderr);
-        assert!(started.elapsed() > Duration::from_millis(least_ms), "{flags:?}: {:?}", started.elapsed());
+        assert!(
+            started.elapsed() > Duration::from_millis(least_ms),
+            "{flags:?}: {:?}",
+            started.elapsed()
+        );
         assert_contains(&ran.stderr, &["orders/42", "lost", "max_hold"]);
         cluster.wait_for_no_keys().await;
     }
@@ -285,8 +330,10 @@ async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration)
     let monitor = std::thread::spawn(move || {
         let (mut longest, mut last) = (Duration::ZERO, Instant::now());
         loop {
-            let is_over = is_done.recv_timeout(TICK) != Err(std::sync::mpsc::RecvTimeoutError::Timeout);
-            longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed().saturating_sub(TICK));
+            let is_over =
+                is_done.recv_timeout(TICK) != Err(std::sync::mpsc::RecvTimeoutError::Timeout);
+            longest = longest
+                .max(std::mem::replace(&mut last, Instant::now()).elapsed().saturating_sub(TICK));
             if is_over {
                 return longest;
             }
@@ -302,7 +349,10 @@ async fn with_longest_pause<T>(future: impl Future<Output = T>) -> (T, Duration)
 #[tokio::test]
 async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
     let cluster = Cluster::start(3);
-    let (proxy, other) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+    let (proxy, other) = (
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    );
     let directory = tempfile::tempdir().unwrap();
     let script = r#"trap "" TERM; while :; do cut -d' ' -f1 /proc/uptime >> "$1"; done"#;
     let trials: usize = std::env::var("TRIALS").ok().map_or(5, |trials| trials.parse().unwrap());
@@ -328,11 +378,15 @@ async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
         assert_eq!(process.wait_for_exit().await.code(), Some(TEMPORARY));
         let wrote_later = std::fs::read_to_string(&file).unwrap() != text;
         if last < taken + 0.02 && !wrote_later {
-            println!("trial {trial}: the command ended {:.2} s before another client acquired the lock", taken - last);
+            println!(
+                "trial {trial}: the command ended {:.2} s before another client acquired the lock",
+                taken - last
+            );
             (trial, repeats) = (trial + 1, 0);
         } else {
-            let report =
-                format!("trial {trial}: alive at {last}, taken at {taken}, wrote later: {wrote_later}, pause: {pause:?}");
+            let report = format!(
+                "trial {trial}: alive at {last}, taken at {taken}, wrote later: {wrote_later}, pause: {pause:?}"
+            );
             assert!(pause >= margin && repeats < 2, "{report}");
             println!("{report}; repeating");
             repeats += 1;
@@ -346,7 +400,10 @@ async fn a_proxy_that_stops_terminates_the_command_before_the_lock_is_free() {
 #[tokio::test]
 async fn command_survives_proxy_failover() {
     let cluster = Cluster::start(3);
-    let (mut first, second) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+    let (mut first, second) = (
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    );
     let directory = tempfile::tempdir().unwrap();
     let [file, end] = ["ready", "end"].map(|name| directory.path().join(name));
     let script = r#"echo ready > "$1"; while [ ! -e "$2" ]; do sleep 0.02; done"#;
@@ -354,8 +411,10 @@ async fn command_survives_proxy_failover() {
     let mut process = spawn_run(&[&first, &second], &[], &command);
     wait_for_line(&file).await;
     first.process.kill();
-    until("the lease at the other proxy", || async { (second.metric("redlock_session_leases").await == 1.0).then_some(()) })
-        .await;
+    until("the lease at the other proxy", || async {
+        (second.metric("redlock_session_leases").await == 1.0).then_some(())
+    })
+    .await;
     assert!(process.exit_status().is_none());
     std::fs::write(&end, "").unwrap();
     assert_eq!(process.wait_for_exit().await.code(), Some(DONE));
@@ -368,10 +427,18 @@ async fn sighup_is_ignored_under_nohup() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("pid");
-    let run = run_command(&[&proxy], &[], &["sh", "-c", "echo $$ > $1; exec sleep 600", "x", file.to_str().unwrap()]);
+    let run = run_command(
+        &[&proxy],
+        &[],
+        &["sh", "-c", "echo $$ > $1; exec sleep 600", "x", file.to_str().unwrap()],
+    );
     let mut nohup = Command::new("nohup");
     // Skip the `env --default-signal` wrapper, which would undo `nohup`.
-    nohup.args(run.get_args().skip(1)).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    nohup
+        .args(run.get_args().skip(1))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     let mut process = Process::spawn(&mut nohup);
     let pid = wait_for_line(&file).await;
     process.signal(Signal::SIGHUP);

@@ -33,7 +33,10 @@ impl PtyShell {
         let run = run_command(&[proxy], flags, &["sh", "-c", READER, "x", read.to_str().unwrap()]);
         // Make the shell a session leader with the pseudo-terminal as its controlling terminal.
         let mut shell = Command::new("setsid");
-        shell.args(["--ctty", "bash", "--norc", "-m", "-c", script, "shell"]).arg(run.get_program()).args(run.get_args());
+        shell
+            .args(["--ctty", "bash", "--norc", "-m", "-c", script, "shell"])
+            .arg(run.get_program())
+            .args(run.get_args());
         shell.env("SIGNS", directory.path());
         let terminal = openpty(None, None).unwrap();
         let [input, output, errors] = [(); 3].map(|()| terminal.slave.try_clone().unwrap());
@@ -69,7 +72,11 @@ async fn background_job_stops_on_read_and_resumes_in_the_foreground() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut shell = PtyShell::start(&proxy, &["--ttl", "240s"], BACKGROUND);
-    assert_eq!(shell.exit_code("stopped").await, 128 + Signal::SIGTTIN as i32, "as a job of one group");
+    assert_eq!(
+        shell.exit_code("stopped").await,
+        128 + Signal::SIGTTIN as i32,
+        "as a job of one group"
+    );
     contended(&mut proxy.client().await, request_for("orders/42")).await;
     touch(&shell.marker_path("go"));
     shell.keyboard.write_all(b"hello\n").unwrap();
@@ -84,7 +91,8 @@ async fn job_stopped_past_its_lease_never_resumes() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut shell = PtyShell::start(&proxy, &["--ttl", "2s"], BACKGROUND);
     shell.exit_code("stopped").await;
-    let request = AcquireRequest { wait: seconds(60), ttl: seconds(240), ..request_for("orders/42") };
+    let request =
+        AcquireRequest { wait: seconds(60), ttl: seconds(240), ..request_for("orders/42") };
     granted(&mut proxy.client().await, request).await;
     touch(&shell.marker_path("go"));
     shell.keyboard.write_all(b"hello\n").unwrap();
@@ -119,11 +127,25 @@ async fn foreground_command_reads_the_terminal_with_redirected_output() {
 async fn a_long_wait_names_the_holder_on_a_terminal() {
     let cluster = Cluster::start(1);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    assert_eq!(run(&proxy, &["hold", "deploy", "--for", "1h", "-w", "1m", "--owner", "ann", "--reason", "freeze"]).code, DONE);
+    assert_eq!(
+        run(
+            &proxy,
+            &["hold", "deploy", "--for", "1h", "-w", "1m", "--owner", "ann", "--reason", "freeze"]
+        )
+        .code,
+        DONE
+    );
     let terminal = openpty(None, None).unwrap();
-    let _waiter =
-        Process::spawn(redlockd().args(["run", "deploy", "--server", &proxy.url(), "--", "true"]).stderr(terminal.slave));
-    let read_line = move || BufReader::new(File::from(terminal.master)).lines().next().unwrap().unwrap();
-    let line = tokio::time::timeout(TEST_TIMEOUT, tokio::task::spawn_blocking(read_line)).await.unwrap().unwrap();
+    let _waiter = Process::spawn(
+        redlockd()
+            .args(["run", "deploy", "--server", &proxy.url(), "--", "true"])
+            .stderr(terminal.slave),
+    );
+    let read_line =
+        move || BufReader::new(File::from(terminal.master)).lines().next().unwrap().unwrap();
+    let line = tokio::time::timeout(TEST_TIMEOUT, tokio::task::spawn_blocking(read_line))
+        .await
+        .unwrap()
+        .unwrap();
     assert_contains(&line, &["waiting for deploy, which is held by ann until 20", ": freeze"]);
 }

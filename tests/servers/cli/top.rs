@@ -14,7 +14,11 @@ use super::DONE;
 use crate::support::*;
 
 async fn hold_sample_lock(proxy: &Proxy) {
-    let request = AcquireRequest { owner: "app@web-3:4711".to_owned(), ttl: seconds(60), ..request_for("orders/\u{202e}42") };
+    let request = AcquireRequest {
+        owner: "app@web-3:4711".to_owned(),
+        ttl: seconds(60),
+        ..request_for("orders/\u{202e}42")
+    };
     granted(&mut proxy.client().await, request).await;
 }
 
@@ -23,15 +27,28 @@ async fn top_prints_once_without_colours_when_piped() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     hold_sample_lock(&proxy).await;
-    let ran: CommandOutput = redlockd().args(["top", "--server", &proxy.url()]).output().unwrap().into();
+    let ran: CommandOutput =
+        redlockd().args(["top", "--server", &proxy.url()]).output().unwrap().into();
     assert_eq!(ran.code, DONE, "{}", ran.stderr);
     assert_contains(
         &ran.stdout,
-        &["Locks are granted. 3 of 3 nodes can vote (quorum: 2).\n", "1 lock.", r"orders/\u{202e}42", "app@web-3:4711"],
+        &[
+            "Locks are granted. 3 of 3 nodes can vote (quorum: 2).\n",
+            "1 lock.",
+            r"orders/\u{202e}42",
+            "app@web-3:4711",
+        ],
     );
-    assert!(!ran.stdout.contains('\x1b') && ran.stdout.lines().all(|line| line.chars().count() <= 80), "{}", ran.stdout);
-    let twice: CommandOutput =
-        redlockd().args(["top", "-n", "2", "-d", "10ms", "--server", &proxy.url()]).output().unwrap().into();
+    assert!(
+        !ran.stdout.contains('\x1b') && ran.stdout.lines().all(|line| line.chars().count() <= 80),
+        "{}",
+        ran.stdout
+    );
+    let twice: CommandOutput = redlockd()
+        .args(["top", "-n", "2", "-d", "10ms", "--server", &proxy.url()])
+        .output()
+        .unwrap()
+        .into();
     assert_eq!(twice.stdout.matches("Locks are granted").count(), 2);
 }
 
@@ -41,13 +58,24 @@ async fn top_refreshes_until_a_key_press_and_restores_the_terminal() {
     let proxy = Proxy::start(&cluster, &[]).await;
     hold_sample_lock(&proxy).await;
     for key in [b"q", b"\x03"] {
-        let terminal = openpty(&Winsize { ws_row: 40, ws_col: 132, ws_xpixel: 0, ws_ypixel: 0 }, None).unwrap();
-        let is_cooked = || tcgetattr(&terminal.slave).unwrap().local_flags.contains(LocalFlags::ICANON | LocalFlags::ECHO);
+        let terminal =
+            openpty(&Winsize { ws_row: 40, ws_col: 132, ws_xpixel: 0, ws_ypixel: 0 }, None)
+                .unwrap();
+        let is_cooked = || {
+            tcgetattr(&terminal.slave)
+                .unwrap()
+                .local_flags
+                .contains(LocalFlags::ICANON | LocalFlags::ECHO)
+        };
         let [input, output] = [(); 2].map(|()| Stdio::from(terminal.slave.try_clone().unwrap()));
         let mut top = Command::new(env!("CARGO_BIN_EXE_redlockd"));
-        top.args(["top", "-d", "50ms", "--server", &proxy.url()]).env("NO_COLOR", "1").stdin(input).stdout(output);
+        top.args(["top", "-d", "50ms", "--server", &proxy.url()])
+            .env("NO_COLOR", "1")
+            .stdin(input)
+            .stdout(output);
         let mut process = Process::spawn(&mut top);
-        let (mut screen, shown) = (File::from(terminal.master.try_clone().unwrap()), Arc::new(Mutex::new(String::new())));
+        let (mut screen, shown) =
+            (File::from(terminal.master.try_clone().unwrap()), Arc::new(Mutex::new(String::new())));
         std::thread::spawn({
             let shown = shown.clone();
             move || {
@@ -61,9 +89,13 @@ async fn top_refreshes_until_a_key_press_and_restores_the_terminal() {
         until("the first screen", async || (screens() > 0).then_some(())).await;
         File::from(terminal.master.try_clone().unwrap()).write_all(b"\x1b[B").unwrap();
         let before = screens();
-        until("more screens after an arrow key", async || (screens() > before + 3).then_some(())).await;
+        until("more screens after an arrow key", async || (screens() > before + 3).then_some(()))
+            .await;
         let shown = shown.lock().unwrap().clone();
-        assert!(shown.contains(&format!("HELD BY{:>125}", "LOCKS")), "the table must fill the terminal: {shown:?}");
+        assert!(
+            shown.contains(&format!("HELD BY{:>125}", "LOCKS")),
+            "the table must fill the terminal: {shown:?}"
+        );
         assert!(shown.contains("app@web-3:4711") && !shown.contains("\x1b[1;32m"), "{shown:?}");
         assert!(!is_cooked());
         File::from(terminal.master.try_clone().unwrap()).write_all(key).unwrap();
@@ -82,8 +114,17 @@ async fn top_shows_the_locks_that_any_one_node_lacks() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     for missing in 0..3 {
         for node in [1, 2].map(|offset| &cluster.nodes[(missing + offset) % 3]) {
-            node.cli(&["SET", &format!("lock:{missing}"), &format!("{missing:032x};ann"), "PX", "600000"]);
+            node.cli(&[
+                "SET",
+                &format!("lock:{missing}"),
+                &format!("{missing:032x};ann"),
+                "PX",
+                "600000",
+            ]);
         }
     }
-    until("all locks to be counted", async || run(&proxy, &["top"]).stdout.contains("\n3 locks").then_some(())).await;
+    until("all locks to be counted", async || {
+        run(&proxy, &["top"]).stdout.contains("\n3 locks").then_some(())
+    })
+    .await;
 }

@@ -30,16 +30,21 @@ fn version_output_is_parsable_and_includes_the_commit() {
     // Mimic `cut -d' ' -f2` and `awk '{print $2}'` in a command substitution, which trims trailing
     // newlines.
     let cut: Vec<&str> = version.lines().map(|line| line.split(' ').nth(1).unwrap()).collect();
-    let awk: Vec<&str> = version.lines().map(|line| line.split_whitespace().nth(1).unwrap_or_default()).collect();
+    let awk: Vec<&str> =
+        version.lines().map(|line| line.split_whitespace().nth(1).unwrap_or_default()).collect();
     assert_eq!([cut.join("\n").trim_end(), awk.join("\n").trim_end()], [number; 2]);
 
     let commit = version.trim_end().rsplit("commit:").next().unwrap();
     // The output is empty if git is missing or this is not a checkout.
     let mut log = Command::new("git");
-    log.args(["log", "--walk-reflogs", "-1", "--format=%H"]).current_dir(env!("CARGO_MANIFEST_DIR"));
+    log.args(["log", "--walk-reflogs", "-1", "--format=%H"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"));
     let head = log.output().map(|ran| String::from_utf8(ran.stdout).unwrap()).unwrap_or_default();
     let is_ours = Path::new(env!("CARGO_MANIFEST_DIR")).join(".git").exists() && !head.is_empty();
-    assert!(if is_ours { head.starts_with(commit) && commit.len() == 12 } else { !commit.is_empty() }, "{commit} of {head}");
+    assert!(
+        if is_ours { head.starts_with(commit) && commit.len() == 12 } else { !commit.is_empty() },
+        "{commit} of {head}"
+    );
 }
 
 #[test]
@@ -47,11 +52,14 @@ fn every_command_has_a_valid_man_page() {
     let folder = tempfile::tempdir().unwrap();
     let pages = folder.path().join("man1");
     assert_eq!(stdout_of(&["man", pages.to_str().unwrap()]), "");
-    let mut expected: Vec<String> = commands().iter().map(|command| format!("redlockd-{command}.1")).collect();
+    let mut expected: Vec<String> =
+        commands().iter().map(|command| format!("redlockd-{command}.1")).collect();
     expected.push("redlockd.1".to_owned());
     expected.sort();
-    let mut written: Vec<String> =
-        fs::read_dir(&pages).unwrap().map(|page| page.unwrap().file_name().into_string().unwrap()).collect();
+    let mut written: Vec<String> = fs::read_dir(&pages)
+        .unwrap()
+        .map(|page| page.unwrap().file_name().into_string().unwrap())
+        .collect();
     written.sort();
     assert_eq!(written, expected);
 
@@ -59,26 +67,51 @@ fn every_command_has_a_valid_man_page() {
         let text = fs::read_to_string(&page).unwrap();
         let sections: Vec<&str> = text.split("\n.SH ").skip(1).collect();
         let is_empty = |section: &&&str| section.lines().skip(1).all(|line| line.trim().is_empty());
-        assert!(sections.len() > 2 && !sections.iter().any(|section| is_empty(&section)), "{}: {text}", page.display());
+        assert!(
+            sections.len() > 2 && !sections.iter().any(|section| is_empty(&section)),
+            "{}: {text}",
+            page.display()
+        );
         // `man` depends on groff, so most machines have it.
-        match Command::new("groff").args(["-man", "-ww", "-z", "-Tutf8", "-Kutf8"]).arg(&page).output() {
-            Ok(ran) => assert_eq!((ran.status.code(), String::from_utf8(ran.stderr).unwrap().as_str()), (Some(0), "")),
+        match Command::new("groff")
+            .args(["-man", "-ww", "-z", "-Tutf8", "-Kutf8"])
+            .arg(&page)
+            .output()
+        {
+            Ok(ran) => assert_eq!(
+                (ran.status.code(), String::from_utf8(ran.stderr).unwrap().as_str()),
+                (Some(0), "")
+            ),
             Err(_) => eprintln!("groff is not installed: nobody has looked at {}", page.display()),
         }
     }
     let taken = pages.join("redlockd.1/man1");
-    assert_failed(&redlockd().arg("man").arg(&taken).output().unwrap().into(), UNAVAILABLE, &[taken.to_str().unwrap()]);
+    assert_failed(
+        &redlockd().arg("man").arg(&taken).output().unwrap().into(),
+        UNAVAILABLE,
+        &[taken.to_str().unwrap()],
+    );
 }
 
 #[test]
 fn completions_include_only_visible_commands() {
     for shell in ["bash", "zsh", "fish"] {
         let script = stdout_of(&["completions", shell]);
-        commands().iter().for_each(|command| assert!(script.contains(command), "{shell}: {command}"));
+        commands()
+            .iter()
+            .for_each(|command| assert!(script.contains(command), "{shell}: {command}"));
         assert!(script.contains("at-most-every") && !script.contains("run-child"), "{shell}");
     }
     let complete = "source <(\"$0\" completions bash); COMP_WORDS=(redlockd ac); COMP_CWORD=1; _redlockd redlockd ac redlockd; \
                     echo \"${COMPREPLY[@]}\"";
-    let ran = Command::new("bash").args(["-c", complete, env!("CARGO_BIN_EXE_redlockd")]).output().unwrap();
-    assert_eq!(String::from_utf8(ran.stdout).unwrap(), "acquire\n", "{}", String::from_utf8_lossy(&ran.stderr));
+    let ran = Command::new("bash")
+        .args(["-c", complete, env!("CARGO_BIN_EXE_redlockd")])
+        .output()
+        .unwrap();
+    assert_eq!(
+        String::from_utf8(ran.stdout).unwrap(),
+        "acquire\n",
+        "{}",
+        String::from_utf8_lossy(&ran.stderr)
+    );
 }

@@ -37,8 +37,19 @@ const LOCK_ACL: [&str; 31] = [
     "+pubsub|numsub",
     "+scan",
 ];
-const FENCE_ACL: [&str; 11] =
-    ["on", ">hush", "resetkeys", "~redlockd:*", "-@all", "+ping", "+info", "+eval", "+evalsha", "+get", "+set"];
+const FENCE_ACL: [&str; 11] = [
+    "on",
+    ">hush",
+    "resetkeys",
+    "~redlockd:*",
+    "-@all",
+    "+ping",
+    "+info",
+    "+eval",
+    "+evalsha",
+    "+get",
+    "+set",
+];
 
 /// Exercises acquire, renew, get, list, release, shared locks, waiting and watching through the
 /// proxy.
@@ -47,30 +58,51 @@ async fn exercise_all_operations(proxy: &Proxy) {
     let first = granted(&mut client, request_for("a")).await;
     contended(&mut client, request_for("a")).await;
     let lock_id = first.lock_id.clone();
-    let renewal = redlockd::proto::RenewRequest { lock_id: lock_id.clone(), ttl: seconds(20), ..Default::default() };
+    let renewal = redlockd::proto::RenewRequest {
+        lock_id: lock_id.clone(),
+        ttl: seconds(20),
+        ..Default::default()
+    };
     let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
     assert!(matches!(renewed, redlockd::proto::renew_response::Outcome::Renewed(_)));
-    let held =
-        client.get(redlockd::proto::GetRequest { name: "a".to_owned(), ..Default::default() }).await.unwrap().into_inner();
+    let held = client
+        .get(redlockd::proto::GetRequest { name: "a".to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
     assert!(matches!(held.state, Some(redlockd::proto::get_response::State::Held(_))), "{held:?}");
     let listed = client.list(redlockd::proto::ListRequest::default()).await.unwrap().into_inner();
     assert_eq!(listed.locks.iter().map(|lock| lock.name.as_str()).collect::<Vec<_>>(), ["a"]);
     assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released);
-    let shared =
-        granted(&mut client, redlockd::proto::AcquireRequest { mode: LockMode::Shared.into(), ..request_for("a") }).await;
+    let shared = granted(
+        &mut client,
+        redlockd::proto::AcquireRequest { mode: LockMode::Shared.into(), ..request_for("a") },
+    )
+    .await;
     contended(&mut client, request_for("a")).await;
-    let renewal = redlockd::proto::RenewRequest { lock_id: shared.lock_id.clone(), ttl: seconds(20), ..Default::default() };
+    let renewal = redlockd::proto::RenewRequest {
+        lock_id: shared.lock_id.clone(),
+        ttl: seconds(20),
+        ..Default::default()
+    };
     let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
     assert!(matches!(renewed, redlockd::proto::renew_response::Outcome::Renewed(_)));
     assert_eq!(release(&mut client, &shared.lock_id).await, ReleaseOutcome::Released);
     let second = granted(&mut client, request_for("a")).await;
     assert!(token(&second) > token(&first));
-    let mut events = client.watch(redlockd::proto::WatchRequest::default()).await.unwrap().into_inner();
+    let mut events =
+        client.watch(redlockd::proto::WatchRequest::default()).await.unwrap().into_inner();
     let mut event = async || events.message().await.unwrap().unwrap().kind();
     while event().await != WatchEventKind::Complete {}
     let waiter = tokio::spawn({
         let mut client = client.clone();
-        async move { granted(&mut client, redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("a") }).await }
+        async move {
+            granted(
+                &mut client,
+                redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("a") },
+            )
+            .await
+        }
     });
     until("every node to be listened to", || async {
         let nodes = proxy.nodes().await.nodes.len() - 1;
@@ -91,13 +123,21 @@ async fn the_documented_acl_permissions_are_sufficient() {
         node.cli(&[&["ACL", "SETUSER", "proxy"], LOCK_ACL.as_slice(), &["+time"]].concat());
     }
     cluster.fence.cli(&[&["ACL", "SETUSER", "proxy"], FENCE_ACL.as_slice(), &["+time"]].concat());
-    let urls: Vec<String> = cluster.nodes.iter().map(|node| format!("redis://proxy:hush@{}", node.address())).collect();
+    let urls: Vec<String> =
+        cluster.nodes.iter().map(|node| format!("redis://proxy:hush@{}", node.address())).collect();
     let fence = format!("redis://proxy:hush@{}", cluster.fence.address());
     let proxy = Proxy::start_unready(&urls, &fence, &[]).await;
     proxy.ready().await;
     exercise_all_operations(&proxy).await;
     assert!(!proxy.log().contains("hush"), "{}", proxy.log());
-    assert!(proxy.nodes().await.nodes.iter().all(|node| !node.node.contains("hush") && node.state() == NodeState::Up));
+    assert!(
+        proxy
+            .nodes()
+            .await
+            .nodes
+            .iter()
+            .all(|node| !node.node.contains("hush") && node.state() == NodeState::Up)
+    );
 }
 
 #[tokio::test]
@@ -121,7 +161,12 @@ async fn a_missing_permission_returns_unavailable_and_names_the_node() {
 }
 
 /// Removes each permission from `server` in turn, and waits for the readiness to fail and return.
-async fn readiness_follows_permissions(proxy: &Proxy, server: &Redis, rules: &[&str], removals: &[&[&str]]) {
+async fn readiness_follows_permissions(
+    proxy: &Proxy,
+    server: &Redis,
+    rules: &[&str],
+    removals: &[&[&str]],
+) {
     let mut client = proxy.client().await;
     for (index, removal) in removals.iter().enumerate() {
         proxy.ready().await;
@@ -136,7 +181,11 @@ async fn readiness_follows_permissions(proxy: &Proxy, server: &Redis, rules: &[&
     }
     proxy.ready().await;
     // A counter that could not store its token blocks may have to wait for the next one.
-    granted(&mut client, redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("granted") }).await;
+    granted(
+        &mut client,
+        redlockd::proto::AcquireRequest { wait: seconds(60), ..request_for("granted") },
+    )
+    .await;
 }
 
 const FREQUENT_PROBES: [&str; 2] = ["--nodes-probe-interval", "50ms"];
@@ -147,7 +196,11 @@ async fn readiness_needs_the_lock_prefix_and_the_commands_of_the_quorum_counter(
     let rules = [LOCK_ACL.as_slice(), &["+time", "+hget", "+hset", "+hincrby", "+hscan"]].concat();
     node.cli(&[&["ACL", "SETUSER", "proxy"], rules.as_slice()].concat());
     let flags = [["--fencing-counter", "quorum"], FREQUENT_PROBES].concat();
-    let proxy = Proxy::start_without_counter_server(&[format!("redis://proxy:hush@{}", node.address())], &flags).await;
+    let proxy = Proxy::start_without_counter_server(
+        &[format!("redis://proxy:hush@{}", node.address())],
+        &flags,
+    )
+    .await;
     proxy.ready().await;
     let base = || node.cli(&["HGET", "redlockd:fence:buckets", "base"]);
     let before = base();
@@ -174,7 +227,8 @@ async fn readiness_needs_the_commands_of_the_designated_counter() {
 #[tokio::test]
 async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
     let options = ["--requirepass", "hush"];
-    let nodes: Vec<Redis> = (0..3).map(|_| Redis::start_with_client(&options, &["-a", "hush"])).collect();
+    let nodes: Vec<Redis> =
+        (0..3).map(|_| Redis::start_with_client(&options, &["-a", "hush"])).collect();
     let fence = Redis::start_with_client(&options, &["-a", "hush"]);
     let urls: Vec<String> = nodes.iter().map(Redis::url).collect();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -201,14 +255,18 @@ async fn passwords_are_read_from_a_file_and_a_wrong_one_is_reported() {
 
 #[tokio::test]
 async fn unix_sockets_and_database_numbers_work() {
-    let nodes: Vec<Redis> = (0..3).map(|_| Redis::start(&["--unixsocket", "s", "--unixsocketperm", "700"])).collect();
+    let nodes: Vec<Redis> =
+        (0..3).map(|_| Redis::start(&["--unixsocket", "s", "--unixsocketperm", "700"])).collect();
     let fence = Redis::start(&[]);
-    let urls: Vec<String> =
-        nodes.iter().map(|node| format!("redis+unix://{}?db=3", node.directory().join("s").display())).collect();
+    let urls: Vec<String> = nodes
+        .iter()
+        .map(|node| format!("redis+unix://{}?db=3", node.directory().join("s").display()))
+        .collect();
     let proxy = Proxy::start_unready(&urls, &format!("{}/2", fence.url()), &[]).await;
     proxy.ready().await;
     exercise_all_operations(&proxy).await;
-    let held = nodes.iter().filter(|node| node.cli(&["-n", "3", "KEYS", "lock:*"]) == "lock:a").count();
+    let held =
+        nodes.iter().filter(|node| node.cli(&["-n", "3", "KEYS", "lock:*"]) == "lock:a").count();
     assert!(held >= 2, "the lock is in database 3 of {held} nodes");
     assert!(fence.cli(&["-n", "2", "KEYS", "*"]).contains("redlockd:fence:counter"));
 }
@@ -221,8 +279,11 @@ pub trait StartTlsServer {
 impl StartTlsServer for Certificates {
     fn server(&self, clients: &str) -> Redis {
         let [ca, cert, key] = [&self.ca, &self.cert, &self.key].map(|path| path.to_str().unwrap());
-        let options = ["--port", "0", "--tls-port", "{port}", "--tls-cert-file", cert, "--tls-key-file", key];
-        let options = [options.as_slice(), &["--tls-ca-cert-file", ca, "--tls-auth-clients", clients]].concat();
+        let options =
+            ["--port", "0", "--tls-port", "{port}", "--tls-cert-file", cert, "--tls-key-file", key];
+        let options =
+            [options.as_slice(), &["--tls-ca-cert-file", ca, "--tls-auth-clients", clients]]
+                .concat();
         Redis::start_with_client(&options, &["--tls", "--cacert", ca, "--cert", cert, "--key", key])
     }
 }
@@ -236,7 +297,8 @@ async fn tls_works_with_a_private_ca_and_a_client_certificate() {
     let tls_url = |server: &Redis| format!("rediss://{}", server.address());
     let urls: Vec<String> = servers.iter().map(tls_url).collect();
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.to_str().unwrap());
-    let flags = ["--nodes-tls-ca-file", ca, "--nodes-tls-cert-file", cert, "--nodes-tls-key-file", key];
+    let flags =
+        ["--nodes-tls-ca-file", ca, "--nodes-tls-cert-file", cert, "--nodes-tls-key-file", key];
     let proxy = Proxy::start_unready(&urls, &tls_url(&fence), &flags).await;
     proxy.ready().await;
     exercise_all_operations(&proxy).await;
@@ -247,7 +309,10 @@ async fn tls_works_with_a_private_ca_and_a_client_certificate() {
     let detail = until("the nodes to be refused", || async {
         let nodes = proxy.nodes().await.nodes;
         let details: Vec<String> = nodes.into_iter().map(|node| node.detail).collect();
-        details.iter().all(|detail| detail.to_lowercase().contains("certificate")).then_some(details)
+        details
+            .iter()
+            .all(|detail| detail.to_lowercase().contains("certificate"))
+            .then_some(details)
     })
     .await;
     assert_eq!(detail.len(), 4);

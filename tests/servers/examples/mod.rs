@@ -20,7 +20,14 @@ fn folder() -> &'static Path {
     static FOLDER: OnceLock<PathBuf> = OnceLock::new();
     FOLDER.get_or_init(|| {
         let mut cargo = Command::new(env!("CARGO"));
-        cargo.current_dir(root()).args(["build", "--quiet", "--locked", "--workspace", "--examples", "--message-format=json"]);
+        cargo.current_dir(root()).args([
+            "build",
+            "--quiet",
+            "--locked",
+            "--workspace",
+            "--examples",
+            "--message-format=json",
+        ]);
         if !cfg!(debug_assertions) {
             cargo.arg("--release");
         }
@@ -29,7 +36,8 @@ fn folder() -> &'static Path {
         let messages = String::from_utf8(output.stdout).unwrap();
         let mut programs = messages.lines().filter_map(|line| {
             let message: serde_json::Value = serde_json::from_str(line).ok()?;
-            let is_example = message["target"]["kind"].as_array()?.iter().any(|kind| kind == "example");
+            let is_example =
+                message["target"]["kind"].as_array()?.iter().any(|kind| kind == "example");
             is_example.then(|| message["executable"].as_str().map(PathBuf::from))?
         });
         programs.next_back().expect("an example").parent().unwrap().to_owned()
@@ -45,8 +53,14 @@ async fn shown(name: &str) -> Vec<String> {
         command.env_remove(name);
     }
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(TIMEOUT, output).await.unwrap_or_else(|_| panic!("{name} did not exit in time")).unwrap();
-    let (text, errors) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8_lossy(&output.stderr).into_owned());
+    let output = tokio::time::timeout(TIMEOUT, output)
+        .await
+        .unwrap_or_else(|_| panic!("{name} did not exit in time"))
+        .unwrap();
+    let (text, errors) = (
+        String::from_utf8(output.stdout).unwrap(),
+        String::from_utf8_lossy(&output.stderr).into_owned(),
+    );
     assert!(output.status.success(), "{name}: {}\n{text}{errors}", output.status);
     assert_eq!(errors, "", "{name}: {text}");
     text.lines().map(str::to_owned).collect()
@@ -56,8 +70,13 @@ async fn shown(name: &str) -> Vec<String> {
 /// that follows `words`.
 #[track_caller]
 fn number_after(lines: &[String], from: usize, words: &str) -> (usize, u64) {
-    let found = lines.iter().enumerate().skip(from).find_map(|(at, line)| Some((at, line.split_once(words)?.1)));
-    let (at, rest) = found.unwrap_or_else(|| panic!("{words:?} is missing after line {from}: {lines:#?}"));
+    let found = lines
+        .iter()
+        .enumerate()
+        .skip(from)
+        .find_map(|(at, line)| Some((at, line.split_once(words)?.1)));
+    let (at, rest) =
+        found.unwrap_or_else(|| panic!("{words:?} is missing after line {from}: {lines:#?}"));
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
     (at, digits.parse().unwrap_or_else(|_| panic!("no number after {words:?}: {}", lines[at])))
 }
@@ -110,7 +129,10 @@ async fn leader() {
         assert!(higher > token, "{lines:#?}");
         (at, token) = (next + 1, higher);
         let leader = lines[next].split_whitespace().next().unwrap().to_owned();
-        assert!(lines[at..].iter().any(|line| line.starts_with(&leader) && line.contains(event)), "{lines:#?}");
+        assert!(
+            lines[at..].iter().any(|line| line.starts_with(&leader) && line.contains(event)),
+            "{lines:#?}"
+        );
         leaders.push(leader);
     }
     assert!(leaders[0] != leaders[1] && leaders[1] != leaders[2], "{leaders:?}");
@@ -121,12 +143,16 @@ async fn leader() {
 fn the_readme_names_every_example() {
     let readme = std::fs::read_to_string(root().join("examples/README.md")).unwrap();
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let names: Vec<&str> = manifest.split("[[example]]").skip(1).filter_map(|part| part.split('"').nth(1)).collect();
+    let names: Vec<&str> =
+        manifest.split("[[example]]").skip(1).filter_map(|part| part.split('"').nth(1)).collect();
     assert!(names.len() >= 5, "{names:?}");
     for name in &names {
         assert!(readme.contains(&format!("cargo run --example {name}")), "{name}");
     }
-    let named: Vec<&str> =
-        readme.split("cargo run --example ").skip(1).filter_map(|rest| rest.split([' ', '`', '\n']).next()).collect();
+    let named: Vec<&str> = readme
+        .split("cargo run --example ")
+        .skip(1)
+        .filter_map(|rest| rest.split([' ', '`', '\n']).next())
+        .collect();
     assert!(named.iter().all(|name| names.contains(name)), "{named:?}");
 }

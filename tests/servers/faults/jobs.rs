@@ -33,9 +33,11 @@ struct Regions {
 
 impl Regions {
     async fn start() -> Self {
-        let (cluster, mut proxies, mut all_gates) = (Cluster::start(REGIONS), Vec::new(), Vec::new());
+        let (cluster, mut proxies, mut all_gates) =
+            (Cluster::start(REGIONS), Vec::new(), Vec::new());
         for region in 0..REGIONS {
-            let gates = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
+            let gates =
+                fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
             for (_, gate) in gates.iter().enumerate().filter(|(node, _)| *node != region) {
                 gate.set(GateFaults { delay: ONE_WAY_DELAY, ..GateFaults::default() });
             }
@@ -50,7 +52,10 @@ impl Regions {
 
     async fn wait_for_votes(&self) {
         for proxy in &self.proxies {
-            until("every node to vote", || async { (proxy.nodes().await.voting as usize == REGIONS).then_some(()) }).await;
+            until("every node to vote", || async {
+                (proxy.nodes().await.voting as usize == REGIONS).then_some(())
+            })
+            .await;
         }
     }
 
@@ -94,18 +99,33 @@ struct Firing {
 async fn wait_for_leftover_keys(options: &str, node_ports: &[u16]) {
     let keys = Vec::from_iter(options.split(' ').map(|word| format!("lock:{word}")));
     let has_key = |port: &u16| {
-        let reply = Command::new("redis-cli").args(["-p", &port.to_string(), "EXISTS"]).args(&keys).output().unwrap();
+        let reply = Command::new("redis-cli")
+            .args(["-p", &port.to_string(), "EXISTS"])
+            .args(&keys)
+            .output()
+            .unwrap();
         String::from_utf8_lossy(&reply.stdout).trim().parse().is_ok_and(|count: u32| count > 0)
     };
-    until("the keys of the previous period to expire", || async { (!node_ports.iter().any(has_key)).then_some(()) }).await;
+    until("the keys of the previous period to expire", || async {
+        (!node_ports.iter().any(has_key)).then_some(())
+    })
+    .await;
 }
 
 /// Fires one job `periods` times. Each machine prefers the proxy in its own region.
-async fn fire(options: &str, periods: usize, servers: &[String], node_ports: &[u16]) -> Vec<Firing> {
-    let (clock, log, mut firings) = (FakeWallClock::new(), tempfile::NamedTempFile::new().unwrap(), Vec::new());
+async fn fire(
+    options: &str,
+    periods: usize,
+    servers: &[String],
+    node_ports: &[u16],
+) -> Vec<Firing> {
+    let (clock, log, mut firings) =
+        (FakeWallClock::new(), tempfile::NamedTempFile::new().unwrap(), Vec::new());
     let messages = tempfile::NamedTempFile::new().unwrap();
     let command = |region: usize, period: usize| -> Command {
-        let servers = Vec::from_iter((0..REGIONS).map(|next| servers[(region + next) % REGIONS].as_str())).join(",");
+        let servers =
+            Vec::from_iter((0..REGIONS).map(|next| servers[(region + next) % REGIONS].as_str()))
+                .join(",");
         let mut command = redlockd();
         command.envs(clock.environment()).args(["run", "-E", "0", "--server", &servers]);
         command.args(options.replace("PERIOD", &period.to_string()).split(' '));
@@ -117,13 +137,22 @@ async fn fire(options: &str, periods: usize, servers: &[String], node_ports: &[u
         wait_for_leftover_keys(options, node_ports).await;
         // Each firing starts a new minute on the machines' clock.
         let now_us = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
-        clock.set_offset((1_800_000_000 + 60 * period as i64) * 1_000_000 - i64::try_from(now_us).unwrap());
+        clock.set_offset(
+            (1_800_000_000 + 60 * period as i64) * 1_000_000 - i64::try_from(now_us).unwrap(),
+        );
         [&log, &messages].map(|file| std::fs::write(file, "")).into_iter().for_each(Result::unwrap);
-        let mut machines = Vec::from_iter((0..REGIONS).map(|region| Process::spawn(&mut command(region, period))));
-        let has_error = join_all(machines.iter_mut().map(Process::wait_for_exit)).await.iter().any(|status| !status.success());
+        let mut machines =
+            Vec::from_iter((0..REGIONS).map(|region| Process::spawn(&mut command(region, period))));
+        let has_error = join_all(machines.iter_mut().map(Process::wait_for_exit))
+            .await
+            .iter()
+            .any(|status| !status.success());
         let runs = std::fs::read(log.path()).unwrap().len();
         if runs != 1 {
-            println!("`{options}`, period {period}: {runs} runs\n{}", std::fs::read_to_string(messages.path()).unwrap());
+            println!(
+                "`{options}`, period {period}: {runs} runs\n{}",
+                std::fs::read_to_string(messages.path()).unwrap()
+            );
         }
         firings.push(Firing { runs, has_error });
     }
@@ -137,15 +166,24 @@ async fn a_job_runs_once_in_every_period() {
     let servers = Vec::from_iter(regions.proxies.iter().map(Proxy::url));
     let node_ports = Vec::from_iter(regions.cluster.nodes.iter().map(|node| node.port));
     let jobs = async {
-        let firings = join_all(JOBS.map(|options| fire(options, periods.div_ceil(JOBS.len()), &servers, &node_ports))).await;
+        let firings = join_all(
+            JOBS.map(|options| fire(options, periods.div_ceil(JOBS.len()), &servers, &node_ports)),
+        )
+        .await;
         is_done.set(true);
         firings
     };
     let (firings, restarts) = tokio::join!(jobs, regions.restart_in_turn(&is_done));
-    let count = |matches: fn(&Firing) -> bool| firings.iter().flatten().filter(|firing| matches(firing)).count();
-    let (all, once, twice) = (count(|_| true), count(|firing| firing.runs == 1), count(|firing| firing.runs > 1));
+    let count = |matches: fn(&Firing) -> bool| {
+        firings.iter().flatten().filter(|firing| matches(firing)).count()
+    };
+    let (all, once, twice) =
+        (count(|_| true), count(|firing| firing.runs == 1), count(|firing| firing.runs > 1));
     let unnoticed = count(|firing| firing.runs == 0 && !firing.has_error);
-    println!("{all} periods, {restarts} restarts: {once} with one run, {} with an error", count(|firing| firing.has_error));
+    println!(
+        "{all} periods, {restarts} restarts: {once} with one run, {} with an error",
+        count(|firing| firing.has_error)
+    );
     println!("periods with two runs: {twice}\nperiods with no run and no error: {unnoticed}");
     assert_eq!((twice, unnoticed), (0, 0));
     assert!(once * 2 > all, "most periods must have a run");

@@ -14,8 +14,11 @@ fn queries() -> Vec<(String, String)> {
     let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
     let panels = dashboard["panels"].as_array().unwrap();
     let of_panel = |panel: &Value| {
-        let (title, targets) = (panel["title"].clone(), panel["targets"].as_array().cloned().unwrap_or_default());
-        targets.into_iter().map(move |target| [&title, &target["expr"]].map(|text| text.as_str().unwrap().to_owned()).into())
+        let (title, targets) =
+            (panel["title"].clone(), panel["targets"].as_array().cloned().unwrap_or_default());
+        targets.into_iter().map(move |target| {
+            [&title, &target["expr"]].map(|text| text.as_str().unwrap().to_owned()).into()
+        })
     };
     panels.iter().flat_map(of_panel).collect()
 }
@@ -26,8 +29,13 @@ async fn every_dashboard_query_returns_data() {
     let (proxy, folder) = (Proxy::start(&cluster, &[]).await, tempfile::tempdir().unwrap());
     let (config, port) = (folder.path().join("prometheus.yml"), free_port());
     let job = format!("{{job_name: redlockd, static_configs: [{{targets: ['{}']}}]}}", proxy.http);
-    std::fs::write(&config, format!("{{global: {{scrape_interval: 500ms, scrape_timeout: 500ms}}, scrape_configs: [{job}]}}"))
-        .unwrap();
+    std::fs::write(
+        &config,
+        format!(
+            "{{global: {{scrape_interval: 500ms, scrape_timeout: 500ms}}, scrape_configs: [{job}]}}"
+        ),
+    )
+    .unwrap();
     let mut prometheus = Command::new("prometheus");
     prometheus.arg(format!("--config.file={}", config.display()));
     prometheus.arg(format!("--storage.tsdb.path={}", folder.path().join("data").display()));
@@ -36,9 +44,13 @@ async fn every_dashboard_query_returns_data() {
 
     let ask = |query: &str| -> Vec<f64> {
         let url = format!("http://127.0.0.1:{port}/api/v1/query");
-        let query = format!("query={}", query.replace("$__rate_interval", "10s").replace("$proxy", ".*"));
-        let ran: CommandOutput =
-            Command::new("curl").args(["-sG", "--noproxy", "*", &url, "--data-urlencode", &query]).output().unwrap().into();
+        let query =
+            format!("query={}", query.replace("$__rate_interval", "10s").replace("$proxy", ".*"));
+        let ran: CommandOutput = Command::new("curl")
+            .args(["-sG", "--noproxy", "*", &url, "--data-urlencode", &query])
+            .output()
+            .unwrap()
+            .into();
         let answer: Value = serde_json::from_str(&ran.stdout).unwrap_or_default();
         assert!(answer["status"] != "error", "{query}: {answer}");
         let series = answer["data"]["result"].as_array().cloned().unwrap_or_default();

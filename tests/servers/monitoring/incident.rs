@@ -35,14 +35,23 @@ impl Transcripts {
         let text = std::fs::read_to_string(&path).unwrap();
         let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
         let port = |url: String| url.rsplit(':').next().unwrap().to_owned();
-        let nodes = cluster.nodes.iter().enumerate().map(|(at, node)| (node.address(), format!("redis-{}:6379", at + 1)));
-        let proxies_names = proxies
+        let nodes = cluster
+            .nodes
             .iter()
             .enumerate()
-            .map(|(at, proxy)| (format!("{host}:{}", port(proxy.url())), format!("lock-{}:50051", at + 1)));
+            .map(|(at, node)| (node.address(), format!("redis-{}:6379", at + 1)));
+        let proxies_names = proxies.iter().enumerate().map(|(at, proxy)| {
+            (format!("{host}:{}", port(proxy.url())), format!("lock-{}:50051", at + 1))
+        });
         let fence = (cluster.fence.address(), "redis-f:6379".to_owned());
         let servers = proxies.iter().map(|proxy| proxy.url()).collect::<Vec<_>>().join(",");
-        Self { path, text, offset: 0, names: proxies_names.chain(nodes).chain([fence]).collect(), servers }
+        Self {
+            path,
+            text,
+            offset: 0,
+            names: proxies_names.chain(nodes).chain([fence]).collect(),
+            servers,
+        }
     }
 
     /// Runs `redlockd` with the arguments in `line`, and compares its output with the next
@@ -51,15 +60,17 @@ impl Transcripts {
         let args = shlex(line);
         let mut command = redlockd();
         command.args(&args).env("REDLOCKD_SERVER", &self.servers);
-        let ran: CommandOutput = tokio::task::spawn_blocking(move || command.output().unwrap().into()).await.unwrap();
+        let ran: CommandOutput =
+            tokio::task::spawn_blocking(move || command.output().unwrap().into()).await.unwrap();
         // Pad the replacement names to keep the columns aligned.
         let output = self.names.iter().fold(ran.stdout, |output, (here, there)| {
             let padded = format!("{there:<width$}", width = here.len());
             output.replace(&format!("{here} "), &format!("{padded} ")).replace(here, there)
         });
-        let begin = self.text[self.offset..]
-            .find(&format!("$ redlockd {line}\n"))
-            .unwrap_or_else(|| panic!("docs/troubleshooting.md has no transcript for `redlockd {line}`"));
+        let begin =
+            self.text[self.offset..].find(&format!("$ redlockd {line}\n")).unwrap_or_else(|| {
+                panic!("docs/troubleshooting.md has no transcript for `redlockd {line}`")
+            });
         let from = self.offset + begin + line.len() + "$ redlockd \n".len();
         let to = from + self.text[from..].find("```").unwrap();
         if std::env::var_os("WRITE").is_some() {
@@ -81,53 +92,84 @@ impl Transcripts {
 fn shlex(line: &str) -> Vec<String> {
     line.split('"')
         .enumerate()
-        .flat_map(
-            |(at, part)| if at % 2 == 1 { vec![part.to_owned()] } else { part.split_whitespace().map(str::to_owned).collect() },
-        )
+        .flat_map(|(at, part)| {
+            if at % 2 == 1 {
+                vec![part.to_owned()]
+            } else {
+                part.split_whitespace().map(str::to_owned).collect()
+            }
+        })
         .collect()
 }
 
 /// Normalizes output for comparison by masking numbers and lease IDs and collapsing whitespace.
 fn normalize(text: &str) -> Vec<String> {
     let word = |word: &str| {
-        let is_lease = word.len() == 16 && word.chars().all(|character| character.is_ascii_hexdigit());
-        if is_lease || word.starts_with(|first: char| first.is_ascii_digit() || "+-".contains(first)) {
+        let is_lease =
+            word.len() == 16 && word.chars().all(|character| character.is_ascii_hexdigit());
+        if is_lease
+            || word.starts_with(|first: char| first.is_ascii_digit() || "+-".contains(first))
+        {
             return "#".to_owned();
         }
-        let mut letters: Vec<char> =
-            word.chars().map(|character| if character.is_ascii_digit() { '0' } else { character }).collect();
+        let mut letters: Vec<char> = word
+            .chars()
+            .map(|character| if character.is_ascii_digit() { '0' } else { character })
+            .collect();
         letters.dedup_by(|one, other| (*one, *other) == ('0', '0'));
         letters.into_iter().collect()
     };
     // On a busy machine, the history also shows how long the worker waited for its lock.
-    let line =
-        |line: &str| line.split_whitespace().map(word).collect::<Vec<_>>().join(" ").replace(" after # token", ", token");
+    let line = |line: &str| {
+        line.split_whitespace()
+            .map(word)
+            .collect::<Vec<_>>()
+            .join(" ")
+            .replace(" after # token", ", token")
+    };
     text.lines().map(line).collect()
 }
 
 #[tokio::test]
 async fn stuck_lock_transcripts_match_the_command_output() {
     let cluster = Cluster::start(5);
-    let [proxy, other] = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let [proxy, other] = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let mut transcripts = Transcripts::open(&cluster, &[&proxy, &other]);
     let folder = tempfile::tempdir().unwrap();
 
     // The worker hangs while `redlockd run` keeps renewing its lease.
     let mut worker = redlockd();
-    worker.args(["run", NAME, "--owner", "settle@worker-7", "--reason", "daily settlement", "--ttl", "4s"]);
+    worker.args([
+        "run",
+        NAME,
+        "--owner",
+        "settle@worker-7",
+        "--reason",
+        "daily settlement",
+        "--ttl",
+        "4s",
+    ]);
     worker.args(["--", "sh", "-c", "echo $$ > pid; exec sleep 100000"]).current_dir(folder.path());
     let mut worker = Process::spawn(worker.env("REDLOCKD_SERVER", other.url()));
-    let pid =
-        until("the worker to start", async || std::fs::read_to_string(folder.path().join("pid")).ok()?.trim().parse().ok())
-            .await;
+    let pid = until("the worker to start", async || {
+        std::fs::read_to_string(folder.path().join("pid")).ok()?.trim().parse().ok()
+    })
+    .await;
     let is_worker_running = move || kill(Pid::from_raw(pid), None).is_ok();
 
     let holders = Arc::new(AtomicUsize::new(0));
     let mut waiting = Vec::new();
     for number in 1..=WAITERS {
         let mut client = [&proxy, &other][number % 2].client().await;
-        let request =
-            AcquireRequest { owner: format!("shop@web-{number}"), ttl: seconds(60), wait: seconds(600), ..request_for(NAME) };
+        let request = AcquireRequest {
+            owner: format!("shop@web-{number}"),
+            ttl: seconds(60),
+            wait: seconds(600),
+            ..request_for(NAME)
+        };
         let holders = holders.clone();
         waiting.push(tokio::spawn(async move {
             let got = granted(&mut client, request).await;
@@ -148,16 +190,23 @@ async fn stuck_lock_transcripts_match_the_command_output() {
     full.cli(&["config", "set", "save", "1 1"]);
     until("the node to refuse writes", async || {
         full.cli(&["bgsave"]);
-        (proxy.nodes().await.nodes[2].detail.contains("MISCONF") && other.nodes().await.nodes[2].detail.contains("MISCONF"))
-            .then_some(())
+        (proxy.nodes().await.nodes[2].detail.contains("MISCONF")
+            && other.nodes().await.nodes[2].detail.contains("MISCONF"))
+        .then_some(())
     })
     .await;
     until("all waiters to be reported", async || {
-        run(&other, &["waits"]).stdout.contains(&format!("{WAITERS} clients are waiting")).then_some(())
+        run(&other, &["waits"])
+            .stdout
+            .contains(&format!("{WAITERS} clients are waiting"))
+            .then_some(())
     })
     .await;
 
-    until("a renewal", async || run(&proxy, &["get", NAME]).stdout.contains("last renewed").then_some(())).await;
+    until("a renewal", async || {
+        run(&proxy, &["get", NAME]).stdout.contains("last renewed").then_some(())
+    })
+    .await;
 
     transcripts.check_command("nodes").await;
     transcripts.check_command("waits").await;
@@ -167,9 +216,16 @@ async fn stuck_lock_transcripts_match_the_command_output() {
     for waiter in waiting {
         waiter.await.unwrap();
     }
-    assert_eq!(worker.wait_for_exit().await.code(), Some(75), "the worker must exit because it lost its lease");
+    assert_eq!(
+        worker.wait_for_exit().await.code(),
+        Some(75),
+        "the worker must exit because it lost its lease"
+    );
     for proxy in [&proxy, &other] {
-        until("the wait queues to be empty", async || run(proxy, &["waits"]).stdout.starts_with("nobody").then_some(())).await;
+        until("the wait queues to be empty", async || {
+            run(proxy, &["waits"]).stdout.starts_with("nobody").then_some(())
+        })
+        .await;
     }
     transcripts.check_command("waits").await;
 

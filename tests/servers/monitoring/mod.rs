@@ -22,7 +22,14 @@ async fn exercise_rpcs(proxy: &Proxy, name: &str) -> String {
     contended(&mut client, request_for(name)).await;
     let waiting = proto::AcquireRequest { wait: millis(50), ..request_for(name) };
     contended(&mut client, waiting).await;
-    client.renew(proto::RenewRequest { lock_id: lock_id.clone(), ttl: seconds(10), ..Default::default() }).await.unwrap();
+    client
+        .renew(proto::RenewRequest {
+            lock_id: lock_id.clone(),
+            ttl: seconds(10),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
     client.check(proto::CheckRequest { lock_id: lock_id.clone() }).await.unwrap();
     client.get(proto::GetRequest { name: name.to_owned(), ..Default::default() }).await.unwrap();
     client.acquire(request_for("")).await.unwrap_err();
@@ -37,7 +44,8 @@ async fn every_metric_is_exported_and_updated() {
     let proxy = Proxy::start(&cluster, &[]).await;
     exercise_rpcs(&proxy, "orders/42").await;
     proxy.idle().await;
-    let requests = |rpc, outcome| format!("redlock_requests_total{{rpc=\"{rpc}\",outcome=\"{outcome}\"}}");
+    let requests =
+        |rpc, outcome| format!("redlock_requests_total{{rpc=\"{rpc}\",outcome=\"{outcome}\"}}");
     for (rpc, outcome, expected) in [
         ("Acquire", "granted", 1.0),
         ("Acquire", "contended", 2.0),
@@ -55,7 +63,10 @@ async fn every_metric_is_exported_and_updated() {
     assert!(proxy.metric("redlock_attempts_total{outcome=\"contended\"}").await >= 1.0);
     assert_eq!(proxy.metric("redlock_renewals_total{outcome=\"renewed\"}").await, 1.0);
     assert_eq!(proxy.metric("redlock_hold_duration_seconds_count").await, 1.0);
-    assert_eq!(proxy.metric("redlock_group_nodes{group=\"default\"}").await, cluster.nodes.len() as f64);
+    assert_eq!(
+        proxy.metric("redlock_group_nodes{group=\"default\"}").await,
+        cluster.nodes.len() as f64
+    );
     assert_eq!(proxy.metric("redlock_wait_duration_seconds_count").await, 1.0);
     assert_eq!(proxy.metric("redlock_waiters").await, 0.0);
     assert_eq!(proxy.metric("redlock_validity_left_ratio_count").await, 1.0);
@@ -64,7 +75,9 @@ async fn every_metric_is_exported_and_updated() {
     assert_eq!(proxy.metric("redlock_quorum_margin").await, 1.0);
     let node = cluster.nodes[0].address();
     assert_eq!(proxy.metric(&format!("redlock_node_up{{node=\"{node}\"}}")).await, 1.0);
-    assert!(proxy.metric(&format!("redlock_node_batch_size_count{{node=\"{node}\"}}")).await >= 5.0);
+    assert!(
+        proxy.metric(&format!("redlock_node_batch_size_count{{node=\"{node}\"}}")).await >= 5.0
+    );
     assert!(proxy.metric("process_resident_memory_bytes").await > 1e6);
 
     let (_, text) = proxy.http_get("/metrics").await;
@@ -80,7 +93,10 @@ async fn lock_names_do_not_create_metric_series() {
     let proxy = Proxy::start(&cluster, &[]).await;
     let series = || async {
         let (_, text) = proxy.http_get("/metrics").await;
-        let names = text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
+        let names = text
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.rsplit_once(' '));
         names.map(|(name, _)| name.to_owned()).collect::<BTreeSet<String>>()
     };
     for name in ["a", "b/1"] {

@@ -28,7 +28,8 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(1_800);
 const MAX_PAGE_LOADS: usize = 100;
 
 fn env_number(variable: &str, usual: usize) -> usize {
-    std::env::var(variable).map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
+    std::env::var(variable)
+        .map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable} is a number")))
 }
 
 /// Writes one-hour locks directly to a node, each with the metadata key that records when it was
@@ -39,7 +40,11 @@ fn seed_locks(node: &Redis, locks: usize) {
         redis.call('SET', 'lock:held/' .. i, value, 'PX', 3600000)
         redis.call('SET', 'redlockd:about:' .. redis.sha1hex(value):sub(1, 16), ARGV[3] .. '\\tweb-1:50051', 'PX', 3600000)
     end";
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis().to_string();
+    let now = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_millis()
+        .to_string();
     for first in (0..locks).step_by(SEED_BATCH_SIZE) {
         let last = locks.min(first + SEED_BATCH_SIZE) - 1;
         node.cli(&["EVAL", script, "0", &first.to_string(), &last.to_string(), &now]);
@@ -51,8 +56,13 @@ async fn spawn_waiters(proxy: &Proxy, waiters: std::ops::Range<usize>, all: &mut
     for some in waiters.collect::<Vec<_>>().chunks(WAITERS_PER_CONNECTION) {
         let client = proxy.client().await;
         for waiter in some {
-            let (mut client, name) = (client.clone(), format!("held/{}", waiter / WAITERS_PER_LOCK));
-            let wait = AcquireRequest { wait: seconds(3_000), owner: format!("app@web-7:{waiter}"), ..request_for(&name) };
+            let (mut client, name) =
+                (client.clone(), format!("held/{}", waiter / WAITERS_PER_LOCK));
+            let wait = AcquireRequest {
+                wait: seconds(3_000),
+                owner: format!("app@web-7:{waiter}"),
+                ..request_for(&name)
+            };
             all.spawn(async move {
                 // A machine that is too busy breaks connections.
                 while client.acquire(wait.clone()).await.is_err() {
@@ -66,7 +76,10 @@ async fn spawn_waiters(proxy: &Proxy, waiters: std::ops::Range<usize>, all: &mut
 /// Returns the CPU time that each node's main thread has used since startup, in seconds.
 fn cpu_seconds(nodes: &[Redis]) -> Vec<f64> {
     let parts = ["used_cpu_user_main_thread", "used_cpu_sys_main_thread"];
-    nodes.iter().map(|node| parts.map(|part| node.info(part).parse::<f64>().unwrap()).iter().sum()).collect()
+    nodes
+        .iter()
+        .map(|node| parts.map(|part| node.info(part).parse::<f64>().unwrap()).iter().sum())
+        .collect()
 }
 
 /// Sleeps for `span` and returns each node's CPU utilization over that time, as a fraction.
@@ -93,11 +106,16 @@ async fn look(proxy: &Proxy, locks: &str, waiters: &str) -> PageLoad {
     let (status, page) = proxy.http_get("/").await;
     let took = asked.elapsed();
     assert_eq!(status, 200, "{page}");
-    let has_all_locks = page.contains(&format!("{locks}.")) || page.contains(&format!("{locks}, as of "));
-    let is_scanning =
-        page.contains("found so far; the scan has been running for ") || page.contains("Scanning the nodes for locks.");
+    let has_all_locks =
+        page.contains(&format!("{locks}.")) || page.contains(&format!("{locks}, as of "));
+    let is_scanning = page.contains("found so far; the scan has been running for ")
+        || page.contains("Scanning the nodes for locks.");
     assert!(has_all_locks || is_scanning, "{page}");
-    PageLoad { took, has_all_locks, has_all_waiters: page.contains(&format!("{waiters} waiting in total.")) }
+    PageLoad {
+        took,
+        has_all_locks,
+        has_all_waiters: page.contains(&format!("{waiters} waiting in total.")),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,13 +125,16 @@ async fn status_page_responds_with_many_locks_and_waiters() {
     let (cluster, program) = (Cluster::start(3), std::env::var_os("PAGE_AT").map(PathBuf::from));
     let proxy = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
     let other = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
-    std::thread::scope(|scope| cluster.nodes.iter().for_each(|node| drop(scope.spawn(|| seed_locks(node, locks)))));
+    std::thread::scope(|scope| {
+        cluster.nodes.iter().for_each(|node| drop(scope.spawn(|| seed_locks(node, locks))))
+    });
     let mut all = JoinSet::new();
     spawn_waiters(&proxy, 0..waiters / 2, &mut all).await;
     spawn_waiters(&other, waiters / 2..waiters, &mut all).await;
     let operator = OperatorServiceClient::new(proxy.channel().await);
     until_within(SETUP_TIMEOUT, "all waiters to be queued", || async {
-        let waits = operator.clone().list_waits(ListWaitsRequest::default()).await.unwrap().into_inner();
+        let waits =
+            operator.clone().list_waits(ListWaitsRequest::default()).await.unwrap().into_inner();
         (waits.waiters as usize == waiters).then_some(())
     })
     .await;
@@ -130,13 +151,20 @@ async fn status_page_responds_with_many_locks_and_waiters() {
         looks.push(look(&proxy, &held, &in_line).await);
     }
     let each = (proxy.cpu() - before) / looks.len() as u32;
-    let (first, complete) = (looks[0].took, looks.iter().filter(|look| look.has_all_waiters).count());
+    let (first, complete) =
+        (looks[0].took, looks.iter().filter(|look| look.has_all_waiters).count());
     looks.sort_by_key(|look| look.took);
     let (middle, longest) = (looks[looks.len() / 2].took, looks[looks.len() - 1].took);
     let more = read.iter().zip(&alone).map(|(read, alone)| read - alone).fold(0.0, f64::max);
-    println!("{held} locks held, {in_line} waiters: {complete} of {} page loads reported all of them", looks.len());
+    println!(
+        "{held} locks held, {in_line} waiters: {complete} of {} page loads reported all of them",
+        looks.len()
+    );
     println!(
         "it answered within {middle:.0?} (median), {longest:.0?} (longest), {first:.0?} (first); each took {each:.0?} of the proxy's own time"
     );
-    println!("to read the locks in the background takes {:.1} % of the time of a node", 100.0 * more);
+    println!(
+        "to read the locks in the background takes {:.1} % of the time of a node",
+        100.0 * more
+    );
 }

@@ -6,8 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
-use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
-use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
+use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
+    TraceService, TraceServiceServer,
+};
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span;
@@ -31,7 +35,11 @@ impl TraceService for RecordingTraceService {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let shown = request.metadata().get("authorization").map_or("", |shown| shown.to_str().unwrap()).to_owned();
+        let shown = request
+            .metadata()
+            .get("authorization")
+            .map_or("", |shown| shown.to_str().unwrap())
+            .to_owned();
         self.0.lock().unwrap().push((shown, request.into_inner()));
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
@@ -46,21 +54,33 @@ pub struct TraceCollector {
 impl TraceCollector {
     pub async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (url, kept) = (format!("http://{}", listener.local_addr().unwrap()), RecordingTraceService::default());
+        let (url, kept) = (
+            format!("http://{}", listener.local_addr().unwrap()),
+            RecordingTraceService::default(),
+        );
         let service = TraceServiceServer::new(kept.clone());
-        tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)));
+        tokio::spawn(
+            Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)),
+        );
         Self { url, kept }
     }
 
     /// Starts a proxy that exports to this collector. `ratio` is the sample ratio for requests
     /// without a sampling decision.
     async fn proxy(&self, cluster: &Cluster, ratio: &str) -> Proxy {
-        Proxy::start_all_voting(cluster, &["--tracing-otlp-endpoint", &self.url, "--tracing-sample-ratio", ratio]).await
+        Proxy::start_all_voting(
+            cluster,
+            &["--tracing-otlp-endpoint", &self.url, "--tracing-sample-ratio", ratio],
+        )
+        .await
     }
 
     fn spans(&self) -> Vec<Span> {
         let kept = self.kept.0.lock().unwrap();
-        let scopes = kept.iter().flat_map(|(_, request)| &request.resource_spans).flat_map(|resource| &resource.scope_spans);
+        let scopes = kept
+            .iter()
+            .flat_map(|(_, request)| &request.resource_spans)
+            .flat_map(|resource| &resource.scope_spans);
         scopes.flat_map(|scope| &scope.spans).cloned().collect()
     }
 
@@ -70,7 +90,8 @@ impl TraceCollector {
         let whole = || async {
             let spans = self.spans();
             let root = spans.iter().find(|span| span.name.ends_with(name))?.clone();
-            let all: Vec<Span> = spans.into_iter().filter(|span| span.trace_id == root.trace_id).collect();
+            let all: Vec<Span> =
+                spans.into_iter().filter(|span| span.trace_id == root.trace_id).collect();
             (all.len() >= size).then_some(SpanTree { root, all })
         };
         until(&format!("{size} spans of {name}"), whole).await
@@ -84,13 +105,19 @@ struct SpanTree {
 
 impl SpanTree {
     fn children(&self, parent: &Span, name: &str) -> Vec<&Span> {
-        self.all.iter().filter(|span| span.parent_span_id == parent.span_id && span.name == name).collect()
+        self.all
+            .iter()
+            .filter(|span| span.parent_span_id == parent.span_id && span.name == name)
+            .collect()
     }
 }
 
 /// Returns an attribute's value as a string, or an empty string if it is absent.
 fn attribute(attributes: &[KeyValue], key: &str) -> String {
-    let value = attributes.iter().find(|pair| pair.key == key).and_then(|pair| pair.value.as_ref()?.value.as_ref());
+    let value = attributes
+        .iter()
+        .find(|pair| pair.key == key)
+        .and_then(|pair| pair.value.as_ref()?.value.as_ref());
     match value {
         Some(Value::StringValue(text)) => text.clone(),
         Some(Value::DoubleValue(number)) => number.to_string(),
@@ -110,7 +137,9 @@ fn hex(bytes: &[u8]) -> String {
 /// `00` for unsampled.
 fn with_traceparent<M>(message: M, flags: &str) -> Request<M> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert("traceparent", format!("00-{TRACE}-{PARENT}-{flags}").parse().unwrap());
+    request
+        .metadata_mut()
+        .insert("traceparent", format!("00-{TRACE}-{PARENT}-{flags}").parse().unwrap());
     request.metadata_mut().insert("tracestate", "shop=7".parse().unwrap());
     request
 }
@@ -121,15 +150,26 @@ async fn acquire_joins_the_callers_trace_with_a_span_per_vote() {
     let proxy = collector.proxy(&cluster, "0").await;
     let dead = cluster.nodes[3].address();
     cluster.nodes[3].kill();
-    until("the node to be down", || async { (proxy.nodes().await.voting == 4).then_some(()) }).await;
+    until("the node to be down", || async { (proxy.nodes().await.voting == 4).then_some(()) })
+        .await;
     let request_id: &[u8] = b"a planted request id";
-    let wanted = proto::AcquireRequest { wait: seconds(5), request_id: request_id.to_vec().into(), ..request_for("orders/42") };
-    let answer = proxy.client().await.acquire(with_traceparent(wanted, "01")).await.unwrap().into_inner();
-    let Some(proto::acquire_response::Outcome::Granted(lock)) = answer.outcome else { panic!("{answer:?}") };
+    let wanted = proto::AcquireRequest {
+        wait: seconds(5),
+        request_id: request_id.to_vec().into(),
+        ..request_for("orders/42")
+    };
+    let answer =
+        proxy.client().await.acquire(with_traceparent(wanted, "01")).await.unwrap().into_inner();
+    let Some(proto::acquire_response::Outcome::Granted(lock)) = answer.outcome else {
+        panic!("{answer:?}")
+    };
 
     let tree = collector.tree("LockService/Acquire", 9).await;
     let root = &tree.root;
-    assert_eq!((hex(&root.trace_id), hex(&root.parent_span_id), &*root.trace_state), (TRACE.into(), PARENT.into(), "shop=7"));
+    assert_eq!(
+        (hex(&root.trace_id), hex(&root.parent_span_id), &*root.trace_state),
+        (TRACE.into(), PARENT.into(), "shop=7")
+    );
     assert_eq!((&*root.name, root.kind()), ("redlock.v1.LockService/Acquire", SpanKind::Server));
     for (key, value) in [
         ("rpc.system.name", "grpc"),
@@ -145,23 +185,34 @@ async fn acquire_joins_the_callers_trace_with_a_span_per_vote() {
         found[0]
     });
     let time = |span: &Span| (span.start_time_unix_nano, span.end_time_unix_nano);
-    assert!(time(root).0 <= time(line).0 && time(line).1 <= time(votes).0, "queueing precedes the votes");
-    assert!(time(votes).0 < time(votes).1 && time(votes).1 == time(token).0, "the token is asked for when a quorum is there");
+    assert!(
+        time(root).0 <= time(line).0 && time(line).1 <= time(votes).0,
+        "queueing precedes the votes"
+    );
+    assert!(
+        time(votes).0 < time(votes).1 && time(votes).1 == time(token).0,
+        "the token is asked for when a quorum is there"
+    );
     assert!(time(token).0 < time(token).1 && time(token).1 <= time(root).1);
 
     let given = tree.children(votes, "vote");
-    let nodes: BTreeSet<String> = given.iter().map(|vote| attribute(&vote.attributes, "redlock.node")).collect();
+    let nodes: BTreeSet<String> =
+        given.iter().map(|vote| attribute(&vote.attributes, "redlock.node")).collect();
     assert_eq!((given.len(), nodes), (5, cluster.nodes.iter().map(Redis::address).collect()));
     for vote in given {
         let [node, answer, round_trip] =
-            ["redlock.node", "redlock.answer", "redlock.round_trip_ms"].map(|key| attribute(&vote.attributes, key));
+            ["redlock.node", "redlock.answer", "redlock.round_trip_ms"]
+                .map(|key| attribute(&vote.attributes, key));
         let is_fault = vote.status.as_ref().is_some_and(|status| status.code == 2);
         assert_eq!((answer == "yes", is_fault), (node != dead, node == dead), "{vote:?}");
         assert!(node == dead || round_trip.parse::<f64>().unwrap() > 0.0, "{vote:?}");
     }
 
     let everything = format!("{:?}", collector.kept.0.lock().unwrap());
-    assert!(everything.contains("redlockd") && everything.contains("service.instance.id"), "who sends it");
+    assert!(
+        everything.contains("redlockd") && everything.contains("service.instance.id"),
+        "who sends it"
+    );
     for planted in ["orders/42", "\"test\"", "planted", &*lock.lock_id] {
         assert!(!everything.contains(planted), "{planted} is in {everything}");
     }
@@ -170,10 +221,13 @@ async fn acquire_joins_the_callers_trace_with_a_span_per_vote() {
 #[tokio::test]
 async fn caller_sampling_decision_overrides_the_sample_ratio() {
     let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
-    let (mut never, mut always) = (collector.proxy(&cluster, "0").await, collector.proxy(&cluster, "1").await);
+    let (mut never, mut always) =
+        (collector.proxy(&cluster, "0").await, collector.proxy(&cluster, "1").await);
     let get = |name: &str| proto::GetRequest { name: name.to_owned(), ..Default::default() };
     let mut malformed = with_traceparent(get("a"), "01");
-    malformed.metadata_mut().insert("traceparent", format!("00-{TRACE}-{PARENT}-1").parse().unwrap());
+    malformed
+        .metadata_mut()
+        .insert("traceparent", format!("00-{TRACE}-{PARENT}-1").parse().unwrap());
     let mut client = never.client().await;
     client.get(get("a")).await.unwrap();
     client.get(with_traceparent(get("a"), "00")).await.unwrap();
@@ -181,7 +235,8 @@ async fn caller_sampling_decision_overrides_the_sample_ratio() {
     let mut client = always.client().await;
     client.get(with_traceparent(get("a"), "00")).await.unwrap();
     granted(&mut client, request_for("a")).await;
-    let refused = client.acquire(with_traceparent(request_for("a"), "01")).await.unwrap().into_inner();
+    let refused =
+        client.acquire(with_traceparent(request_for("a"), "01")).await.unwrap().into_inner();
     assert!(matches!(refused.outcome, Some(proto::acquire_response::Outcome::Contended(_))));
     drop(client);
     // Shut the proxies down, which flushes all their spans.
@@ -191,11 +246,13 @@ async fn caller_sampling_decision_overrides_the_sample_ratio() {
     }
 
     let spans = collector.spans();
-    let root = spans.iter().find(|span| hex(&span.parent_span_id) == PARENT).expect("the refused one");
+    let root =
+        spans.iter().find(|span| hex(&span.parent_span_id) == PARENT).expect("the refused one");
     assert_eq!(attribute(&root.attributes, "redlock.outcome"), "contended");
     assert_eq!(attribute(&root.attributes, "rpc.response.status_code"), "OK", "it is an answer");
     assert!(spans.iter().all(|span| !span.name.ends_with("/Get")), "{spans:#?}");
-    let chosen = spans.iter().find(|span| span.name.ends_with("/Acquire") && hex(&span.trace_id) != TRACE);
+    let chosen =
+        spans.iter().find(|span| span.name.ends_with("/Acquire") && hex(&span.trace_id) != TRACE);
     assert!(chosen.unwrap().parent_span_id.is_empty(), "it begins a trace");
     let tokens = spans.iter().filter(|span| span.name == "token").count();
     assert_eq!(tokens, 1, "who is refused asks for none");
@@ -230,11 +287,29 @@ async fn every_rpc_has_a_span_per_node_reply() {
 #[tokio::test]
 async fn otel_variables_are_applied_and_their_secrets_are_not_logged() {
     let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
-    let (listen, urls, fence) = (format!("127.0.0.1:{}", free_port()), cluster.urls().join(","), cluster.fence.url());
+    let (listen, urls, fence) =
+        (format!("127.0.0.1:{}", free_port()), cluster.urls().join(","), cluster.fence.url());
     let (log, server) = (tempfile::NamedTempFile::new().unwrap(), format!("http://{listen}"));
     let mut proxy = redlockd();
-    proxy.args(["serve", "--listen", &listen, "--metrics-listen", "127.0.0.1:0", "--log-level", "trace"]);
-    proxy.args(["--nodes-urls", &urls, "--nodes-names", &node_names(3), "--fencing-url", &fence, "--nodes-bootstrap", "now"]);
+    proxy.args([
+        "serve",
+        "--listen",
+        &listen,
+        "--metrics-listen",
+        "127.0.0.1:0",
+        "--log-level",
+        "trace",
+    ]);
+    proxy.args([
+        "--nodes-urls",
+        &urls,
+        "--nodes-names",
+        &node_names(3),
+        "--fencing-url",
+        &fence,
+        "--nodes-bootstrap",
+        "now",
+    ]);
     proxy.args(["--allow-unsafe", "same-server"]);
     for (name, value) in [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.url),
@@ -245,13 +320,23 @@ async fn otel_variables_are_applied_and_their_secrets_are_not_logged() {
         proxy.env(name, value);
     }
     let _proxy = Process::spawn(proxy.stdout(Stdio::null()).stderr(log.reopen().unwrap()));
-    let take =
-        || async { redlockd().args(["acquire", "a", "--server", &server]).output().unwrap().status.success().then_some(()) };
+    let take = || async {
+        redlockd()
+            .args(["acquire", "a", "--server", &server])
+            .output()
+            .unwrap()
+            .status
+            .success()
+            .then_some(())
+    };
     until("a lock", take).await;
     collector.tree("/Acquire", 5).await;
     let kept = collector.kept.0.lock().unwrap();
     let resource = kept[0].1.resource_spans[0].resource.as_ref().unwrap();
-    assert_eq!((&*kept[0].0, &*attribute(&resource.attributes, "service.name")), ("Bearer planted", "locks"));
+    assert_eq!(
+        (&*kept[0].0, &*attribute(&resource.attributes, "service.name")),
+        ("Bearer planted", "locks")
+    );
     let log = std::fs::read_to_string(log.path()).unwrap();
     assert!(log.len() > 1_000 && !log.contains("planted"), "{log}");
 }
@@ -261,12 +346,23 @@ async fn otel_variables_are_applied_and_their_secrets_are_not_logged() {
 async fn samplers_that_are_not_parent_based_ignore_the_caller() {
     let cluster = Cluster::start(1);
     let _bootstrapped = Proxy::start_all_voting(&cluster, &[]).await;
-    for (sampler, flags, is_traced) in
-        [("always_off", "01", false), ("parentbased_always_off", "01", true), ("always_on", "00", true)]
-    {
-        let (collector, listen) = (TraceCollector::start().await, format!("127.0.0.1:{}", free_port()));
+    for (sampler, flags, is_traced) in [
+        ("always_off", "01", false),
+        ("parentbased_always_off", "01", true),
+        ("always_on", "00", true),
+    ] {
+        let (collector, listen) =
+            (TraceCollector::start().await, format!("127.0.0.1:{}", free_port()));
         let mut proxy = redlockd();
-        proxy.args(["serve", "--listen", &listen, "--metrics-listen", "127.0.0.1:0", "--drain-delay", "0s"]);
+        proxy.args([
+            "serve",
+            "--listen",
+            &listen,
+            "--metrics-listen",
+            "127.0.0.1:0",
+            "--drain-delay",
+            "0s",
+        ]);
         proxy.args([
             "--nodes-urls",
             &cluster.nodes[0].url(),
@@ -275,11 +371,22 @@ async fn samplers_that_are_not_parent_based_ignore_the_caller() {
             "--fencing-url",
             &cluster.fence.url(),
         ]);
-        proxy.env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.url).env("OTEL_TRACES_SAMPLER", sampler);
+        proxy
+            .env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.url)
+            .env("OTEL_TRACES_SAMPLER", sampler);
         let mut proxy = Process::spawn(proxy.stdout(Stdio::null()).stderr(Stdio::null()));
         until("a response", || async {
-            let mut client = proto::lock_service_client::LockServiceClient::connect(format!("http://{listen}")).await.ok()?;
-            client.get(with_traceparent(proto::GetRequest { name: "a".to_owned(), ..Default::default() }, flags)).await.ok()
+            let mut client =
+                proto::lock_service_client::LockServiceClient::connect(format!("http://{listen}"))
+                    .await
+                    .ok()?;
+            client
+                .get(with_traceparent(
+                    proto::GetRequest { name: "a".to_owned(), ..Default::default() },
+                    flags,
+                ))
+                .await
+                .ok()
         })
         .await;
         // The proxy exports its remaining spans before it exits.
@@ -293,7 +400,14 @@ async fn samplers_that_are_not_parent_based_ignore_the_caller() {
 #[tokio::test]
 async fn shutdown_flushes_pending_spans() {
     let (cluster, collector) = (Cluster::start(3), TraceCollector::start().await);
-    let flags = ["--tracing-otlp-endpoint", &collector.url, "--tracing-sample-ratio", "1", "--drain-delay", "0s"];
+    let flags = [
+        "--tracing-otlp-endpoint",
+        &collector.url,
+        "--tracing-sample-ratio",
+        "1",
+        "--drain-delay",
+        "0s",
+    ];
     let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
     let mut client = proxy.client().await;
     for number in 0..20 {
@@ -313,7 +427,8 @@ async fn unavailable_collector_only_drops_spans() {
     let hangs = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for address in [hangs.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", free_port())] {
         let url = format!("http://{address}");
-        let flags = ["--tracing-otlp-endpoint", &url, "--tracing-sample-ratio", "1", "--drain-delay", "0s"];
+        let flags =
+            ["--tracing-otlp-endpoint", &url, "--tracing-sample-ratio", "1", "--drain-delay", "0s"];
         let mut proxy = Proxy::start_all_voting(&cluster, &flags).await;
         let mut client = proxy.client().await;
         let before = proxy.resident_kib();
@@ -322,8 +437,12 @@ async fn unavailable_collector_only_drops_spans() {
             let mut client = client.clone();
             async move {
                 for _ in 0..25 {
-                    let lock_id = granted(&mut client, request_for(&caller.to_string())).await.lock_id;
-                    assert_eq!(release(&mut client, &lock_id).await, proto::ReleaseOutcome::Released);
+                    let lock_id =
+                        granted(&mut client, request_for(&caller.to_string())).await.lock_id;
+                    assert_eq!(
+                        release(&mut client, &lock_id).await,
+                        proto::ReleaseOutcome::Released
+                    );
                 }
             }
         });
@@ -337,7 +456,11 @@ async fn unavailable_collector_only_drops_spans() {
         let ends = Instant::now();
         proxy.process.signal(Signal::SIGTERM);
         proxy.process.wait_for_exit().await;
-        assert!(ends.elapsed() < Duration::from_secs(8), "it waited {:?} for a collector that takes nothing", ends.elapsed());
+        assert!(
+            ends.elapsed() < Duration::from_secs(8),
+            "it waited {:?} for a collector that takes nothing",
+            ends.elapsed()
+        );
         assert!(!proxy.log().contains("graceful shutdown timed out"), "{}", proxy.log());
     }
 }

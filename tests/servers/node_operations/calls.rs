@@ -46,15 +46,24 @@ async fn every_operation_gets_a_reply_in_any_batch_size_and_order() {
                 for ((op, expected), reply) in work.iter().zip(replies) {
                     match &reply {
                         // Tokens are consecutive in any order of operations.
-                        Reply::Tokens { last: token, block_end: 1_000, run_id } if *run_id == node.run_id => {
+                        Reply::Tokens { last: token, block_end: 1_000, run_id }
+                            if *run_id == node.run_id =>
+                        {
                             last += 1;
                             assert_eq!(*token, last);
                         }
                         reply => assert_eq!(reply, expected, "{op:?}"),
                     }
                 }
-                let cleanup: Vec<Op> = batch.iter().map(|op| release(op.key(), &value(1))).collect();
-                let freed = node.call(&cleanup).await.replies.iter().filter(|reply| **reply == Reply::Yes).count();
+                let cleanup: Vec<Op> =
+                    batch.iter().map(|op| release(op.key(), &value(1))).collect();
+                let freed = node
+                    .call(&cleanup)
+                    .await
+                    .replies
+                    .iter()
+                    .filter(|reply| **reply == Reply::Yes)
+                    .count();
                 assert_eq!(freed, size.div_ceil(6));
             }
         }
@@ -78,7 +87,10 @@ async fn the_operations_of_a_batch_run_in_their_order() {
         let replies = node.call(&batch).await.replies;
         assert_held(&replies[1], Some(LONG_MS));
         let others = [&replies[0], &replies[2], &replies[3], &replies[4], &replies[5], &replies[6]];
-        assert_eq!(others, [&Reply::Yes, &Reply::Yes, &Reply::Absent, &Reply::Yes, &Reply::Absent, &Reply::Yes]);
+        assert_eq!(
+            others,
+            [&Reply::Yes, &Reply::Yes, &Reply::Absent, &Reply::Yes, &Reply::Absent, &Reply::Yes]
+        );
     })
     .await;
 }
@@ -87,10 +99,13 @@ async fn the_operations_of_a_batch_run_in_their_order() {
 async fn calls_on_one_connection_take_effect_in_the_order_in_which_they_were_made() {
     on_every_node(async |node| {
         node.call(&[]).await;
-        let batches: Vec<[Op; 1]> =
-            (1..=200).flat_map(|n| [[acquire("a", &value(n), LONG)], [release("a", &value(n))]]).collect();
+        let batches: Vec<[Op; 1]> = (1..=200)
+            .flat_map(|n| [[acquire("a", &value(n), LONG)], [release("a", &value(n))]])
+            .collect();
         let batches: Vec<[&Op; 1]> = batches.iter().map(|[op]| [op]).collect();
-        let calls = batches.iter().map(|batch| node.connection.call(batch, BatchRoundTripLimit::RoundTrips));
+        let calls = batches
+            .iter()
+            .map(|batch| node.connection.call(batch, BatchRoundTripLimit::RoundTrips));
         for (number, answer) in join_all(calls).await.into_iter().enumerate() {
             assert_eq!(answer.unwrap().replies, [Reply::Yes], "call {number}");
         }
@@ -105,12 +120,15 @@ async fn overlapping_calls_receive_their_own_replies() {
         node.control.put("taken", b"other", None);
         node.call(&[]).await;
         let batch = |call: usize| -> Vec<Op> {
-            let own = (0..call * 32).map(|number| acquire(&format!("{call}/{number:0>900}"), &value(1), LONG));
+            let own = (0..call * 32)
+                .map(|number| acquire(&format!("{call}/{number:0>900}"), &value(1), LONG));
             own.chain(call.is_multiple_of(2).then(|| acquire("taken", &value(1), LONG))).collect()
         };
         let batches: Vec<Vec<Op>> = (0..16).map(batch).collect();
         let batches: Vec<Vec<&Op>> = batches.iter().map(Vec::from_iter).collect();
-        let calls = batches.iter().map(|batch| node.connection.call_overlapping(batch, BatchRoundTripLimit::RoundTrips));
+        let calls = batches
+            .iter()
+            .map(|batch| node.connection.call_overlapping(batch, BatchRoundTripLimit::RoundTrips));
         for (call, answer) in join_all(calls).await.into_iter().enumerate() {
             let replies = answer.unwrap().replies;
             let (own, taken) = replies.split_at(call * 32);
@@ -186,7 +204,10 @@ async fn a_server_out_of_memory_rejects_acquires_but_releases_and_renews() {
         // Releases also work when the script must be sent again, as after a restart.
         node.control.forget_scripts();
         assert_eq!(node.one(release("b", &value(2))).await, Reply::Yes);
-        assert_eq!(node.control.keys(), [("counter".to_owned(), Some(node.counter_state(41, 50)), None)]);
+        assert_eq!(
+            node.control.keys(),
+            [("counter".to_owned(), Some(node.counter_state(41, 50)), None)]
+        );
         node.control.set_full(false);
         assert_eq!(node.one(acquire("c", &value(3), LONG)).await, Reply::Yes);
     })
@@ -199,7 +220,8 @@ async fn maxmemory_does_not_stop_a_batch_after_a_release() {
     on_every_node(async |node| {
         node.one(acquire("a", &value(1), LONG)).await;
         node.control.set_full(true);
-        let batch = [acquire("b", &value(2), LONG), release("a", &value(1)), acquire("c", &value(3), LONG)];
+        let batch =
+            [acquire("b", &value(2), LONG), release("a", &value(1)), acquire("c", &value(3), LONG)];
         let replies = node.call(&batch).await.replies;
         assert_error(&replies[0], "OOM");
         assert_eq!(replies[1..], [Reply::Yes, Reply::Yes]);
@@ -239,7 +261,8 @@ async fn scripts_are_resent_after_a_script_flush() {
             }
             node.control.forget_scripts();
             let unknown = node.call(kind).await.replies;
-            let shape = |replies: &[Reply]| replies.iter().map(std::mem::discriminant).collect::<Vec<_>>();
+            let shape =
+                |replies: &[Reply]| replies.iter().map(std::mem::discriminant).collect::<Vec<_>>();
             assert_eq!(shape(&known), shape(&unknown), "{kind:?}: {unknown:?}");
         }
         node.restart().await;
@@ -253,11 +276,18 @@ async fn scripts_are_resent_after_a_script_flush() {
 async fn a_refused_acquire_returns_the_holder_and_a_retry_replaces_its_earlier_attempt() {
     on_every_node(async |node| {
         let (first, second, other) = (request_value(7, 1, 1), request_value(7, 2, 2), value(3));
-        let batch =
-            [acquire("a", &second, LONG), acquire("b", &second, LONG), acquire("c", &second, LONG), acquire("a", &first, LONG)];
+        let batch = [
+            acquire("a", &second, LONG),
+            acquire("b", &second, LONG),
+            acquire("c", &second, LONG),
+            acquire("a", &first, LONG),
+        ];
         for course in [BatchRoundTripLimit::RoundTrips, BatchRoundTripLimit::OneRoundTrip] {
             node.course = course;
-            let replies = node.call(&[acquire("a", &first, LONG), acquire("b", &other, ttl(HALF))]).await.replies;
+            let replies = node
+                .call(&[acquire("a", &first, LONG), acquire("b", &other, ttl(HALF))])
+                .await
+                .replies;
             assert_eq!(replies, [Reply::Yes, Reply::Yes]);
             // After the first refusal, acquires go through the script.
             for _ in 0..2 {
@@ -265,7 +295,12 @@ async fn a_refused_acquire_returns_the_holder_and_a_retry_replaces_its_earlier_a
                 assert_eq!([&replies[0], &replies[2]], [&Reply::Yes, &Reply::Yes]);
                 assert_other_value(&replies[1], Some(other.as_str().as_bytes()), Some(HALF));
                 assert_other_value(&replies[3], Some(second.as_str().as_bytes()), Some(LONG_MS));
-                node.call(&[release("a", &second), release("c", &second), acquire("a", &first, LONG)]).await;
+                node.call(&[
+                    release("a", &second),
+                    release("c", &second),
+                    acquire("a", &first, LONG),
+                ])
+                .await;
             }
             let replies = node.call(&[release("a", &first), release("b", &other)]).await.replies;
             assert_eq!(replies, [Reply::Yes, Reply::Yes]);
@@ -281,7 +316,11 @@ async fn every_call_returns_the_membership_record_from_before_its_changes() {
     on_every_node(async |node| {
         let set_record = |expected: &str, new: &str| Op::Record {
             key: RECORD_KEY.into(),
-            change: MembershipRecordChange { expected: expected.into(), new: new.into(), lift: None },
+            change: MembershipRecordChange {
+                expected: expected.into(),
+                new: new.into(),
+                lift: None,
+            },
         };
         let calls: [(&[Op], &str); 8] = [
             (&[acquire("a", &value(1), LONG)], ""),
@@ -289,8 +328,14 @@ async fn every_call_returns_the_membership_record_from_before_its_changes() {
             (&[release("a", &value(1))], "one"),
             (&[acquire("a", &value(1), LONG)], "one"),
             (&[acquire("a", &value(2), LONG)], "one"),
-            (&[release("a", &value(1)), acquire("a", &value(1), LONG), set_record("one", "two")], "one"),
-            (&[release("a", &value(1)), acquire("a", &value(1), LONG), check("a", &value(1))], "two"),
+            (
+                &[release("a", &value(1)), acquire("a", &value(1), LONG), set_record("one", "two")],
+                "one",
+            ),
+            (
+                &[release("a", &value(1)), acquire("a", &value(1), LONG), check("a", &value(1))],
+                "two",
+            ),
             (&[], "two"),
         ];
         for (batch, expected) in calls {

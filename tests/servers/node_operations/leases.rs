@@ -27,7 +27,14 @@ fn add_tombstones(members: &str) -> Op {
 }
 
 fn copy(mode: HoldMode, value: &LockValue) -> Op {
-    Op::Half { key: KEY.into(), value: value.clone(), before: value.clone(), ttl: LONG, bucket: None, mode }
+    Op::Half {
+        key: KEY.into(),
+        value: value.clone(),
+        before: value.clone(),
+        ttl: LONG,
+        bucket: None,
+        mode,
+    }
 }
 
 #[track_caller]
@@ -40,13 +47,20 @@ async fn a_revocation_finds_another_version_and_only_its_holder_releases_it() {
     on_every_node(async |node| {
         for mode in [HoldMode::Alone, HoldMode::Shared] {
             let first = request_value(1, 1, 1);
-            let (second, revoked) = (adopted(&first, 1), adopted(&first, 1).in_form(LeaseForm::Revoked));
+            let (second, revoked) =
+                (adopted(&first, 1), adopted(&first, 1).in_form(LeaseForm::Revoked));
             node.one(store(mode, &second)).await;
             assert_copy(node.one(check(KEY, &first)).await, &second);
-            assert_held(&node.one(revoke(KEY, &first, &first.in_form(LeaseForm::Revoked))).await, Some(LONG_MS));
+            assert_held(
+                &node.one(revoke(KEY, &first, &first.in_form(LeaseForm::Revoked))).await,
+                Some(LONG_MS),
+            );
             assert_copy(node.one(check(KEY, &second)).await, &revoked);
             assert_copy(node.one(keep(KEY, &first, &first, 0)).await, &revoked);
-            assert_eq!(node.one(keep(KEY, &second, &second, 0)).await, Reply::Released { heard: Some(0) });
+            assert_eq!(
+                node.one(keep(KEY, &second, &second, 0)).await,
+                Reply::Released { heard: Some(0) }
+            );
             assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
         }
     })
@@ -57,13 +71,23 @@ async fn a_revocation_finds_another_version_and_only_its_holder_releases_it() {
 async fn exclusive_requests_accept_a_downgraded_lease_and_report_its_mode() {
     on_every_node(async |node| {
         let lease = request_value(1, 1, 1);
-        node.call(&[acquire(KEY, &lease, LONG), Op::renew(HoldMode::Shared, KEY.into(), lease.clone(), LONG)]).await;
+        node.call(&[
+            acquire(KEY, &lease, LONG),
+            Op::renew(HoldMode::Shared, KEY.into(), lease.clone(), LONG),
+        ])
+        .await;
         assert_held(&node.one(check(KEY, &lease)).await, Some(LONG_MS));
         assert_copy(node.one(renew(KEY, &lease, LONG)).await, &lease);
         for attempt in [1, 2] {
-            assert_copy(node.one(adopt(KEY, &lease, &adopted(&lease, attempt), LONG)).await, &adopted(&lease, attempt));
+            assert_copy(
+                node.one(adopt(KEY, &lease, &adopted(&lease, attempt), LONG)).await,
+                &adopted(&lease, attempt),
+            );
         }
-        assert!(matches!(node.one(inspect(KEY)).await, Reply::Other(StoredLock { sharers: 1, .. })));
+        assert!(matches!(
+            node.one(inspect(KEY)).await,
+            Reply::Other(StoredLock { sharers: 1, .. })
+        ));
     })
     .await;
 }
@@ -76,15 +100,24 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
         for (number, kind) in (1_u128..).zip(kinds) {
             // The version wraps around between the copy and the release.
             let lease = LockValue::with_head(number << 32 | 0xffff_ffff, None, None);
-            let time = node.call(&[add_tombstones(&kind.member(KEY, &adopted(&lease, 1)))]).await.time;
+            let time =
+                node.call(&[add_tombstones(&kind.member(KEY, &adopted(&lease, 1)))]).await.time;
             for mode in [HoldMode::Alone, HoldMode::Shared] {
                 let repair = Op::repair(mode, KEY.into(), lease.clone(), time.plus_millis(LONG_MS));
-                assert_eq!(node.call(&[copy(mode, &lease), repair]).await.replies, [Reply::Absent, Reply::Absent], "{kind:?}");
+                assert_eq!(
+                    node.call(&[copy(mode, &lease), repair]).await.replies,
+                    [Reply::Absent, Reply::Absent],
+                    "{kind:?}"
+                );
             }
         }
         assert_eq!(node.one(copy(HoldMode::Alone, &value(9))).await, Reply::Yes);
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=4;a>eu nodes=a+b", None);
-        assert_eq!(node.one(copy(HoldMode::Alone, &value(9))).await, Reply::Absent, "the migration is over");
+        assert_eq!(
+            node.one(copy(HoldMode::Alone, &value(9))).await,
+            Reply::Absent,
+            "the migration is over"
+        );
     })
     .await;
 }
@@ -92,17 +125,40 @@ async fn tombstones_and_the_routing_table_stop_late_copies_and_repairs() {
 #[tokio::test]
 async fn the_tombstones_of_one_batch_keep_their_own_ttls_and_never_move_a_member() {
     on_every_node(async |node| {
-        let add = |text: &str, ms| Op::Note { key: TOMBSTONES.into(), text: text.into(), ms, list: "".into() };
+        let add = |text: &str, ms| Op::Note {
+            key: TOMBSTONES.into(),
+            text: text.into(),
+            ms,
+            list: "".into(),
+        };
         let many = Vec::from_iter((0..600).map(|number| format!("many{number}"))).join(" ");
-        let batch = [add("short", HALF), add(&many, LONG_MS), add("short long", LONG_MS), inspect("other"), add("last", HALF)];
-        assert_eq!(node.call(&batch).await.replies, [Reply::Yes, Reply::Yes, Reply::Yes, Reply::Absent, Reply::Yes]);
-        for (member, ms) in [("short", HALF), ("many599", LONG_MS), ("long", LONG_MS), ("last", HALF)] {
+        let batch = [
+            add("short", HALF),
+            add(&many, LONG_MS),
+            add("short long", LONG_MS),
+            inspect("other"),
+            add("last", HALF),
+        ];
+        assert_eq!(
+            node.call(&batch).await.replies,
+            [Reply::Yes, Reply::Yes, Reply::Yes, Reply::Absent, Reply::Yes]
+        );
+        for (member, ms) in
+            [("short", HALF), ("many599", LONG_MS), ("long", LONG_MS), ("last", HALF)]
+        {
             let script = "return tonumber(redis.call('ZSCORE', 'redlockd:ended', ARGV[1]))";
-            let Ok(RespValue::Integer(ends)) = node.control.eval(script, &[member.as_bytes()]) else { panic!("{member}") };
+            let Ok(RespValue::Integer(ends)) = node.control.eval(script, &[member.as_bytes()])
+            else {
+                panic!("{member}")
+            };
             assert_ttl_about(Some(ends.unsigned_abs() - node.control.now().as_millis()), Some(ms));
         }
         node.control.put(TOMBSTONES, b"text", None);
-        node.call(&[add("a", HALF), add("b", HALF)]).await.replies.iter().for_each(|reply| assert_error(reply, "WRONGTYPE"));
+        node.call(&[add("a", HALF), add("b", HALF)])
+            .await
+            .replies
+            .iter()
+            .for_each(|reply| assert_error(reply, "WRONGTYPE"));
     })
     .await;
 }
@@ -124,10 +180,14 @@ async fn only_the_long_hold_among_merged_tombstones_gets_one_in_the_hold_index()
         assert_eq!(node.call(&batch).await.replies, [Reply::Yes, Reply::Yes, Reply::Yes]);
         let mut has = |set: &str, member: &String| {
             let script = "return redis.call('ZSCORE', ARGV[1], ARGV[2]) and 1 or 0";
-            node.control.eval(script, &[set.as_bytes(), member.as_bytes()]) == Ok(RespValue::Integer(1))
+            node.control.eval(script, &[set.as_bytes(), member.as_bytes()])
+                == Ok(RespValue::Integer(1))
         };
         assert_eq!(members.each_ref().map(|member| has(TOMBSTONES, member)), [true; 3]);
-        assert_eq!(members.each_ref().map(|member| has("redlockd:holds", member)), [false, true, false]);
+        assert_eq!(
+            members.each_ref().map(|member| has("redlockd:holds", member)),
+            [false, true, false]
+        );
     })
     .await;
 }

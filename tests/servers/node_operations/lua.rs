@@ -110,7 +110,11 @@ async fn lua_scripts_return_the_same_results_as_on_real_servers() {
             node.control.put("counter", b"41", None);
             node.control.put_list("list");
             let answer = node.control.eval(script, &[b"\0\xff\r\n", b"x"]);
-            assert_eq!(answer.is_err(), FAILING.contains(script) || script.contains("{err"), "{script}: {answer:?}");
+            assert_eq!(
+                answer.is_err(),
+                FAILING.contains(script) || script.contains("{err"),
+                "{script}: {answer:?}"
+            );
             answers.push((*script, answer.map_err(|_| "each server has its own words")));
         }
         if simulated.is_empty() {

@@ -12,14 +12,23 @@ fn write_report(key: &str, text: &str) -> Op {
 }
 
 fn write_metadata(line: &str, before: Option<&str>) -> Op {
-    Op::Describe { key: format!("about:{}", &line[..1]).into(), line: line.into(), ms: HALF, before: before.map(Into::into) }
+    Op::Describe {
+        key: format!("about:{}", &line[..1]).into(),
+        line: line.into(),
+        ms: HALF,
+        before: before.map(Into::into),
+    }
 }
 
 async fn read(node: &mut NodeUnderTest, keys: &[&str]) -> Vec<String> {
     let keys: Vec<Arc<str>> = keys.iter().map(|key| Arc::from(*key)).collect();
-    let reply = node.one(Op::ReadNotes { key: keys[0].clone(), keys: lua_scripts::pack(&keys) }).await;
+    let reply =
+        node.one(Op::ReadNotes { key: keys[0].clone(), keys: lua_scripts::pack(&keys) }).await;
     let Reply::Notes(notes) = reply else { panic!("{reply:?}") };
-    notes.iter().filter(|(text, _)| !text.is_empty()).for_each(|(_, left)| assert_ttl_about(Some(*left), Some(HALF)));
+    notes
+        .iter()
+        .filter(|(text, _)| !text.is_empty())
+        .for_each(|(_, left)| assert_ttl_about(Some(*left), Some(HALF)));
     notes.into_iter().map(|(text, _)| text.to_string()).collect()
 }
 
@@ -53,7 +62,10 @@ async fn a_leases_reason_survives_metadata_rewrites_and_adoption() {
         node.one(write_metadata("b", Some("about:a"))).await;
         node.one(write_metadata("c", Some("about:x"))).await;
         assert_eq!(read(node, &["about:b", "about:c"]).await, ["b\nwhy", "c"]);
-        assert_eq!(read(node, &["about:a:renewed", "about:b:renewed"]).await, [String::new(), HALF.to_string()]);
+        assert_eq!(
+            read(node, &["about:a:renewed", "about:b:renewed"]).await,
+            [String::new(), HALF.to_string()]
+        );
     })
     .await;
 }

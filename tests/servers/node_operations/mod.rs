@@ -111,7 +111,10 @@ fn tokens(key: &str, count: usize) -> Op {
 fn assert_held(reply: &Reply, left_ms: Option<u64>) {
     let Reply::Held { left_ms: found } = reply else { panic!("{reply:?}") };
     match left_ms {
-        Some(left_ms) => assert!((left_ms - SLACK_MS..=left_ms).contains(found), "{found} ms, not about {left_ms}"),
+        Some(left_ms) => assert!(
+            (left_ms - SLACK_MS..=left_ms).contains(found),
+            "{found} ms, not about {left_ms}"
+        ),
         None => assert_eq!(*found, LONG_MS),
     }
 }
@@ -120,7 +123,9 @@ fn assert_held(reply: &Reply, left_ms: Option<u64>) {
 /// type and no expiry, respectively.
 #[track_caller]
 fn assert_other_value(reply: &Reply, value: Option<&[u8]>, left_ms: Option<u64>) {
-    let Reply::Other(StoredLock { value: found, left_ms: found_left, .. }) = reply else { panic!("{reply:?}") };
+    let Reply::Other(StoredLock { value: found, left_ms: found_left, .. }) = reply else {
+        panic!("{reply:?}")
+    };
     assert_eq!(found.as_deref(), value);
     assert_ttl_about(*found_left, left_ms);
 }
@@ -129,7 +134,10 @@ fn assert_other_value(reply: &Reply, value: Option<&[u8]>, left_ms: Option<u64>)
 fn assert_ttl_about(found: Option<u64>, expected: Option<u64>) {
     match (found, expected) {
         (Some(found), Some(expected)) => {
-            assert!((expected - SLACK_MS..=expected).contains(&found), "{found} ms, not about {expected}");
+            assert!(
+                (expected - SLACK_MS..=expected).contains(&found),
+                "{found} ms, not about {expected}"
+            );
         }
         _ => assert_eq!(found, expected),
     }

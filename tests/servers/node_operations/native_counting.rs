@@ -11,7 +11,8 @@ fn counted(key: &str, number: u128) -> Op {
 }
 
 async fn raise_base(node: &NodeUnderTest, base: u64) {
-    let lift = Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "".into(), base, numbers: "".into() };
+    let lift =
+        Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "".into(), base, numbers: "".into() };
     assert_eq!(node.one(lift).await, Reply::Yes);
 }
 
@@ -25,9 +26,13 @@ async fn initialize(node: &NodeUnderTest) {
 async fn a_transaction_grants_counts_and_refuses_like_the_script() {
     on_every_node(async |node| {
         initialize(node).await;
-        let batch = [counted("a", 2), acquire("plain", &value(3), LONG), counted("b", 4), counted("a", 5)];
+        let batch =
+            [counted("a", 2), acquire("plain", &value(3), LONG), counted("b", 4), counted("a", 5)];
         let replies = node.call(&batch).await.replies;
-        assert_eq!(replies[..3], [Reply::Counted { number: BASE + 2 }, Reply::Yes, Reply::Counted { number: BASE + 3 }]);
+        assert_eq!(
+            replies[..3],
+            [Reply::Counted { number: BASE + 2 }, Reply::Yes, Reply::Counted { number: BASE + 3 }]
+        );
         assert_other_value(&replies[3], Some(value(2).as_str().as_bytes()), Some(LONG_MS));
         assert_held(&node.one(check("b", &value(4))).await, Some(LONG_MS));
         // Only a transaction increments the bucket for a refused acquire.
@@ -40,7 +45,12 @@ async fn a_transaction_grants_counts_and_refuses_like_the_script() {
 async fn a_retry_replaces_its_earlier_attempt_after_the_transaction_has_refused_it() {
     on_every_node(async |node| {
         initialize(node).await;
-        let attempt = |number| Op::Acquire { key: "a".into(), value: request_value(9, number, 1), ttl: LONG, bucket: Some(7) };
+        let attempt = |number| Op::Acquire {
+            key: "a".into(),
+            value: request_value(9, number, 1),
+            ttl: LONG,
+            bucket: Some(7),
+        };
         assert_eq!(node.one(attempt(1)).await, Reply::Counted { number: BASE + 2 });
         assert_eq!(node.one(attempt(2)).await, Reply::Counted { number: BASE + 4 });
         assert_held(&node.one(check("a", &request_value(9, 2, 1))).await, Some(LONG_MS));
@@ -54,7 +64,10 @@ async fn a_bucket_below_a_raised_base_is_raised_before_the_vote_is_returned() {
         initialize(node).await;
         raise_base(node, BASE + 100).await;
         let replies = node.call(&[counted("a", 2)]).await;
-        assert_eq!((replies.replies, replies.earlier.len()), (vec![Reply::Counted { number: BASE + 101 }], 1));
+        assert_eq!(
+            (replies.replies, replies.earlier.len()),
+            (vec![Reply::Counted { number: BASE + 101 }], 1)
+        );
         assert_eq!(node.one(release("a", &value(2))).await, Reply::Yes);
         assert_eq!(node.one(counted("a", 3)).await, Reply::Counted { number: BASE + 102 });
     })
@@ -84,7 +97,11 @@ async fn an_aborted_transaction_reports_the_cause_and_is_used_again_later() {
         }
         node.control.set_full(false);
         assert_eq!(node.one(counted("a", 2)).await, Reply::Counted { number: BASE + 2 });
-        assert_eq!(node.call(&[counted("a", 3)]).await.earlier.len(), 1, "only a refused SET needs a second round trip");
+        assert_eq!(
+            node.call(&[counted("a", 3)]).await.earlier.len(),
+            1,
+            "only a refused SET needs a second round trip"
+        );
     })
     .await;
 }

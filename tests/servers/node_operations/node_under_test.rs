@@ -8,8 +8,8 @@ use futures::future::BoxFuture;
 use redlockd_cluster::node::lua_scripts::RespValue;
 use redlockd_cluster::node::pipeline::PipelinePlanner;
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op, PubSubChannel, PubSubConnection,
-    ServerInfo,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, NodeTimestamp, Op,
+    PubSubChannel, PubSubConnection, ServerInfo,
 };
 use redlockd_engine::reply::Reply;
 use tokio::sync::mpsc;
@@ -142,7 +142,10 @@ impl SimulatedNode {
 
 impl Node for SimulatedNode {
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
-        let connection = SimulatedConnection { node: self.clone(), planner: PipelinePlanner::new(fake_redis::scripts(), true) };
+        let connection = SimulatedConnection {
+            node: self.clone(),
+            planner: PipelinePlanner::new(fake_redis::scripts(), true),
+        };
         Box::pin(async { Ok(Box::new(connection) as Box<dyn Connection>) })
     }
 
@@ -152,7 +155,8 @@ impl Node for SimulatedNode {
             let mut subscriptions = self.subscriptions.lock().unwrap();
             let number = subscriptions.last_key_value().map_or(0, |(number, _)| number + 1);
             subscriptions.insert(number, subscription);
-            Ok(Box::new(SimulatedSubscription { node: self.clone(), number, messages }) as Box<dyn PubSubConnection>)
+            Ok(Box::new(SimulatedSubscription { node: self.clone(), number, messages })
+                as Box<dyn PubSubConnection>)
         })
     }
 }
@@ -165,18 +169,26 @@ struct SimulatedSubscription {
 }
 
 impl PubSubConnection for SimulatedSubscription {
-    fn subscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>> {
+    fn subscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
         self.node.with(|server, _| server.subscribe(self.number, channels));
         Box::pin(async { Ok(()) })
     }
 
-    fn unsubscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>> {
+    fn unsubscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
         self.node.with(|server, _| server.unsubscribe(self.number, channels));
         Box::pin(async { Ok(()) })
     }
 
     fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>> {
-        Box::pin(async { self.messages.recv().await.ok_or(ConnectionError::Closed("the server has ended".into())) })
+        Box::pin(async {
+            self.messages.recv().await.ok_or(ConnectionError::Closed("the server has ended".into()))
+        })
     }
 }
 
@@ -211,7 +223,9 @@ impl Connection for SimulatedConnection {
             let (outcome, published) = self.node.with(call);
             let subscriptions = self.node.subscriptions.lock().unwrap();
             for Published { message, to } in published {
-                to.iter().for_each(|subscription| drop(subscriptions[subscription].send(message.as_str().into())));
+                to.iter().for_each(|subscription| {
+                    drop(subscriptions[subscription].send(message.as_str().into()))
+                });
             }
             outcome
         })
@@ -242,7 +256,10 @@ impl ServerControl for SimulatedNode {
     fn keys(&mut self) -> Vec<StoredKey> {
         self.with(|server, now| {
             let keys = server.keys(*now).into_iter();
-            keys.map(|(key, bytes, ends_at_ms)| (key, bytes, ends_at_ms.map(|end| end - now.as_millis()))).collect()
+            keys.map(|(key, bytes, ends_at_ms)| {
+                (key, bytes, ends_at_ms.map(|end| end - now.as_millis()))
+            })
+            .collect()
         })
     }
 

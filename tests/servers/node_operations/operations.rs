@@ -36,7 +36,10 @@ async fn an_acquire_takes_a_free_key() {
         assert_eq!(node.one(acquire(KEY, &value(1), ttl(HALF))).await, Reply::Yes);
         let keys = node.control.keys();
         assert_eq!(keys.len(), 1);
-        assert_eq!((keys[0].0.as_str(), keys[0].1.as_deref()), (KEY, Some(value(1).as_str().as_bytes())));
+        assert_eq!(
+            (keys[0].0.as_str(), keys[0].1.as_deref()),
+            (KEY, Some(value(1).as_str().as_bytes()))
+        );
         assert_ttl_about(keys[0].2, Some(HALF));
     })
     .await;
@@ -49,7 +52,11 @@ async fn an_acquire_does_not_overwrite_other_values() {
         for bytes in FOREIGN {
             node.control.put(KEY, bytes, Some(HALF));
             assert_other_value(&node.one(acquire(KEY, &ours, LONG)).await, Some(bytes), Some(HALF));
-            assert_other_value(&node.one(acquire(KEY, &value(1), LONG)).await, Some(bytes), Some(HALF));
+            assert_other_value(
+                &node.one(acquire(KEY, &value(1), LONG)).await,
+                Some(bytes),
+                Some(HALF),
+            );
             assert_other_value(&node.one(inspect(KEY)).await, Some(bytes), Some(HALF));
         }
         node.control.put(KEY, b"x", None);
@@ -69,7 +76,11 @@ async fn an_acquire_that_arrives_twice_is_refused() {
     on_every_node(async |node| {
         for ours in [value(1), request_value(10, 1, 1)] {
             assert_eq!(node.one(acquire(KEY, &ours, ttl(HALF))).await, Reply::Yes);
-            assert_other_value(&node.one(acquire(KEY, &ours, LONG)).await, Some(ours.as_str().as_bytes()), Some(HALF));
+            assert_other_value(
+                &node.one(acquire(KEY, &ours, LONG)).await,
+                Some(ours.as_str().as_bytes()),
+                Some(HALF),
+            );
             assert_eq!(node.one(release(KEY, &ours)).await, Reply::Yes);
         }
     })
@@ -81,9 +92,14 @@ async fn a_retry_replaces_only_a_lower_attempt_of_the_same_request() {
     on_every_node(async |node| {
         let ninth = request_value(10, 9, 5);
         assert_eq!(node.one(acquire(KEY, &ninth, ttl(HALF))).await, Reply::Yes);
-        let refused = [request_value(10, 8, 6), request_value(10, 9, 6), request_value(11, 10, 6), value(10)];
+        let refused =
+            [request_value(10, 8, 6), request_value(10, 9, 6), request_value(11, 10, 6), value(10)];
         for other in refused {
-            assert_other_value(&node.one(acquire(KEY, &other, LONG)).await, Some(ninth.as_str().as_bytes()), Some(HALF));
+            assert_other_value(
+                &node.one(acquire(KEY, &other, LONG)).await,
+                Some(ninth.as_str().as_bytes()),
+                Some(HALF),
+            );
         }
         // Attempts are compared numerically, and the try number is ignored.
         let tenth = request_value(10, 10, 1);
@@ -184,14 +200,22 @@ async fn a_lock_without_an_expiry_does_not_gain_one() {
 async fn an_adoption_replaces_the_old_value_and_never_shortens_the_ttl() {
     on_every_node(async |node| {
         let (old, new) = (value(1), request_value(7, 1, 1));
-        assert_eq!(node.one(adopt(KEY, &old, &new, LONG)).await, Reply::Absent, "what is missing is not adopted");
+        assert_eq!(
+            node.one(adopt(KEY, &old, &new, LONG)).await,
+            Reply::Absent,
+            "what is missing is not adopted"
+        );
         assert_eq!(node.control.keys(), []);
         assert_eq!(node.one(acquire(KEY, &old, LONG)).await, Reply::Yes);
         assert_held(&node.one(adopt(KEY, &old, &new, ttl(HALF))).await, Some(LONG_MS));
         assert_held(&node.one(check(KEY, &new)).await, Some(LONG_MS));
         // Operations with the old value have no effect.
         assert_eq!(node.one(release(KEY, &old)).await, Reply::Absent);
-        assert_other_value(&node.one(renew(KEY, &old, LONG)).await, Some(new.as_str().as_bytes()), Some(LONG_MS));
+        assert_other_value(
+            &node.one(renew(KEY, &old, LONG)).await,
+            Some(new.as_str().as_bytes()),
+            Some(LONG_MS),
+        );
         assert_eq!(node.one(release(KEY, &new)).await, Reply::Yes);
     })
     .await;
@@ -208,8 +232,16 @@ async fn a_revocation_changes_the_value_and_nothing_else() {
             for _ in 0..2 {
                 assert_held(&node.one(revoke(KEY, &old, &new)).await, left_ms);
             }
-            assert_other_value(&node.one(inspect(KEY)).await, Some(new.as_str().as_bytes()), left_ms);
-            assert_other_value(&node.one(renew(KEY, &old, LONG)).await, Some(new.as_str().as_bytes()), left_ms);
+            assert_other_value(
+                &node.one(inspect(KEY)).await,
+                Some(new.as_str().as_bytes()),
+                left_ms,
+            );
+            assert_other_value(
+                &node.one(renew(KEY, &old, LONG)).await,
+                Some(new.as_str().as_bytes()),
+                left_ms,
+            );
         }
         for bytes in FOREIGN {
             node.control.put(KEY, bytes, Some(HALF));
@@ -227,16 +259,26 @@ async fn a_minimum_hold_never_outlasts_the_lease() {
         let (ours, keeper) = (value(1), value(2));
         assert_eq!(node.one(keep(KEY, &ours, &keeper, HALF)).await, Reply::Absent);
         assert_eq!(node.control.keys(), [], "a free name stays free");
-        for (had, wanted, kept) in [(Some(LONG_MS), HALF, HALF), (Some(HALF), LONG_MS, HALF), (None, HALF, HALF)] {
+        for (had, wanted, kept) in
+            [(Some(LONG_MS), HALF, HALF), (Some(HALF), LONG_MS, HALF), (None, HALF, HALF)]
+        {
             node.control.put(KEY, ours.as_str().as_bytes(), had);
             for _ in 0..2 {
                 assert_eq!(node.one(keep(KEY, &ours, &keeper, wanted)).await, Reply::Yes);
             }
-            assert_other_value(&node.one(renew(KEY, &ours, LONG)).await, Some(keeper.as_str().as_bytes()), Some(kept));
+            assert_other_value(
+                &node.one(renew(KEY, &ours, LONG)).await,
+                Some(keeper.as_str().as_bytes()),
+                Some(kept),
+            );
             assert_eq!(node.one(release(KEY, &ours)).await, Reply::Absent);
         }
         node.control.put(KEY, b"x", Some(HALF));
-        assert_other_value(&node.one(keep(KEY, &ours, &keeper, LONG_MS)).await, Some(b"x"), Some(HALF));
+        assert_other_value(
+            &node.one(keep(KEY, &ours, &keeper, LONG_MS)).await,
+            Some(b"x"),
+            Some(HALF),
+        );
     })
     .await;
 }
@@ -248,14 +290,24 @@ async fn a_migration_copy_replaces_only_lower_attempts_of_its_request() {
     on_every_node(async |node| {
         node.control.put(RECORD_KEY, b"redlockd/2 run_id=r routes=2;a>default~eu nodes=a", None);
         let mode = redlockd_engine::lease::HoldMode::Alone;
-        let half =
-            |new: &LockValue| Op::Half { key: KEY.into(), value: new.clone(), before: value(1), ttl: LONG, bucket: None, mode };
+        let half = |new: &LockValue| Op::Half {
+            key: KEY.into(),
+            value: new.clone(),
+            before: value(1),
+            ttl: LONG,
+            bucket: None,
+            mode,
+        };
         let (first, second) = (request_value(7, 1, 1), request_value(7, 2, 2));
         for attempt in [&first, &second, &second] {
             assert_eq!(node.one(half(attempt)).await, Reply::Yes);
         }
         for other in [&first, &request_value(8, 9, 9)] {
-            assert_other_value(&node.one(half(other)).await, Some(second.as_str().as_bytes()), Some(LONG_MS));
+            assert_other_value(
+                &node.one(half(other)).await,
+                Some(second.as_str().as_bytes()),
+                Some(LONG_MS),
+            );
         }
     })
     .await;
@@ -268,14 +320,20 @@ async fn an_adoption_restarts_the_ttl_and_replaces_only_its_own_lower_attempts()
         assert_eq!(node.one(acquire(KEY, &old, ttl(HALF))).await, Reply::Yes);
         assert_held(&node.one(adopt(KEY, &old, &first, LONG)).await, Some(HALF));
         assert_held(&node.one(adopt(KEY, &old, &second, LONG)).await, Some(LONG_MS));
-        let stored = |reply: &Reply| assert_other_value(reply, Some(second.as_str().as_bytes()), Some(LONG_MS));
+        let stored = |reply: &Reply| {
+            assert_other_value(reply, Some(second.as_str().as_bytes()), Some(LONG_MS))
+        };
         stored(&node.one(adopt(KEY, &old, &first, LONG)).await);
         // The proxy repeats an adoption if the routing table changes during it.
         assert_held(&node.one(adopt(KEY, &old, &second, LONG)).await, Some(LONG_MS));
         stored(&node.one(adopt(KEY, &old, &request_value(8, 9, 9), LONG)).await);
         for bytes in FOREIGN {
             node.control.put(KEY, bytes, Some(HALF));
-            assert_other_value(&node.one(adopt(KEY, &old, &second, LONG)).await, Some(bytes), Some(HALF));
+            assert_other_value(
+                &node.one(adopt(KEY, &old, &second, LONG)).await,
+                Some(bytes),
+                Some(HALF),
+            );
         }
         node.control.put_list(KEY);
         assert_other_value(&node.one(adopt(KEY, &old, &second, LONG)).await, None, None);
@@ -290,7 +348,11 @@ async fn a_repair_restores_a_missing_value_with_its_expiry() {
         let ends_at = node.control.now().plus_millis(HALF);
         assert_eq!(node.one(repair(KEY, &ours, ends_at)).await, Reply::Yes);
         assert_held(&node.one(check(KEY, &ours)).await, Some(HALF));
-        assert_eq!(node.one(repair(KEY, &ours, ends_at.plus_millis(HALF))).await, Reply::Absent, "it is there");
+        assert_eq!(
+            node.one(repair(KEY, &ours, ends_at.plus_millis(HALF))).await,
+            Reply::Absent,
+            "it is there"
+        );
         assert_held(&node.one(check(KEY, &ours)).await, Some(HALF));
         node.control.put(KEY, b"x", None);
         assert_eq!(node.one(repair(KEY, &ours, ends_at)).await, Reply::Absent);
@@ -308,8 +370,10 @@ async fn a_repair_after_its_expiry_creates_no_key() {
         let now_ms = node.control.now().as_millis();
         for ends_at_ms in [1, now_ms - 1_000] {
             let late = repair(KEY, &value(1), NodeTimestamp { micros: ends_at_ms * 1_000 });
-            let replies =
-                node.call(&[late, inspect(KEY), acquire(KEY, &value(2), LONG), release(KEY, &value(2))]).await.replies;
+            let replies = node
+                .call(&[late, inspect(KEY), acquire(KEY, &value(2), LONG), release(KEY, &value(2))])
+                .await
+                .replies;
             assert_eq!(replies[1..], [Reply::Absent, Reply::Yes, Reply::Yes], "{ends_at_ms}");
             assert_eq!(node.control.keys(), []);
         }
@@ -325,8 +389,16 @@ async fn check_and_inspect_return_the_stored_value_without_changing_it() {
         assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
         assert_eq!(node.one(acquire(KEY, &ours, ttl(HALF))).await, Reply::Yes);
         assert_held(&node.one(check(KEY, &ours)).await, Some(HALF));
-        assert_other_value(&node.one(check(KEY, &theirs)).await, Some(ours.as_str().as_bytes()), Some(HALF));
-        assert_other_value(&node.one(inspect(KEY)).await, Some(ours.as_str().as_bytes()), Some(HALF));
+        assert_other_value(
+            &node.one(check(KEY, &theirs)).await,
+            Some(ours.as_str().as_bytes()),
+            Some(HALF),
+        );
+        assert_other_value(
+            &node.one(inspect(KEY)).await,
+            Some(ours.as_str().as_bytes()),
+            Some(HALF),
+        );
         node.control.put_list(KEY);
         assert_eq!(node.one(check(KEY, &ours)).await, Reply::Absent);
         assert_other_value(&node.one(inspect(KEY)).await, None, None);
@@ -346,7 +418,10 @@ async fn a_lease_expires_but_not_before_its_ttl() {
             let replies = node.call(batch).await;
             assert_eq!(replies.replies[0], Reply::Yes);
             let gone = node.until(inspect(KEY), &Reply::Absent).await;
-            assert!(gone.as_millis() - replies.time.as_millis() >= 300, "{replies:?}, gone at {gone:?}");
+            assert!(
+                gone.as_millis() - replies.time.as_millis() >= 300,
+                "{replies:?}, gone at {gone:?}"
+            );
         }
     })
     .await;
@@ -385,7 +460,8 @@ pub const BLOCK: u64 = 1_000_000;
 async fn a_counter_counts_to_the_end_of_its_block() {
     on_every_node(async |node| {
         node.control.put("counter", &node.counter_state(100, 110), None);
-        let counted = |last, block_end| Reply::Tokens { last, block_end, run_id: node.run_id.clone() };
+        let counted =
+            |last, block_end| Reply::Tokens { last, block_end, run_id: node.run_id.clone() };
         let no_block = Reply::NoBlock { run_id: node.run_id.clone() };
         assert_eq!(node.one(tokens("counter", 3)).await, counted(103, 110));
         assert_eq!(node.one(tokens("counter", 0)).await, counted(103, 110));
@@ -419,10 +495,15 @@ async fn a_counter_with_another_run_id_needs_a_new_block() {
         }
         node.control.delete("counter");
         assert_eq!(node.one(tokens("counter", 0)).await, no_block, "a look finds it too");
-        let counted = |last, block_end| Reply::Tokens { last, block_end, run_id: node.run_id.clone() };
+        let counted =
+            |last, block_end| Reply::Tokens { last, block_end, run_id: node.run_id.clone() };
         assert_eq!(node.one(give_block(0, 2 * BLOCK)).await, counted(BLOCK, 2 * BLOCK));
         assert_eq!(node.one(tokens("counter", 5)).await, counted(BLOCK + 5, 2 * BLOCK));
-        assert_eq!(node.one(give_block(1, BLOCK)).await, counted(BLOCK + 6, 2 * BLOCK), "an earlier block than its own");
+        assert_eq!(
+            node.one(give_block(1, BLOCK)).await,
+            counted(BLOCK + 6, 2 * BLOCK),
+            "an earlier block than its own"
+        );
         assert_eq!(node.one(give_block(1, 2 * BLOCK)).await, counted(BLOCK + 7, 2 * BLOCK));
     })
     .await;
@@ -431,7 +512,13 @@ async fn a_counter_with_another_run_id_needs_a_new_block() {
 #[tokio::test]
 async fn the_stored_block_end_only_increases() {
     on_every_node(async |node| {
-        let stored = |text: &str| Reply::Other(StoredLock { value: Some(text.as_bytes().into()), left_ms: None, sharers: 0 });
+        let stored = |text: &str| {
+            Reply::Other(StoredLock {
+                value: Some(text.as_bytes().into()),
+                left_ms: None,
+                sharers: 0,
+            })
+        };
         assert_eq!(node.one(raise(10, "a")).await, Reply::Yes);
         assert_eq!(node.one(raise(10, "a")).await, stored("10 a"), "not higher");
         assert_eq!(node.one(raise(9, "b")).await, stored("10 a"), "not higher");
@@ -444,7 +531,11 @@ async fn the_stored_block_end_only_increases() {
 }
 
 fn change(expected: &str, new: &str, lift: Option<&str>) -> Op {
-    let change = MembershipRecordChange { expected: expected.into(), new: new.into(), lift: lift.map(Into::into) };
+    let change = MembershipRecordChange {
+        expected: expected.into(),
+        new: new.into(),
+        lift: lift.map(Into::into),
+    };
     Op::Record { key: RECORD_KEY.into(), change }
 }
 
@@ -454,7 +545,11 @@ async fn the_membership_record_is_always_returned_and_updated_by_compare_and_set
         let change = |expected: &str, new: &str| change(expected, new, None);
         assert_eq!(&*node.call(&[]).await.record, "");
         let both = node.call(&[change("", "one"), change("", "two")]).await;
-        assert_eq!((&*both.record, &both.replies[..]), ("", &[Reply::Yes, Reply::Absent][..]), "as it was before");
+        assert_eq!(
+            (&*both.record, &both.replies[..]),
+            ("", &[Reply::Yes, Reply::Absent][..]),
+            "as it was before"
+        );
         assert_eq!(&*node.call(&[]).await.record, "one");
         assert_eq!(node.one(change("two", "three")).await, Reply::Absent);
         assert_eq!(node.one(change("one", "two")).await, Reply::Yes);
@@ -513,10 +608,19 @@ async fn locks_are_extended_by_the_size_of_a_clock_step() {
             }
             from = next;
         }
-        assert_other_value(&node.one(inspect("lock:b")).await, Some(value(1).as_str().as_bytes()), Some(LONG_MS + 7_000));
-        assert_other_value(&node.one(inspect("other")).await, Some(value(1).as_str().as_bytes()), Some(LONG_MS));
+        assert_other_value(
+            &node.one(inspect("lock:b")).await,
+            Some(value(1).as_str().as_bytes()),
+            Some(LONG_MS + 7_000),
+        );
+        assert_other_value(
+            &node.one(inspect("other")).await,
+            Some(value(1).as_str().as_bytes()),
+            Some(LONG_MS),
+        );
         assert_other_value(&node.one(inspect("lock:a")).await, Some(b"one"), None);
-        let other = Op::Lengthen { key: "lock:".into(), mark: "n".into(), ms: 7_000, from: "0".into() };
+        let other =
+            Op::Lengthen { key: "lock:".into(), mark: "n".into(), ms: 7_000, from: "0".into() };
         assert_eq!(node.one(other).await, Reply::Absent, "another mark");
     })
     .await;
@@ -528,7 +632,10 @@ async fn a_server_reports_its_replication_id() {
         let ask = Op::Replication { key: RECORD_KEY.into() };
         let replies = node.call(&[acquire("a", &value(1), LONG), ask, inspect("b")]).await.replies;
         let Reply::Replication(replication) = &replies[1] else { panic!("{replies:?}") };
-        assert!(!replication.replid.is_empty() && !replication.was_replica && !replication.has_others, "{replication:?}");
+        assert!(
+            !replication.replid.is_empty() && !replication.was_replica && !replication.has_others,
+            "{replication:?}"
+        );
         assert_eq!([&replies[0], &replies[2]], [&Reply::Yes, &Reply::Absent]);
     })
     .await;
@@ -538,7 +645,13 @@ async fn a_server_reports_its_replication_id() {
 #[tokio::test]
 async fn a_record_update_raises_the_block_end_and_never_lowers_it() {
     on_every_node(async |node| {
-        let stored = |text: &str| Reply::Other(StoredLock { value: Some(text.as_bytes().into()), left_ms: None, sharers: 0 });
+        let stored = |text: &str| {
+            Reply::Other(StoredLock {
+                value: Some(text.as_bytes().into()),
+                left_ms: None,
+                sharers: 0,
+            })
+        };
         node.control.put(BLOCK_KEY, b"12 b", None);
         assert_eq!(node.one(change("", "one", Some("11 a"))).await, Reply::Yes);
         assert_eq!(node.one(inspect(BLOCK_KEY)).await, stored("12 b"));
@@ -559,11 +672,19 @@ async fn a_record_update_fails_if_the_block_end_cannot_be_written() {
     for server in super::real_servers::servers() {
         println!("on {}", server.name);
         let redis = Redis::start_program(&server.program, &[], &[]);
-        let node = RedisNode::new(&RedisAddress::parse(&redis.url()).unwrap(), None, TEST_TIMEOUT, true);
+        let node =
+            RedisNode::new(&RedisAddress::parse(&redis.url()).unwrap(), None, TEST_TIMEOUT, true);
         let connection = node.connect().await.unwrap();
         connection.probe().await.unwrap();
-        let call = async || connection.call(&[&change("", "one", Some("5 a"))], BatchRoundTripLimit::RoundTrips).await;
-        assert_eq!(redis.cli(&["ACL", "SETUSER", "default", "resetkeys", "~redlockd:member"]), "OK");
+        let call = async || {
+            connection
+                .call(&[&change("", "one", Some("5 a"))], BatchRoundTripLimit::RoundTrips)
+                .await
+        };
+        assert_eq!(
+            redis.cli(&["ACL", "SETUSER", "default", "resetkeys", "~redlockd:member"]),
+            "OK"
+        );
         assert!(call().await.is_err());
         assert_eq!(redis.cli(&["EXISTS", RECORD_KEY]), "0");
         assert_eq!(redis.cli(&["ACL", "SETUSER", "default", "allkeys"]), "OK");
@@ -592,19 +713,40 @@ async fn the_script_increments_a_bucket_only_for_an_accepted_acquire_after_initi
         let base = 1_700_000_000_000_000;
         assert_eq!(node.one(lift(base, "")).await, Reply::Yes);
         assert_eq!(node.one(counted(&value(1))).await, Reply::Counted { number: base + 1 });
-        assert_other_value(&node.one(counted(&value(2))).await, Some(value(1).as_str().as_bytes()), Some(LONG_MS));
+        assert_other_value(
+            &node.one(counted(&value(2))).await,
+            Some(value(1).as_str().as_bytes()),
+            Some(LONG_MS),
+        );
         assert_eq!(node.one(release(KEY, &value(1))).await, Reply::Yes);
-        assert_eq!(node.one(counted(&value(2))).await, Reply::Counted { number: base + 2 }, "a refusal counts nothing");
+        assert_eq!(
+            node.one(counted(&value(2))).await,
+            Reply::Counted { number: base + 2 },
+            "a refusal counts nothing"
+        );
 
-        let raise = |value: &LockValue, token| Op::RaiseBucket { key: KEY.into(), value: value.clone(), bucket: 7, token };
-        assert_eq!(node.one(raise(&value(1), base + 50)).await, Reply::Absent, "not where our value is gone");
+        let raise = |value: &LockValue, token| Op::RaiseBucket {
+            key: KEY.into(),
+            value: value.clone(),
+            bucket: 7,
+            token,
+        };
+        assert_eq!(
+            node.one(raise(&value(1), base + 50)).await,
+            Reply::Absent,
+            "not where our value is gone"
+        );
         assert_eq!(node.one(raise(&value(2), base + 50)).await, Reply::Yes);
         assert_eq!(node.one(raise(&value(2), base + 9)).await, Reply::Yes, "never down");
         assert_eq!(node.one(release(KEY, &value(2))).await, Reply::Yes);
         assert_eq!(node.one(counted(&value(3))).await, Reply::Counted { number: base + 51 });
 
         assert_eq!(node.one(lift(base + 5, "7=3,8=1700000000000099")).await, Reply::Yes);
-        assert_eq!(read_counters(node).await, (base + 5, [(7, base + 51), (8, 1_700_000_000_000_099)].into()), "only upwards");
+        assert_eq!(
+            read_counters(node).await,
+            (base + 5, [(7, base + 51), (8, 1_700_000_000_000_099)].into()),
+            "only upwards"
+        );
         // A base above a bucket's value raises the bucket when it is next used.
         assert_eq!(node.one(lift(base + 1_000, "")).await, Reply::Yes);
         assert_eq!(node.one(release(KEY, &value(3))).await, Reply::Yes);
@@ -618,7 +760,12 @@ fn handed_over(released: bool, number: Option<u64>) -> Reply {
 }
 
 fn assert_handover_failed(reply: &Reply, was_there: bool, error: &str) {
-    let Reply::HandedOver { released, number: None, no_vote: Some(NodeErrorKind::ServerError(why)) } = reply else {
+    let Reply::HandedOver {
+        released,
+        number: None,
+        no_vote: Some(NodeErrorKind::ServerError(why)),
+    } = reply
+    else {
         panic!("{reply:?}")
     };
     assert_eq!(*released, was_there);
@@ -635,9 +782,17 @@ async fn a_handover_replaces_the_released_value_or_sets_a_missing_key() {
         assert_eq!(keys[0].1.as_deref(), Some(new.as_str().as_bytes()));
         assert_ttl_about(keys[0].2, Some(LONG_MS));
         // A handover is refused once the key holds a value other than the released one.
-        assert_other_value(&node.one(handover(KEY, &old, &third, LONG)).await, Some(new.as_str().as_bytes()), Some(LONG_MS));
+        assert_other_value(
+            &node.one(handover(KEY, &old, &third, LONG)).await,
+            Some(new.as_str().as_bytes()),
+            Some(LONG_MS),
+        );
         assert_eq!(node.one(release(KEY, &new)).await, Reply::Yes);
-        assert_eq!(node.one(handover(KEY, &old, &third, LONG)).await, handed_over(false, None), "nobody had it");
+        assert_eq!(
+            node.one(handover(KEY, &old, &third, LONG)).await,
+            handed_over(false, None),
+            "nobody had it"
+        );
         assert_held(&node.one(check(KEY, &third)).await, Some(LONG_MS));
     })
     .await;
@@ -648,7 +803,11 @@ async fn a_handover_does_not_overwrite_other_values() {
     on_every_node(async |node| {
         for bytes in FOREIGN {
             node.control.put(KEY, bytes, Some(HALF));
-            assert_other_value(&node.one(handover(KEY, &value(1), &value(2), LONG)).await, Some(bytes), Some(HALF));
+            assert_other_value(
+                &node.one(handover(KEY, &value(1), &value(2), LONG)).await,
+                Some(bytes),
+                Some(HALF),
+            );
         }
         node.control.put_list(KEY);
         assert_other_value(&node.one(handover(KEY, &value(1), &value(2), LONG)).await, None, None);
@@ -674,10 +833,24 @@ async fn a_handover_increments_the_bucket_or_falls_back_to_a_release() {
         assert_eq!(node.one(inspect(KEY)).await, Reply::Absent, "released all the same");
         assert_handover_failed(&node.one(counted(&old, &new)).await, false, "NOCOUNTERS");
         mark_recovering(node);
-        node.one(Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "m".into(), base: 100, numbers: "".into() }).await;
+        node.one(Op::LiftCounters {
+            key: COUNTERS_KEY.into(),
+            mark: "m".into(),
+            base: 100,
+            numbers: "".into(),
+        })
+        .await;
         assert_eq!(node.one(counted(&old, &new)).await, handed_over(false, Some(101)));
-        assert_other_value(&node.one(counted(&old, &third)).await, Some(new.as_str().as_bytes()), Some(LONG_MS));
-        assert_eq!(node.one(counted(&new, &third)).await, handed_over(true, Some(102)), "a refusal counts nothing");
+        assert_other_value(
+            &node.one(counted(&old, &third)).await,
+            Some(new.as_str().as_bytes()),
+            Some(LONG_MS),
+        );
+        assert_eq!(
+            node.one(counted(&new, &third)).await,
+            handed_over(true, Some(102)),
+            "a refusal counts nothing"
+        );
     })
     .await;
 }
@@ -687,7 +860,11 @@ async fn a_handover_becomes_a_release_when_the_server_is_out_of_memory() {
     on_every_node(async |node| {
         node.one(acquire(KEY, &value(1), LONG)).await;
         node.control.set_full(true);
-        assert_handover_failed(&node.one(handover(KEY, &value(1), &value(2), LONG)).await, true, "OOM");
+        assert_handover_failed(
+            &node.one(handover(KEY, &value(1), &value(2), LONG)).await,
+            true,
+            "OOM",
+        );
         node.control.set_full(false);
         assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
     })
@@ -711,11 +888,18 @@ async fn read_counters(node: &NodeUnderTest) -> (u64, BTreeMap<u16, u64>) {
 #[tokio::test]
 async fn all_buckets_are_returned_in_pages() {
     on_every_node(async |node| {
-        let numbers: BTreeMap<u16, u64> = (0..16_384).map(|bucket| (bucket, 1_000_000 + u64::from(bucket))).collect();
-        let pairs: Vec<String> = numbers.iter().map(|(bucket, number)| format!("{bucket}={number}")).collect();
+        let numbers: BTreeMap<u16, u64> =
+            (0..16_384).map(|bucket| (bucket, 1_000_000 + u64::from(bucket))).collect();
+        let pairs: Vec<String> =
+            numbers.iter().map(|(bucket, number)| format!("{bucket}={number}")).collect();
         mark_recovering(node);
         for part in pairs.chunks(1_000) {
-            let op = Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "m".into(), base: 17, numbers: part.join(",").into() };
+            let op = Op::LiftCounters {
+                key: COUNTERS_KEY.into(),
+                mark: "m".into(),
+                base: 17,
+                numbers: part.join(",").into(),
+            };
             assert_eq!(node.one(op).await, Reply::Yes);
         }
         assert_eq!(read_counters(node).await, (17, numbers));
@@ -727,7 +911,10 @@ async fn all_buckets_are_returned_in_pages() {
 async fn the_permission_test_leaves_no_key() {
     on_every_node(async |node| {
         for has_quorum_counter in [false, true] {
-            assert_eq!(node.one(Op::test_permissions(KEY.into(), has_quorum_counter)).await, Reply::Yes);
+            assert_eq!(
+                node.one(Op::test_permissions(KEY.into(), has_quorum_counter)).await,
+                Reply::Yes
+            );
             assert_eq!(node.one(inspect(KEY)).await, Reply::Absent);
         }
     })

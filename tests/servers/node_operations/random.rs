@@ -72,7 +72,9 @@ impl OpGenerator {
             3 if self.one_in(3) => keep(key, &value, &self.value(), ttl_ms),
             3 => adopt(key, &value, &self.value(), ttl(ttl_ms)),
             4 if self.one_in(2) => self.shared(key, &value, ttl_ms, now),
-            4 if self.one_in(4) => repair(key, &value, NodeTimestamp { micros: now.micros - STEP_MS * 1_000 }),
+            4 if self.one_in(4) => {
+                repair(key, &value, NodeTimestamp { micros: now.micros - STEP_MS * 1_000 })
+            }
             4 => repair(key, &value, now.plus_millis(ttl_ms)),
             5 if self.one_in(2) => handover(key, &value, &self.value(), ttl(ttl_ms)),
             5 => check(key, &value),
@@ -87,12 +89,24 @@ impl OpGenerator {
     /// Returns a random shared-lock operation.
     fn shared(&mut self, key: &str, value: &LockValue, ttl_ms: u64, now: NodeTimestamp) -> Op {
         match self.0.random_range(0..8) {
-            0..3 => shared_locks::join(key, value, ttl(ttl_ms), STEP_MS * self.0.random_range(0..3)),
+            0..3 => {
+                shared_locks::join(key, value, ttl(ttl_ms), STEP_MS * self.0.random_range(0..3))
+            }
             3 => shared_locks::leave(key, value),
             4 => shared_locks::prolong(key, value, Some(ttl(ttl_ms)).filter(|_| self.one_in(2))),
             5 => shared_locks::restore(key, value, now.plus_millis(ttl_ms)),
-            6 => shared_locks::swap(key, value, &self.value(), Some(ttl(ttl_ms)).filter(|_| self.one_in(2))),
-            _ => shared_locks::writer_intent(key, "somebody", STEP_MS + STEP_MS / 2, if self.one_in(2) { 0 } else { ttl_ms }),
+            6 => shared_locks::swap(
+                key,
+                value,
+                &self.value(),
+                Some(ttl(ttl_ms)).filter(|_| self.one_in(2)),
+            ),
+            _ => shared_locks::writer_intent(
+                key,
+                "somebody",
+                STEP_MS + STEP_MS / 2,
+                if self.one_in(2) { 0 } else { ttl_ms },
+            ),
         }
     }
 
@@ -128,7 +142,8 @@ fn parts_of(reply: &Reply) -> (String, Option<u64>) {
         Reply::Other(stored) => {
             // If several shared holders expire almost together, any of them may be reported as the
             // last.
-            let value = stored.value.as_deref().filter(|_| stored.sharers < 2).map(String::from_utf8_lossy);
+            let value =
+                stored.value.as_deref().filter(|_| stored.sharers < 2).map(String::from_utf8_lossy);
             (format!("Other {value:?} {}", stored.sharers), stored.left_ms)
         }
         Reply::Unknown(why) => (format!("Unknown {}", error(&why.kind.to_string())), None),
@@ -142,7 +157,10 @@ fn parts_of(reply: &Reply) -> (String, Option<u64>) {
 /// Returns an error's code, because its message differs between servers.
 fn error(text: &str) -> &str {
     let known = ["OOM", "WRONGTYPE"];
-    known.iter().find(|word| text.contains(**word)).unwrap_or_else(|| panic!("an unexpected error: {text}"))
+    known
+        .iter()
+        .find(|word| text.contains(**word))
+        .unwrap_or_else(|| panic!("an unexpected error: {text}"))
 }
 
 fn same_time(a: Option<u64>, b: Option<u64>) -> bool {
@@ -176,7 +194,12 @@ fn assert_same_keys(simulated: &[StoredKey], real: &[StoredKey], run_ids: [&str;
 /// The number of replies of each kind.
 type ReplyCounts = BTreeMap<String, usize>;
 
-async fn compare(simulated: &mut NodeUnderTest, real: &mut NodeUnderTest, seed: u64, seen: &mut ReplyCounts) {
+async fn compare(
+    simulated: &mut NodeUnderTest,
+    real: &mut NodeUnderTest,
+    seed: u64,
+    seen: &mut ReplyCounts,
+) {
     let mut generator = OpGenerator(StdRng::seed_from_u64(seed));
     for node in [&mut *simulated, &mut *real] {
         node.control.put("counter", &node.counter_state(0, 200), None);
@@ -193,12 +216,17 @@ async fn compare(simulated: &mut NodeUnderTest, real: &mut NodeUnderTest, seed: 
         let theirs = call(real, &batch, full).await;
         assert_eq!(ours.len(), theirs.len());
         for ((op, ours), theirs) in batch.iter().zip(&ours).zip(&theirs) {
-            let ((kind, left), (expected, expected_left)) = (parts(ours, &simulated.run_id), parts(theirs, &real.run_id));
+            let ((kind, left), (expected, expected_left)) =
+                (parts(ours, &simulated.run_id), parts(theirs, &real.run_id));
             let same = kind == expected && same_time(left, expected_left);
             assert!(same, "batch {number}, full {full}, {op:?}: {ours:?}, really {theirs:?}");
             *seen.entry(kind.split(' ').next().unwrap().to_owned()).or_default() += 1;
         }
-        assert_same_keys(&simulated.control.keys(), &real.control.keys(), [&simulated.run_id, &real.run_id]);
+        assert_same_keys(
+            &simulated.control.keys(),
+            &real.control.keys(),
+            [&simulated.run_id, &real.run_id],
+        );
     }
 }
 
@@ -222,10 +250,14 @@ async fn the_simulated_node_matches_real_servers() {
         let mut total = ReplyCounts::new();
         for seed in &seeds {
             println!("{} SEED={seed}", server.name);
-            let (mut simulated, mut real) = (NodeUnderTest::simulated().await, NodeUnderTest::real(&server).await);
+            let (mut simulated, mut real) =
+                (NodeUnderTest::simulated().await, NodeUnderTest::real(&server).await);
             compare(&mut simulated, &mut real, *seed, &mut total).await;
         }
         println!("{total:?}");
-        assert!(seeds.len() == 1 || total.values().filter(|count| **count > 20).count() >= 8, "{total:?}");
+        assert!(
+            seeds.len() == 1 || total.values().filter(|count| **count > 20).count() >= 8,
+            "{total:?}"
+        );
     }
 }

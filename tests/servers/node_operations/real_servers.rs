@@ -35,10 +35,15 @@ pub fn servers() -> Vec<ServerVersion> {
     let installed = ServerVersion { name: "redis", program: "redis-server".into() };
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/servers");
     let others = SERVERS.iter().filter(|(.., always)| all || *always);
-    let others = others.map(|(name, program, _)| ServerVersion { name, program: folder.join(program) });
+    let others =
+        others.map(|(name, program, _)| ServerVersion { name, program: folder.join(program) });
     // Skip missing servers. `make test` reports them if `micromamba` is not installed.
     let is_there = |server: &ServerVersion| {
-        assert!(!all || server.program.exists(), "no {}: `make target/servers/ready` puts it there", server.name);
+        assert!(
+            !all || server.program.exists(),
+            "no {}: `make target/servers/ready` puts it there",
+            server.name
+        );
         server.program.exists()
     };
     std::iter::once(installed).chain(others.filter(is_there)).collect()
@@ -69,7 +74,9 @@ impl RunningServer {
     fn try_command(&mut self, words: &[&[u8]]) -> Result<RespValue, String> {
         let mut request = format!("*{}\r\n", words.len()).into_bytes();
         for word in words {
-            request.extend(format!("${}\r\n", word.len()).bytes().chain(word.iter().copied()).chain(*b"\r\n"));
+            request.extend(
+                format!("${}\r\n", word.len()).bytes().chain(word.iter().copied()).chain(*b"\r\n"),
+            );
         }
         self.stream.get_mut().write_all(&request).unwrap();
         self.read()
@@ -89,7 +96,9 @@ impl RunningServer {
                 self.stream.read_exact(&mut bytes).unwrap();
                 RespValue::Bytes(bytes[..bytes.len() - 2].into())
             }
-            ("*", Ok(length)) => RespValue::List((0..length).map(|_| self.read()).collect::<Result<_, _>>()?),
+            ("*", Ok(length)) => {
+                RespValue::List((0..length).map(|_| self.read()).collect::<Result<_, _>>()?)
+            }
             _ => panic!("{line}"),
         })
     }
@@ -100,14 +109,16 @@ impl RunningServer {
         if self.command(&[b"TYPE", key.as_bytes()]) != RespValue::Bytes(b"zset".as_slice().into()) {
             return self.found_one(key).into_iter().collect();
         }
-        let (now, now_ms) =
-            (self.command(&[b"TIME"]), |words| redlockd_cluster::node::script_replies::time(words).unwrap().as_millis());
+        let (now, now_ms) = (self.command(&[b"TIME"]), |words| {
+            redlockd_cluster::node::script_replies::time(words).unwrap().as_millis()
+        });
         let (RespValue::List(now), RespValue::List(members)) =
             (now, self.command(&[b"ZRANGE", key.as_bytes(), b"0", b"-1", b"WITHSCORES"]))
         else {
             panic!("no lists")
         };
-        let (now_ms, members) = (now_ms(&mut now.into_iter()), members.into_iter().map(text).collect::<Vec<_>>());
+        let (now_ms, members) =
+            (now_ms(&mut now.into_iter()), members.into_iter().map(text).collect::<Vec<_>>());
         let member = |pair: &[String]| {
             let left = pair[1].parse::<u64>().unwrap().saturating_sub(now_ms);
             (left > 0).then(|| (key.clone(), Some(pair[0].clone().into_bytes()), Some(left)))
@@ -120,10 +131,12 @@ impl RunningServer {
     fn found_one(&mut self, key: String) -> Option<StoredKey> {
         let left = self.command(&[b"PTTL", key.as_bytes()]);
         let bytes = match self.command(&[b"TYPE", key.as_bytes()]) {
-            RespValue::Bytes(kind) if &*kind == b"string" => match self.command(&[b"GET", key.as_bytes()]) {
-                RespValue::Bytes(bytes) => Some(bytes.to_vec()),
-                _ => return None,
-            },
+            RespValue::Bytes(kind) if &*kind == b"string" => {
+                match self.command(&[b"GET", key.as_bytes()]) {
+                    RespValue::Bytes(bytes) => Some(bytes.to_vec()),
+                    _ => return None,
+                }
+            }
             _ => None,
         };
         match left {
@@ -162,7 +175,9 @@ impl ServerControl for RunningServer {
     }
 
     fn keys(&mut self) -> Vec<StoredKey> {
-        let RespValue::List(names) = self.command(&[b"KEYS", b"*"]) else { panic!("KEYS is no list") };
+        let RespValue::List(names) = self.command(&[b"KEYS", b"*"]) else {
+            panic!("KEYS is no list")
+        };
         let mut names: Vec<String> = names.into_iter().map(text).collect();
         names.sort();
         names.into_iter().flat_map(|key| self.found(key)).collect()

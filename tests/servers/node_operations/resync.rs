@@ -15,7 +15,13 @@ fn resync(lesson: ResyncOp) -> Op {
 }
 
 fn join(value: &LockValue) -> Op {
-    Op::Join { key: KEY.into(), value: value.clone(), ttl: ttl(LONG_MS / 2), waited_ms: 0, bucket: None }
+    Op::Join {
+        key: KEY.into(),
+        value: value.clone(),
+        ttl: ttl(LONG_MS / 2),
+        waited_ms: 0,
+        bucket: None,
+    }
 }
 
 #[tokio::test]
@@ -34,11 +40,23 @@ async fn keys_of_other_programs_are_never_changed() {
         node.control.put(RECORD_KEY, RECOVERING, None);
         let lease = request_value(1, 1, 1);
         for (script, text) in foreign {
-            node.control.eval(&format!("redis.call('DEL', ARGV[1]) {script}"), &[KEY.as_bytes(), text.as_bytes()]).unwrap();
-            node.call(&[resync(ResyncOp::Drop(text.into())), resync(ResyncOp::Unshare(text.into()))]).await;
-            let [hold, share] = [ResyncOp::Hold, ResyncOp::Share].map(|write| resync(write(lease.as_str().into(), LONG_MS)));
+            node.control
+                .eval(
+                    &format!("redis.call('DEL', ARGV[1]) {script}"),
+                    &[KEY.as_bytes(), text.as_bytes()],
+                )
+                .unwrap();
+            node.call(&[
+                resync(ResyncOp::Drop(text.into())),
+                resync(ResyncOp::Unshare(text.into())),
+            ])
+            .await;
+            let [hold, share] = [ResyncOp::Hold, ResyncOp::Share]
+                .map(|write| resync(write(lease.as_str().into(), LONG_MS)));
             for op in [inspect(KEY), hold, share, join(&lease), inspect(KEY)] {
-                let Reply::Other(stored) = node.one(op.clone()).await else { panic!("{op:?} after {script}") };
+                let Reply::Other(stored) = node.one(op.clone()).await else {
+                    panic!("{op:?} after {script}")
+                };
                 let expected = script.contains("'SET'").then_some(text.as_bytes());
                 assert_eq!(
                     (stored.value.as_deref(), stored.left_ms.is_some()),
@@ -58,7 +76,11 @@ async fn a_guard_never_reports_a_lease_as_absent() {
         let [lease, other] = [1, 2].map(|request| request_value(request, 1, 1));
         let string = ResyncOp::Hold(format!("blocked:{DIGEST}").into(), LONG_MS);
         let member = ResyncOp::Share(format!("{:032}.blocked", 0).into(), LONG_MS);
-        for (mode, guard) in [(HoldMode::Alone, string.clone()), (HoldMode::Shared, string), (HoldMode::Shared, member)] {
+        for (mode, guard) in [
+            (HoldMode::Alone, string.clone()),
+            (HoldMode::Shared, string),
+            (HoldMode::Shared, member),
+        ] {
             assert_eq!(node.one(resync(guard)).await, Reply::Yes);
             let release = Op::release(mode, KEY.into(), lease.clone(), None);
             let ops = [
@@ -71,15 +93,25 @@ async fn a_guard_never_reports_a_lease_as_absent() {
             ];
             for (op, reply) in ops.iter().zip(node.call(&ops).await.replies) {
                 let Reply::Other(stored) = reply else { panic!("{op:?}: {reply:?}") };
-                assert!(String::from_utf8_lossy(&stored.value.unwrap()).contains("blocked"), "{op:?}");
+                assert!(
+                    String::from_utf8_lossy(&stored.value.unwrap()).contains("blocked"),
+                    "{op:?}"
+                );
             }
         }
 
-        assert_eq!(node.one(join(&other)).await, Reply::Yes, "a guard among shared holders admits more of them");
+        assert_eq!(
+            node.one(join(&other)).await,
+            Reply::Yes,
+            "a guard among shared holders admits more of them"
+        );
         let Reply::Other(stored) = node.one(inspect(KEY)).await else { panic!("the key is gone") };
         assert_eq!((stored.value.as_deref(), stored.sharers), (Some(other.as_str().as_bytes()), 1));
         node.one(Op::release(HoldMode::Shared, KEY.into(), other.clone(), None)).await;
-        assert!(matches!(node.one(acquire(KEY, &other, LONG)).await, Reply::Other(_)), "the guard outlasts the last holder");
+        assert!(
+            matches!(node.one(acquire(KEY, &other, LONG)).await, Reply::Other(_)),
+            "the guard outlasts the last holder"
+        );
     })
     .await;
 }

@@ -46,16 +46,26 @@ async fn keys(node: &mut NodeUnderTest, prefix: &str) -> Vec<String> {
 #[tokio::test]
 async fn one_operation_reads_all_slots_of_a_semaphore() {
     on_every_node(async |node| {
-        let look = |slots, request: &str| Op::Slots { key: "lock:s".into(), slots, request: request.into() };
-        let slots_reply = |taken: &str, full_for_ms| Reply::Slots { taken: taken.as_bytes().into(), full_for_ms };
+        let look = |slots, request: &str| Op::Slots {
+            key: "lock:s".into(),
+            slots,
+            request: request.into(),
+        };
+        let slots_reply =
+            |taken: &str, full_for_ms| Reply::Slots { taken: taken.as_bytes().into(), full_for_ms };
         assert_eq!(node.one(look(3, "")).await, slots_reply("000", None));
         let of_request = request_value(10, 1, 1);
         node.one(acquire("lock:s#1", &of_request, LONG)).await;
         node.one(acquire("lock:s", &value(1), ttl(HALF))).await;
         assert_eq!(node.one(look(3, "")).await, slots_reply("110", None));
         assert_eq!(node.one(look(3, &of_request.as_str()[..33])).await, slots_reply("120", None));
-        assert_eq!(node.one(look(1_000, "")).await, slots_reply(&format!("11{}", "0".repeat(998)), None));
-        let Reply::Slots { taken, full_for_ms } = node.one(look(2, "")).await else { panic!("no slots") };
+        assert_eq!(
+            node.one(look(1_000, "")).await,
+            slots_reply(&format!("11{}", "0".repeat(998)), None)
+        );
+        let Reply::Slots { taken, full_for_ms } = node.one(look(2, "")).await else {
+            panic!("no slots")
+        };
         assert_eq!(&*taken, b"11");
         assert_ttl_about(full_for_ms, Some(HALF));
         node.control.put("lock:s", b"x", None);
@@ -101,7 +111,10 @@ async fn a_scan_skips_other_keys_in_larger_steps_and_can_read_given_keys() {
         assert_eq!((locks.len(), parts), (2, 2));
         let keys = lua_scripts::pack(&["lock:b", "lock:gone"].map(Arc::from));
         let locks = vec![("lock:b".into(), locks["lock:b"].clone())];
-        assert_eq!(node.one(scan("lock:", format!("={keys}").into())).await, Reply::Scanned { next: "0".into(), locks });
+        assert_eq!(
+            node.one(scan("lock:", format!("={keys}").into())).await,
+            Reply::Scanned { next: "0".into(), locks }
+        );
     })
     .await;
 }
@@ -109,27 +122,36 @@ async fn a_scan_skips_other_keys_in_larger_steps_and_can_read_given_keys() {
 #[tokio::test]
 async fn a_multi_key_read_returns_the_requested_locks() {
     on_every_node(async |node| {
-        let keys = ["lock:a", "lock:12:b", "lock:", "lock:ü\n:7:", "lock:list", "lock:gone"].map(Arc::from);
+        let keys = ["lock:a", "lock:12:b", "lock:", "lock:ü\n:7:", "lock:list", "lock:gone"]
+            .map(Arc::from);
         keys[..4].iter().for_each(|key| node.control.put(key, key.as_bytes(), Some(HALF)));
         node.control.put_list("lock:list");
         node.control.put("lock:other", b"x", None);
-        let look = |keys: &[Arc<str>]| Op::Look { key: "lock:".into(), keys: lua_scripts::pack(keys) };
-        let Reply::Scanned { next, locks } = node.one(look(&keys)).await else { panic!("it is no scan") };
+        let look =
+            |keys: &[Arc<str>]| Op::Look { key: "lock:".into(), keys: lua_scripts::pack(keys) };
+        let Reply::Scanned { next, locks } = node.one(look(&keys)).await else {
+            panic!("it is no scan")
+        };
         assert_eq!((&*next, locks.len()), ("0", 5));
         for ((key, stored), wanted) in locks.iter().zip(&keys[..4]) {
             assert_eq!((key, stored.value.as_deref()), (wanted, Some(wanted.as_bytes())));
             assert_ttl_about(stored.left_ms, Some(HALF));
         }
         assert_eq!(locks[4], ("lock:list".into(), StoredLock::default()));
-        assert_eq!(node.one(look(&[])).await, Reply::Scanned { next: "0".into(), locks: Vec::new() });
+        assert_eq!(
+            node.one(look(&[])).await,
+            Reply::Scanned { next: "0".into(), locks: Vec::new() }
+        );
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_scan_prefix_is_not_treated_as_a_glob() {
-    let names =
-        ["*", "?", "[", "]", "\\", "^", "-", "a", "b", "ab", "a*", "a?b", "[ab]", "[^a]", "[a-c]", "\\a", "\\*", "a[", "ü*"];
+    let names = [
+        "*", "?", "[", "]", "\\", "^", "-", "a", "b", "ab", "a*", "a?b", "[ab]", "[^a]", "[a-c]",
+        "\\a", "\\*", "a[", "ü*",
+    ];
     on_every_node(async |node| {
         for name in names {
             for more in ["", "x", "*"] {
@@ -139,7 +161,8 @@ async fn a_scan_prefix_is_not_treated_as_a_glob() {
         let all: Vec<String> = node.control.keys().into_iter().map(|(key, ..)| key).collect();
         for name in names {
             let prefix = format!("lock:{name}");
-            let expected: Vec<String> = all.iter().filter(|key| key.starts_with(&prefix)).cloned().collect();
+            let expected: Vec<String> =
+                all.iter().filter(|key| key.starts_with(&prefix)).cloned().collect();
             assert_eq!(keys(node, &prefix).await, expected, "{prefix}");
         }
     })
@@ -157,12 +180,16 @@ async fn a_scan_returns_all_stable_keys_despite_concurrent_changes() {
         let churn = |node: &mut NodeUnderTest, part: usize| {
             for number in (part % 10 * 100)..(part % 10 * 100 + 100) {
                 node.control.delete(&format!("lock:goes/{number}"));
-                (0..8).for_each(|more| node.control.put(&format!("lock:new/{number}/{more}"), b"x", Some(HALF)));
+                (0..8).for_each(|more| {
+                    node.control.put(&format!("lock:new/{number}/{more}"), b"x", Some(HALF))
+                });
             }
         };
         let (locks, parts) = scan_all(node, "lock:", churn).await;
         assert!(parts >= 2_000 / MAX_PAGE_SIZE, "{parts} parts");
-        let missing: Vec<u32> = (0..1_000).filter(|number| !locks.contains_key(&format!("lock:stays/{number}"))).collect();
+        let missing: Vec<u32> = (0..1_000)
+            .filter(|number| !locks.contains_key(&format!("lock:stays/{number}")))
+            .collect();
         assert_eq!(missing, Vec::<u32>::new());
     })
     .await;
@@ -173,18 +200,29 @@ async fn a_scan_returns_values_unchanged_up_to_256_bytes() {
     on_every_node(async |node| {
         let longest_of_ours = LockValue::new(
             u128::MAX,
-            Some(AcquireAttemptId { request: u128::MAX, attempt: u32::MAX, try_number: 9_999_999_999_999_999 }),
+            Some(AcquireAttemptId {
+                request: u128::MAX,
+                attempt: u32::MAX,
+                try_number: 9_999_999_999_999_999,
+            }),
             OwnerLabel::new(&"o".repeat(OwnerLabel::MAX_BYTES)).unwrap().as_ref(),
         );
-        let values: [&[u8]; 4] = [b"", b"\0\xff\r\n", longest_of_ours.as_str().as_bytes(), &[7; 256]];
+        let values: [&[u8]; 4] =
+            [b"", b"\0\xff\r\n", longest_of_ours.as_str().as_bytes(), &[7; 256]];
         for value in values {
             node.control.put("lock:a", value, None);
             let (locks, _) = scan_all(node, "lock:", |_, _| {}).await;
-            assert_eq!(locks["lock:a"], StoredLock { value: Some(value.into()), ..StoredLock::default() });
+            assert_eq!(
+                locks["lock:a"],
+                StoredLock { value: Some(value.into()), ..StoredLock::default() }
+            );
         }
         node.control.put("lock:a", &[7; 100_000], None);
         let (locks, _) = scan_all(node, "lock:", |_, _| {}).await;
-        assert_eq!(locks["lock:a"], StoredLock { value: Some([7; 256].as_slice().into()), ..StoredLock::default() });
+        assert_eq!(
+            locks["lock:a"],
+            StoredLock { value: Some([7; 256].as_slice().into()), ..StoredLock::default() }
+        );
     })
     .await;
 }
@@ -203,8 +241,10 @@ async fn a_scan_omits_expired_keys() {
 /// The in-memory server must match patterns like real servers, or it would hide a missing escape.
 #[tokio::test]
 async fn patterns_mean_the_same_on_every_node() {
-    let patterns =
-        ["*", "a*c", "a?c", "a[bx]c", "a[^b]c", "a[a-c]c", "a[c-a]c", "a[\\]]c", "a\\*c", "a[", "a\\", "", "**c", "a[b"];
+    let patterns = [
+        "*", "a*c", "a?c", "a[bx]c", "a[^b]c", "a[a-c]c", "a[c-a]c", "a[\\]]c", "a\\*c", "a[",
+        "a\\", "", "**c", "a[b",
+    ];
     let keys = ["abc", "axc", "a*c", "a]c", "a-c", "ac", "a[", "a\\", "ab"];
     let mut simulated = Vec::new();
     on_every_node(async |node| {

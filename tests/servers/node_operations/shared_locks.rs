@@ -38,7 +38,9 @@ pub fn writer_intent(key: &str, who: &str, waited_ms: u64, ms: u64) -> Op {
 /// Asserts that the lock has `by` shared holders and expires in about `left_ms`.
 #[track_caller]
 fn assert_shared(reply: &Reply, by: u32, left_ms: u64) {
-    let Reply::Other(StoredLock { left_ms: left, sharers, .. }) = reply else { panic!("{reply:?}") };
+    let Reply::Other(StoredLock { left_ms: left, sharers, .. }) = reply else {
+        panic!("{reply:?}")
+    };
     assert_eq!(*sharers, by);
     assert_ttl_about(*left, Some(left_ms));
 }
@@ -59,7 +61,11 @@ async fn a_shared_key_expires_with_its_last_holder() {
         assert_shared(&node.one(inspect(KEY)).await, 2, HALF);
         assert_held(&node.one(prolong(KEY, &cat, Some(LONG))).await, Some(QUARTER));
         assert_shared(&node.one(inspect(KEY)).await, 2, LONG_MS);
-        assert_eq!(node.one(release(KEY, &ann)).await, Reply::Absent, "it is no lock that one caller has");
+        assert_eq!(
+            node.one(release(KEY, &ann)).await,
+            Reply::Absent,
+            "it is no lock that one caller has"
+        );
         assert_eq!(node.one(prolong(KEY, &bob, Some(LONG))).await, Reply::Absent, "she has left");
         for who in [&ann, &cat] {
             assert_eq!(node.one(leave(KEY, who)).await, Reply::Yes);
@@ -75,8 +81,16 @@ async fn a_shared_acquire_is_refused_by_exclusive_locks_and_foreign_keys() {
     on_every_node(async |node| {
         let (alone, ours) = (value(1), value(2));
         assert_eq!(node.one(acquire(KEY, &alone, LONG)).await, Reply::Yes);
-        assert_other_value(&node.one(join(KEY, &ours, LONG, 0)).await, Some(alone.as_str().as_bytes()), Some(LONG_MS));
-        assert_other_value(&node.one(prolong(KEY, &ours, Some(LONG))).await, Some(alone.as_str().as_bytes()), Some(LONG_MS));
+        assert_other_value(
+            &node.one(join(KEY, &ours, LONG, 0)).await,
+            Some(alone.as_str().as_bytes()),
+            Some(LONG_MS),
+        );
+        assert_other_value(
+            &node.one(prolong(KEY, &ours, Some(LONG))).await,
+            Some(alone.as_str().as_bytes()),
+            Some(LONG_MS),
+        );
         assert_eq!(node.one(leave(KEY, &ours)).await, Reply::Absent);
         let ends_at = node.control.now().plus_millis(HALF);
         assert_eq!(node.one(restore(KEY, &ours, ends_at)).await, Reply::Absent);
@@ -115,7 +129,9 @@ async fn an_expired_shared_holder_does_not_block_the_lock() {
 async fn a_shared_key_without_an_expiry_gets_that_of_its_holders() {
     on_every_node(async |node| {
         let script = "redis.call('ZADD', ARGV[1], 5, ARGV[2])";
-        node.control.eval(script, &[KEY.as_bytes(), request_value(1, 1, 1).as_str().as_bytes()]).unwrap();
+        node.control
+            .eval(script, &[KEY.as_bytes(), request_value(1, 1, 1).as_str().as_bytes()])
+            .unwrap();
         assert!(matches!(node.one(acquire(KEY, &value(2), LONG)).await, Reply::Other(_)));
         assert_eq!(node.one(acquire(KEY, &value(2), LONG)).await, Reply::Yes);
     })
@@ -140,7 +156,10 @@ async fn a_shared_lease_can_be_adopted_and_repaired() {
         assert_eq!(node.one(swap(KEY, &new, &first, Some(LONG))).await, Reply::Absent);
         assert_eq!(node.one(leave(KEY, &second)).await, Reply::Yes);
         let now = node.control.now();
-        assert_eq!(node.one(restore(KEY, &second, NodeTimestamp { micros: now.micros - 1_000_000 })).await, Reply::Absent);
+        assert_eq!(
+            node.one(restore(KEY, &second, NodeTimestamp { micros: now.micros - 1_000_000 })).await,
+            Reply::Absent
+        );
         assert_eq!(node.one(restore(KEY, &second, now.plus_millis(HALF))).await, Reply::Yes);
         assert_held(&node.one(prolong(KEY, &second, None)).await, Some(HALF));
     })
@@ -153,7 +172,11 @@ async fn an_exclusive_lease_can_be_downgraded() {
     on_every_node(async |node| {
         let [alone, other, next] = [1, 2, 3].map(value);
         node.one(acquire(KEY, &alone, ttl(HALF))).await;
-        assert_eq!(node.one(prolong(KEY, &alone, None)).await, Reply::Absent, "nobody shares it yet");
+        assert_eq!(
+            node.one(prolong(KEY, &alone, None)).await,
+            Reply::Absent,
+            "nobody shares it yet"
+        );
         assert_held(&node.one(renew(KEY, &alone, ttl(10))).await, Some(HALF));
         assert_held(&node.one(prolong(KEY, &alone, Some(ttl(10)))).await, Some(HALF));
         assert_held(&node.one(prolong(KEY, &alone, Some(ttl(10)))).await, Some(HALF));
@@ -195,10 +218,13 @@ async fn a_writer_intent_blocks_only_newer_requests() {
 #[tokio::test]
 async fn a_shared_acquire_increments_the_bucket() {
     on_every_node(async |node| {
-        let joins = |value| Op::Join { key: KEY.into(), value, ttl: LONG, waited_ms: 0, bucket: Some(7) };
+        let joins =
+            |value| Op::Join { key: KEY.into(), value, ttl: LONG, waited_ms: 0, bucket: Some(7) };
         assert_error(&node.one(joins(value(1))).await, "NOCOUNTERS");
         assert_eq!(node.control.keys(), [], "before anything was written");
-        node.control.eval("redis.call('HSET', ARGV[1], 'base', 100)", &[COUNTERS_KEY.as_bytes()]).unwrap();
+        node.control
+            .eval("redis.call('HSET', ARGV[1], 'base', 100)", &[COUNTERS_KEY.as_bytes()])
+            .unwrap();
         assert_eq!(node.one(joins(value(1))).await, Reply::Counted { number: 101 });
         assert_eq!(node.one(joins(value(2))).await, Reply::Counted { number: 102 });
         let raise = |value, token| Op::RaiseBucket { key: KEY.into(), value, bucket: 7, token };
@@ -215,8 +241,13 @@ async fn a_resync_copies_every_shared_holder() {
         let text = |value: &LockValue| value.as_str().into();
         let teach = |lesson| Op::Teach { key: KEY.into(), mark: "m1".into(), lesson };
         let [ann, bob, alone] = [1, 2, 3].map(|request| request_value(request, 1, 1));
-        assert_eq!(node.one(teach(ResyncOp::Share(text(&ann), HALF))).await, Reply::Absent, "it is none");
-        let record = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum joining=m1 listed_ms=0 nodes=a";
+        assert_eq!(
+            node.one(teach(ResyncOp::Share(text(&ann), HALF))).await,
+            Reply::Absent,
+            "it is none"
+        );
+        let record =
+            "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum joining=m1 listed_ms=0 nodes=a";
         let change = MembershipRecordChange { expected: "".into(), new: record.into(), lift: None };
         node.one(Op::Record { key: RECORD_KEY.into(), change }).await;
         node.one(acquire(KEY, &alone, LONG)).await;
@@ -226,12 +257,17 @@ async fn a_resync_copies_every_shared_holder() {
         assert_shared(&node.one(inspect(KEY)).await, 2, HALF);
         assert_eq!(node.one(teach(ResyncOp::Unshare(text(&ann)))).await, Reply::Yes);
         assert_shared(&node.one(inspect(KEY)).await, 1, QUARTER);
-        let lengthen = Op::Lengthen { key: "lock:".into(), mark: "m1".into(), ms: QUARTER, from: "0".into() };
+        let lengthen =
+            Op::Lengthen { key: "lock:".into(), mark: "m1".into(), ms: QUARTER, from: "0".into() };
         node.one(lengthen).await;
         assert_shared(&node.one(inspect(KEY)).await, 1, HALF);
         assert_held(&node.one(prolong(KEY, &bob, None)).await, Some(HALF));
         assert_eq!(node.one(teach(ResyncOp::Hold(text(&alone), HALF))).await, Reply::Yes);
-        assert_other_value(&node.one(inspect(KEY)).await, Some(alone.as_str().as_bytes()), Some(HALF));
+        assert_other_value(
+            &node.one(inspect(KEY)).await,
+            Some(alone.as_str().as_bytes()),
+            Some(HALF),
+        );
     })
     .await;
 }

@@ -10,7 +10,11 @@ use crate::fake_redis::{KeyChange, Server, scripts};
 const START: NodeTimestamp = NodeTimestamp { micros: 1_700_000_000_000_000 };
 
 fn value(attempt: u32) -> LockValue {
-    LockValue::new(u128::from(attempt), Some(AcquireAttemptId { request: 7, attempt, try_number: 1 }), None)
+    LockValue::new(
+        u128::from(attempt),
+        Some(AcquireAttemptId { request: 7, attempt, try_number: 1 }),
+        None,
+    )
 }
 
 fn acquire(attempt: u32) -> Op {
@@ -23,7 +27,11 @@ fn acquire(attempt: u32) -> Op {
 }
 
 fn call(server: &mut Server, now: NodeTimestamp, op: Op) -> Reply {
-    server.call(now, &PipelinePlanner::new(scripts(), true), &[&op], BatchRoundTripLimit::RoundTrips).unwrap().replies.remove(0)
+    server
+        .call(now, &PipelinePlanner::new(scripts(), true), &[&op], BatchRoundTripLimit::RoundTrips)
+        .unwrap()
+        .replies
+        .remove(0)
 }
 
 #[test]
@@ -32,16 +40,30 @@ fn key_changes_are_recorded() {
     let (key, end) = ("lock:a".to_owned(), START.as_millis() + 1_000);
     let [first, second] = [1, 2].map(|attempt| value(attempt).as_str().as_bytes().to_vec());
     call(&mut server, START, acquire(1));
-    let set = KeyChange::Set { key: key.clone(), value: first.clone(), ends_at_ms: Some(end), over: None };
+    let set = KeyChange::Set {
+        key: key.clone(),
+        value: first.clone(),
+        ends_at_ms: Some(end),
+        over: None,
+    };
     assert_eq!(server.take_changes(), [set]);
     call(&mut server, START, acquire(2));
-    let over = KeyChange::Set { key: key.clone(), value: second.clone(), ends_at_ms: Some(end), over: Some(first) };
+    let over = KeyChange::Set {
+        key: key.clone(),
+        value: second.clone(),
+        ends_at_ms: Some(end),
+        over: Some(first),
+    };
     assert_eq!(server.take_changes(), [over]);
     call(&mut server, START, acquire(1));
     assert_eq!(server.take_changes(), []);
     let ttl = Ttl::from_millis(2_000, Ttl::LONGEST).unwrap();
     call(&mut server, START, Op::Renew { key: "lock:a".into(), value: value(2), ttl });
-    let renewed = KeyChange::Expiry { key: key.clone(), value: second.clone(), ends_at_ms: Some(end + 1_000) };
+    let renewed = KeyChange::Expiry {
+        key: key.clone(),
+        value: second.clone(),
+        ends_at_ms: Some(end + 1_000),
+    };
     assert_eq!(server.take_changes(), [renewed]);
     call(&mut server, START, Op::Release { key: "lock:a".into(), value: value(2), wake: None });
     assert_eq!(server.take_changes(), [KeyChange::Deleted { key, value: second }]);
@@ -53,10 +75,14 @@ fn a_restart_drops_the_scripts_and_unselected_keys() {
     server.put("lock:a", b"x", None);
     server.put("lock:b", b"x", None);
     let ping = format!("*3\r\n$7\r\nEVALSHA\r\n$40\r\n{}\r\n$1\r\n0\r\n", scripts().free.hash);
-    let knows_script = |server: &mut Server| !format!("{:?}", server.answer(START, ping.as_bytes())).contains("NOSCRIPT");
+    let knows_script = |server: &mut Server| {
+        !format!("{:?}", server.answer(START, ping.as_bytes())).contains("NOSCRIPT")
+    };
     assert!(!knows_script(&mut server));
-    let (planner, release) =
-        (PipelinePlanner::new(scripts(), true), Op::Release { key: "lock:c".into(), value: value(1), wake: None });
+    let (planner, release) = (
+        PipelinePlanner::new(scripts(), true),
+        Op::Release { key: "lock:c".into(), value: value(1), wake: None },
+    );
     // The first call of a connection uses only the batch script.
     for _ in 0..2 {
         server.call(START, &planner, &[&release], BatchRoundTripLimit::RoundTrips).unwrap();
@@ -76,7 +102,10 @@ fn a_snapshot_restores_the_earlier_keys() {
     server.delete("lock:a");
     server.put("lock:b", b"y", None);
     server.restore(snapshot);
-    assert_eq!(server.keys(START), [("lock:a".to_owned(), Some(b"x".to_vec()), Some(START.as_millis() + 1_000))]);
+    assert_eq!(
+        server.keys(START),
+        [("lock:a".to_owned(), Some(b"x".to_vec()), Some(START.as_millis() + 1_000))]
+    );
     let later = START.plus_millis(1_001);
     assert_eq!(server.keys(later), []);
     assert_eq!(call(&mut server, later, Op::Inspect { key: "lock:a".into() }), Reply::Absent);

@@ -1,7 +1,9 @@
 //! Tests of the wake-up messages that a release publishes.
 
 use redlockd_cluster::node::lua_scripts::WaiterWakeupMessage;
-use redlockd_cluster::node::{ConnectionError, Op, PubSubChannel, PubSubConnection, ReleaseNotification, channel_number};
+use redlockd_cluster::node::{
+    ConnectionError, Op, PubSubChannel, PubSubConnection, ReleaseNotification, channel_number,
+};
 use redlockd_engine::lease::LockValue;
 use redlockd_engine::reply::Reply;
 
@@ -46,9 +48,14 @@ async fn a_release_wakes_the_subscribers_of_its_channel() {
     on_every_node(async |node| {
         assert_eq!(acquire_and_release(node, 7).await, released_to(0), "nobody listens");
         let (mut one, mut other) = (node.listen().await, node.listen().await);
-        one.subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Wake(9), PubSubChannel::Wake(255), PubSubChannel::Waiters])
-            .await
-            .unwrap();
+        one.subscribe(&[
+            PubSubChannel::Wake(7),
+            PubSubChannel::Wake(9),
+            PubSubChannel::Wake(255),
+            PubSubChannel::Waiters,
+        ])
+        .await
+        .unwrap();
         other.subscribe(&[PubSubChannel::Wake(8), PubSubChannel::Waiters]).await.unwrap();
         assert_eq!(acquire_and_release(node, 7).await, released_to(1));
         let message = next(&mut *one).await;
@@ -92,13 +99,26 @@ async fn a_failed_release_publishes_nothing() {
     on_every_node(async |node| {
         let mut subscription = node.listen().await;
         subscription.subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Waiters]).await.unwrap();
-        assert_eq!(node.one(release_with_wake(&value(1), 7)).await, Reply::Absent, "nothing is there");
+        assert_eq!(
+            node.one(release_with_wake(&value(1), 7)).await,
+            Reply::Absent,
+            "nothing is there"
+        );
         node.one(acquire(&key_on(7), &value(2), LONG)).await;
-        assert_eq!(node.one(release_with_wake(&value(1), 7)).await, Reply::Absent, "somebody else's is there");
-        assert_eq!(node.one(release(&key_on(7), &value(2))).await, Reply::Yes, "nobody is to know of it");
+        assert_eq!(
+            node.one(release_with_wake(&value(1), 7)).await,
+            Reply::Absent,
+            "somebody else's is there"
+        );
+        assert_eq!(
+            node.one(release(&key_on(7), &value(2))).await,
+            Reply::Yes,
+            "nobody is to know of it"
+        );
         assert_eq!(acquire_and_release(node, 7).await, released_to(1));
         assert_eq!(parse_wake(&next(&mut *subscription).await), ("me", &*key_on(7)));
-        let more = tokio::time::timeout(std::time::Duration::from_millis(50), subscription.next()).await;
+        let more =
+            tokio::time::timeout(std::time::Duration::from_millis(50), subscription.next()).await;
         assert!(more.is_err(), "{more:?}");
     })
     .await;
@@ -121,7 +141,10 @@ async fn a_server_restart_closes_its_subscriptions() {
 async fn the_cleanup_of_a_failed_attempt_publishes_nothing() {
     on_every_node(async |node| {
         let mut subscription = node.listen().await;
-        subscription.subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Wake(8), PubSubChannel::Waiters]).await.unwrap();
+        subscription
+            .subscribe(&[PubSubChannel::Wake(7), PubSubChannel::Wake(8), PubSubChannel::Waiters])
+            .await
+            .unwrap();
         // In the first round, the connection does not yet know that there are waiters.
         for _ in 0..3 {
             for channel in [6, 7, 8, 9] {
@@ -152,11 +175,19 @@ async fn each_release_in_a_batch_has_its_own_reply_and_wake_up() {
         let releases = [1, 2, 3, 4, 1].map(|channel| release_with_wake(&value(1), channel));
         let mut subscription = node.listen().await;
         subscription
-            .subscribe(&[PubSubChannel::Wake(1), PubSubChannel::Wake(2), PubSubChannel::Wake(4), PubSubChannel::Waiters])
+            .subscribe(&[
+                PubSubChannel::Wake(1),
+                PubSubChannel::Wake(2),
+                PubSubChannel::Wake(4),
+                PubSubChannel::Waiters,
+            ])
             .await
             .unwrap();
         let replies = node.call(&releases).await.replies;
-        assert_eq!(replies, [released_to(1), Reply::Absent, Reply::Absent, released_to(1), Reply::Absent]);
+        assert_eq!(
+            replies,
+            [released_to(1), Reply::Absent, Reply::Absent, released_to(1), Reply::Absent]
+        );
         assert_eq!(parse_wake(&next(&mut *subscription).await), ("me", &*key_on(1)));
         assert_eq!(parse_wake(&next(&mut *subscription).await), ("me", &*key_on(4)));
         subscription.unsubscribe(&[PubSubChannel::Waiters]).await.unwrap();
@@ -165,7 +196,11 @@ async fn each_release_in_a_batch_has_its_own_reply_and_wake_up() {
             node.call(&releases).await.replies,
             [released_to(0), Reply::Absent, Reply::Absent, Reply::Absent, Reply::Absent]
         );
-        assert_eq!(node.one(release(&key_on(2), &value(9))).await, Reply::Yes, "it was not touched");
+        assert_eq!(
+            node.one(release(&key_on(2), &value(9))).await,
+            Reply::Yes,
+            "it was not touched"
+        );
     })
     .await;
 }

@@ -66,7 +66,10 @@ async fn the_channel_of_a_key_is_the_same_in_rust_and_in_lua() {
         for name in names {
             let mut subscription = node.listen().await;
             subscription
-                .subscribe(&[PubSubChannel::Watch(channel_number("lock:", name)), PubSubChannel::Watchers])
+                .subscribe(&[
+                    PubSubChannel::Watch(channel_number("lock:", name)),
+                    PubSubChannel::Watchers,
+                ])
                 .await
                 .unwrap();
             let key = format!("lock:{name}");

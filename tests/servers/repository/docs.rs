@@ -11,9 +11,16 @@ fn cited_protocol_sections_exist() {
             let text = fs::read_to_string(&file).unwrap().replace("\n", " ");
             for part in text.split("protocol section").skip(1) {
                 let citation = part.trim_start_matches('s').replace(" and ", ", ");
-                let numbers = citation.split(|c: char| !c.is_ascii_digit() && !", ".contains(c)).next().unwrap();
+                let numbers = citation
+                    .split(|c: char| !c.is_ascii_digit() && !", ".contains(c))
+                    .next()
+                    .unwrap();
                 for number in numbers.split([',', ' ']).filter(|number| !number.is_empty()) {
-                    assert!(page.contains(&format!("\n## {number}. ")), "{} cites section {number}", file.display());
+                    assert!(
+                        page.contains(&format!("\n## {number}. ")),
+                        "{} cites section {number}",
+                        file.display()
+                    );
                     named += 1;
                 }
             }
@@ -27,14 +34,20 @@ fn the_sample_configuration_matches_print_config() {
     let output = Command::new(env!("CARGO_BIN_EXE_redlockd"))
         .env_clear()
         .args(["serve", "--print-config"])
-        .args(["--nodes-urls", "redis://r1:6379,redis://r2:6379,redis://r3:6379,redis://r4:6379,redis://r5:6379"])
+        .args([
+            "--nodes-urls",
+            "redis://r1:6379,redis://r2:6379,redis://r3:6379,redis://r4:6379,redis://r5:6379",
+        ])
         .args(["--fencing-url", "redis://fence:6379"])
         .output()
         .unwrap();
     assert!(output.status.success());
     let page = read("docs/configuration.md");
     let (_, sample) = page.split_once("```toml\n").unwrap();
-    assert_eq!(sample.split("```").next().unwrap().trim(), String::from_utf8(output.stdout).unwrap().trim());
+    assert_eq!(
+        sample.split("```").next().unwrap().trim(),
+        String::from_utf8(output.stdout).unwrap().trim()
+    );
 }
 
 #[test]
@@ -43,12 +56,18 @@ fn the_documents_list_every_metric_and_no_other() {
     for (name, _, help) in redlockd_cluster::metrics::CATALOGUE {
         let row = page.lines().find(|line| line.starts_with(&format!("| `{name}")));
         let row = row.unwrap_or_else(|| panic!("docs/metrics.md does not list {name}"));
-        assert!(row.contains(help), "docs/metrics.md describes {name} differently from its help text: {row}");
+        assert!(
+            row.contains(help),
+            "docs/metrics.md describes {name} differently from its help text: {row}"
+        );
     }
-    for word in
-        [readme, page].concat().split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| word.starts_with("redlock_"))
+    for word in [readme, page]
+        .concat()
+        .split(|c: char| !c.is_alphanumeric() && c != '_')
+        .filter(|word| word.starts_with("redlock_"))
     {
-        let known = redlockd_cluster::metrics::CATALOGUE.iter().any(|(name, _, _)| word.starts_with(name));
+        let known =
+            redlockd_cluster::metrics::CATALOGUE.iter().any(|(name, _, _)| word.starts_with(name));
         assert!(known, "a document names {word}, which does not exist");
     }
 }
@@ -58,16 +77,23 @@ fn the_alerts_use_only_metrics_and_labels_that_exist() {
     use redlockd_cluster::metrics::{CATALOGUE, MetricKind};
     let alerts = read("deploy/prometheus/alerts.yml");
     let mut named = 0;
-    for word in alerts.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| word.starts_with("redlock_")) {
+    for word in alerts
+        .split(|c: char| !c.is_alphanumeric() && c != '_')
+        .filter(|word| word.starts_with("redlock_"))
+    {
         let base = ["_bucket", "_sum", "_count"].iter().find_map(|end| word.strip_suffix(*end));
         let known = CATALOGUE.iter().any(|(name, kind, _)| match kind {
             MetricKind::Counter | MetricKind::Gauge => *name == word,
-            MetricKind::Seconds | MetricKind::Ratio | MetricKind::Size => *name == base.unwrap_or(word),
+            MetricKind::Seconds | MetricKind::Ratio | MetricKind::Size => {
+                *name == base.unwrap_or(word)
+            }
         });
         assert!(known, "the alerts name {word}, which does not exist");
         named += 1;
     }
-    let code = ["mod.rs", "labels.rs"].map(|name| code(&root().join("crates/cluster/src/metrics").join(name))).concat();
+    let code = ["mod.rs", "labels.rs"]
+        .map(|name| code(&root().join("crates/cluster/src/metrics").join(name)))
+        .concat();
     let mut matched = 0;
     let quoted: Vec<&str> = alerts.split('"').collect();
     for pair in quoted.windows(2) {
@@ -77,12 +103,16 @@ fn the_alerts_use_only_metrics_and_labels_that_exist() {
             continue;
         }
         for value in pair[1].split('|') {
-            let wanted = if before.ends_with(",le") { format!(" {value},") } else { format!("\"{value}\"") };
+            let wanted =
+                if before.ends_with(",le") { format!(" {value},") } else { format!("\"{value}\"") };
             assert!(code.contains(&wanted), "the alerts look for {value:?}, which no metric has");
             matched += 1;
         }
     }
-    assert!(named > 20 && matched > 10, "the test checked too little: {named} metrics, {matched} values of labels");
+    assert!(
+        named > 20 && matched > 10,
+        "the test checked too little: {named} metrics, {matched} values of labels"
+    );
 }
 
 fn first_word(text: &str) -> &str {
@@ -102,13 +132,23 @@ fn every_alert_is_tested_and_documented() {
             assert!(tested, "there is no test in which {name} {what}");
         }
         let severity = rule.split("severity: ").nth(1).map(first_word).unwrap_or_default();
-        assert!(page.contains(&format!("| `{name}` | {severity} |")), "docs/metrics.md does not list {name} as {severity}");
+        assert!(
+            page.contains(&format!("| `{name}` | {severity} |")),
+            "docs/metrics.md does not list {name} as {severity}"
+        );
     }
     for case in &cases {
         let name = first_word(case);
-        assert!(rules.iter().any(|rule| first_word(rule) == name), "there is a test of {name}, which does not exist");
+        assert!(
+            rules.iter().any(|rule| first_word(rule) == name),
+            "there is a test of {name}, which does not exist"
+        );
     }
-    assert_eq!(page.matches("| `Redlock").count(), rules.len(), "docs/metrics.md lists an alert that does not exist");
+    assert_eq!(
+        page.matches("| `Redlock").count(),
+        rules.len(),
+        "docs/metrics.md lists an alert that does not exist"
+    );
 }
 
 /// Returns the repository's Markdown files below `folder`.
@@ -127,7 +167,10 @@ fn documents(folder: &Path) -> Vec<PathBuf> {
 
 /// Returns the link anchor of each heading in a Markdown document.
 fn anchors(text: &str) -> Vec<String> {
-    let headings = text.lines().filter(|line| line.starts_with('#')).map(|line| line.trim_start_matches('#').trim());
+    let headings = text
+        .lines()
+        .filter(|line| line.starts_with('#'))
+        .map(|line| line.trim_start_matches('#').trim());
     let name = |heading: &str| {
         let kept = heading.chars().filter(|c| c.is_alphanumeric() || *c == ' ' || *c == '-');
         kept.collect::<String>().to_lowercase().replace(' ', "-")
@@ -147,12 +190,24 @@ fn links_between_documents_resolve() {
             if file.contains("://") {
                 continue;
             }
-            let path = if file.is_empty() { document.clone() } else { document.parent().unwrap().join(file) };
-            assert!(path.exists(), "{} links to {target}, which does not exist", document.display());
+            let path = if file.is_empty() {
+                document.clone()
+            } else {
+                document.parent().unwrap().join(file)
+            };
+            assert!(
+                path.exists(),
+                "{} links to {target}, which does not exist",
+                document.display()
+            );
             links += 1;
             if !heading.is_empty() {
                 let known = anchors(&fs::read_to_string(path).unwrap());
-                assert!(known.iter().any(|name| name == heading), "{} links to {target}: {known:?}", document.display());
+                assert!(
+                    known.iter().any(|name| name == heading),
+                    "{} links to {target}: {known:?}",
+                    document.display()
+                );
                 headings += 1;
             }
         }
@@ -163,11 +218,17 @@ fn links_between_documents_resolve() {
 #[test]
 fn every_command_is_documented() {
     let (page, cli) = (read("docs/commands.md"), redlockd::commands::args::command_line());
-    let commands: Vec<&str> =
-        cli.get_subcommands().filter(|command| !command.is_hide_set()).map(|command| command.get_name()).collect();
+    let commands: Vec<&str> = cli
+        .get_subcommands()
+        .filter(|command| !command.is_hide_set())
+        .map(|command| command.get_name())
+        .collect();
     assert!(commands.len() >= 7, "{commands:?}");
     for command in commands {
-        assert!(page.contains(&format!("`{command}")), "docs/commands.md does not mention {command}");
+        assert!(
+            page.contains(&format!("`{command}")),
+            "docs/commands.md does not mention {command}"
+        );
     }
 }
 

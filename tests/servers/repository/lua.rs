@@ -13,18 +13,31 @@ fn rust_sources_contain_no_lua() {
 /// one.
 #[test]
 fn function_names_are_unique() {
-    let is_in_batch_script = |file: &PathBuf| !file.file_name().unwrap().to_string_lossy().starts_with("fast_release");
+    let is_in_batch_script =
+        |file: &PathBuf| !file.file_name().unwrap().to_string_lossy().starts_with("fast_release");
     let texts: Vec<String> = files(&root().join("lua"), &["lua"])
         .into_iter()
         .filter(is_in_batch_script)
         .map(|file| fs::read_to_string(file).unwrap())
         .collect();
     let lines = || texts.iter().flat_map(|text| text.lines());
-    let own: Vec<&str> = lines().filter_map(|line| line.strip_prefix("local function ")?.split('(').next()).collect();
+    let own: Vec<&str> = lines()
+        .filter_map(|line| line.strip_prefix("local function ")?.split('(').next())
+        .collect();
     for function in &own {
         let defines = |line: &&str| {
-            let names = line.strip_prefix("local function ").or(line.strip_prefix("function ")).or(line.strip_prefix("local "));
-            names.is_some_and(|names| names.split(['(', '=']).next().unwrap().split(',').any(|name| name.trim() == *function))
+            let names = line
+                .strip_prefix("local function ")
+                .or(line.strip_prefix("function "))
+                .or(line.strip_prefix("local "));
+            names.is_some_and(|names| {
+                names
+                    .split(['(', '='])
+                    .next()
+                    .unwrap()
+                    .split(',')
+                    .any(|name| name.trim() == *function)
+            })
         };
         assert_eq!(lines().filter(defines).count(), 1, "{function} is defined more than once");
     }
@@ -33,8 +46,12 @@ fn function_names_are_unique() {
 
 #[test]
 fn every_header_documents_keys_reply_and_repeat_safety() {
-    let entries = ["lua", "examples/fencing"].into_iter().flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
-    let scripts = entries.map(|entry| entry.unwrap().path()).filter(|path| path.extension().is_some_and(|end| end == "lua"));
+    let entries = ["lua", "examples/fencing"]
+        .into_iter()
+        .flat_map(|folder| fs::read_dir(root().join(folder)).unwrap());
+    let scripts = entries
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|end| end == "lua"));
     for path in scripts {
         let text = fs::read_to_string(&path).unwrap();
         // These files continue another script.

@@ -41,8 +41,13 @@ fn modules_use_only_their_allowed_dependencies() {
             if ["lib", "main", "compat"].contains(&own) {
                 continue;
             }
-            let (_, allowed) = rules.iter().find(|(name, _)| *name == own).unwrap_or_else(|| panic!("no rule for {own}"));
-            let code = code(&file).replace("pub use crate::compat::aliases", "").replace("crate::compat::log_targets", "");
+            let (_, allowed) = rules
+                .iter()
+                .find(|(name, _)| *name == own)
+                .unwrap_or_else(|| panic!("no rule for {own}"));
+            let code = code(&file)
+                .replace("pub use crate::compat::aliases", "")
+                .replace("crate::compat::log_targets", "");
             for used in imported_names(&code, "crate::").into_iter().filter(|used| *used != own) {
                 assert!(allowed.contains(&used), "{} uses crate::{used}", file.display());
                 checked += 1;
@@ -54,9 +59,11 @@ fn modules_use_only_their_allowed_dependencies() {
 
 /// Returns the first path segment after each `prefix` in `code`, including those in `{..}` lists.
 fn imported_names<'a>(code: &'a str, prefix: &str) -> Vec<&'a str> {
-    let word = |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
+    let word =
+        |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
     let mut found = Vec::new();
-    for (from, _) in code.match_indices(prefix).filter(|(from, _)| !code[..*from].ends_with(prefix)) {
+    for (from, _) in code.match_indices(prefix).filter(|(from, _)| !code[..*from].ends_with(prefix))
+    {
         let used = &code[from + prefix.len()..];
         let Some(list) = used.strip_prefix('{') else {
             found.push(&used[..word(used)]);
@@ -90,12 +97,24 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for file in all.iter().filter(|file| file.starts_with(directory)) {
         let inside = file.strip_prefix(directory).unwrap();
-        let own = inside.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
+        let own = inside
+            .components()
+            .next()
+            .unwrap()
+            .as_os_str()
+            .to_str()
+            .unwrap()
+            .trim_end_matches(".rs")
+            .to_owned();
         if ["mod", "lib"].contains(&own.as_str()) {
             continue;
         }
         let code = code(file);
-        let relative = if inside.components().count() == 1 { imported_names(&code, "super::") } else { Vec::new() };
+        let relative = if inside.components().count() == 1 {
+            imported_names(&code, "super::")
+        } else {
+            Vec::new()
+        };
         let used = relative.into_iter().chain(imported_names(&code, &path)).map(str::to_owned);
         match found.iter_mut().find(|(name, _)| *name == own) {
             Some((_, all)) => all.extend(used),
@@ -110,14 +129,18 @@ fn sibling_modules_have_no_import_cycle() {
     let all = library();
     let mut seen = 0;
     // The test above covers the top level of the server crate.
-    let is_parent =
-        |file: &&PathBuf| file.ends_with("mod.rs") || (file.ends_with("lib.rs") && **file != root().join("src/lib.rs"));
+    let is_parent = |file: &&PathBuf| {
+        file.ends_with("mod.rs")
+            || (file.ends_with("lib.rs") && **file != root().join("src/lib.rs"))
+    };
     for directory in all.iter().filter(is_parent).map(|file| file.parent().unwrap()) {
         let mut left = siblings(directory, &all);
         // Repeatedly remove the modules that import none of the remaining ones.
         loop {
             let names: Vec<String> = left.iter().map(|(name, _)| name.clone()).collect();
-            left.retain(|(name, used)| used.iter().any(|used| used != name && names.contains(used)));
+            left.retain(|(name, used)| {
+                used.iter().any(|used| used != name && names.contains(used))
+            });
             if left.len() == names.len() {
                 break;
             }
@@ -131,8 +154,11 @@ fn sibling_modules_have_no_import_cycle() {
 #[test]
 fn source_files_are_short() {
     const MAX_CODE_LINES: usize = 430;
-    let is_exempt =
-        |file: &PathBuf| ["tests.rs", "redlock.v1.rs", "compat/renamed_methods.rs"].iter().any(|end| file.ends_with(end));
+    let is_exempt = |file: &PathBuf| {
+        ["tests.rs", "redlock.v1.rs", "compat/renamed_methods.rs"]
+            .iter()
+            .any(|end| file.ends_with(end))
+    };
     for file in library().iter().filter(|file| !is_exempt(file)) {
         let lines = code(file).lines().count();
         assert!(lines <= MAX_CODE_LINES, "{} has {lines} lines of code; split it", file.display());
@@ -150,9 +176,17 @@ fn the_engine_imports_no_clocks_threads_or_io_libraries() {
         .filter(|file| !file.ends_with("tests.rs") && !file.ends_with("mutants.rs"))
     {
         for line in code(file).lines().map(str::trim).filter(|line| line.starts_with("use ")) {
-            let clock = ["::Instant", " Instant", "{Instant", "SystemTime", "thread", "sync::atomic", "redlock_types::clock"]
-                .iter()
-                .any(|word| line.contains(word));
+            let clock = [
+                "::Instant",
+                " Instant",
+                "{Instant",
+                "SystemTime",
+                "thread",
+                "sync::atomic",
+                "redlock_types::clock",
+            ]
+            .iter()
+            .any(|word| line.contains(word));
             assert!(!clock, "{}: {line}", file.display());
             imports += 1;
         }
@@ -162,7 +196,8 @@ fn the_engine_imports_no_clocks_threads_or_io_libraries() {
 
 #[test]
 fn only_one_file_uses_fred() {
-    let uses_fred = |file: &&PathBuf| code(file).lines().any(|line| line.trim_start().starts_with("use fred"));
+    let uses_fred =
+        |file: &&PathBuf| code(file).lines().any(|line| line.trim_start().starts_with("use fred"));
     let all = library();
     let files: Vec<&PathBuf> = all.iter().filter(uses_fred).collect();
     assert_eq!(files, [&root().join("crates/cluster/src/node/redis.rs")]);

@@ -9,7 +9,8 @@ fn every_makefile_filter_selects_a_test() {
     let (tests, makefile) = (String::from_utf8(list.stdout).unwrap(), read("Makefile"));
     let arguments = makefile.lines().filter_map(|line| Some(line.split_once("--test servers ")?.1));
     let is_filter = |word: &&str| word.starts_with(|c: char| c.is_ascii_lowercase());
-    let filters: Vec<&str> = arguments.flat_map(|words| words.split([' ', ';']).filter(is_filter)).collect();
+    let filters: Vec<&str> =
+        arguments.flat_map(|words| words.split([' ', ';']).filter(is_filter)).collect();
     assert!(filters.len() > 15, "the test checked too little: {filters:?}");
     for filter in filters {
         assert!(tests.contains(filter), "no test matches the Makefile's filter {filter}");
@@ -37,7 +38,11 @@ fn installing_waits_for_a_busy_package_manager() {
     let need = |lines: &str| {
         fs::write(&calls, lines).unwrap();
         let mut need = Command::new(root().join("tools/need"));
-        need.arg("no-such-program=package").env("PATH", &path).env("CALLS", &calls).output().unwrap()
+        need.arg("no-such-program=package")
+            .env("PATH", &path)
+            .env("CALLS", &calls)
+            .output()
+            .unwrap()
     };
     let output = need("");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -30,7 +30,11 @@ async fn start_two_proxies() -> (Cluster, Proxy, Proxy) {
     (cluster, first, second)
 }
 
-async fn acquire_all(record: &HistoryRecorder, client: &Client, ttl: Duration) -> Vec<RecordedLease> {
+async fn acquire_all(
+    record: &HistoryRecorder,
+    client: &Client,
+    ttl: Duration,
+) -> Vec<RecordedLease> {
     let mut taking = tokio::task::JoinSet::new();
     for index in 0..lease_count() {
         // With many concurrent requests, some may have to wait for capacity at the proxy.
@@ -55,13 +59,22 @@ async fn challenge_leases(cluster: &Cluster, rival: &mut RivalClient, leases: &[
 
 /// Waits until `proxy` has adopted all leases, and asserts that none was lost or changed its
 /// fencing token.
-async fn assert_leases_move_to(cluster: &Cluster, proxy: &Proxy, rival: &mut RivalClient, leases: &[RecordedLease]) {
+async fn assert_leases_move_to(
+    cluster: &Cluster,
+    proxy: &Proxy,
+    rival: &mut RivalClient,
+    leases: &[RecordedLease],
+) {
     let all = leases.len() as f64;
     let started = Instant::now();
     while proxy.metric("redlock_session_leases").await != all {
         challenge_leases(cluster, rival, leases).await;
         let lost = leases.iter().filter(|watched| !watched.lease.is_valid()).count();
-        assert!(lost == 0 && started.elapsed() < TEST_TIMEOUT, "after {:?} {lost} are lost", started.elapsed());
+        assert!(
+            lost == 0 && started.elapsed() < TEST_TIMEOUT,
+            "after {:?} {lost} are lost",
+            started.elapsed()
+        );
     }
     // The client may not have received the last adoption response yet.
     let mut raw = proxy.client().await;
@@ -71,10 +84,15 @@ async fn assert_leases_move_to(cluster: &Cluster, proxy: &Proxy, rival: &mut Riv
             async move { is_held(&mut raw, lease.lock_id().as_str()).await.then_some(()) }
         })
         .await;
-        let proto::check_response::Outcome::Held(held) = check(&mut raw, lease.lock_id().as_str()).await else {
+        let proto::check_response::Outcome::Held(held) =
+            check(&mut raw, lease.lock_id().as_str()).await
+        else {
             panic!("{} is not held", lease.name());
         };
-        assert_eq!(held.fencing, Some(proto::still_held::Fencing::FencingToken(lease.token().unwrap().get())));
+        assert_eq!(
+            held.fencing,
+            Some(proto::still_held::Fencing::FencingToken(lease.token().unwrap().get()))
+        );
     }
     leases.iter().for_each(RecordedLease::record_state);
 }
@@ -124,8 +142,10 @@ async fn no_lease_is_lost_when_a_proxy_is_suspended() {
     assert_leases_move_to(&cluster, &second, &mut rival, &leases).await;
     // Operations that the first proxy resumes must not affect the leases that have moved.
     first.process.signal(Signal::SIGCONT);
-    until("the first proxy to see its session end", || async { (first.metric("redlock_sessions").await == 0.0).then_some(()) })
-        .await;
+    until("the first proxy to see its session end", || async {
+        (first.metric("redlock_sessions").await == 0.0).then_some(())
+    })
+    .await;
     first.idle().await;
     challenge_leases(&cluster, &mut rival, &leases).await;
     assert!(leases.iter().all(|watched| watched.lease.is_valid()));
@@ -147,10 +167,12 @@ async fn leases_and_waiters_survive_a_proxy_shutdown() {
         let record = record.clone();
         async move { RecordedLease::take(&record, "the waiter", request).await }
     });
-    until("the waiter", || async { (first.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (first.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     first.process.signal(Signal::SIGTERM);
     assert_leases_move_to(&cluster, &second, &mut rival, &leases).await;
-    until("the waiter", || async { (second.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (second.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     assert_eq!(first.process.wait_for_exit().await.code(), Some(0));
     let wanted = leases.iter().position(|watched| watched.lease.name() == "orders/0").unwrap();
     leases.swap_remove(wanted).release_held().await;
@@ -171,7 +193,12 @@ async fn in_flight_release_at_a_draining_proxy_returns_freed() {
     let flags = ["--nodes-timeout", "60s", "--drain-timeout", "60s"];
     let mut first = Proxy::start_all_voting(&cluster, &flags).await;
     let second = Proxy::start_all_voting(&cluster, &flags).await;
-    let client = Client::builder([first.url(), second.url()]).open_timeout(LONG).patience(LONG).connect().await.unwrap();
+    let client = Client::builder([first.url(), second.url()])
+        .open_timeout(LONG)
+        .patience(LONG)
+        .connect()
+        .await
+        .unwrap();
     let lease = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
     first.idle().await;
     cluster.nodes.iter().for_each(Redis::pause);
@@ -181,7 +208,10 @@ async fn in_flight_release_at_a_draining_proxy_returns_freed() {
     })
     .await;
     first.process.signal(Signal::SIGTERM);
-    until("a session at the other proxy", || async { (second.metric("redlock_sessions").await == 1.0).then_some(()) }).await;
+    until("a session at the other proxy", || async {
+        (second.metric("redlock_sessions").await == 1.0).then_some(())
+    })
+    .await;
     cluster.nodes.iter().for_each(Redis::resume);
     assert_eq!(releasing.await.unwrap(), Ok(Released::Freed));
     assert_eq!(first.process.wait_for_exit().await.code(), Some(0));
@@ -196,11 +226,14 @@ async fn waiter_fails_over_to_another_proxy() {
     let (cluster, mut first, second) = start_two_proxies().await;
     let client = client_of(&[&first, &second]).await;
     let mut raw = second.client().await;
-    let held = granted(&mut raw, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut raw, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
     let waiting = tokio::spawn(client.lock("orders/42").ttl(LONG).wait(Duration::MAX).acquire());
-    until("the waiter", || async { (first.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (first.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     first.process.kill();
-    until("the waiter", || async { (second.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (second.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     release(&mut raw, &held.lock_id).await;
     let lease = waiting.await.unwrap().unwrap();
     assert!(lease.token().unwrap().get() > token(&held));
@@ -229,7 +262,8 @@ async fn leases_of_a_dead_proxy_are_released_through_another() {
 async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
     let (cluster, first, second) = start_two_proxies().await;
     let client = client_of(&[&first, &second]).await;
-    let request = client.lock("orders/42").ttl(Duration::from_secs(4)).notice(Duration::from_secs(1));
+    let request =
+        client.lock("orders/42").ttl(Duration::from_secs(4)).notice(Duration::from_secs(1));
     let lease = request.acquire().await.unwrap();
     for proxy in [&first, &second] {
         proxy.process.signal(Signal::SIGSTOP);
@@ -238,7 +272,9 @@ async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
     let left = lease.valid_for();
     assert_eq!(lost.reason, LossReason::NotRenewed, "{lost}");
     // The keys on the nodes outlive the validity reported to the client.
-    assert!(left == Duration::ZERO || cluster.nodes.iter().all(|node| node.pttl("orders/42").is_some()));
+    assert!(
+        left == Duration::ZERO || cluster.nodes.iter().all(|node| node.pttl("orders/42").is_some())
+    );
     for proxy in [&first, &second] {
         proxy.process.signal(Signal::SIGCONT);
     }
@@ -252,7 +288,10 @@ async fn client_reports_loss_before_expiry_when_no_proxy_responds() {
 #[tokio::test]
 async fn mutual_exclusion_holds_while_proxies_are_killed() {
     let cluster = Cluster::start(3);
-    let mut proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let mut proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let third = Proxy::start_all_voting(&cluster, &[]).await;
     let record = HistoryRecorder::new();
     let turns = Arc::new(AtomicU64::new(0));
@@ -265,7 +304,11 @@ async fn mutual_exclusion_holds_while_proxies_are_killed() {
             let client = Client::connect(urls).await.unwrap();
             while turns.load(Ordering::SeqCst) < 300 {
                 let request = client.lock("orders/42").ttl(Duration::from_secs(3)).wait(LONG);
-                let Ok(watched) = RecordedLease::take(&record, &format!("worker {worker}"), request).await else { continue };
+                let Ok(watched) =
+                    RecordedLease::take(&record, &format!("worker {worker}"), request).await
+                else {
+                    continue;
+                };
                 tokio::time::sleep(Duration::from_millis(rand::random_range(0..20))).await;
                 watched.record_state();
                 turns.fetch_add(1, Ordering::SeqCst);
@@ -276,7 +319,8 @@ async fn mutual_exclusion_holds_while_proxies_are_killed() {
     }
     for proxy in &mut proxies {
         let at = turns.load(Ordering::SeqCst);
-        until("some turns", || async { (turns.load(Ordering::SeqCst) >= at + 50).then_some(()) }).await;
+        until("some turns", || async { (turns.load(Ordering::SeqCst) >= at + 50).then_some(()) })
+            .await;
         proxy.process.kill();
     }
     workers.join_all().await;

@@ -32,9 +32,14 @@ async fn a_lock_is_taken_renewed_and_released() {
     let mut raw = proxy.client().await;
     assert!(is_held(&mut raw, lease.lock_id().as_str()).await);
 
-    let Err(AcquireError::Contended(by)) = client.lock("orders/42").acquire().await else { panic!("not contended") };
+    let Err(AcquireError::Contended(by)) = client.lock("orders/42").acquire().await else {
+        panic!("not contended")
+    };
     assert_eq!(by.owner.as_deref(), Some("ann"));
-    until("a renewal", || async { (lease.valid_until() > first_end + Duration::from_secs(2)).then_some(()) }).await;
+    until("a renewal", || async {
+        (lease.valid_until() > first_end + Duration::from_secs(2)).then_some(())
+    })
+    .await;
     assert!(lease.valid_until() <= Instant::now() + Duration::from_secs(10));
 
     let token = lease.token().unwrap();
@@ -49,17 +54,24 @@ async fn a_lock_is_taken_renewed_and_released() {
 #[tokio::test]
 async fn invalid_requests_and_addresses_return_errors() {
     let (_cluster, _proxy, client) = start_one_proxy().await;
-    for request in [client.lock("redlockd:x"), client.lock("x").ttl(Duration::from_secs(3_000)), client.lock("x").owner("a;b")]
-    {
+    for request in [
+        client.lock("redlockd:x"),
+        client.lock("x").ttl(Duration::from_secs(3_000)),
+        client.lock("x").owner("a;b"),
+    ] {
         assert!(matches!(request.acquire().await, Err(AcquireError::Invalid(_))));
     }
-    for request in [client.lock("x").ttl(Duration::ZERO), client.lock("x").max_hold(Duration::ZERO)] {
+    for request in [client.lock("x").ttl(Duration::ZERO), client.lock("x").max_hold(Duration::ZERO)]
+    {
         assert!(matches!(request.acquire().await, Err(AcquireError::Invalid(_))));
     }
     let nobody = format!("http://127.0.0.1:{}", free_port());
     let error = Client::connect([nobody.clone()]).await.unwrap_err().to_string();
     assert_contains(&error, &[&nobody, "refused"]);
-    assert!(Client::connect(["http://"]).await.is_err() && Client::connect(Vec::<String>::new()).await.is_err());
+    assert!(
+        Client::connect(["http://"]).await.is_err()
+            && Client::connect(Vec::<String>::new()).await.is_err()
+    );
 }
 
 #[tokio::test]
@@ -74,9 +86,16 @@ async fn dropped_leases_are_released_before_shutdown_returns() {
     // Shutdown has waited for a quorum to confirm each release.
     let mut raw = proxy.client().await;
     for index in 0..50 {
-        granted(&mut raw, AcquireRequest { ttl: seconds(240), ..request_for(&format!("orders/{index}")) }).await;
+        granted(
+            &mut raw,
+            AcquireRequest { ttl: seconds(240), ..request_for(&format!("orders/{index}")) },
+        )
+        .await;
     }
-    until("the end of the session", || async { (proxy.metric("redlock_sessions").await == 0.0).then_some(()) }).await;
+    until("the end of the session", || async {
+        (proxy.metric("redlock_sessions").await == 0.0).then_some(())
+    })
+    .await;
     drop(cluster);
 }
 
@@ -85,9 +104,11 @@ async fn dropped_request_leaves_no_waiter_or_lock() {
     let (cluster, proxy, client) = start_one_proxy().await;
     let held = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
     let waiting = tokio::spawn(client.lock("orders/42").ttl(LONG).wait(Duration::MAX).acquire());
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     waiting.abort();
-    until("no waiter", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) }).await;
+    until("no waiter", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) })
+        .await;
     assert_eq!(held.release().await, Ok(Released::Freed));
     cluster.wait_for_no_keys().await;
 
@@ -132,7 +153,9 @@ async fn work_under_a_lock_is_cancelled_when_the_lease_is_lost() {
         let client = client.clone();
         async move {
             let request = client.lock("orders/42").ttl(LONG);
-            client.with_lock(request, async |lease| lease.token().map(redlockd::client::Token::get)).await
+            client
+                .with_lock(request, async |lease| lease.token().map(redlockd::client::Token::get))
+                .await
         }
     });
     assert!(in_a_task.await.unwrap().unwrap() > Some(0));
@@ -176,7 +199,10 @@ async fn lease_without_a_token_requires_best_effort() {
     let (mut cluster, _proxy, client) = start_one_proxy().await;
     cluster.fence.kill();
     let error = client.lock("orders/42").acquire().await.unwrap_err();
-    assert!(matches!(&error, AcquireError::Unavailable { message, .. } if message.contains("token")), "{error}");
+    assert!(
+        matches!(&error, AcquireError::Unavailable { message, .. } if message.contains("token")),
+        "{error}"
+    );
     let lease = client.lock("orders/42").best_effort_token().wait(LONG).acquire().await.unwrap();
     assert_eq!(lease.token(), None);
 }
@@ -198,14 +224,21 @@ async fn unrenewable_lease_is_reported_at_risk_and_then_lost() {
 async fn shutdown_notifies_holders_without_releasing_their_leases() {
     let (cluster, proxy, client) = start_one_proxy().await;
     let lease = client.lock("orders/42").ttl(LONG).acquire().await.unwrap();
-    until("the lock on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(()) }).await;
+    until("the lock on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
+    })
+    .await;
     let waiting = tokio::spawn(client.lock("orders/42").wait(Duration::MAX).acquire());
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     client.clone().shutdown().await;
     assert_eq!(lease.lost().await.reason, LossReason::Closed);
     assert_eq!(waiting.await.unwrap().unwrap_err(), AcquireError::Closed);
     assert_eq!(client.lock("x").acquire().await.unwrap_err(), AcquireError::Closed);
-    until("the end of the session", || async { (proxy.metric("redlock_sessions").await == 0.0).then_some(()) }).await;
+    until("the end of the session", || async {
+        (proxy.metric("redlock_sessions").await == 0.0).then_some(())
+    })
+    .await;
     proxy.idle().await;
     assert_eq!(cluster.keys_on(&[0, 1, 2]).len(), 3);
     assert!(is_held(&mut proxy.client().await, lease.lock_id().as_str()).await);
@@ -220,14 +253,21 @@ async fn dropping_the_runtime_releases_nothing() {
     for _ in 0..10 {
         let url = proxy.url();
         let lease = tokio::task::spawn_blocking(|| {
-            let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_multi_thread()
+                .worker_threads(2)
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.block_on(async {
                 let client = Client::connect([url]).await.unwrap();
                 client.lock("orders/42").ttl(LONG).acquire().await.unwrap()
             })
         });
         let lease = lease.await.unwrap();
-        until("the end of the session", || async { (proxy.metric("redlock_sessions").await == 0.0).then_some(()) }).await;
+        until("the end of the session", || async {
+            (proxy.metric("redlock_sessions").await == 0.0).then_some(())
+        })
+        .await;
         proxy.idle().await;
         let mut raw = proxy.client().await;
         assert!(lease.is_valid() && is_held(&mut raw, lease.lock_id().as_str()).await);
@@ -245,7 +285,8 @@ async fn requests_beyond_max_calls_are_queued() {
     for _ in 0..4 {
         waiting.push(tokio::spawn(client.lock("orders/42").ttl(LONG).wait(LONG).acquire()));
     }
-    until("two waiters", || async { (proxy.metric("redlock_waiters").await == 2.0).then_some(()) }).await;
+    until("two waiters", || async { (proxy.metric("redlock_waiters").await == 2.0).then_some(()) })
+        .await;
     assert_eq!(held.release().await, Ok(Released::Freed));
     for waiter in waiting {
         drop(waiter.await.unwrap().unwrap());

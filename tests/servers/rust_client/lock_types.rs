@@ -69,7 +69,9 @@ async fn reentrant_acquire_requires_the_same_set_of_names() {
     let both = client.lock("a").and("b").ttl(LONG).reentrant().acquire().await.unwrap();
     let again = client.lock("a").and("b").reentrant().acquire().await.unwrap();
     assert_eq!(again.token(), both.token());
-    let Err(AcquireError::Contended(_)) = client.lock("a").reentrant().acquire().await else { panic!("it has more than that") };
+    let Err(AcquireError::Contended(_)) = client.lock("a").reentrant().acquire().await else {
+        panic!("it has more than that")
+    };
     drop((both, again));
     assert!(client.lock("a").wait(LONG).acquire().await.is_ok());
 }
@@ -80,7 +82,8 @@ async fn reentrant_acquire_requires_the_same_set_of_names() {
 async fn old_proxies_respect_new_lock_types() {
     let old = old_version::program();
     let cluster = Cluster::start(3);
-    let [old, new] = [Proxy::start_version(&old, &cluster).await, Proxy::start(&cluster, &[]).await];
+    let [old, new] =
+        [Proxy::start_version(&old, &cluster).await, Proxy::start(&cluster, &[]).await];
     for proxy in [&old, &new] {
         proxy.ready().await;
     }
@@ -91,7 +94,14 @@ async fn old_proxies_respect_new_lock_types() {
         ("a", long("a")),
         ("a", AcquireRequest { mode: mode(LockMode::Shared), ..long("a") }),
         ("a", AcquireRequest { slots: 1, ..long("a") }),
-        ("b", AcquireRequest { mode: mode(LockMode::All), more_names: vec!["b".to_owned()], ..long("a") }),
+        (
+            "b",
+            AcquireRequest {
+                mode: mode(LockMode::All),
+                more_names: vec!["b".to_owned()],
+                ..long("a")
+            },
+        ),
         ("//a", AcquireRequest { mode: mode(LockMode::All), subtree: true, ..long("//a") }),
         ("//a/b", long("//a/b")),
     ];
@@ -108,7 +118,12 @@ async fn old_proxies_respect_new_lock_types() {
         release(&mut before, &lease.lock_id).await;
     }
     if old_version::is_first() {
-        let refused = before.acquire(AcquireRequest { mode: mode(LockMode::All), ..long("a") }).await;
-        assert_eq!(refused.unwrap_err().code(), tonic::Code::InvalidArgument, "it would ignore what it does not know");
+        let refused =
+            before.acquire(AcquireRequest { mode: mode(LockMode::All), ..long("a") }).await;
+        assert_eq!(
+            refused.unwrap_err().code(),
+            tonic::Code::InvalidArgument,
+            "it would ignore what it does not know"
+        );
     }
 }

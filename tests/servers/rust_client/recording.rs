@@ -41,7 +41,10 @@ impl RecordedLease {
             token: lease.token().map(redlockd::client::Token::get),
             not_before: record.at(sent),
             granted_by: now,
-            held: Some(HeldInterval { from: now, until: record.at(lease.valid_until().into_std()) }),
+            held: Some(HeldInterval {
+                from: now,
+                until: record.at(lease.valid_until().into_std()),
+            }),
         });
         let lock_id = Mutex::new(lease.lock_id().as_str().to_owned());
         Ok(Self { lease, id, lock_id, record: record.clone() })
@@ -123,11 +126,14 @@ impl RivalClient {
     /// Makes one attempt to acquire `name` and records the outcome.
     pub async fn try_acquire(&mut self, name: &str) {
         let sent = Instant::now();
-        match acquire(&mut self.raw, AcquireRequest { owner: "rival".into(), ..request_for(name) }).await {
+        match acquire(&mut self.raw, AcquireRequest { owner: "rival".into(), ..request_for(name) })
+            .await
+        {
             Outcome::Contended(_) => self.record.loss("contended"),
             Outcome::Granted(granted) => {
                 let now = self.record.now();
-                let until = sent + std_duration(granted.served_for) + std_duration(granted.validity);
+                let until =
+                    sent + std_duration(granted.served_for) + std_duration(granted.validity);
                 let id = self.record.lease(crate::oracle::history::Lease {
                     shared: false,
                     name: name.to_owned(),
@@ -158,7 +164,8 @@ pub fn assert_no_violations(record: &HistoryRecorder, what: &str) -> Arc<History
     let inner = record.state();
     let history = Arc::new(inner.history.clone());
     let violations = check_history(&history, Assumptions::Hold);
-    let counts: Vec<String> = inner.counts.iter().map(|(what, count)| format!("{count} {what}")).collect();
+    let counts: Vec<String> =
+        inner.counts.iter().map(|(what, count)| format!("{count} {what}")).collect();
     println!(
         "{what}: {} leases, {} promises, {} tries of rivals in vain, {}; {} violations",
         history.leases.len(),

@@ -117,7 +117,10 @@ pub enum Fault {
 impl Fault {
     /// Returns whether the fault needs a third proxy. Such faults concern only lock nodes.
     pub fn needs_third_proxy(self) -> bool {
-        matches!(self, Self::RestartDuringPipeline | Self::RestartWithOtherPrefix | Self::PartitionedFailover)
+        matches!(
+            self,
+            Self::RestartDuringPipeline | Self::RestartWithOtherPrefix | Self::PartitionedFailover
+        )
     }
 }
 
@@ -172,7 +175,11 @@ impl FromIterator<usize> for NodeSet {
 
 impl fmt::Display for NodeSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if *self == Self::EMPTY { f.write_str("none") } else { self.iter().try_for_each(|node| write!(f, "{node}")) }
+        if *self == Self::EMPTY {
+            f.write_str("none")
+        } else {
+            self.iter().try_for_each(|node| write!(f, "{node}"))
+        }
     }
 }
 
@@ -182,9 +189,15 @@ impl fmt::Display for Event {
             Self::Node(node, fault) => write!(f, "event=Node fault={fault:?} target={node}"),
             Self::Counter(fault) => write!(f, "event=Counter fault={fault:?}"),
             Self::List { change, start, restart } => {
-                write!(f, "event=List change={change:?} start={start:?} restart={}", NodeSet::from_iter(*restart))
+                write!(
+                    f,
+                    "event=List change={change:?} start={start:?} restart={}",
+                    NodeSet::from_iter(*restart)
+                )
             }
-            Self::ListTwice(first, second) => write!(f, "event=ListTwice first={first:?} second={second:?}"),
+            Self::ListTwice(first, second) => {
+                write!(f, "event=ListTwice first={first:?} second={second:?}")
+            }
             Self::Migration { start, copies, end } => {
                 write!(f, "event=Migration start={start:?} copies={copies} end={end:?}")
             }
@@ -195,7 +208,11 @@ impl fmt::Display for Event {
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, counter, kind, holders, ahead, operation, reached, event } = self;
-        write!(f, "nodes={nodes} counter={} kind={kind:?} holders={holders} ahead={ahead} ", counter.as_str())?;
+        write!(
+            f,
+            "nodes={nodes} counter={} kind={kind:?} holders={holders} ahead={ahead} ",
+            counter.as_str()
+        )?;
         write!(f, "operation={operation:?} reached={reached} {event}")
     }
 }

@@ -87,7 +87,11 @@ impl Cluster {
     }
 
     /// Polls `condition` for longer than any quarantine, list change or migration takes.
-    pub async fn wait_for(&self, failure: Vacuous, condition: impl Fn() -> bool) -> Result<(), Vacuous> {
+    pub async fn wait_for(
+        &self,
+        failure: Vacuous,
+        condition: impl Fn() -> bool,
+    ) -> Result<(), Vacuous> {
         let deadline = self.now() + 4 * self.world.size.max_ttl.as_duration();
         while !condition() {
             if self.now() > deadline {
@@ -101,8 +105,10 @@ impl Cluster {
     /// Waits until every node of the endpoint stores its node list and votes.
     pub async fn wait_for_votes(&self, endpoint: &Endpoint) -> Result<(), Vacuous> {
         let count = endpoint.nodes.count();
-        let has_list =
-            |site| MembershipRecord::parse(&self.get(site, RECORD_KEY)).is_some_and(|record| record.nodes.len() == count);
+        let has_list = |site| {
+            MembershipRecord::parse(&self.get(site, RECORD_KEY))
+                .is_some_and(|record| record.nodes.len() == count)
+        };
         self.wait_for("a node never votes", || {
             endpoint.all_nodes_vote()
                 && endpoint.proxy.coordinator.weakest().quorum().listed() == count
@@ -112,7 +118,12 @@ impl Cluster {
     }
 
     pub fn start_proxy(&self, nodes: NodeSet) -> Endpoint {
-        Endpoint { proxy: self.world.add_proxy(&Vec::from_iter(nodes.iter()), NetworkRoute::fixed(LATENCY)), nodes }
+        Endpoint {
+            proxy: self
+                .world
+                .add_proxy(&Vec::from_iter(nodes.iter()), NetworkRoute::fixed(LATENCY)),
+            nodes,
+        }
     }
 
     /// Starts a proxy with all initial nodes and a key prefix of its own.
@@ -148,7 +159,10 @@ impl Cluster {
         {
             let site = &mut shared.state().sites[site];
             match fault {
-                Fault::RestartEmpty | Fault::RestartDuringPipeline | Fault::RestartWithOtherPrefix | Fault::Restore(_) => {
+                Fault::RestartEmpty
+                | Fault::RestartDuringPipeline
+                | Fault::RestartWithOtherPrefix
+                | Fault::Restore(_) => {
                     wires = site.crash();
                     site.server.restore(stale);
                     site.restart(|_| matches!(fault, Fault::Restore(_)));
@@ -168,7 +182,11 @@ impl Cluster {
     pub fn command(&self, site: usize, words: &[&str]) -> String {
         let site = &mut self.world.shared.state().sites[site];
         let words: Vec<&[u8]> = words.iter().map(|word| word.as_bytes()).collect();
-        match site.server.eval(site.wall_clock(self.now()), "return redis.call(unpack(ARGV))", &words).unwrap() {
+        match site
+            .server
+            .eval(site.wall_clock(self.now()), "return redis.call(unpack(ARGV))", &words)
+            .unwrap()
+        {
             RespValue::Bytes(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             _ => String::new(),
         }
@@ -185,7 +203,9 @@ impl Cluster {
 
     /// Returns a node's token bucket for `name`, or the end of its token block.
     pub fn counter(&self, site: usize, name: &str) -> u64 {
-        let number = |text: String| text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0_u64);
+        let number = |text: String| {
+            text.split(' ').next().and_then(|word| word.parse().ok()).unwrap_or(0_u64)
+        };
         let field = |field: &str| number(self.command(site, &["HGET", COUNTERS_KEY, field]));
         match self.world.size.counter {
             FencingCounterKind::Designated => number(self.get(site, BLOCK_KEY)),
@@ -208,7 +228,9 @@ impl Cluster {
     /// expire first and, among equals, whose counters are lowest.
     pub fn weakest_quorum(&self, nodes: NodeSet, name: &str) -> NodeSet {
         let mut sorted = Vec::from_iter(nodes.iter());
-        sorted.sort_by_cached_key(|site| (self.locks(*site).iter().map(|lock| lock.1).max(), self.counter(*site, name)));
+        sorted.sort_by_cached_key(|site| {
+            (self.locks(*site).iter().map(|lock| lock.1).max(), self.counter(*site, name))
+        });
         NodeSet::ALL.without(sorted.into_iter().skip(nodes.count() / 2 + 1).collect())
     }
 }

@@ -51,8 +51,22 @@ pub fn all_cases() -> Vec<Case> {
         for ([holders, ahead, reached], event) in layouts(nodes) {
             for counter in [FencingCounterKind::Designated, FencingCounterKind::Quorum] {
                 for kind in KINDS {
-                    let case = |operation| Case { nodes, counter, kind, holders, ahead, operation, reached, event };
-                    cases.extend(OPERATIONS.map(case).into_iter().filter(|case| is_possible(case) && is_in_scope(case)));
+                    let case = |operation| Case {
+                        nodes,
+                        counter,
+                        kind,
+                        holders,
+                        ahead,
+                        operation,
+                        reached,
+                        event,
+                    };
+                    cases.extend(
+                        OPERATIONS
+                            .map(case)
+                            .into_iter()
+                            .filter(|case| is_possible(case) && is_in_scope(case)),
+                    );
                 }
             }
         }
@@ -65,10 +79,18 @@ fn layouts(nodes: usize) -> Vec<([NodeSet; 3], Event)> {
     let subsets = || (0..1 << nodes).map(NodeSet);
     let (events, mut layouts) = (events(nodes), Vec::new());
     for holders in (nodes / 2 + 1..=nodes).map(|count| NodeSet::from_iter(0..count)) {
-        for sets in subsets().flat_map(|ahead| subsets().map(move |reached| [holders, ahead, reached])) {
+        for sets in
+            subsets().flat_map(|ahead| subsets().map(move |reached| [holders, ahead, reached]))
+        {
             // Exactly one numbering of the nodes sorts them by role.
-            let role = |node, event| (sets.map(|set| set.contains(node)), targets(event).map(|target| target == Some(node)));
-            let is_canonical = |event: &&Event| (0..nodes).rev().map(|node| role(node, **event)).is_sorted();
+            let role = |node, event| {
+                (
+                    sets.map(|set| set.contains(node)),
+                    targets(event).map(|target| target == Some(node)),
+                )
+            };
+            let is_canonical =
+                |event: &&Event| (0..nodes).rev().map(|node| role(node, **event)).is_sorted();
             layouts.extend(events.iter().filter(is_canonical).map(|event| (sets, *event)));
         }
     }
@@ -92,17 +114,28 @@ fn events(nodes: usize) -> Vec<Event> {
     let changes = || (0..nodes).map(ListChange::Remove).chain([ListChange::Add]);
     for change in changes() {
         for restart in (0..nodes).map(Some).chain([None]) {
-            events.extend([Start::BeforeGrant, Start::AfterOperation].map(|start| Event::List { change, start, restart }));
+            events.extend([Start::BeforeGrant, Start::AfterOperation].map(|start| Event::List {
+                change,
+                start,
+                restart,
+            }));
         }
         events.extend(changes().map(|second| Event::ListTwice(change, second)));
     }
     for end in [MigrationEnd::Running, MigrationEnd::Commit, MigrationEnd::Abort] {
         events.push(Event::Migration { start: Start::AfterOperation, copies: 0, end });
         for copies in [0, nodes / 2, nodes / 2 + 1, nodes] {
-            events.extend([Start::BeforeGrant, Start::BeforeOperation].map(|start| Event::Migration { start, copies, end }));
+            events.extend(
+                [Start::BeforeGrant, Start::BeforeOperation].map(|start| Event::Migration {
+                    start,
+                    copies,
+                    end,
+                }),
+            );
         }
     }
-    events.retain(|event| !matches!(targets(*event), [Some(first), Some(second)] if first == second));
+    events
+        .retain(|event| !matches!(targets(*event), [Some(first), Some(second)] if first == second));
     events
 }
 
@@ -112,25 +145,46 @@ fn is_possible(case: &Case) -> bool {
     let has_write = !operation.is_paused_acquire() && operation != Operation::None;
     let fits_kind = match operation {
         // A renewal changes no key of a hold, and a hold is extended only after its acquire.
-        Operation::Renew | Operation::Downgrade | Operation::PausedVote | Operation::PausedRaise if kind.is_hold() => false,
+        Operation::Renew
+        | Operation::Downgrade
+        | Operation::PausedVote
+        | Operation::PausedRaise
+            if kind.is_hold() =>
+        {
+            false
+        }
         // Proxies with two groups always repair holds.
         _ if kind == Kind::Hold && matches!(event, Event::Migration { .. }) => false,
-        _ if kind == Kind::ReturningHold && !matches!(event, Event::Migration { end: MigrationEnd::Commit, .. }) => false,
+        _ if kind == Kind::ReturningHold
+            && !matches!(event, Event::Migration { end: MigrationEnd::Commit, .. }) =>
+        {
+            false
+        }
         Operation::Downgrade => matches!(kind, Kind::Exclusive | Kind::MultiName | Kind::Path),
-        Operation::MinimumHold => matches!(kind, Kind::Exclusive | Kind::Semaphore | Kind::Path) || kind.is_hold(),
+        Operation::MinimumHold => {
+            matches!(kind, Kind::Exclusive | Kind::Semaphore | Kind::Path) || kind.is_hold()
+        }
         // The two readers cover every node, so a rival cannot leave a key anywhere.
         Operation::RivalLeftover => kind != Kind::TwoReaders,
         _ => true,
     };
     let fits_nodes = match operation {
         Operation::None => reached == NodeSet::EMPTY,
-        Operation::RivalLeftover => reached != NodeSet::EMPTY && reached.without(holders) == reached,
-        Operation::PausedVote => reached.is_subset(holders) && (1..=nodes / 2).contains(&reached.count()),
+        Operation::RivalLeftover => {
+            reached != NodeSet::EMPTY && reached.without(holders) == reached
+        }
+        Operation::PausedVote => {
+            reached.is_subset(holders) && (1..=nodes / 2).contains(&reached.count())
+        }
         Operation::PausedRaise => {
             // A token block always has a quorum. Failed acquires can raise the bucket of any node.
             let behind = holders.without(ahead);
-            let is_uneven = behind != holders && (counter == FencingCounterKind::Quorum || ahead.count() > nodes / 2);
-            is_uneven && holders.count() == nodes / 2 + 1 && reached.is_subset(behind) && reached != behind
+            let is_uneven = behind != holders
+                && (counter == FencingCounterKind::Quorum || ahead.count() > nodes / 2);
+            is_uneven
+                && holders.count() == nodes / 2 + 1
+                && reached.is_subset(behind)
+                && reached != behind
         }
         _ => holders.without(reached) != holders,
     };
@@ -143,12 +197,17 @@ fn is_possible(case: &Case) -> bool {
         }
         Event::Counter(fault) if fault.needs_third_proxy() => false,
         Event::Node(_, fault) if fault.needs_third_proxy() => {
-            operation == Operation::None || (fault == Fault::RestartWithOtherPrefix && operation == Operation::Release)
+            operation == Operation::None
+                || (fault == Fault::RestartWithOtherPrefix && operation == Operation::Release)
         }
-        Event::Counter(_) => counter == FencingCounterKind::Designated && (!has_write || operation == Operation::Release),
-        Event::Node(node, Fault::Restore(Start::BeforeOperation) | Fault::Failover(Start::BeforeOperation)) => {
-            operation == Operation::None || (has_write && reached.contains(node))
+        Event::Counter(_) => {
+            counter == FencingCounterKind::Designated
+                && (!has_write || operation == Operation::Release)
         }
+        Event::Node(
+            node,
+            Fault::Restore(Start::BeforeOperation) | Fault::Failover(Start::BeforeOperation),
+        ) => operation == Operation::None || (has_write && reached.contains(node)),
         // Once a removal has begun, the removed node no longer counts towards the previous list.
         Event::List { change: ListChange::Remove(node), start: Start::BeforeGrant, .. } => {
             !holders.contains(node) && !ahead.contains(node) && kind != Kind::TwoReaders
@@ -165,7 +224,10 @@ fn is_possible(case: &Case) -> bool {
             _ => has_write,
         },
     };
-    fits_kind && fits_nodes && fits_event && (operation == Operation::PausedRaise || ahead == holders)
+    fits_kind
+        && fits_nodes
+        && fits_event
+        && (operation == Operation::PausedRaise || ahead == holders)
 }
 
 /// Returns whether the case is within the bounds that limit the running time.
@@ -179,23 +241,36 @@ fn is_in_scope(case: &Case) -> bool {
     // Operations on an existing lease issue no token, so one counter kind suffices.
     let needs_counter = counter == FencingCounterKind::Quorum || operation.is_paused_acquire();
     let is_bare_quorum = holders.count() == nodes / 2 + 1;
-    let is_plain_reach = reached.is_subset(holders) || reached.count() == nodes || operation == Operation::RivalLeftover;
-    needs_counter && is_bare_quorum && is_plain_reach && (nodes == 3 || is_single_key || is_empty_restart)
+    let is_plain_reach = reached.is_subset(holders)
+        || reached.count() == nodes
+        || operation == Operation::RivalLeftover;
+    needs_counter
+        && is_bare_quorum
+        && is_plain_reach
+        && (nodes == 3 || is_single_key || is_empty_restart)
 }
 
 #[test]
 fn symmetry_reduction_keeps_one_layout_of_each_class() {
     for nodes in [3, 5] {
         let class = |sets: [NodeSet; 3], target: usize| {
-            let mut roles: Vec<_> = (0..nodes).map(|node| (node == target, sets.map(|set| set.contains(node)))).collect();
+            let mut roles: Vec<_> = (0..nodes)
+                .map(|node| (node == target, sets.map(|set| set.contains(node))))
+                .collect();
             roles.sort_unstable();
             roles
         };
-        let all = (0..1_u16 << (3 * nodes)).map(|bits| [0, 1, 2].map(|set| NodeSet((bits >> (set * nodes)) % (1 << nodes))));
+        let all = (0..1_u16 << (3 * nodes))
+            .map(|bits| [0, 1, 2].map(|set| NodeSet((bits >> (set * nodes)) % (1 << nodes))));
         let expected: std::collections::BTreeSet<_> =
             all.filter(|sets| sets[0].count() > nodes / 2).map(|sets| class(sets, 0)).collect();
-        let restart =
-            |(sets, event)| if let Event::Node(node, Fault::RestartEmpty) = event { Some(class(sets, node)) } else { None };
+        let restart = |(sets, event)| {
+            if let Event::Node(node, Fault::RestartEmpty) = event {
+                Some(class(sets, node))
+            } else {
+                None
+            }
+        };
         let mut kept: Vec<_> = layouts(nodes).into_iter().filter_map(restart).collect();
         kept.sort_unstable();
         assert_eq!(kept, Vec::from_iter(expected));

@@ -32,11 +32,22 @@ impl Holder {
             until += served_for + validity.as_duration();
             until
         });
-        let granted = outcome.await?.inspect_err(|why| shared.note(format_args!("sweep: {}: {why}", want.client))).ok()?;
+        let granted = outcome
+            .await?
+            .inspect_err(|why| shared.note(format_args!("sweep: {}: {why}", want.client)))
+            .ok()?;
         // The sweep causes no quarantine, so a hold excludes rivals like a lease.
         let until = until.max(sent + want.hold_for.unwrap_or_default());
-        shared.state().history.leases[granted.lease].held = Some(HeldInterval { from: shared.now(), until });
-        Some(Self { shared, lease: granted.lease, id: granted.id, sent_release: false, has_ended: false, unconfirmed: None })
+        shared.state().history.leases[granted.lease].held =
+            Some(HeldInterval { from: shared.now(), until });
+        Some(Self {
+            shared,
+            lease: granted.lease,
+            id: granted.id,
+            sent_release: false,
+            has_ended: false,
+            unconfirmed: None,
+        })
     }
 
     /// Returns the time until which no conflicting lease may be granted.
@@ -54,13 +65,18 @@ impl Holder {
 
     /// Awaits a response and relies on the validity in it, even if it reports the lease as lost.
     /// Returns whether the lease is held, or `None` for `UNAVAILABLE`.
-    pub async fn rely_on<E>(&self, request: impl Future<Output = Result<LeaseStatus, E>>) -> Option<bool> {
+    pub async fn rely_on<E>(
+        &self,
+        request: impl Future<Output = Result<LeaseStatus, E>>,
+    ) -> Option<bool> {
         let sent = self.shared.now();
         let response = request.await.ok();
         self.shared.note(format_args!("sweep: the holder receives {response:?}"));
         let LeaseStatus { held, validity, served_for, .. } = response?;
         if let Some(validity) = validity.filter(|_| self.is_valid() && !self.sent_release) {
-            self.set_valid_until(self.valid_until().max(sent + served_for + validity.as_duration()));
+            self.set_valid_until(
+                self.valid_until().max(sent + served_for + validity.as_duration()),
+            );
         }
         Some(held)
     }
@@ -74,6 +90,7 @@ impl Holder {
     pub async fn release(&mut self, proxy: &Proxy, minimum_hold: Duration) {
         self.set_valid_until(self.valid_until().min(self.shared.now() + minimum_hold));
         self.sent_release = true;
-        self.has_ended = proxy.release(&self.id, minimum_hold).await == Ok(ReleaseOutcome::Released);
+        self.has_ended =
+            proxy.release(&self.id, minimum_hold).await == Ok(ReleaseOutcome::Released);
     }
 }

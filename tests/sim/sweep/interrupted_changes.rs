@@ -47,21 +47,33 @@ impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { nodes, counter, change, writes, restart } = self;
         let (counter, restart) = (counter.as_str(), NodeSet::from_iter(*restart));
-        write!(f, "nodes={nodes} counter={counter} event=Crash change={change:?} writes={writes} restart={restart}")
+        write!(
+            f,
+            "nodes={nodes} counter={counter} event=Crash change={change:?} writes={writes} restart={restart}"
+        )
     }
 }
 
 /// Returns the cases whose name has every word of `filter`.
 pub fn matching_cases(filter: &str) -> Vec<Case> {
     let mut cases = Vec::new();
-    for change in [Change::Add, Change::RemoveFirst, Change::RemoveLast, Change::LowerMaxTtl, Change::RaiseMaxTtl] {
+    for change in [
+        Change::Add,
+        Change::RemoveFirst,
+        Change::RemoveLast,
+        Change::LowerMaxTtl,
+        Change::RaiseMaxTtl,
+    ] {
         let is_removal = matches!(change, Change::RemoveFirst | Change::RemoveLast);
         for nodes in (1..=5).filter(|nodes| *nodes > 1 || !is_removal) {
             // A node is written once each for the pin, the new value and the commit or a new ID.
-            for (writes, restart) in (1..=3 * (nodes + 1)).flat_map(|writes| (0..=nodes).map(move |node| (writes, node))) {
+            for (writes, restart) in
+                (1..=3 * (nodes + 1)).flat_map(|writes| (0..=nodes).map(move |node| (writes, node)))
+            {
                 let restart = (restart < nodes).then_some(restart);
                 let case = |counter| Case { nodes, counter, change, writes, restart };
-                cases.extend([FencingCounterKind::Designated, FencingCounterKind::Quorum].map(case));
+                cases
+                    .extend([FencingCounterKind::Designated, FencingCounterKind::Quorum].map(case));
             }
         }
     }
@@ -71,14 +83,23 @@ pub fn matching_cases(filter: &str) -> Vec<Case> {
 
 pub fn execute(case: Case, verbose: bool) -> Report {
     let Case { nodes, counter, .. } = case;
-    let size = WorldConfig { nodes, counter, proxies: 0, latency: LATENCY, max_ttl: ttl(MAX_TTL_MS), ..SIZE };
+    let size = WorldConfig {
+        nodes,
+        counter,
+        proxies: 0,
+        latency: LATENCY,
+        max_ttl: ttl(MAX_TTL_MS),
+        ..SIZE
+    };
     let (mut report, mut outcome) = (Report::default(), Ok(()));
     let judged = simulate(seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
         outcome = run(case, &Cluster { world }, &mut report).await;
     });
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     report.violations = judged.violations;
-    report.violations.extend(outcome.err().map(|what| Violation { invariant: "recovery", what: what.to_owned() }));
+    report.violations.extend(
+        outcome.err().map(|what| Violation { invariant: "recovery", what: what.to_owned() }),
+    );
     report
 }
 
@@ -87,7 +108,8 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
     let configured: NodeSet = (0..case.nodes).chain(added).collect();
     let first = cluster.start_proxy(configured);
     cluster.sleep_ms(1_500).await;
-    let holder = Holder::acquire(first.proxy.clone(), exclusive(NAME, "the holder", ttl(MAX_TTL_MS))).await;
+    let holder =
+        Holder::acquire(first.proxy.clone(), exclusive(NAME, "the holder", ttl(MAX_TTL_MS))).await;
     let holder = holder.ok_or("the first lease is not granted")?;
 
     let groups = &first.proxy.coordinator;
@@ -121,7 +143,10 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
 
     let next = cluster.start_proxy(configured);
     let deadline = cluster.now() + 8 * cluster.world.size.max_ttl.as_duration();
-    while Holder::acquire(next.proxy.clone(), exclusive(NAME, "the rival", ttl(500))).await.is_none() {
+    while Holder::acquire(next.proxy.clone(), exclusive(NAME, "the rival", ttl(500)))
+        .await
+        .is_none()
+    {
         if cluster.now() > deadline {
             return Err("the lock is never granted again");
         }
@@ -129,8 +154,9 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
     }
     let group = next.proxy.coordinator.weakest();
     let is_settled = || {
-        let has_ended =
-            group.stored_settings().is_some_and(|stored| stored.list_change.is_none() && stored.max_ttl_change.is_none());
+        let has_ended = group
+            .stored_settings()
+            .is_some_and(|stored| stored.list_change.is_none() && stored.max_ttl_change.is_none());
         has_ended && group.voting() >= group.quorum().listed()
     };
     // A rollout first waits for the announcements of the killed proxy to expire.
@@ -140,7 +166,9 @@ async fn run(case: Case, cluster: &Cluster, report: &mut Report) -> Result<(), V
 
 #[test]
 fn guarantees_hold_after_a_crash_at_every_step() {
-    let (interrupted, cases) = run_selected(matching_cases, execute, SLICE_DIVISOR, ("Change", "interrupted"));
-    let is_filtered = std::env::var("SWEEP").is_ok_and(|filter| !matches!(filter.as_str(), "" | "all"));
+    let (interrupted, cases) =
+        run_selected(matching_cases, execute, SLICE_DIVISOR, ("Change", "interrupted"));
+    let is_filtered =
+        std::env::var("SWEEP").is_ok_and(|filter| !matches!(filter.as_str(), "" | "all"));
     assert!(is_filtered || interrupted * 3 > cases, "too few changes were interrupted");
 }

@@ -54,7 +54,8 @@ fn seed_of(case: &impl Display) -> u64 {
 }
 
 fn is_in_slice(case: &Case) -> bool {
-    (case.kind == Kind::Exclusive && case.operation == Operation::None) || seed_of(case).is_multiple_of(SLICE_DIVISOR)
+    (case.kind == Kind::Exclusive && case.operation == Operation::None)
+        || seed_of(case).is_multiple_of(SLICE_DIVISOR)
 }
 
 /// Runs cases on all cores until `should_stop` accepts a report. Returns the reports in order.
@@ -64,18 +65,23 @@ fn run_cases<C: Copy + Send + Sync + RefUnwindSafe>(
     should_stop: impl Fn(&Report) -> bool + Sync,
 ) -> Vec<(C, Report)> {
     let (next, reports) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
-    let work = || loop {
-        let index = next.fetch_add(1, Ordering::Relaxed);
-        let Some(&case) = cases.get(index) else { break };
-        let report = std::panic::catch_unwind(|| execute(case, cases.len() == 1)).unwrap_or_else(|_| Report {
-            violations: vec![Violation { invariant: "panic", what: "see above".to_owned() }],
-            ..Report::default()
-        });
-        if should_stop(&report) {
-            next.store(cases.len(), Ordering::Relaxed);
-        }
-        reports.lock().unwrap().insert(index, (case, report));
-    };
+    let work =
+        || loop {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(&case) = cases.get(index) else { break };
+            let report = std::panic::catch_unwind(|| execute(case, cases.len() == 1))
+                .unwrap_or_else(|_| Report {
+                    violations: vec![Violation {
+                        invariant: "panic",
+                        what: "see above".to_owned(),
+                    }],
+                    ..Report::default()
+                });
+            if should_stop(&report) {
+                next.store(cases.len(), Ordering::Relaxed);
+            }
+            reports.lock().unwrap().insert(index, (case, report));
+        };
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(work);
@@ -97,9 +103,19 @@ fn run_selected<C: Copy + Display + Send + Sync + RefUnwindSafe>(
     cases.retain(|case| !filter.is_empty() || seed_of(case).is_multiple_of(slice_divisor));
     let reports = run_cases(&cases, execute, |_| false);
     let count = reports.iter().filter(|(_, report)| report.responses.contains(&response)).count();
-    let failed = Vec::from_iter(reports.iter().filter_map(|(case, report)| Some((case, report.violations.first()?))));
-    failed.iter().for_each(|(case, violation)| println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}"));
-    println!("sweep: {} cases, {count} with {} {}, {} failed", cases.len(), response.0, response.1, failed.len());
+    let failed = Vec::from_iter(
+        reports.iter().filter_map(|(case, report)| Some((case, report.violations.first()?))),
+    );
+    failed.iter().for_each(|(case, violation)| {
+        println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}")
+    });
+    println!(
+        "sweep: {} cases, {count} with {} {}, {} failed",
+        cases.len(),
+        response.0,
+        response.1,
+        failed.len()
+    );
     assert!(failed.is_empty(), "each FAILED line has the command that reruns its case");
     (count, cases.len())
 }
@@ -113,9 +129,13 @@ fn guarantees_hold_in_every_case() {
         "all" => {}
         filter => cases.retain(|case| case.matches(filter)),
     }
-    let others = interrupted_changes::matching_cases(&filter).len() + simultaneous_callers::matching_cases(&filter).len();
+    let others = interrupted_changes::matching_cases(&filter).len()
+        + simultaneous_callers::matching_cases(&filter).len();
     let has_cases = cases.len() + others > 0;
-    assert!(has_cases, "SWEEP={filter} matches no case; use `all` or words such as `nodes=3 operation=Adopt`");
+    assert!(
+        has_cases,
+        "SWEEP={filter} matches no case; use `all` or words such as `nodes=3 operation=Adopt`"
+    );
     println!("sweep: running {} of {total} cases", cases.len());
     let (mut responses, mut failed) = (BTreeMap::<_, usize>::new(), 0);
     for (case, report) in run_cases(&cases, execute, |_| false) {
@@ -125,13 +145,18 @@ fn guarantees_hold_in_every_case() {
             println!("FAILED make prove-sweep SWEEP='{case}'\n    {violation}");
         }
     }
-    responses.iter().for_each(|((request, outcome), count)| println!("sweep: {request} {outcome} in {count} cases"));
+    responses.iter().for_each(|((request, outcome), count)| {
+        println!("sweep: {request} {outcome} in {count} cases")
+    });
     println!("sweep: {} cases, {failed} failed", cases.len());
     assert_eq!(failed, 0, "each FAILED line has the command that reruns its case");
     if matches!(filter.as_str(), "" | "all") {
         for (response, percent) in REQUIRED_RESPONSES {
             let count = responses.get(&response).copied().unwrap_or_default();
-            assert!(count * 100 >= cases.len() * percent, "{response:?} occurs in only {count} cases");
+            assert!(
+                count * 100 >= cases.len() * percent,
+                "{response:?} occurs in only {count} cases"
+            );
         }
     }
 }

@@ -41,7 +41,8 @@ const WITHOUT_WINNER: [(&str, &str); 3] = [
 const INTERRUPTED: (&str, &str) = ("commit-awaits-recovery", "nodes=2 change=Add restart=0");
 
 pub fn covers(mutant: &str) -> bool {
-    let mut names = MUTANTS.iter().map(|(name, ..)| *name).chain(WITHOUT_WINNER.map(|(name, _)| name));
+    let mut names =
+        MUTANTS.iter().map(|(name, ..)| *name).chain(WITHOUT_WINNER.map(|(name, _)| name));
     mutant == INTERRUPTED.0 || names.any(|name| name == mutant)
 }
 
@@ -49,13 +50,25 @@ pub fn covers(mutant: &str) -> bool {
 /// that the case passes without it. Leaves no mutant chosen.
 pub fn first_failure(mutant: &str) -> Option<(u64, &'static str, String)> {
     if mutant == INTERRUPTED.0 {
-        return search(&interrupted_changes::matching_cases(INTERRUPTED.1), interrupted_changes::execute, "recovery");
+        return search(
+            &interrupted_changes::matching_cases(INTERRUPTED.1),
+            interrupted_changes::execute,
+            "recovery",
+        );
     }
     if let Some((_, filter)) = WITHOUT_WINNER.iter().find(|(name, _)| *name == mutant) {
-        return search(&simultaneous_callers::matching_cases(filter), simultaneous_callers::execute, "winner");
+        return search(
+            &simultaneous_callers::matching_cases(filter),
+            simultaneous_callers::execute,
+            "winner",
+        );
     }
     let (_, invariant, filter) = MUTANTS.iter().find(|(name, ..)| *name == mutant)?;
-    search(&Vec::from_iter(all_cases().into_iter().filter(|case| case.matches(filter))), execute, invariant)
+    search(
+        &Vec::from_iter(all_cases().into_iter().filter(|case| case.matches(filter))),
+        execute,
+        invariant,
+    )
 }
 
 fn search<C: Copy + Display + Send + Sync + RefUnwindSafe + 'static>(
@@ -63,11 +76,17 @@ fn search<C: Copy + Display + Send + Sync + RefUnwindSafe + 'static>(
     execute: fn(C, bool) -> Report,
     invariant: &str,
 ) -> Option<(u64, &'static str, String)> {
-    let violation = |report: &Report| report.violations.iter().find(|violation| violation.invariant == invariant).cloned();
+    let violation = |report: &Report| {
+        report.violations.iter().find(|violation| violation.invariant == invariant).cloned()
+    };
     let reports = run_cases(cases, execute, |report| violation(report).is_some());
     choose(None);
-    let (case, violation) = reports.iter().find_map(|(case, report)| Some((*case, violation(report)?)))?;
+    let (case, violation) =
+        reports.iter().find_map(|(case, report)| Some((*case, violation(report)?)))?;
     // A new thread compiles the scripts again, without any earlier mutant.
     let unmutated = std::thread::spawn(move || execute(case, false)).join().ok()?;
-    unmutated.violations.is_empty().then(|| (seed_of(&case), "sweep", format!("{violation} ({case})")))
+    unmutated
+        .violations
+        .is_empty()
+        .then(|| (seed_of(&case), "sweep", format!("{violation} ({case})")))
 }

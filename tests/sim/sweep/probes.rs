@@ -46,17 +46,26 @@ impl Probes<'_> {
     }
 
     pub fn weakest_quorum(&self, endpoint: &Endpoint) -> NodeSet {
-        self.cluster.weakest_quorum(endpoint.nodes, self.case.rival_request(ttl(PROBE_TTL_MS)).name.as_str())
+        self.cluster.weakest_quorum(
+            endpoint.nodes,
+            self.case.rival_request(ttl(PROBE_TTL_MS)).name.as_str(),
+        )
     }
 
     /// Restricts the endpoint to `reached`, then acquires and releases the conflicting lock, or
     /// every slot of a semaphore. Returns whether all of that was granted.
     pub async fn try_rival(&mut self, endpoint: &Endpoint, reached: NodeSet) -> bool {
         // A repair would restore the copies whose loss the later probes must detect.
-        let is_repair = |op: &Op| is_lock_traffic(op) && matches!(op, Op::Repair { .. } | Op::Restore { .. });
-        endpoint.edit_lines(|site, line| line.drops = Some(if reached.contains(site) { is_repair } else { is_lock_traffic }));
+        let is_repair =
+            |op: &Op| is_lock_traffic(op) && matches!(op, Op::Repair { .. } | Op::Restore { .. });
+        endpoint.edit_lines(|site, line| {
+            line.drops = Some(if reached.contains(site) { is_repair } else { is_lock_traffic })
+        });
         let (number, skipped) = (endpoint.proxy.number, endpoint.nodes.without(reached));
-        endpoint.proxy.shared.note(format_args!("sweep: probing proxy {number}, unreachable nodes: {skipped}"));
+        endpoint
+            .proxy
+            .shared
+            .note(format_args!("sweep: probing proxy {number}, unreachable nodes: {skipped}"));
         let (want, mut rivals) = (self.case.rival_request(ttl(PROBE_TTL_MS)), Vec::new());
         for _ in 0..want.slots {
             rivals.extend(Holder::acquire(endpoint.proxy.clone(), want.clone()).await);
@@ -79,14 +88,22 @@ impl Probes<'_> {
         let prefix = NamePrefix::new(self.case.kind.prefix()).unwrap();
         let page = LockPageQuery { prefix, after: None, size: 10, seen_by: None, owner: None };
         let get = proxy.coordinator.get(&id.name).await.ok().map(|holding| holding.held.is_some());
-        let list = proxy.coordinator.list(&page).await.ok().map(|page| page.held.iter().any(|held| held.name == id.name));
+        let list = proxy
+            .coordinator
+            .list(&page)
+            .await
+            .ok()
+            .map(|page| page.held.iter().any(|held| held.name == id.name));
         let check = holder.rely_on(proxy.check(id)).await;
         let renew = holder.rely_on(proxy.renew(id, ttl(PROBE_TTL_MS))).await;
         self.cluster.settle().await;
         let is_visible = holder.is_valid();
         // Two nodes cannot resync each other. Only the hold outlasts their quarantine, not its lease.
         let is_quarantined = self.case.nodes == 3
-            && matches!(self.case.event, Event::List { change: ListChange::Remove(_), restart: Some(_), .. });
+            && matches!(
+                self.case.event,
+                Event::List { change: ListChange::Remove(_), restart: Some(_), .. }
+            );
         let is_renewable = is_visible
             && !(is_quarantined && self.case.kind.is_hold())
             && !holder.sent_release
@@ -98,10 +115,14 @@ impl Probes<'_> {
             ("Check", check, is_renewable),
             ("Renew", renew, is_renewable),
         ] {
-            self.report.responses.insert((request, held.map_or("unavailable", |held| if held { "held" } else { "not held" })));
+            self.report.responses.insert((
+                request,
+                held.map_or("unavailable", |held| if held { "held" } else { "not held" }),
+            ));
             if must_hold && held == Some(false) {
                 let (now, until) = (self.cluster.now(), holder.valid_until());
-                let what = format!("{request} at {now:?} denies a lease that is valid until {until:?}");
+                let what =
+                    format!("{request} at {now:?} denies a lease that is valid until {until:?}");
                 self.report.violations.push(Violation { invariant: "denial", what });
             }
         }
@@ -112,12 +133,16 @@ impl Probes<'_> {
     pub fn on_resumed_acquire(&mut self, holder: Option<Holder>) {
         let Case { nodes, holders, operation, reached, event, .. } = self.case;
         let voted = if operation == Operation::PausedVote { reached } else { holders };
-        let lost_quorum = holders.count() == nodes / 2 + 1 && matches!(event, Event::Node(node, _) if voted.contains(node));
+        let lost_quorum = holders.count() == nodes / 2 + 1
+            && matches!(event, Event::Node(node, _) if voted.contains(node));
         if lost_quorum && holder.is_some() {
-            let what = "the grant counts the vote of a node that has since lost its data".to_owned();
+            let what =
+                "the grant counts the vote of a node that has since lost its data".to_owned();
             self.report.violations.push(Violation { invariant: "incarnation", what });
         }
-        self.report.responses.insert(("Paused acquire", if holder.is_some() { "granted" } else { "failed" }));
+        self.report
+            .responses
+            .insert(("Paused acquire", if holder.is_some() { "granted" } else { "failed" }));
         self.holder = holder;
     }
 
@@ -125,10 +150,15 @@ impl Probes<'_> {
     async fn check_finality(&mut self, endpoint: &Endpoint) {
         let Some(holder) = self.holder.as_ref().filter(|holder| holder.has_ended) else { return };
         let (proxy, id) = (&endpoint.proxy, &holder.id);
-        for (request, response) in [("Check", proxy.check(id).await), ("Renew", proxy.renew(id, ttl(PROBE_TTL_MS)).await)] {
+        for (request, response) in
+            [("Check", proxy.check(id).await), ("Renew", proxy.renew(id, ttl(PROBE_TTL_MS)).await)]
+        {
             self.report.responses.insert((request, "after the end"));
             if response.is_ok_and(|lease| lease.held) {
-                let what = format!("{request} at {:?} confirms a lease that has ended", self.cluster.now());
+                let what = format!(
+                    "{request} at {:?} confirms a lease that has ended",
+                    self.cluster.now()
+                );
                 self.report.violations.push(Violation { invariant: "finality", what });
             }
         }
@@ -136,13 +166,18 @@ impl Probes<'_> {
 
     /// Returns whether a failed adoption has taken effect, because a quorum stores its value.
     fn is_adopted(&self, holder: &Holder, endpoint: &Endpoint) -> bool {
-        let keys = holder.unconfirmed.iter().flat_map(|id| id.parts().unwrap_or_else(|| vec![id.clone()]));
+        let keys =
+            holder.unconfirmed.iter().flat_map(|id| id.parts().unwrap_or_else(|| vec![id.clone()]));
         keys.into_iter().any(|key| {
-            let stores = |site: &usize| self.cluster.locks(*site).iter().any(|lock| lock.0 == key.value.as_str().as_bytes());
-            let has_quorum = |nodes: NodeSet| nodes.iter().filter(stores).count() > nodes.count() / 2;
+            let stores = |site: &usize| {
+                self.cluster.locks(*site).iter().any(|lock| lock.0 == key.value.as_str().as_bytes())
+            };
+            let has_quorum =
+                |nodes: NodeSet| nodes.iter().filter(stores).count() > nodes.count() / 2;
             // A migration copies the latest version of a hold, as a resync does.
             let is_migrated_hold = self.case.kind.is_hold() && self.cluster.world.size.moves;
-            has_quorum(endpoint.nodes) || (is_migrated_hold && has_quorum(self.cluster.spare_sites().collect()))
+            has_quorum(endpoint.nodes)
+                || (is_migrated_hold && has_quorum(self.cluster.spare_sites().collect()))
         })
     }
 }

@@ -36,9 +36,15 @@ impl Kind {
         let on = |name| exclusive(name, "the holder", ttl);
         match self {
             Self::Exclusive => on("jobs/a"),
-            Self::Hold | Self::RepairedHold => LockRequest { hold_for: Some(ttl.as_duration() * 7 / 2), ..on("jobs/a") },
-            Self::ReturningHold => LockRequest { hold_for: Some(ttl.as_duration() * 6), ..on("jobs/a") },
-            Self::Shared | Self::TwoReaders => LockRequest { mode: HoldMode::Shared, ..on("jobs/a") },
+            Self::Hold | Self::RepairedHold => {
+                LockRequest { hold_for: Some(ttl.as_duration() * 7 / 2), ..on("jobs/a") }
+            }
+            Self::ReturningHold => {
+                LockRequest { hold_for: Some(ttl.as_duration() * 6), ..on("jobs/a") }
+            }
+            Self::Shared | Self::TwoReaders => {
+                LockRequest { mode: HoldMode::Shared, ..on("jobs/a") }
+            }
             Self::Semaphore => LockRequest { slots: 2, ..on("jobs/a") },
             Self::MultiName => LockRequest { more: vec![on("jobs/b").name], ..on("jobs/a") },
             Self::Subtree => LockRequest { subtree: true, ..on("//jobs/a") },
@@ -56,9 +62,12 @@ impl Case {
     pub fn rival_request(&self, ttl: Ttl) -> LockRequest {
         let on = |name| exclusive(name, "the rival", ttl);
         match self.kind {
-            Kind::Exclusive | Kind::Shared | Kind::TwoReaders | Kind::Hold | Kind::RepairedHold | Kind::ReturningHold => {
-                on("jobs/a")
-            }
+            Kind::Exclusive
+            | Kind::Shared
+            | Kind::TwoReaders
+            | Kind::Hold
+            | Kind::RepairedHold
+            | Kind::ReturningHold => on("jobs/a"),
             Kind::Semaphore => LockRequest { slots: 2, ..on("jobs/a") },
             Kind::MultiName => on("jobs/b"),
             Kind::Subtree => on("//jobs/a/b"),

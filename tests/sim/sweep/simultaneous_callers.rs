@@ -73,10 +73,16 @@ pub fn matching_cases(filter: &str) -> Vec<Case> {
     use Callers::*;
     let mut cases = Vec::new();
     for (nodes, down) in [(3, 0), (3, 1), (4, 0), (5, 0), (5, 1), (5, 2)] {
-        for callers in [Exclusive, Hold, ShortWait, Semaphore, SameNames, Ring, OwnFirstName, Subtree, Reader] {
-            for (delay_ms, stagger) in [1, 8, 40].into_iter().flat_map(|delay| [0, 30, 110].map(|stagger| (delay, stagger))) {
+        for callers in
+            [Exclusive, Hold, ShortWait, Semaphore, SameNames, Ring, OwnFirstName, Subtree, Reader]
+        {
+            for (delay_ms, stagger) in [1, 8, 40]
+                .into_iter()
+                .flat_map(|delay| [0, 30, 110].map(|stagger| (delay, stagger)))
+            {
                 let case = |counter| Case { nodes, counter, callers, down, delay_ms, stagger };
-                cases.extend([FencingCounterKind::Designated, FencingCounterKind::Quorum].map(case));
+                cases
+                    .extend([FencingCounterKind::Designated, FencingCounterKind::Quorum].map(case));
             }
         }
     }
@@ -95,17 +101,31 @@ impl Callers {
             Self::ShortWait => LockRequest { wait: Duration::from_millis(1), ..on("a") },
             Self::Semaphore => LockRequest { slots: 2, ..on("a") },
             Self::SameNames => LockRequest { more: vec![name("b"), name("d")], ..on("a") },
-            Self::Ring => LockRequest { more: vec![name(&format!("n{}", (index + 1) % count))], ..on(&format!("n{index}")) },
-            Self::OwnFirstName => LockRequest { more: vec![name("b"), name("d")], ..on(&format!("a{index}")) },
+            Self::Ring => LockRequest {
+                more: vec![name(&format!("n{}", (index + 1) % count))],
+                ..on(&format!("n{index}"))
+            },
+            Self::OwnFirstName => {
+                LockRequest { more: vec![name("b"), name("d")], ..on(&format!("a{index}")) }
+            }
             Self::Subtree => LockRequest { subtree: true, ..on("//a") },
-            Self::Reader => LockRequest { mode: if index == 0 { HoldMode::Shared } else { HoldMode::Alone }, ..on("a") },
+            Self::Reader => LockRequest {
+                mode: if index == 0 { HoldMode::Shared } else { HoldMode::Alone },
+                ..on("a")
+            },
         }
     }
 }
 
 pub fn execute(case: Case, verbose: bool) -> Report {
-    let size =
-        WorldConfig { nodes: case.nodes, counter: case.counter, proxies: 0, latency: LATENCY, max_ttl: ttl(TTL_MS), ..SIZE };
+    let size = WorldConfig {
+        nodes: case.nodes,
+        counter: case.counter,
+        proxies: 0,
+        latency: LATENCY,
+        max_ttl: ttl(TTL_MS),
+        ..SIZE
+    };
     let mut outcomes = Ok(Vec::new());
     let judged = simulate(seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
         outcomes = run(case, &Cluster { world }).await;
@@ -113,12 +133,17 @@ pub fn execute(case: Case, verbose: bool) -> Report {
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     let mut report = Report { violations: judged.violations, ..Report::default() };
     match outcomes {
-        Err(what) => report.violations.push(Violation { invariant: "vacuous", what: what.to_owned() }),
-        Ok(outcomes) if outcomes.contains(&"granted") => _ = report.responses.insert(("Callers", "granted")),
+        Err(what) => {
+            report.violations.push(Violation { invariant: "vacuous", what: what.to_owned() })
+        }
+        Ok(outcomes) if outcomes.contains(&"granted") => {
+            _ = report.responses.insert(("Callers", "granted"))
+        }
         Ok(outcomes) if outcomes.iter().all(|outcome| *outcome == "contended") => {
-            report
-                .violations
-                .push(Violation { invariant: "winner", what: "every caller of a free lock is contended".to_owned() });
+            report.violations.push(Violation {
+                invariant: "winner",
+                what: "every caller of a free lock is contended".to_owned(),
+            });
         }
         Ok(_) => {}
     }
@@ -128,7 +153,8 @@ pub fn execute(case: Case, verbose: bool) -> Report {
 /// Returns the outcome of each caller.
 async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous> {
     let (delay, regions) = (Duration::from_millis(case.delay_ms), case.nodes - case.down);
-    let endpoints = Vec::from_iter((0..regions).map(|_| cluster.start_proxy((0..case.nodes).collect())));
+    let endpoints =
+        Vec::from_iter((0..regions).map(|_| cluster.start_proxy((0..case.nodes).collect())));
     for (region, endpoint) in endpoints.iter().enumerate() {
         // Each region is closest to the next one, so that three callers can beat each other in a circle.
         let one_way = |site: usize| match (site + case.nodes - region) % case.nodes {
@@ -143,7 +169,10 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
     // The designated counter reserves its first token block now.
     Holder::acquire(
         endpoints[0].proxy.clone(),
-        LockRequest { wait: Duration::from_secs(5), ..exclusive("other", "the setup", ttl(TTL_MS)) },
+        LockRequest {
+            wait: Duration::from_secs(5),
+            ..exclusive("other", "the setup", ttl(TTL_MS))
+        },
     )
     .await
     .ok_or("the unrelated lock is not granted")?;
@@ -153,9 +182,14 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
     let call = async |index: usize| {
         let shared = &cluster.world.shared;
         shared.sleep(delay * case.stagger * index as u32 / 100).await;
-        let (sent, request, cancel) = (shared.now(), case.callers.request(index, count), CancelSignal::default());
+        let (sent, request, cancel) =
+            (shared.now(), case.callers.request(index, count), CancelSignal::default());
         let proxy = &endpoints[index % regions].proxy;
-        let outcome = proxy.acquire(&request, &cancel, |served_for, validity| sent + served_for + validity.as_duration()).await;
+        let outcome = proxy
+            .acquire(&request, &cancel, |served_for, validity| {
+                sent + served_for + validity.as_duration()
+            })
+            .await;
         outcome.map_or("cancelled", |outcome| outcome.map_or_else(|why| why, |_| "granted"))
     };
     Ok(join_all((0..count).map(call)).await)
@@ -163,6 +197,10 @@ async fn run(case: Case, cluster: &Cluster) -> Result<Vec<&'static str>, Vacuous
 
 #[test]
 fn one_of_them_wins_or_gets_an_error() {
-    let (granted, cases) = run_selected(matching_cases, execute, SLICE_DIVISOR, ("Callers", "granted"));
-    assert!(granted * 100 >= cases * 99, "a proxy that always returns an error would satisfy the invariant");
+    let (granted, cases) =
+        run_selected(matching_cases, execute, SLICE_DIVISOR, ("Callers", "granted"));
+    assert!(
+        granted * 100 >= cases * 99,
+        "a proxy that always returns an error would satisfy the invariant"
+    );
 }

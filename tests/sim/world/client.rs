@@ -16,7 +16,9 @@ use tokio::time::Instant;
 use super::World;
 use super::clock::MonotonicClock;
 use super::proxy::{CancelSignal, Granted, LockRequest, Proxy};
-use crate::oracle::history::{HeldInterval, LeaseDenial, MinimumHold, RunTime, StaleLockIdUse, ValidityPromise, Write};
+use crate::oracle::history::{
+    HeldInterval, LeaseDenial, MinimumHold, RunTime, StaleLockIdUse, ValidityPromise, Write,
+};
 
 /// The parameters that control the behaviour of all clients in a run.
 #[derive(Clone, Debug)]
@@ -110,11 +112,22 @@ impl Client {
     ) -> Outcome {
         let shared = &self.world.shared;
         let sent = self.clock.now();
-        shared.note(format_args!("{} asks proxy {proxy} for {} {:?}", self.label, want.name.as_str(), want.request));
+        shared.note(format_args!(
+            "{} asks proxy {proxy} for {} {:?}",
+            self.label,
+            want.name.as_str(),
+            want.request
+        ));
         let (answer, answered) = oneshot::channel();
         let cancel = Arc::new(CancelSignal::default());
-        let asked =
-            InFlightAcquire { client: self.clone(), proxy, want: want.clone(), sent, reply_takes, cancel: cancel.clone() };
+        let asked = InFlightAcquire {
+            client: self.clone(),
+            proxy,
+            want: want.clone(),
+            sent,
+            reply_takes,
+            cancel: cancel.clone(),
+        };
         tokio::spawn(asked.deliver(answer));
         let answered = tokio::select! {
             biased;
@@ -191,7 +204,11 @@ impl Client {
     }
 
     /// Releases a lease with a minimum hold of `keep_for`.
-    pub async fn release_with_minimum_hold(&self, held: &HeldLease, keep_for: Duration) -> Option<ReleaseOutcome> {
+    pub async fn release_with_minimum_hold(
+        &self,
+        held: &HeldLease,
+        keep_for: Duration,
+    ) -> Option<ReleaseOutcome> {
         let shared = &self.world.shared;
         let kept_until = self.clock.when(self.clock.now() + keep_for);
         let now = shared.now();
@@ -206,17 +223,34 @@ impl Client {
             proxy.release(&held.granted.id, keep_for).await.ok()
         };
         let outcome = self.call_with_timeout(call).await;
-        if outcome == Some(ReleaseOutcome::Released) && !shared.state().is_revoked(&held.granted.id) {
+        if outcome == Some(ReleaseOutcome::Released) && !shared.state().is_revoked(&held.granted.id)
+        {
             // A minimum hold never outlasts the original lease.
-            let kept = MinimumHold { lease: held.granted.lease, from: now, until: kept_until.min(promised) };
+            let kept = MinimumHold {
+                lease: held.granted.lease,
+                from: now,
+                until: kept_until.min(promised),
+            };
             shared.state().history.minimum_holds.push(kept);
         }
         let may_be_lost = shared.state().is_revoked(&held.granted.id);
-        if outcome == Some(ReleaseOutcome::NotHeld) && !again && shared.now() < promised && !may_be_lost {
-            let denial = LeaseDenial { at: shared.now(), lease: held.granted.lease, what: "release".to_owned() };
+        if outcome == Some(ReleaseOutcome::NotHeld)
+            && !again
+            && shared.now() < promised
+            && !may_be_lost
+        {
+            let denial = LeaseDenial {
+                at: shared.now(),
+                lease: held.granted.lease,
+                what: "release".to_owned(),
+            };
             shared.state().history.denials.push(denial);
         }
-        shared.note(format_args!("{} releases {}: {outcome:?}", self.label, held.granted.id.name.as_str()));
+        shared.note(format_args!(
+            "{} releases {}: {outcome:?}",
+            self.label,
+            held.granted.id.name.as_str()
+        ));
         outcome
     }
 
@@ -234,10 +268,16 @@ impl Client {
             lease.held.then_some(ends)
         };
         let renewed = self.call_with_timeout(call).await;
-        shared.note(format_args!("{} renews {}: {}", self.label, held.granted.id.name.as_str(), renewed.is_some()));
+        shared.note(format_args!(
+            "{} renews {}: {}",
+            self.label,
+            held.granted.id.name.as_str(),
+            renewed.is_some()
+        ));
         if is_ending && renewed.is_some() {
             let what = "renew, after it had been revoked,".to_owned();
-            let intrusion = StaleLockIdUse { at: shared.now(), lease: held.granted.lease, what, worked: true };
+            let intrusion =
+                StaleLockIdUse { at: shared.now(), lease: held.granted.lease, what, worked: true };
             shared.state().history.stale_id_uses.push(intrusion);
         }
         let Some(ends) = renewed else { return };
@@ -261,7 +301,11 @@ impl Client {
             let proxy = self.reach(held.proxy).await?;
             let lease = proxy.check(&held.granted.id).await.ok()?;
             if let Some(validity) = lease.validity {
-                self.record_validity(&proxy, held, sent + lease.served_for + validity.as_duration());
+                self.record_validity(
+                    &proxy,
+                    held,
+                    sent + lease.served_for + validity.as_duration(),
+                );
             }
             Some(lease.held)
         };
@@ -270,7 +314,11 @@ impl Client {
         // The proxy subtracts the request's duration and the drift from the remaining time.
         let clearly = now + (now - sent) + Duration::from_millis(10) < held.ends;
         if answer == Some(false) && clearly && !shared.state().is_revoked(&held.granted.id) {
-            let denial = LeaseDenial { at: shared.now(), lease: held.granted.lease, what: "check".to_owned() };
+            let denial = LeaseDenial {
+                at: shared.now(),
+                lease: held.granted.lease,
+                what: "check".to_owned(),
+            };
             shared.state().history.denials.push(denial);
         }
     }
@@ -291,7 +339,11 @@ impl Client {
         let kept_until = proxy.kept_until(&held.granted.id);
         // A validity that has already ended needs no check.
         if until > self.world.shared.now() {
-            self.world.shared.state().history.promises.push(ValidityPromise { lease, until, kept_until });
+            self.world.shared.state().history.promises.push(ValidityPromise {
+                lease,
+                until,
+                kept_until,
+            });
         }
     }
 
@@ -300,11 +352,22 @@ impl Client {
     pub async fn write(&self, held: &HeldLease) -> bool {
         self.travel().await;
         let now = self.world.shared.now();
-        let (name, token) = (held.granted.id.name.as_str(), held.granted.id.token.expect("it was required"));
+        let (name, token) =
+            (held.granted.id.name.as_str(), held.granted.id.token.expect("it was required"));
         let state = &mut *self.world.shared.state();
         let reads = held.granted.id.mode == HoldMode::Shared;
-        let accepted = if reads { state.register.read(name, token) } else { state.register.write(name, token) };
-        state.history.note(now, format_args!("{} writes {name} with {token}, or reads ({reads}): {accepted}", self.label));
+        let accepted = if reads {
+            state.register.read(name, token)
+        } else {
+            state.register.write(name, token)
+        };
+        state.history.note(
+            now,
+            format_args!(
+                "{} writes {name} with {token}, or reads ({reads}): {accepted}",
+                self.label
+            ),
+        );
         state.history.writes.push(Write {
             at: now,
             name: name.to_owned(),
@@ -322,13 +385,15 @@ impl Client {
         while shared.now() < workload.until || self.needs_more_grants() {
             shared.sleep(shared.span(0, workload.rests_ms)).await;
             let ttl_ms = shared.with_rng(|rng| *workload.ttls.choose(rng).expect("there are some"));
-            let name = format!("name-{}", shared.with_rng(|rng| rng.random_range(0..workload.names)));
+            let name =
+                format!("name-{}", shared.with_rng(|rng| rng.random_range(0..workload.names)));
             let wait = if shared.one_in(3) { Duration::ZERO } else { shared.span(0, 3_000) };
             let wait = if workload.crowd { Duration::from_secs(30) } else { wait };
             let mut want = self.request(&name, ttl_ms, wait);
             self.randomize_lock_type(&mut want, workload.names);
             if shared.one_in(2) {
-                want.request = Some((shared.with_rng(|rng| rng.next_u64()).to_be_bytes().repeat(2), 1));
+                want.request =
+                    Some((shared.with_rng(|rng| rng.next_u64()).to_be_bytes().repeat(2), 1));
             }
             match self.acquire_with_retries(want, workload.crowd).await {
                 None => {}
@@ -353,7 +418,8 @@ impl Client {
             3 => {
                 // Paths use a small tree that is separate from the other names.
                 let paths = ["//a", "//a/b", "//a/b/c", "//a/d"];
-                want.name = LockName::new(shared.with_rng(|rng| *paths.choose(rng).expect("some"))).expect("a good name");
+                want.name = LockName::new(shared.with_rng(|rng| *paths.choose(rng).expect("some")))
+                    .expect("a good name");
                 want.subtree = shared.one_in(3);
             }
             _ => {}
@@ -379,15 +445,27 @@ impl Client {
     }
 
     /// Acquires a lock. A request with an ID is retried through a random proxy after a timeout.
-    async fn acquire_with_retries(self: &Arc<Self>, mut want: LockRequest, patient: bool) -> Option<HeldLease> {
+    async fn acquire_with_retries(
+        self: &Arc<Self>,
+        mut want: LockRequest,
+        patient: bool,
+    ) -> Option<HeldLease> {
         let shared = &self.world.shared;
         for attempt in 1..=3 {
             let proxies = self.world.size.proxies;
             let any = shared.with_rng(|rng| rng.random_range(0..proxies));
             // In a fairness run, each client always uses the same proxy.
-            let proxy = if patient { self.label.bytes().map(usize::from).sum::<usize>() % proxies } else { any };
+            let proxy = if patient {
+                self.label.bytes().map(usize::from).sum::<usize>() % proxies
+            } else {
+                any
+            };
             // Some clients give up almost immediately, at an arbitrary point of the attempt.
-            let timeout = if shared.one_in(4) && !patient { shared.span(0, 40) } else { want.wait + shared.span(100, 2_000) };
+            let timeout = if shared.one_in(4) && !patient {
+                shared.span(0, 40)
+            } else {
+                want.wait + shared.span(100, 2_000)
+            };
             let request = want.request.as_mut();
             match request {
                 // Some clients wrongly fail to increase the attempt number.
@@ -425,7 +503,8 @@ impl Client {
                     self.renew(&mut held, again).await;
                 }
                 2 => {
-                    let less = Ttl::from_millis((ttl_ms / 2).max(10), Ttl::LONGEST).expect("less than a good one");
+                    let less = Ttl::from_millis((ttl_ms / 2).max(10), Ttl::LONGEST)
+                        .expect("less than a good one");
                     self.renew(&mut held, less).await;
                 }
                 3 => {
@@ -459,7 +538,9 @@ impl Client {
         } else {
             Duration::ZERO
         };
-        if self.release_with_minimum_hold(&held, keep_for).await == Some(ReleaseOutcome::Released) && shared.one_in(4) {
+        if self.release_with_minimum_hold(&held, keep_for).await == Some(ReleaseOutcome::Released)
+            && shared.one_in(4)
+        {
             self.use_stale_lock_id(held, keep_for).await;
         }
     }
@@ -469,18 +550,31 @@ impl Client {
     async fn downgrade(&self, held: &HeldLease) -> Option<HeldLease> {
         let (shared, sent) = (&self.world.shared, self.clock.now());
         let now = shared.now();
-        shared.state().history.leases[held.granted.lease].held.iter_mut().for_each(|span| span.until = span.until.min(now));
+        shared.state().history.leases[held.granted.lease]
+            .held
+            .iter_mut()
+            .for_each(|span| span.until = span.until.min(now));
         let call = async {
             let proxy = self.reach(held.proxy).await?;
             let lease = proxy.downgrade(&held.granted.id, held.ttl).await.ok()?;
             lease.validity.filter(|_| lease.held).map(|validity| (lease.served_for, validity))
         };
         let (served_for, validity) = self.call_with_timeout(call).await?;
-        let (id, ends, now) = (held.granted.id.shared(), sent + served_for + validity.as_duration(), shared.now());
+        let (id, ends, now) =
+            (held.granted.id.shared(), sent + served_for + validity.as_duration(), shared.now());
         let until = self.clock.when(ends);
-        shared.note(format_args!("{} lets others share {} until {until:?}", self.label, id.name.as_str()));
-        let lease = shared.state().history.downgrade(held.granted.lease, HeldInterval { from: now, until });
-        Some(HeldLease { granted: Granted { lease, id, validity, served_for }, ends, ..held.clone() })
+        shared.note(format_args!(
+            "{} lets others share {} until {until:?}",
+            self.label,
+            id.name.as_str()
+        ));
+        let lease =
+            shared.state().history.downgrade(held.granted.lease, HeldInterval { from: now, until });
+        Some(HeldLease {
+            granted: Granted { lease, id, validity, served_for },
+            ends,
+            ..held.clone()
+        })
     }
 
     /// Renews or releases an already released lease, and records whether that succeeded.
@@ -495,7 +589,10 @@ impl Client {
             Some(match what {
                 "renew" => proxy.renew(&held.granted.id, held.ttl).await.ok()?.held,
                 "check" => proxy.check(&held.granted.id).await.ok()?.held,
-                _ => proxy.release(&held.granted.id, Duration::ZERO).await.ok()? == ReleaseOutcome::Released,
+                _ => {
+                    proxy.release(&held.granted.id, Duration::ZERO).await.ok()?
+                        == ReleaseOutcome::Released
+                }
             })
         };
         let Some(worked) = self.call_with_timeout(call).await else { return };
@@ -503,7 +600,12 @@ impl Client {
         if what == "release" && !keep_for.is_zero() && shared.state().is_revoked(&held.granted.id) {
             return;
         }
-        let intrusion = StaleLockIdUse { at: shared.now(), lease: held.granted.lease, what: what.to_owned(), worked };
+        let intrusion = StaleLockIdUse {
+            at: shared.now(),
+            lease: held.granted.lease,
+            what: what.to_owned(),
+            worked,
+        };
         shared.state().history.stale_id_uses.push(intrusion);
     }
 }
@@ -525,7 +627,9 @@ impl InFlightAcquire {
         let valid_until = |served_for, validity: redlockd_engine::validity::Validity| {
             client.clock.when(self.sent + served_for + validity.as_duration())
         };
-        let Some(outcome) = proxy.acquire(&self.want, &self.cancel, valid_until).await else { return };
+        let Some(outcome) = proxy.acquire(&self.want, &self.cancel, valid_until).await else {
+            return;
+        };
         match self.reply_takes {
             Some(span) => shared.sleep(span).await,
             None => client.travel().await,

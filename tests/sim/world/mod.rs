@@ -73,28 +73,48 @@ pub enum SecondProxyConfig {
 impl WorldConfig {
     /// Returns the given proxy's key prefix. Every prefix starts with `lock:`.
     pub fn key_prefix(&self, proxy: usize) -> &'static str {
-        if self.second == SecondProxyConfig::OwnKeyPrefix { ["lock:a:", "lock:b:"][proxy % 2] } else { "lock:" }
+        if self.second == SecondProxyConfig::OwnKeyPrefix {
+            ["lock:a:", "lock:b:"][proxy % 2]
+        } else {
+            "lock:"
+        }
     }
 
     /// Returns the given proxy's configuration of the default node group.
     pub fn cluster(&self, proxy: usize, bootstrap: bool) -> ClusterConfig {
         let second = if proxy == 1 { self.second } else { SecondProxyConfig::Same };
-        let name =
-            |node| if node > 0 && second == SecondProxyConfig::OtherNodes { format!("o{node}") } else { format!("n{node}") };
+        let name = |node| {
+            if node > 0 && second == SecondProxyConfig::OtherNodes {
+                format!("o{node}")
+            } else {
+                format!("n{node}")
+            }
+        };
         ClusterConfig {
             nodes: (0..self.nodes).map(|node| name(node).into()).collect(),
             counter: self.counter,
-            max_ttl: if let SecondProxyConfig::OwnMaxTtl(longest) = second { longest } else { self.max_ttl },
+            max_ttl: if let SecondProxyConfig::OwnMaxTtl(longest) = second {
+                longest
+            } else {
+                self.max_ttl
+            },
             drift: DriftFactor::DEFAULT,
             bootstrap,
             teaches: true,
-            group: NodeGroupConfig { key_prefix: self.key_prefix(proxy).into(), ..NodeGroupConfig::default() },
+            group: NodeGroupConfig {
+                key_prefix: self.key_prefix(proxy).into(),
+                ..NodeGroupConfig::default()
+            },
         }
     }
 
     /// Returns the given proxy's configuration of the second node group.
     pub fn second_group(&self, proxy: usize) -> ClusterConfig {
-        let group = NodeGroupConfig { name: EU.into(), key_prefix: "lock:".into(), ..NodeGroupConfig::default() };
+        let group = NodeGroupConfig {
+            name: EU.into(),
+            key_prefix: "lock:".into(),
+            ..NodeGroupConfig::default()
+        };
         ClusterConfig { group, ..self.cluster(proxy, false) }
     }
 }
@@ -176,7 +196,9 @@ impl SharedWorld {
 
     /// Returns a random duration up to `longest`, in steps of 50 microseconds.
     pub fn up_to(&self, longest: Duration) -> Duration {
-        Duration::from_micros(50 * self.with_rng(|rng| rng.random_range(0..=longest.as_micros() as u64 / 50)))
+        Duration::from_micros(
+            50 * self.with_rng(|rng| rng.random_range(0..=longest.as_micros() as u64 / 50)),
+        )
     }
 
     /// Returns a random duration between `from_ms` and `to_ms`, in steps of 50 microseconds.
@@ -213,10 +235,14 @@ impl World {
     /// Creates the servers and starts the proxies. All randomness derives from `seed`.
     pub fn new(seed: u64, size: WorldConfig, verbose: bool) -> Arc<Self> {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut sites: Vec<RedisHost> = (0..=size.nodes).map(|number| RedisHost::new(number, &size, &mut rng)).collect();
+        let mut sites: Vec<RedisHost> =
+            (0..=size.nodes).map(|number| RedisHost::new(number, &size, &mut rng)).collect();
         // Most runs never use the spare servers, so they get a separate generator.
         let others = &mut StdRng::seed_from_u64(seed);
-        sites.extend((size.nodes + 1..=2 * size.nodes + 1).map(|number| RedisHost::new(number, &size, others)));
+        sites.extend(
+            (size.nodes + 1..=2 * size.nodes + 1)
+                .map(|number| RedisHost::new(number, &size, others)),
+        );
         let state = WorldState {
             rng,
             history: if verbose { History::verbose() } else { History::default() },
@@ -238,7 +264,8 @@ impl World {
             has_changed_list: false,
             record_writers: None,
         };
-        let shared = Arc::new(SharedWorld { time: ReferenceTime::begin(), state: Mutex::new(state) });
+        let shared =
+            Arc::new(SharedWorld { time: ReferenceTime::begin(), state: Mutex::new(state) });
         let world = Arc::new(Self { shared, size, proxies: Mutex::default() });
         for number in 0..size.proxies {
             let proxy = Proxy::start(&world, number, !size.established);
@@ -266,11 +293,19 @@ impl World {
     }
 
     fn next_config(&self) -> ClusterConfig {
-        ClusterConfig { max_ttl: self.size.max_ttl, ..self.size.cluster(self.shared.state().routes.len(), false) }
+        ClusterConfig {
+            max_ttl: self.size.max_ttl,
+            ..self.size.cluster(self.shared.state().routes.len(), false)
+        }
     }
 
     /// Starts one more proxy, with `config` and the servers at `sites` as its node list.
-    pub fn add_configured_proxy(self: &Arc<Self>, sites: &[usize], line: NetworkRoute, config: ClusterConfig) -> Arc<Proxy> {
+    pub fn add_configured_proxy(
+        self: &Arc<Self>,
+        sites: &[usize],
+        line: NetworkRoute,
+        config: ClusterConfig,
+    ) -> Arc<Proxy> {
         let number = {
             let state = &mut *self.shared.state();
             state.dns.push((0..state.sites.len()).collect());
@@ -330,7 +365,9 @@ impl World {
     /// Stops a server for good.
     pub fn stop_server(&self, site: usize) {
         let wires = self.shared.state().sites[site].crash();
-        wires.iter().for_each(|wire| wire.cut(&self.shared, &self.proxy(wire.proxy).gate, "the server stopped"));
+        wires.iter().for_each(|wire| {
+            wire.cut(&self.shared, &self.proxy(wire.proxy).gate, "the server stopped")
+        });
     }
 
     /// Waits for `count` writes of membership records, and returns the proxy that made the last one.
@@ -353,13 +390,17 @@ impl World {
             site.restart(|_| false);
         }
         for number in 0..self.size.proxies {
-            self.proxies.lock().expect("nobody panics with it")[number] = Proxy::start(self, number, true);
+            self.proxies.lock().expect("nobody panics with it")[number] =
+                Proxy::start(self, number, true);
         }
     }
 
     /// Returns a new monotonic clock with a random rate error.
     pub fn monotonic(&self) -> MonotonicClock {
-        MonotonicClock::new(self.shared.time, self.shared.with_rng(|rng| rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM)))
+        MonotonicClock::new(
+            self.shared.time,
+            self.shared.with_rng(|rng| rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM)),
+        )
     }
 }
 
@@ -370,6 +411,7 @@ pub fn lock_parts(id: &LockId) -> Vec<LockId> {
 
 /// Returns the lease key of a lock value, which adoption and revocation do not change.
 pub fn lease_of(value: &str) -> &str {
-    let nonce = value.split(';').next().and_then(|secret| secret.rsplit('.').next()).unwrap_or(value);
+    let nonce =
+        value.split(';').next().and_then(|secret| secret.rsplit('.').next()).unwrap_or(value);
     nonce.get(..24).unwrap_or(value)
 }

@@ -11,7 +11,8 @@ use rand::seq::IndexedRandom as _;
 use redlockd_cluster::node::pipeline::{self, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, Op, PubSubChannel, PubSubConnection, ServerInfo,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Node, Op, PubSubChannel,
+    PubSubConnection, ServerInfo,
 };
 use tokio::sync::{mpsc, oneshot};
 
@@ -96,7 +97,9 @@ impl ConnectionState {
     /// Breaks the connection. The proxy is notified up to 2 ms later.
     pub fn cut(&self, shared: &Arc<SharedWorld>, gate: &ProcessState, why: &'static str) {
         self.cut.store(true, Ordering::Relaxed);
-        let Some(closer) = self.closer.lock().expect("nobody panics with it").take() else { return };
+        let Some(closer) = self.closer.lock().expect("nobody panics with it").take() else {
+            return;
+        };
         let (shared, gate, delay) = (shared.clone(), gate.clone(), shared.span(0, 2));
         tokio::spawn(async move {
             shared.sleep(delay).await;
@@ -158,13 +161,18 @@ impl Node for SimNode {
             let node = self.server();
             node.round_trip(|site| {
                 if site.up {
-                    let number = site.add_subscription(Subscription { proxy: self.proxy, messages: subscription });
+                    let number = site.add_subscription(Subscription {
+                        proxy: self.proxy,
+                        messages: subscription,
+                    });
                     accepted = Some((number, site.starts));
                 }
             })
             .await;
-            let (number, starts) = accepted.ok_or_else(|| ConnectionError::Closed("connection refused".into()))?;
-            Ok(Box::new(SimSubscription { node, number, starts, messages, next: None }) as Box<dyn PubSubConnection>)
+            let (number, starts) =
+                accepted.ok_or_else(|| ConnectionError::Closed("connection refused".into()))?;
+            Ok(Box::new(SimSubscription { node, number, starts, messages, next: None })
+                as Box<dyn PubSubConnection>)
         })
     }
 }
@@ -180,11 +188,15 @@ struct SimSubscription {
 }
 
 impl SimSubscription {
-    async fn send_command(&self, change: impl FnOnce(&mut Server) + Send) -> Result<(), ConnectionError> {
+    async fn send_command(
+        &self,
+        change: impl FnOnce(&mut Server) + Send,
+    ) -> Result<(), ConnectionError> {
         let mut is_open = false;
         self.node
             .round_trip(|site| {
-                is_open = site.starts == self.starts && site.subscriptions.contains_key(&self.number);
+                is_open =
+                    site.starts == self.starts && site.subscriptions.contains_key(&self.number);
                 if is_open {
                     change(&mut site.server);
                 }
@@ -195,11 +207,17 @@ impl SimSubscription {
 }
 
 impl PubSubConnection for SimSubscription {
-    fn subscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>> {
+    fn subscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
         Box::pin(self.send_command(|server| server.subscribe(self.number, channels)))
     }
 
-    fn unsubscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>> {
+    fn unsubscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
         Box::pin(self.send_command(|server| server.unsubscribe(self.number, channels)))
     }
 
@@ -300,9 +318,19 @@ impl SimNode {
             // The last server of each group is its counter, which does not vote.
             !(self.site + 1).is_multiple_of(state.sites.len() / 2)
         };
-        let (shared, gate, planner) =
-            (self.shared.clone(), self.gate.clone(), PipelinePlanner::new(fake_redis::scripts(), votes));
-        Some(SimConnection { shared, gate, wire, requests, closed: Mutex::new(Some(closed)), planner })
+        let (shared, gate, planner) = (
+            self.shared.clone(),
+            self.gate.clone(),
+            PipelinePlanner::new(fake_redis::scripts(), votes),
+        );
+        Some(SimConnection {
+            shared,
+            gate,
+            wire,
+            requests,
+            closed: Mutex::new(Some(closed)),
+            planner,
+        })
     }
 }
 
@@ -312,7 +340,8 @@ fn delay(shared: &SharedWorld, line: NetworkRoute) -> Duration {
     }
     // On the slowest network, this minimum makes the proxies overlap their batches.
     let least = line.usual / 8;
-    let usual = if shared.one_in(50) { shared.span(1, 20) } else { shared.up_to(line.usual).max(least) };
+    let usual =
+        if shared.one_in(50) { shared.span(1, 20) } else { shared.up_to(line.usual).max(least) };
     if line.slow_until > shared.now() { usual + line.slow } else { usual }
 }
 
@@ -355,11 +384,14 @@ async fn serve(
                 // A server may serve other connections between two pipelined commands.
                 let line = node.line();
                 // Probes are small, so only a pipeline with an acquire spans several segments.
-                let is_lost = !line.retransmission_delay.is_zero() && batch.iter().any(|op| matches!(op, Op::Acquire { .. }));
+                let is_lost = !line.retransmission_delay.is_zero()
+                    && batch.iter().any(|op| matches!(op, Op::Acquire { .. }));
                 let split_at = if line.interrupts_pipelines || is_lost {
-                    command_ends(&request)
-                        .into_iter()
-                        .find(|end| fake_redis::commands(&request[..*end]).iter().any(|words| words[0] == b"SET"))
+                    command_ends(&request).into_iter().find(|end| {
+                        fake_redis::commands(&request[..*end])
+                            .iter()
+                            .any(|words| words[0] == b"SET")
+                    })
                 } else if !line.is_fixed && shared.one_in(4) {
                     shared.with_rng(|rng| command_ends(&request).choose(rng).copied())
                 } else {
@@ -368,7 +400,13 @@ async fn serve(
                 let (first, rest) = request.split_at(split_at.unwrap_or(request.len()));
                 let mut answers = redis_host::execute(shared, &wire, &batch, first, breaks);
                 if !rest.is_empty() {
-                    shared.sleep(if is_lost { line.retransmission_delay } else { shared.up_to(line.usual) }).await;
+                    shared
+                        .sleep(if is_lost {
+                            line.retransmission_delay
+                        } else {
+                            shared.up_to(line.usual)
+                        })
+                        .await;
                     while node.line().interrupts_pipelines {
                         shared.sleep(STALL_POLL_INTERVAL).await;
                     }
@@ -412,7 +450,11 @@ fn command_ends(request: &[u8]) -> Vec<usize> {
 }
 
 /// Delivers the replies of one connection to its proxy, in order.
-async fn deliver_replies(node: SimNode, wire: Arc<ConnectionState>, mut outbox: mpsc::UnboundedReceiver<Reply>) {
+async fn deliver_replies(
+    node: SimNode,
+    wire: Arc<ConnectionState>,
+    mut outbox: mpsc::UnboundedReceiver<Reply>,
+) {
     while let Some(reply) = outbox.recv().await {
         node.shared.time.until(reply.arrives).await;
         node.replies_pass().await;
@@ -471,7 +513,9 @@ impl Connection for SimConnection {
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
         Box::pin(async move {
             let line = || self.shared.state().routes[self.wire.proxy][self.wire.site];
-            let matches = |filter: Option<OpFilter>| filter.is_some_and(|filter| batch.iter().any(|op| filter(op)));
+            let matches = |filter: Option<OpFilter>| {
+                filter.is_some_and(|filter| batch.iter().any(|op| filter(op)))
+            };
             while matches(line().stalls) {
                 self.shared.sleep(STALL_POLL_INTERVAL).await;
             }
@@ -480,7 +524,9 @@ impl Connection for SimConnection {
                 return Err(ConnectionError::Server("dropped by the simulated network".into()));
             }
             let owned = batch.iter().map(|op| (*op).clone()).collect();
-            self.planner.call(&CallTransport { end: self, batch: Arc::new(owned) }, batch, course).await
+            self.planner
+                .call(&CallTransport { end: self, batch: Arc::new(owned) }, batch, course)
+                .await
         })
     }
 
@@ -517,11 +563,17 @@ struct CallTransport<'a> {
 }
 
 impl pipeline::CommandTransport for CallTransport<'_> {
-    async fn exchange(&self, _: usize, write: impl FnOnce(&mut Vec<u8>) + Send) -> Result<Vec<RespReply>, ConnectionError> {
+    async fn exchange(
+        &self,
+        _: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> Result<Vec<RespReply>, ConnectionError> {
         let mut request = Vec::new();
         write(&mut request);
         let batch = self.batch.clone();
-        self.end.send(move |answer| RequestBody::Commands(Commands { request, batch }, answer)).await
+        self.end
+            .send(move |answer| RequestBody::Commands(Commands { request, batch }, answer))
+            .await
     }
 }
 

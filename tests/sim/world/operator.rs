@@ -20,7 +20,8 @@ pub async fn revoke_randomly(world: Arc<World>, names: usize, until: RunTime) {
         if shared.now() >= until {
             return;
         }
-        let (name, proxy) = shared.with_rng(|rng| (rng.random_range(0..names), rng.random_range(0..world.size.proxies)));
+        let (name, proxy) = shared
+            .with_rng(|rng| (rng.random_range(0..names), rng.random_range(0..world.size.proxies)));
         let name = format!("name-{name}");
         // A paused or killed proxy does not respond.
         tokio::select! {
@@ -35,9 +36,12 @@ pub async fn revoke_randomly(world: Arc<World>, names: usize, until: RunTime) {
 pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, manner: RevokeMode) -> bool {
     let (shared, proxy) = (&world.shared, world.proxy(proxy));
     proxy.gate.wait_until_running(shared.time).await;
-    let revoked = proxy.coordinator.revoke(&LockName::new(name).expect("a good name"), None, manner).await;
+    let revoked =
+        proxy.coordinator.revoke(&LockName::new(name).expect("a good name"), None, manner).await;
     shared.note(format_args!("the operator revokes {name} at proxy {}: {revoked:?}", proxy.number));
-    let Ok(RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else { return false };
+    let Ok(RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else {
+        return false;
+    };
     proxy.sessions.notify_revoked(&taken.value, "revoked");
     shared.state().ending.insert(super::lease_of(taken.value.as_str()).to_owned());
     true
@@ -47,7 +51,9 @@ pub async fn revoke(world: &Arc<World>, proxy: usize, name: &str, manner: Revoke
 /// Aborts some of these migrations.
 pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
     let shared = &world.shared;
-    for (before, (prefix, to)) in [("name-", EU), ("name-0", DEFAULT_GROUP), ("name-", DEFAULT_GROUP)].into_iter().enumerate() {
+    for (before, (prefix, to)) in
+        [("name-", EU), ("name-0", DEFAULT_GROUP), ("name-", DEFAULT_GROUP)].into_iter().enumerate()
+    {
         loop {
             shared.sleep(shared.span(50, 1_500)).await;
             if shared.now() >= until {
@@ -74,17 +80,27 @@ pub async fn migrate_prefixes(world: Arc<World>, until: RunTime) {
                 // All earlier migrations have completed.
                 shared.state().history.moved = before as u64;
             }
-            if let Some(source) = begun.as_ref().ok().map(|table| table.placement_of_prefix(prefix).group().clone())
+            if let Some(source) =
+                begun.as_ref().ok().map(|table| table.placement_of_prefix(prefix).group().clone())
                 && shared.one_in(4)
             {
                 // The abort may race with the commit. Either way, the migration is requested again.
-                shared.sleep(world.size.max_ttl.as_duration().min(Duration::from_secs(3)) + shared.span(0, 400)).await;
-                let aborted =
-                    tokio::time::timeout(Duration::from_secs(2), proxy.coordinator.start_migration(prefix, &source)).await;
+                shared
+                    .sleep(
+                        world.size.max_ttl.as_duration().min(Duration::from_secs(3))
+                            + shared.span(0, 400),
+                    )
+                    .await;
+                let aborted = tokio::time::timeout(
+                    Duration::from_secs(2),
+                    proxy.coordinator.start_migration(prefix, &source),
+                )
+                .await;
                 shared.note(format_args!("abort of the migration of {prefix}: {aborted:?}"));
                 continue;
             }
-            if matches!(begun, Ok(_) | Err(MigrationStartError::Not(PrefixMigrationError::IsThere))) {
+            if matches!(begun, Ok(_) | Err(MigrationStartError::Not(PrefixMigrationError::IsThere)))
+            {
                 break;
             }
         }

@@ -37,7 +37,9 @@ use super::env::{ClockFreeze, SimEnv};
 use super::net::SimNode;
 use super::redis_host::{RedisHost, superseding};
 use super::{EU, SharedWorld, World, lock_parts};
-use crate::oracle::history::{Call, ExtraKey, History, LeaseId, RunTime, SlotGrant, SubtreeGrant, ValidityPromise, Wait};
+use crate::oracle::history::{
+    Call, ExtraKey, History, LeaseId, RunTime, SlotGrant, SubtreeGrant, ValidityPromise, Wait,
+};
 
 /// The timeout for calls to the designated counter.
 const FENCE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -58,7 +60,11 @@ struct NoopObserver;
 impl LinkObserver for NoopObserver {}
 
 /// Runs the periodic cleanup of expired leases, as the real proxy does.
-async fn run_housekeeping(coordinator: Arc<NodeGroupRouter>, shared: Arc<SharedWorld>, gate: ProcessState) {
+async fn run_housekeeping(
+    coordinator: Arc<NodeGroupRouter>,
+    shared: Arc<SharedWorld>,
+    gate: ProcessState,
+) {
     while !gate.is_dead() {
         shared.sleep(Duration::from_millis(250)).await;
         gate.wait_until_running(shared.time).await;
@@ -148,8 +154,14 @@ impl LockRequest {
 
 /// Records all keys of a multi-key lease other than its first.
 fn record_extra_keys(history: &mut History, lease: LeaseId, id: &LockId) {
-    for HeldKey { name, mode, .. } in id.bundle.iter().flat_map(|keys| &keys.0).filter(|key| key.name != id.name) {
-        history.extra_keys.push(ExtraKey { lease, name: name.as_str().to_owned(), shared: *mode == HoldMode::Shared });
+    for HeldKey { name, mode, .. } in
+        id.bundle.iter().flat_map(|keys| &keys.0).filter(|key| key.name != id.name)
+    {
+        history.extra_keys.push(ExtraKey {
+            lease,
+            name: name.as_str().to_owned(),
+            shared: *mode == HoldMode::Shared,
+        });
     }
 }
 
@@ -187,17 +199,36 @@ struct GroupBuilder<'a> {
 }
 
 impl GroupBuilder<'_> {
-    fn link(&self, index: usize, timeout: Duration, seat: Option<MembershipHandle>) -> Arc<NodeLink> {
+    fn link(
+        &self,
+        index: usize,
+        timeout: Duration,
+        seat: Option<MembershipHandle>,
+    ) -> Arc<NodeLink> {
         let offset = if seat.is_some() { self.nodes[index] } else { self.world.size.nodes };
-        let (timing, site) = (LinkConfig::new(timeout, Ttl::LONGEST.as_duration()), self.first + offset);
+        let (timing, site) =
+            (LinkConfig::new(timeout, Ttl::LONGEST.as_duration()), self.first + offset);
         let (shared, gate) = (self.world.shared.clone(), self.gate.clone());
         let node = Box::new(SimNode { shared, proxy: self.number, site, gate });
         // The counter has no node index.
         let index = if seat.is_some() { index } else { 0 };
-        Arc::new(NodeLink::new(index, format!("n{site}").into(), node, timing, self.env.clone(), Box::new(NoopObserver), seat))
+        Arc::new(NodeLink::new(
+            index,
+            format!("n{site}").into(),
+            node,
+            timing,
+            self.env.clone(),
+            Box::new(NoopObserver),
+            seat,
+        ))
     }
 
-    fn start(&self, config: ClusterConfig, bootstrap: bool, name: &str) -> (NodeGroup, Vec<Arc<NodeLink>>) {
+    fn start(
+        &self,
+        config: ClusterConfig,
+        bootstrap: bool,
+        name: &str,
+    ) -> (NodeGroup, Vec<Arc<NodeLink>>) {
         let Self { world, env, metrics, .. } = self;
         let (nodes, counter) = (self.nodes.len(), world.size.counter);
         let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
@@ -205,17 +236,37 @@ impl GroupBuilder<'_> {
         let membership = SharedMembershipState::new(config, quorum, env.now(), env.random());
         membership.set_failover_margin(FAILOVER_MARGIN);
         let links: Vec<Arc<NodeLink>> = (0..nodes)
-            .map(|node| self.link(node, world.size.node_timeout, Some(MembershipHandle::new(&membership, node))))
+            .map(|node| {
+                self.link(
+                    node,
+                    world.size.node_timeout,
+                    Some(MembershipHandle::new(&membership, node)),
+                )
+            })
             .collect();
-        let seating = NodeRecovery::new(links.clone(), quorum, membership.clone(), (*env).clone(), counter, &key_prefix);
+        let seating = NodeRecovery::new(
+            links.clone(),
+            quorum,
+            membership.clone(),
+            (*env).clone(),
+            counter,
+            &key_prefix,
+        );
         tokio::spawn(seating.run());
-        let settings = CoordinatorSettings { quorum, key_prefix, drift, longest_line: 100, handover_limit: 4 };
+        let settings =
+            CoordinatorSettings { quorum, key_prefix, drift, longest_line: 100, handover_limit: 4 };
         let counter = match counter {
             FencingCounterKind::Designated => {
                 let fence = self.link(nodes, FENCE_TIMEOUT, None);
                 run_link(&fence);
                 let blocks = TokenBlockAllocator::new(links.clone(), quorum, (*env).clone());
-                let fence = DesignatedCounter::new(fence, blocks, membership.clone(), (*env).clone(), (*metrics).clone());
+                let fence = DesignatedCounter::new(
+                    fence,
+                    blocks,
+                    membership.clone(),
+                    (*env).clone(),
+                    (*metrics).clone(),
+                );
                 tokio::spawn(fence.clone().run(bootstrap));
                 FencingCounter::Designated(fence)
             }
@@ -225,9 +276,16 @@ impl GroupBuilder<'_> {
             }
         };
         links.iter().for_each(run_link);
-        let coordinator = Coordinator::new(settings, links.clone(), counter, (*env).clone(), (*metrics).clone());
+        let coordinator =
+            Coordinator::new(settings, links.clone(), counter, (*env).clone(), (*metrics).clone());
         (0..nodes).for_each(|node| drop(tokio::spawn(coordinator.clone().run_subscription(node))));
-        (NodeGroup { name: name.into(), shards: vec![WorkerConnections { coordinator, membership: Some(membership) }] }, links)
+        (
+            NodeGroup {
+                name: name.into(),
+                shards: vec![WorkerConnections { coordinator, membership: Some(membership) }],
+            },
+            links,
+        )
     }
 }
 
@@ -239,15 +297,36 @@ impl Proxy {
     }
 
     /// Starts a proxy whose configured nodes are the servers at `sites`.
-    pub fn start_with(world: &Arc<World>, number: usize, config: ClusterConfig, sites: &[usize]) -> Arc<Self> {
-        let (shared, gate, clock) = (world.shared.clone(), ProcessState::default(), world.monotonic());
+    pub fn start_with(
+        world: &Arc<World>,
+        number: usize,
+        config: ClusterConfig,
+        sites: &[usize],
+    ) -> Arc<Self> {
+        let (shared, gate, clock) =
+            (world.shared.clone(), ProcessState::default(), world.monotonic());
         let still = ClockFreeze::default();
-        let env: Arc<dyn Env> = Arc::new(SimEnv { shared: shared.clone(), clock, gate: gate.clone(), still: still.clone() });
+        let env: Arc<dyn Env> = Arc::new(SimEnv {
+            shared: shared.clone(),
+            clock,
+            gate: gate.clone(),
+            still: still.clone(),
+        });
         let (nodes, bootstrap) = (sites.len(), config.bootstrap);
         let labels: Vec<Arc<str>> = (0..nodes).map(|node| format!("n{node}").into()).collect();
-        let metrics = Arc::new(Registry::new().expect("our own buckets").metrics(&labels, Some(&"fence".into())));
+        let metrics = Arc::new(
+            Registry::new().expect("our own buckets").metrics(&labels, Some(&"fence".into())),
+        );
         let start = |config, first, name: &str| {
-            let part = GroupBuilder { world, number, gate: &gate, env: &env, metrics: &metrics, first, nodes: sites };
+            let part = GroupBuilder {
+                world,
+                number,
+                gate: &gate,
+                env: &env,
+                metrics: &metrics,
+                first,
+                nodes: sites,
+            };
             part.start(config, bootstrap && first == 0, name)
         };
         let configured = (*config.group.first).clone();
@@ -258,7 +337,8 @@ impl Proxy {
         }
         let links = parts.iter().flat_map(|(_, links)| links.clone()).collect();
         let quorum = Quorum::of(nodes).expect("a number of nodes that can be configured");
-        let coordinator = NodeGroupRouter::new(parts.into_iter().map(|(group, _)| group).collect(), configured);
+        let coordinator =
+            NodeGroupRouter::new(parts.into_iter().map(|(group, _)| group).collect(), configured);
         if world.size.moves {
             tokio::spawn(coordinator.clone().run_migrations());
         }
@@ -266,7 +346,19 @@ impl Proxy {
         let sessions = SessionManager::new(coordinator.clone(), admission.clone());
         tokio::spawn(run_housekeeping(coordinator.clone(), shared.clone(), gate.clone()));
         let (open, streams) = (Mutex::default(), Mutex::default());
-        Arc::new(Self { number, gate, still, coordinator, sessions, admission, links, shared, quorum, open, streams })
+        Arc::new(Self {
+            number,
+            gate,
+            still,
+            coordinator,
+            sessions,
+            admission,
+            links,
+            shared,
+            quorum,
+            open,
+            streams,
+        })
     }
 
     /// Pauses the proxy for `span`, and extends the deadlines of its open calls accordingly.
@@ -279,21 +371,33 @@ impl Proxy {
     /// Allows each open call to take `span` longer before it counts as a liveness violation.
     pub fn extend_deadlines(&self, span: Duration) {
         let calls = &mut self.shared.state().history.calls;
-        self.open.lock().expect("nobody panics with it").iter().for_each(|call| calls[*call].due += span);
+        self.open
+            .lock()
+            .expect("nobody panics with it")
+            .iter()
+            .for_each(|call| calls[*call].due += span);
     }
 
     /// Kills the proxy, which ends its calls, streams and server connections.
     pub fn kill(&self) {
         self.gate.kill();
-        self.streams.lock().expect("nobody panics with it").iter().for_each(CancellationToken::cancel);
+        self.streams
+            .lock()
+            .expect("nobody panics with it")
+            .iter()
+            .for_each(CancellationToken::cancel);
         let open = std::mem::take(&mut *self.open.lock().expect("nobody panics with it"));
         let now = self.shared.now();
-        open.into_iter().for_each(|call| self.shared.state().history.calls[call].answered = Some(now));
-        let sites: Vec<_> = self.shared.state().sites.iter().map(|site| site.wires.clone()).collect();
+        open.into_iter()
+            .for_each(|call| self.shared.state().history.calls[call].answered = Some(now));
+        let sites: Vec<_> =
+            self.shared.state().sites.iter().map(|site| site.wires.clone()).collect();
         for wire in sites.iter().flatten().filter(|wire| wire.proxy == self.number) {
             wire.cut(&self.shared, &self.gate, "the proxy was killed");
         }
-        let hang_up = |site: &mut RedisHost| site.close_subscriptions(|_, subscription| subscription.proxy == self.number);
+        let hang_up = |site: &mut RedisHost| {
+            site.close_subscriptions(|_, subscription| subscription.proxy == self.number)
+        };
         self.shared.state().sites.iter_mut().for_each(hang_up);
         self.excuse_unsent_releases();
     }
@@ -305,7 +409,8 @@ impl Proxy {
         for site in &state.sites {
             for (_, value, _) in site.server.keys(site.wall_clock(now)) {
                 let value = String::from_utf8_lossy(&value.unwrap_or_default()).into_owned();
-                let was_asked = state.released.get(&value).is_some_and(|by| by.contains(&self.number));
+                let was_asked =
+                    state.released.get(&value).is_some_and(|by| by.contains(&self.number));
                 let owed = was_asked || state.set_by.get(&value) == Some(&self.number);
                 if owed && !state.owned.contains(&value) {
                     state.excused.insert((site.number, value), "its release died with its proxy");
@@ -332,7 +437,8 @@ impl Proxy {
     ) -> Option<Result<Granted, &'static str>> {
         let received = self.coordinator.now();
         let allowance = want.wait + SPLIT_VOTE_ALLOWANCE + RESPONSE_ALLOWANCE;
-        let entered = self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), allowance);
+        let entered =
+            self.enter(format!("acquire {} by {}", want.name.as_str(), want.client), allowance);
         let spec = want.spec(received);
         // A multi-key request waits in several queues in turn, so its order is not checked.
         let waits_for_one = !want.wait.is_zero() && spec.bundle.is_none();
@@ -376,7 +482,11 @@ impl Proxy {
         let now = self.shared.now();
         let value = id.value.as_str();
         let token = id.token.map(redlockd_engine::fencing::Token::get);
-        self.shared.note(format_args!("grant {} to {} {value} token {token:?}", want.name.as_str(), want.client));
+        self.shared.note(format_args!(
+            "grant {} to {} {value} token {token:?}",
+            want.name.as_str(),
+            want.client
+        ));
         let kept_until = self.kept_until(id);
         let state = &mut *self.shared.state();
         let lease = state.history.leases.len();
@@ -385,7 +495,8 @@ impl Proxy {
         for id in lock_parts(id) {
             let mut landed = state.landed.get(id.value.as_str()).cloned().unwrap_or_default();
             landed.sort_unstable();
-            not_before = not_before.max(landed.get(self.coordinator.weakest().quorum().size() - 1).copied());
+            not_before =
+                not_before.max(landed.get(self.coordinator.weakest().quorum().size() - 1).copied());
             state.owned.insert(id.value.as_str().to_owned());
         }
         record_extra_keys(&mut state.history, lease, id);
@@ -396,10 +507,17 @@ impl Proxy {
         }
         if want.subtree {
             let tops = std::iter::once(&want.name).chain(&want.more);
-            state.history.trees.extend(tops.map(|top| SubtreeGrant { lease, top: top.as_str().to_owned() }));
+            state
+                .history
+                .trees
+                .extend(tops.map(|top| SubtreeGrant { lease, top: top.as_str().to_owned() }));
         }
         if want.slots > 1 {
-            state.history.slots.push(SlotGrant { lease, semaphore: want.name.as_str().to_owned(), slots: want.slots });
+            state.history.slots.push(SlotGrant {
+                lease,
+                semaphore: want.name.as_str().to_owned(),
+                slots: want.slots,
+            });
         }
         state.history.leases.push(crate::oracle::history::Lease {
             name: id.name.as_str().to_owned(),
@@ -431,24 +549,42 @@ impl Proxy {
         let (now, key) = (self.shared.now(), format!("lock:{}", id.name.as_str()));
         let state = self.shared.state();
         let first = super::lease_of(id.value.as_str());
-        let is_ours = |value: &str| super::lease_of(value) == first || value.starts_with("blocked:");
+        let is_ours =
+            |value: &str| super::lease_of(value) == first || value.starts_with("blocked:");
         let kept = |from: usize| {
-            let nodes = state.dns[self.number][from..from + self.quorum.nodes()].iter().map(|site| &state.sites[*site]);
-            let mut ends: Vec<RunTime> = nodes.map(|site| site.keeps_until(&key, is_ours, now)).collect();
+            let nodes = state.dns[self.number][from..from + self.quorum.nodes()]
+                .iter()
+                .map(|site| &state.sites[*site]);
+            let mut ends: Vec<RunTime> =
+                nodes.map(|site| site.keeps_until(&key, is_ours, now)).collect();
             ends.sort_unstable_by(|a, b| b.cmp(a));
             ends[self.quorum.size() - 1]
         };
         // During a migration, a quorum in either group is enough.
-        if self.coordinator.iter().count() > 1 { kept(0).max(kept(self.quorum.nodes() + 1)) } else { kept(0) }
+        if self.coordinator.iter().count() > 1 {
+            kept(0).max(kept(self.quorum.nodes() + 1))
+        } else {
+            kept(0)
+        }
     }
 
     /// Serves `Release`, with a minimum hold of `keep_for`.
-    pub async fn release(&self, id: &LockId, keep_for: Duration) -> Result<ReleaseOutcome, &'static str> {
+    pub async fn release(
+        &self,
+        id: &LockId,
+        keep_for: Duration,
+    ) -> Result<ReleaseOutcome, &'static str> {
         let entered = self.enter(format!("release {}", id.name.as_str()), RESPONSE_ALLOWANCE);
         for id in lock_parts(id) {
-            self.shared.state().released.entry(id.value.as_str().to_owned()).or_default().insert(self.number);
+            self.shared
+                .state()
+                .released
+                .entry(id.value.as_str().to_owned())
+                .or_default()
+                .insert(self.number);
         }
-        let outcome = self.coordinator.release_and_keep(id, keep_for).await.map_err(|_| "no quorum");
+        let outcome =
+            self.coordinator.release_and_keep(id, keep_for).await.map_err(|_| "no quorum");
         drop(entered);
         if outcome == Ok(ReleaseOutcome::Released) {
             for id in lock_parts(id) {
@@ -470,7 +606,8 @@ impl Proxy {
     /// Serves `Renew` with a downgrade to a shared lease.
     pub async fn downgrade(&self, id: &LockId, ttl: Ttl) -> Result<LeaseStatus, &'static str> {
         let received = self.coordinator.now();
-        let entered = self.enter(format!("let others share {}", id.name.as_str()), RESPONSE_ALLOWANCE);
+        let entered =
+            self.enter(format!("let others share {}", id.name.as_str()), RESPONSE_ALLOWANCE);
         let outcome = self.coordinator.downgrade(id, ttl, received).await.map_err(|_| "no quorum");
         drop(entered);
         outcome
@@ -488,7 +625,8 @@ impl Proxy {
     fn record_wait(&self, want: &LockRequest) -> WaitRecordGuard<'_> {
         let name = want.name.as_str();
         // Include the address, so that a restarted proxy has a different queue.
-        let line = format!("{name} at proxy {} of {:p}", self.number, Arc::as_ptr(&self.coordinator));
+        let line =
+            format!("{name} at proxy {} of {:p}", self.number, Arc::as_ptr(&self.coordinator));
         let waits = &mut self.shared.state().history.waits;
         waits.push(Wait {
             name: name.to_owned(),
@@ -501,7 +639,11 @@ impl Proxy {
             got: None,
             left: None,
         });
-        WaitRecordGuard { shared: &self.shared, number: waits.len() - 1, ends: self.shared.now() + want.wait }
+        WaitRecordGuard {
+            shared: &self.shared,
+            number: waits.len() - 1,
+            ends: self.shared.now() + want.wait,
+        }
     }
 
     fn enter(&self, what: String, bound: Duration) -> CallRecordGuard<'_> {
@@ -576,7 +718,10 @@ impl Drop for CallRecordGuard<'_> {
 /// Returns whether any node has stored a higher attempt of the same request.
 fn is_superseded(landed: &BTreeMap<String, Vec<RunTime>>, value: &str) -> bool {
     let request = value.split('.').next().unwrap_or(value);
-    let same = landed.range(request.to_owned()..).map(|(other, _)| other).take_while(|other| other.starts_with(request));
+    let same = landed
+        .range(request.to_owned()..)
+        .map(|(other, _)| other)
+        .take_while(|other| other.starts_with(request));
     same.filter(|other| *other != value).any(|other| superseding(value, other) == value)
 }
 

@@ -42,13 +42,22 @@ pub struct RedisHost {
 impl RedisHost {
     /// Returns each lock value on the server with its expiry time.
     pub fn locks(&self, now: RunTime) -> Vec<(Vec<u8>, RunTime)> {
-        let locks = self.server.keys(self.wall_clock(now)).into_iter().filter(|(key, ..)| key.starts_with("lock:"));
-        locks.map(|(_, value, ends)| (value.unwrap_or_default(), ends.map_or(RunTime::MAX, |ms| self.when(ms)))).collect()
+        let locks = self
+            .server
+            .keys(self.wall_clock(now))
+            .into_iter()
+            .filter(|(key, ..)| key.starts_with("lock:"));
+        locks
+            .map(|(_, value, ends)| {
+                (value.unwrap_or_default(), ends.map_or(RunTime::MAX, |ms| self.when(ms)))
+            })
+            .collect()
     }
 
     pub fn new(number: usize, size: &WorldConfig, rng: &mut StdRng) -> Self {
         // Wall clocks differ by seconds and run at different rates.
-        let (offset_us, rate_ppm) = (rng.random_range(0..5_000_000), rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM));
+        let (offset_us, rate_ppm) =
+            (rng.random_range(0..5_000_000), rng.random_range(-MAX_RATE_PPM..=MAX_RATE_PPM));
         let mut server = Server::new(&run_id(number, 1));
         let is_second = size.moves && (size.nodes + 1..=2 * size.nodes).contains(&number);
         if (size.established && number < size.nodes) || is_second {
@@ -56,9 +65,11 @@ impl RedisHost {
             let (run_id, max_ttl_ms) = (run_id(number, 1), max_ttl.as_millis());
             // Write the membership record as a format 1 proxy would have left it.
             let (kind, nodes) = (counter.as_str(), nodes.join(","));
-            let (head, group) = if is_second { ("redlockd/2", " group=eu") } else { ("redlockd/1", "") };
-            let record =
-                format!("{head} run_id={run_id} max_ttl_ms={max_ttl_ms} counter={kind} listed_ms=0{group} nodes={nodes}");
+            let (head, group) =
+                if is_second { ("redlockd/2", " group=eu") } else { ("redlockd/1", "") };
+            let record = format!(
+                "{head} run_id={run_id} max_ttl_ms={max_ttl_ms} counter={kind} listed_ms=0{group} nodes={nodes}"
+            );
             server.put(RECORD_KEY, record.as_bytes(), None);
             if counter == FencingCounterKind::Quorum {
                 server.put_field(COUNTERS_KEY, "base", EPOCH.as_micros().to_string().as_bytes());
@@ -92,9 +103,13 @@ impl RedisHost {
     /// Returns the expiry of the value under `key` that `is_ours` accepts, or zero if there is
     /// none.
     pub fn keeps_until(&self, key: &str, is_ours: impl Fn(&str) -> bool, now: RunTime) -> RunTime {
-        let held = self.server.keys(self.wall_clock(now)).into_iter().filter(|(name, ..)| name == key);
-        let ours = held.filter(|(_, bytes, _)| bytes.as_deref().is_some_and(|bytes| is_ours(&text(bytes))));
-        ours.map(|(.., ends)| ends.map_or(RunTime::MAX, |ms| self.when(ms))).max().unwrap_or(RunTime::ZERO)
+        let held =
+            self.server.keys(self.wall_clock(now)).into_iter().filter(|(name, ..)| name == key);
+        let ours = held
+            .filter(|(_, bytes, _)| bytes.as_deref().is_some_and(|bytes| is_ours(&text(bytes))));
+        ours.map(|(.., ends)| ends.map_or(RunTime::MAX, |ms| self.when(ms)))
+            .max()
+            .unwrap_or(RunTime::ZERO)
     }
 
     /// Kills the server process and returns its command connections.
@@ -150,7 +165,9 @@ fn publish(state: &mut WorldState, site: usize, now: RunTime) {
         for number in to {
             let lost = state.with_rng(|rng| rng.random_ratio(1, MESSAGE_LOSS_ONE_IN));
             let latency = state.with_rng(|rng| Duration::from_micros(50 * rng.random_range(0..60)));
-            if let Some(subscription) = state.sites[site].subscriptions.get(&number).filter(|_| !lost) {
+            if let Some(subscription) =
+                state.sites[site].subscriptions.get(&number).filter(|_| !lost)
+            {
                 let _ = subscription.messages.send((now + latency, message.as_str().into()));
             }
         }
@@ -159,20 +176,33 @@ fn publish(state: &mut WorldState, site: usize, now: RunTime) {
 
 /// Executes the commands for `batch` on a server and records their effects in the history. With
 /// `breaks`, scripts fail partway through.
-pub fn execute(shared: &SharedWorld, wire: &ConnectionState, batch: &[Op], request: &[u8], breaks: bool) -> Vec<RespReply> {
+pub fn execute(
+    shared: &SharedWorld,
+    wire: &ConnectionState,
+    batch: &[Op],
+    request: &[u8],
+    breaks: bool,
+) -> Vec<RespReply> {
     let now = shared.now();
     let state = &mut *shared.state();
     let site = &mut state.sites[wire.site];
     let clock = site.wall_clock(now);
-    let answers =
-        if breaks { site.server.answer_with_aborted_scripts(clock, request) } else { site.server.answer(clock, request) };
+    let answers = if breaks {
+        site.server.answer_with_aborted_scripts(clock, request)
+    } else {
+        site.server.answer(clock, request)
+    };
     // Only random runs compare history hashes, and formatting every command is slow.
     if !state.routes[wire.proxy][wire.site].is_fixed || state.history.is_verbose() {
-        state.history.note(now, format_args!("{} {}", wire.label(), format_commands(request, &answers)));
+        state
+            .history
+            .note(now, format_args!("{} {}", wire.label(), format_commands(request, &answers)));
     }
     // The proxy retries a release that fails in a call of its own only once.
     if let [Op::Leave { value, .. }] = batch
-        && answers.iter().any(|answer| answer.as_ref().is_err_and(|error| error.to_string().contains("half way")))
+        && answers.iter().any(|answer| {
+            answer.as_ref().is_err_and(|error| error.to_string().contains("half way"))
+        })
     {
         let stored = (wire.site, value.as_str().to_owned());
         if !state.failed_releases.insert(stored.clone()) {
@@ -194,12 +224,16 @@ pub fn execute(shared: &SharedWorld, wire: &ConnectionState, batch: &[Op], reque
                 if is_revocation(batch, &key, &value) {
                     state.revoked.insert(lease_of(&value).to_owned());
                 }
-                let resynced = is_resync_write(batch, &key).then_some("was copied by a resync while it was released elsewhere");
+                let resynced = is_resync_write(batch, &key)
+                    .then_some("was copied by a resync while it was released elsewhere");
                 if let Some(why) = resynced.or_else(|| excuse(state, wire, &value)) {
                     state.excused.insert((wire.site, value.clone()), why);
                 }
                 let over = over.as_deref().map(text);
-                over.map(|over| KeyRemoval { by: replacing_value(batch, &key, &over, &value), ..removal(wire, now, key, over) })
+                over.map(|over| KeyRemoval {
+                    by: replacing_value(batch, &key, &over, &value),
+                    ..removal(wire, now, key, over)
+                })
             }
             KeyChange::Deleted { key, value } if key.starts_with("lock:") => {
                 let value = text(&value);
@@ -254,7 +288,9 @@ fn format_reply(raw: &RespValue) -> String {
         RespValue::Bytes(bytes) => text(bytes),
         RespValue::Done => "OK".to_owned(),
         RespValue::Nil => "nil".to_owned(),
-        RespValue::List(entries) => format!("({})", entries.iter().map(format_reply).collect::<Vec<_>>().join(" ")),
+        RespValue::List(entries) => {
+            format!("({})", entries.iter().map(format_reply).collect::<Vec<_>>().join(" "))
+        }
     }
 }
 
@@ -292,7 +328,10 @@ fn deleting_value(batch: &[Op], key: &str, old_value: &str) -> String {
                 || (value.has_reserved_head() && lease_of(value.as_str()) == lease_of(old_value))
         }
         // A repeated acquire or adoption of a shared lease replaces its earlier attempt.
-        Op::Swap { new, .. } | Op::Adopt { new, .. } | Op::Half { value: new, .. } | Op::Join { value: new, .. } => {
+        Op::Swap { new, .. }
+        | Op::Adopt { new, .. }
+        | Op::Half { value: new, .. }
+        | Op::Join { value: new, .. } => {
             &**op.key() == key && superseding(old_value, new.as_str()) == old_value
         }
         _ => false,
@@ -339,8 +378,12 @@ fn replacing_value(batch: &[Op], key: &str, old_value: &str, value: &str) -> Str
         return old_value.to_owned();
     }
     let handed = batch.iter().find_map(|op| match op {
-        Op::HandOver { old, new, .. } if &**op.key() == key && new.as_str() == value => Some(old.as_str().to_owned()),
-        Op::Adopt { old, new, .. } | Op::Keep { value: old, keeper: new, .. } | Op::Half { before: old, value: new, .. }
+        Op::HandOver { old, new, .. } if &**op.key() == key && new.as_str() == value => {
+            Some(old.as_str().to_owned())
+        }
+        Op::Adopt { old, new, .. }
+        | Op::Keep { value: old, keeper: new, .. }
+        | Op::Half { before: old, value: new, .. }
             if &**op.key() == key && new.as_str() == value && old.as_str() == old_value =>
         {
             Some(old_value.to_owned())
@@ -358,7 +401,9 @@ pub fn superseding(old_value: &str, by: &str) -> String {
         Some((parts.next()?.to_owned(), parts.next()?.parse().ok()?))
     };
     match (parts(old_value), parts(by)) {
-        (Some((request, attempt)), Some((same, higher))) if request == same && attempt < higher => old_value.to_owned(),
+        (Some((request, attempt)), Some((same, higher))) if request == same && attempt < higher => {
+            old_value.to_owned()
+        }
         _ => by.to_owned(),
     }
 }

@@ -19,7 +19,9 @@ use tokio::time::Instant;
 use super::client::{Client, HeldLease, Workload};
 use super::proxy::{Granted, LockRequest};
 use super::stream::{ClientEvent, SessionCommand, SessionStream, ValidityWindow};
-use crate::oracle::history::{HeldInterval, LeaseDenial, ObservedEvent, ObservedEventKind, RunTime, StaleLockIdUse};
+use crate::oracle::history::{
+    HeldInterval, LeaseDenial, ObservedEvent, ObservedEventKind, RunTime, StaleLockIdUse,
+};
 
 /// The number of keep-alives that the client sends per TTL. The protocol requires at least six.
 const KEEP_ALIVES_PER_TTL: u32 = 8;
@@ -105,7 +107,11 @@ impl SessionClient {
     }
 
     fn any_ttl(&self) -> Ttl {
-        let ms = self.client.world.shared.with_rng(|rng| *self.workload.ttls.choose(rng).expect("there are some"));
+        let ms = self
+            .client
+            .world
+            .shared
+            .with_rng(|rng| *self.workload.ttls.choose(rng).expect("there are some"));
         Ttl::from_millis(ms, Ttl::LONGEST).expect("a good TTL")
     }
 
@@ -141,10 +147,23 @@ impl SessionClient {
     fn open(&self, proxy: usize) -> ClientSession {
         let reattach = [Duration::ZERO, REATTACH][self.random_below(2) as usize];
         let releases_on_disconnect = reattach.is_zero() && self.random_below(4) == 0;
-        self.open_as(proxy, SessionOptions { reattach, release_on_disconnect: releases_on_disconnect, session_id: None }, None)
+        self.open_as(
+            proxy,
+            SessionOptions {
+                reattach,
+                release_on_disconnect: releases_on_disconnect,
+                session_id: None,
+            },
+            None,
+        )
     }
 
-    fn open_as(&self, proxy: usize, options: SessionOptions, before: Option<&SessionStream>) -> ClientSession {
+    fn open_as(
+        &self,
+        proxy: usize,
+        options: SessionOptions,
+        before: Option<&SessionStream>,
+    ) -> ClientSession {
         let mut stream = SessionStream::open(&self.client.world, self.client.clock, proxy, before);
         self.note(format_args!("opens stream {} to proxy {proxy}: {options:?}", stream.number));
         let releases_on_disconnect = options.release_on_disconnect;
@@ -171,17 +190,22 @@ impl SessionClient {
 
     fn send_acquire(&self, session: &mut ClientSession) {
         let shared = &self.client.world.shared;
-        let (name, ttl) = (format!("name-{}", self.random_below(self.workload.names as u64)), self.any_ttl());
+        let (name, ttl) =
+            (format!("name-{}", self.random_below(self.workload.names as u64)), self.any_ttl());
         let wait = if shared.one_in(2) { Duration::ZERO } else { shared.span(0, 1_500) };
         let mut want = self.client.request(&name, ttl.as_millis(), wait);
         if shared.one_in(4) {
             want.request = Some((shared.with_rng(|rng| rng.next_u64()).to_be_bytes().repeat(2), 1));
         }
         self.client.randomize_lock_type(&mut want, self.workload.names);
-        let max_hold = shared.one_in(4).then(|| shared.span(ttl.as_millis() / 2, 2 * ttl.as_millis()));
+        let max_hold =
+            shared.one_in(4).then(|| shared.span(ttl.as_millis() / 2, 2 * ttl.as_millis()));
         let seq = session.stream.send(SessionCommand::Acquire(want.clone(), max_hold));
         let name = want.name.as_str();
-        self.note(format_args!("asks for {name} as {seq} on stream {}, max hold {max_hold:?}", session.stream.number));
+        self.note(format_args!(
+            "asks for {name} as {seq} on stream {}, max hold {max_hold:?}",
+            session.stream.number
+        ));
         session.wanted.insert(seq, PendingRequest::Lock(want, max_hold));
     }
 
@@ -216,7 +240,9 @@ impl SessionClient {
             }
             (8, _) => session.silent_until = shared.now() + shared.span(0, 2_000),
             (9, _) => self.sleep(&mut session).await,
-            (10, Some(_)) if !session.releases_on_disconnect => return self.move_to_new_session(session).await,
+            (10, Some(_)) if !session.releases_on_disconnect => {
+                return self.move_to_new_session(session).await;
+            }
             (11, _) => return self.reconnect(session).await,
             _ => self.send_acquire(&mut session),
         }
@@ -235,7 +261,10 @@ impl SessionClient {
     /// Records that the client stops reading the stream for up to `at_most`.
     fn stop_reading(&self, session: &mut ClientSession, at_most: Duration) {
         session.stream.pause_reading_until(self.client.world.shared.now() + at_most);
-        session.leases.values().for_each(|keep| self.record_event(&session.stream, keep, ObservedEventKind::Unheard));
+        session
+            .leases
+            .values()
+            .for_each(|keep| self.record_event(&session.stream, keep, ObservedEventKind::Unheard));
     }
 
     fn resume_reading(&self, session: &mut ClientSession) {
@@ -246,7 +275,12 @@ impl SessionClient {
 
     /// Records an event that extends the lease, and marks it as possibly outdated during a
     /// catch-up.
-    fn record_valid_event(&self, session: &ClientSession, keep: &TrackedLease, kind: ObservedEventKind) {
+    fn record_valid_event(
+        &self,
+        session: &ClientSession,
+        keep: &TrackedLease,
+        kind: ObservedEventKind,
+    ) {
         self.record_event(&session.stream, keep, kind);
         if self.client.world.shared.now() < session.catches_up_until {
             self.record_event(&session.stream, keep, ObservedEventKind::Unheard);
@@ -280,7 +314,8 @@ impl SessionClient {
         let shared = &self.client.world.shared;
         let until = shared.now() + span;
         while !session.is_over && shared.now() < until {
-            let sign = self.client.clock.when(self.next_keep_alive(session)).max(session.silent_until);
+            let sign =
+                self.client.clock.when(self.next_keep_alive(session)).max(session.silent_until);
             let ends = session.leases.values().map(|keep| self.client.clock.when(keep.hand.ends));
             let next = ends.chain([until, sign]).min().expect("some");
             // Read pending events before checking for expired leases.
@@ -298,7 +333,9 @@ impl SessionClient {
     fn on_time(&self, session: &mut ClientSession, sign: RunTime) {
         let now = self.client.clock.now();
         let ended = take_where(&mut session.leases, |keep| keep.hand.ends <= now);
-        ended.iter().for_each(|keep| self.record_event(&session.stream, keep, ObservedEventKind::Nothing));
+        ended
+            .iter()
+            .for_each(|keep| self.record_event(&session.stream, keep, ObservedEventKind::Nothing));
         if sign <= self.client.world.shared.now() {
             session.stream.send(SessionCommand::KeepAlive);
         }
@@ -332,13 +369,19 @@ impl SessionClient {
             ClientEvent::Renewed(number, term) => {
                 if let Some(keep) = session.leases.get_mut(&number) {
                     self.extend_validity(keep, term);
-                    self.record_valid_event(session, &session.leases[&number], ObservedEventKind::Renewed);
+                    self.record_valid_event(
+                        session,
+                        &session.leases[&number],
+                        ObservedEventKind::Renewed,
+                    );
                 }
                 self.record_event_after_end(session, number, ObservedEventKind::Renewed);
             }
             ClientEvent::AtRisk(number) => {
                 let keep = session.leases.get(&number);
-                keep.into_iter().for_each(|keep| self.record_event(&session.stream, keep, ObservedEventKind::AtRisk));
+                keep.into_iter().for_each(|keep| {
+                    self.record_event(&session.stream, keep, ObservedEventKind::AtRisk)
+                });
                 self.record_event_after_end(session, number, ObservedEventKind::AtRisk);
             }
             ClientEvent::Lost(number, why) => self.on_lost(session, number, why),
@@ -349,7 +392,12 @@ impl SessionClient {
         }
     }
 
-    fn record_event_after_end(&self, session: &ClientSession, number: LeaseNumber, kind: ObservedEventKind) {
+    fn record_event_after_end(
+        &self,
+        session: &ClientSession,
+        number: LeaseNumber,
+        kind: ObservedEventKind,
+    ) {
         let keep = session.over.get(&number);
         keep.into_iter().for_each(|keep| self.record_event(&session.stream, keep, kind));
     }
@@ -359,19 +407,33 @@ impl SessionClient {
         keep.hand.ends = keep.hand.ends.max(term.ends);
         keep.counts_from = self.client.clock.when(term.counts_from);
         let until = self.client.clock.when(keep.hand.ends);
-        if let Some(held) = &mut self.client.world.shared.state().history.leases[keep.hand.granted.lease].held {
+        if let Some(held) =
+            &mut self.client.world.shared.state().history.leases[keep.hand.granted.lease].held
+        {
             held.until = until;
         }
     }
 
-    fn on_granted(&self, session: &mut ClientSession, number: LeaseNumber, granted: Granted, term: ValidityWindow) {
+    fn on_granted(
+        &self,
+        session: &mut ClientSession,
+        number: LeaseNumber,
+        granted: Granted,
+        term: ValidityWindow,
+    ) {
         let shared = &self.client.world.shared;
         let mut keep = match session.wanted.remove(&number) {
             Some(PendingRequest::Lock(..)) if session.is_closing => return,
             Some(PendingRequest::Lock(want, max_hold)) => {
-                let held = HeldInterval { from: shared.now(), until: self.client.clock.when(term.ends) };
+                let held =
+                    HeldInterval { from: shared.now(), until: self.client.clock.when(term.ends) };
                 shared.state().history.leases[granted.lease].held = Some(held);
-                let hand = HeldLease { granted, ttl: want.ttl, proxy: session.stream.proxy, ends: term.ends };
+                let hand = HeldLease {
+                    granted,
+                    ttl: want.ttl,
+                    proxy: session.stream.proxy,
+                    ends: term.ends,
+                };
                 self.track(hand, None, max_hold)
             }
             Some(PendingRequest::Adoption(keep)) => {
@@ -389,7 +451,11 @@ impl SessionClient {
         self.extend_validity(&mut keep, term);
         // Ignore a lease that expired before its grant arrived.
         if keep.hand.ends > self.client.clock.now() {
-            let kind = if keep.old_id.is_some() { ObservedEventKind::Adopted } else { ObservedEventKind::Granted };
+            let kind = if keep.old_id.is_some() {
+                ObservedEventKind::Adopted
+            } else {
+                ObservedEventKind::Granted
+            };
             self.record_valid_event(session, &keep, kind);
             session.leases.insert(number, keep);
         }
@@ -397,9 +463,15 @@ impl SessionClient {
 
     /// Starts tracking a lease. The maximum hold runs from the grant or adoption, which was before
     /// now, and never shortens an earlier validity.
-    fn track(&self, hand: HeldLease, old_id: Option<LockId>, max_hold: Option<Duration>) -> TrackedLease {
+    fn track(
+        &self,
+        hand: HeldLease,
+        old_id: Option<LockId>,
+        max_hold: Option<Duration>,
+    ) -> TrackedLease {
         let now = self.client.world.shared.now();
-        let before = if old_id.is_some() { self.client.clock.when(hand.ends) } else { RunTime::ZERO };
+        let before =
+            if old_id.is_some() { self.client.clock.when(hand.ends) } else { RunTime::ZERO };
         let hold_ends = max_hold.map(|hold| (now + hold + hold / 100).max(before));
         TrackedLease { hand, old_id, max_hold, hold_ends, counts_from: now }
     }
@@ -407,7 +479,9 @@ impl SessionClient {
     fn on_lost(&self, session: &mut ClientSession, number: LeaseNumber, why: RenewalBlocker) {
         let not_held = matches!(why, RenewalBlocker::NotHeld | RenewalBlocker::Revoked);
         let keep = match session.wanted.remove(&number) {
-            Some(PendingRequest::StaleAdoption(hand)) => return self.record_stale_id_use(&hand, "adopt", false),
+            Some(PendingRequest::StaleAdoption(hand)) => {
+                return self.record_stale_id_use(&hand, "adopt", false);
+            }
             Some(PendingRequest::Adoption(keep)) => Some(keep),
             Some(PendingRequest::Lock(..)) | None => {
                 self.record_event_after_end(session, number, ObservedEventKind::Lost { not_held });
@@ -435,12 +509,25 @@ impl SessionClient {
 
     fn record_stale_id_use(&self, hand: &HeldLease, what: &str, worked: bool) {
         let shared = &self.client.world.shared;
-        let intrusion = StaleLockIdUse { at: shared.now(), lease: hand.granted.lease, what: what.to_owned(), worked };
-        shared.note(format_args!("{} tries to {what} lease {}: {worked}", self.client.label, hand.granted.lease));
+        let intrusion = StaleLockIdUse {
+            at: shared.now(),
+            lease: hand.granted.lease,
+            what: what.to_owned(),
+            worked,
+        };
+        shared.note(format_args!(
+            "{} tries to {what} lease {}: {worked}",
+            self.client.label, hand.granted.lease
+        ));
         shared.state().history.stale_id_uses.push(intrusion);
     }
 
-    fn on_released(&self, session: &mut ClientSession, number: LeaseNumber, released: ReleaseOutcome) {
+    fn on_released(
+        &self,
+        session: &mut ClientSession,
+        number: LeaseNumber,
+        released: ReleaseOutcome,
+    ) {
         self.record_event_after_end(session, number, ObservedEventKind::Released);
         let Some((keep, promised)) = session.returned.remove(&number) else { return };
         self.record_event(&session.stream, &keep, ObservedEventKind::Released);
@@ -450,8 +537,13 @@ impl SessionClient {
             self.record_denial(&hand, promised, "release");
         } else if self.random_below(4) == 0 {
             let (id, ttl) = (hand.granted.id.clone(), hand.ttl);
-            let seq =
-                session.stream.send(SessionCommand::Adopt { lease: hand.granted.lease, id, ttl, attempt: 1, max_hold: None });
+            let seq = session.stream.send(SessionCommand::Adopt {
+                lease: hand.granted.lease,
+                id,
+                ttl,
+                attempt: 1,
+                max_hold: None,
+            });
             session.wanted.insert(seq, PendingRequest::StaleAdoption(hand));
         }
     }
@@ -517,7 +609,11 @@ impl SessionClient {
     }
 
     /// Adopts leases with up to three attempts. Returns the leases whose outcome is still unknown.
-    async fn adopt(&self, new: &mut ClientSession, mut keeps: Vec<TrackedLease>) -> Vec<TrackedLease> {
+    async fn adopt(
+        &self,
+        new: &mut ClientSession,
+        mut keeps: Vec<TrackedLease>,
+    ) -> Vec<TrackedLease> {
         let shared = &self.client.world.shared;
         let halves = shared.one_in(2);
         for attempt in 1..=3 {
@@ -525,7 +621,8 @@ impl SessionClient {
                 break;
             }
             self.ask_to_adopt(new, keeps, attempt, halves);
-            let is_adoption = |wanted: &PendingRequest| matches!(wanted, PendingRequest::Adoption(_));
+            let is_adoption =
+                |wanted: &PendingRequest| matches!(wanted, PendingRequest::Adoption(_));
             let deadline = shared.now() + RESPONSE_TIMEOUT;
             while !new.is_over && shared.now() < deadline && new.wanted.values().any(is_adoption) {
                 self.listen(new, Duration::from_millis(50)).await;
@@ -533,22 +630,38 @@ impl SessionClient {
             keeps = std::mem::take(&mut new.failed);
             // Also retry the adoptions that got no response.
             let open = take_where(&mut new.wanted, is_adoption).into_iter();
-            keeps.extend(open.filter_map(|wanted| if let PendingRequest::Adoption(keep) = wanted { Some(keep) } else { None }));
+            keeps.extend(open.filter_map(|wanted| {
+                if let PendingRequest::Adoption(keep) = wanted { Some(keep) } else { None }
+            }));
         }
         keeps
     }
 
     /// Sends an adoption request for each lease. `halves` halves their TTLs.
-    fn ask_to_adopt(&self, new: &mut ClientSession, keeps: Vec<TrackedLease>, attempt: u32, halves: bool) {
+    fn ask_to_adopt(
+        &self,
+        new: &mut ClientSession,
+        keeps: Vec<TrackedLease>,
+        attempt: u32,
+        halves: bool,
+    ) {
         for mut keep in keeps {
             let Granted { lease, id, .. } = keep.hand.granted.clone();
             let half = (keep.hand.ttl.as_millis() / 2).max(SHORTEST_TTL_MS);
             if halves {
                 keep.hand.ttl = Ttl::from_millis(half, Ttl::LONGEST).expect("less than a good one");
             }
-            let seq =
-                new.stream.send(SessionCommand::Adopt { lease, id, ttl: keep.hand.ttl, attempt, max_hold: keep.max_hold });
-            self.note(format_args!("adopts lease {lease} as {seq} on stream {}, attempt {attempt}", new.stream.number));
+            let seq = new.stream.send(SessionCommand::Adopt {
+                lease,
+                id,
+                ttl: keep.hand.ttl,
+                attempt,
+                max_hold: keep.max_hold,
+            });
+            self.note(format_args!(
+                "adopts lease {lease} as {seq} on stream {}, attempt {attempt}",
+                new.stream.number
+            ));
             new.wanted.insert(seq, PendingRequest::Adoption(keep));
         }
     }
@@ -563,7 +676,11 @@ impl SessionClient {
                 proxy.release(old_id, Duration::ZERO).await.ok()
             };
             if let Some(released) = self.client.call_with_timeout(call).await {
-                self.record_stale_id_use(&keep.hand, "release by its old id", released == ReleaseOutcome::Released);
+                self.record_stale_id_use(
+                    &keep.hand,
+                    "release by its old id",
+                    released == ReleaseOutcome::Released,
+                );
             }
         }
         self.resume_reading(session);
@@ -583,7 +700,11 @@ impl SessionClient {
         }
         match old.session_id.clone().filter(|_| !shared.one_in(3)) {
             Some(session_id) => {
-                let options = SessionOptions { reattach: REATTACH, session_id: Some(session_id), ..SessionOptions::default() };
+                let options = SessionOptions {
+                    reattach: REATTACH,
+                    session_id: Some(session_id),
+                    ..SessionOptions::default()
+                };
                 let mut new = self.open_as(old.stream.proxy, options, Some(&old.stream));
                 new.leases = old.leases;
                 for keep in new.leases.values() {

@@ -12,8 +12,8 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use redlockd::access::authorization::CallerAuthorizer;
 use redlockd::admission::CallerResourceUsage;
 use redlockd::session::{
-    ClientInput, ClientRequest, LeaseNumber, Message, RequestError, Response, Seq, SessionEvent, SessionLeaseInfo,
-    SessionOptions, SessionOutbox,
+    ClientInput, ClientRequest, LeaseNumber, Message, RequestError, Response, Seq, SessionEvent,
+    SessionLeaseInfo, SessionOptions, SessionOutbox,
 };
 use redlockd_cluster::coordinator::lease::ReleaseOutcome;
 use redlockd_cluster::coordinator::lock_id::LockId;
@@ -48,8 +48,17 @@ pub enum SessionCommand {
 /// An event that a simulated client receives on a session stream.
 #[derive(Debug)]
 pub enum ClientEvent {
-    Opened { session_id: Option<String>, resumed: bool },
-    Granted { number: LeaseNumber, lease: LeaseId, id: LockId, validity: Validity, term: ValidityWindow },
+    Opened {
+        session_id: Option<String>,
+        resumed: bool,
+    },
+    Granted {
+        number: LeaseNumber,
+        lease: LeaseId,
+        id: LockId,
+        validity: Validity,
+        term: ValidityWindow,
+    },
     Renewed(LeaseNumber, ValidityWindow),
     AtRisk(LeaseNumber),
     Lost(LeaseNumber, RenewalBlocker),
@@ -128,10 +137,19 @@ pub struct SessionStream {
 impl SessionStream {
     /// Opens a stream to a proxy. With `before`, continues that stream's sequence numbers and
     /// leases.
-    pub fn open(world: &Arc<World>, clock: MonotonicClock, proxy: usize, before: Option<&Self>) -> Self {
+    pub fn open(
+        world: &Arc<World>,
+        clock: MonotonicClock,
+        proxy: usize,
+        before: Option<&Self>,
+    ) -> Self {
         let book = before.map_or_else(StreamState::default, |before| {
             let book = before.book.lock().expect("nobody panics with it");
-            StreamState { sends: book.sends.clone(), leases: book.leases.clone(), ..StreamState::default() }
+            StreamState {
+                sends: book.sends.clone(),
+                leases: book.leases.clone(),
+                ..StreamState::default()
+            }
         });
         let book = Arc::new(Mutex::new(book));
         let number = {
@@ -141,7 +159,12 @@ impl SessionStream {
         };
         let (to_proxy, inbox) = mpsc::unbounded_channel();
         let (tell, words) = mpsc::channel(MAX_UNREAD_EVENTS);
-        let end = ProxyEnd { proxy: world.proxy(proxy), clock, book: book.clone(), cut: CancellationToken::new() };
+        let end = ProxyEnd {
+            proxy: world.proxy(proxy),
+            clock,
+            book: book.clone(),
+            cut: CancellationToken::new(),
+        };
         end.proxy.streams.lock().expect("nobody panics with it").push(end.cut.clone());
         if !end.proxy.gate.is_dead() {
             let outbox = end.proxy.sessions.open(
@@ -153,7 +176,18 @@ impl SessionStream {
             tokio::spawn(end.forward_events(outbox, tell));
         }
         let seq = before.map_or(0, |before| before.seq);
-        Self { world: world.clone(), clock, number, proxy, seq, last_arrival: RunTime::ZERO, to_proxy, words, next: None, book }
+        Self {
+            world: world.clone(),
+            clock,
+            number,
+            proxy,
+            seq,
+            last_arrival: RunTime::ZERO,
+            to_proxy,
+            words,
+            next: None,
+            book,
+        }
     }
 
     fn book(&self) -> std::sync::MutexGuard<'_, StreamState> {
@@ -194,7 +228,9 @@ impl SessionStream {
         let (before, until) = (book.deaf_until.max(now), until.max(now));
         book.deaf_until = until;
         let calls = &mut self.world.shared.state().history.calls;
-        book.open.iter().for_each(|open| calls[open.call].due = calls[open.call].due + until - before);
+        book.open
+            .iter()
+            .for_each(|open| calls[open.call].due = calls[open.call].due + until - before);
     }
 
     /// Breaks the stream, as when the client's connection is lost.
@@ -247,7 +283,10 @@ impl ProxyEnd {
         self.book.lock().expect("nobody panics with it")
     }
 
-    fn inbound(self, inbox: mpsc::UnboundedReceiver<(RunTime, ClientFrame)>) -> BoxStream<'static, ClientInput> {
+    fn inbound(
+        self,
+        inbox: mpsc::UnboundedReceiver<(RunTime, ClientFrame)>,
+    ) -> BoxStream<'static, ClientInput> {
         let next = |(end, mut inbox): (Self, mpsc::UnboundedReceiver<(RunTime, ClientFrame)>)| async move {
             let (arrives, sent) = inbox.recv().await?;
             end.proxy.shared.time.until(arrives).await;
@@ -283,16 +322,34 @@ impl ProxyEnd {
                 ClientRequest::Acquire(want.spec(received), max_hold)
             }
             SessionCommand::Adopt { id, ttl, attempt, max_hold, .. } => {
-                self.open_call(PendingKind::AcquireOrAdopt, seq, seq, format!("adopt {}", id.name.as_str()), Duration::ZERO);
+                self.open_call(
+                    PendingKind::AcquireOrAdopt,
+                    seq,
+                    seq,
+                    format!("adopt {}", id.name.as_str()),
+                    Duration::ZERO,
+                );
                 ClientRequest::Adopt { id, ttl, attempt, max_hold }
             }
             SessionCommand::Release(lease) => {
-                self.open_call(PendingKind::Release, seq, lease, format!("release lease {lease}"), Duration::ZERO);
+                self.open_call(
+                    PendingKind::Release,
+                    seq,
+                    lease,
+                    format!("release lease {lease}"),
+                    Duration::ZERO,
+                );
                 self.record_release_request(Some(lease));
                 ClientRequest::Release(lease, Duration::ZERO)
             }
             SessionCommand::Renew(lease, ttl) => {
-                self.open_call(PendingKind::Renewal, seq, lease, format!("renew lease {lease}"), Duration::ZERO);
+                self.open_call(
+                    PendingKind::Renewal,
+                    seq,
+                    lease,
+                    format!("renew lease {lease}"),
+                    Duration::ZERO,
+                );
                 ClientRequest::Renew(lease, ttl, false)
             }
             SessionCommand::Cancel(acquire) => ClientRequest::Cancel(acquire),
@@ -323,14 +380,26 @@ impl ProxyEnd {
     /// Records that this proxy must release the given lease, or all leases for `None`.
     fn record_release_request(&self, lease: Option<LeaseNumber>) {
         let book = self.book();
-        let values = book.leases.iter().filter(|(number, _)| lease.is_none_or(|lease| lease == **number));
+        let values =
+            book.leases.iter().filter(|(number, _)| lease.is_none_or(|lease| lease == **number));
         let state = &mut *self.proxy.shared.state();
         for (_, (_, id)) in values {
-            state.released.entry(id.value.as_str().to_owned()).or_default().insert(self.proxy.number);
+            state
+                .released
+                .entry(id.value.as_str().to_owned())
+                .or_default()
+                .insert(self.proxy.number);
         }
     }
 
-    fn open_call(&self, work: PendingKind, seq: Seq, lease: LeaseNumber, what: String, wait: Duration) {
+    fn open_call(
+        &self,
+        work: PendingKind,
+        seq: Seq,
+        lease: LeaseNumber,
+        what: String,
+        wait: Duration,
+    ) {
         if self.book().is_hung {
             return;
         }
@@ -350,7 +419,11 @@ impl ProxyEnd {
     }
 
     /// Forwards the session's events to the client while the stream has capacity.
-    async fn forward_events(self, mut outbox: SessionOutbox, tell: mpsc::Sender<(RunTime, ClientEvent)>) {
+    async fn forward_events(
+        self,
+        mut outbox: SessionOutbox,
+        tell: mpsc::Sender<(RunTime, ClientEvent)>,
+    ) {
         let shared = &self.proxy.shared;
         let mut last_arrival = RunTime::ZERO;
         loop {
@@ -371,7 +444,9 @@ impl ProxyEnd {
                 }
                 // After a clean end, leave unfinished releases open so that the oracle reports
                 // them.
-                Some((_, None)) => return self.close_calls(|open| open.work != PendingKind::ReleaseAtTheEnd),
+                Some((_, None)) => {
+                    return self.close_calls(|open| open.work != PendingKind::ReleaseAtTheEnd);
+                }
                 _ => return self.close_calls(|_| true),
             }
         }
@@ -401,18 +476,30 @@ impl ProxyEnd {
                 ClientEvent::Renewed(number, term(validity))
             }
             SessionEvent::AtRisk(number, validity, _) => {
-                validity.into_iter().for_each(|validity| self.record_validity(number, term(validity)));
+                validity
+                    .into_iter()
+                    .for_each(|validity| self.record_validity(number, term(validity)));
                 ClientEvent::AtRisk(number)
             }
             SessionEvent::Lost(number, validity, why, _) => {
-                self.close_calls(|open| open.seq == number || (open.lease == number && open.work == PendingKind::Renewal));
-                validity.into_iter().for_each(|validity| self.record_validity(number, term(validity)));
+                self.close_calls(|open| {
+                    open.seq == number
+                        || (open.lease == number && open.work == PendingKind::Renewal)
+                });
+                validity
+                    .into_iter()
+                    .for_each(|validity| self.record_validity(number, term(validity)));
                 self.book().leases.remove(&number);
                 ClientEvent::Lost(number, why)
             }
             SessionEvent::Released(number, released) => {
                 self.close_calls(|open| open.lease == number);
-                if let Some((_, id)) = self.book().leases.remove(&number).filter(|_| released == ReleaseOutcome::Released) {
+                if let Some((_, id)) = self
+                    .book()
+                    .leases
+                    .remove(&number)
+                    .filter(|_| released == ReleaseOutcome::Released)
+                {
                     self.proxy.shared.state().owned.remove(id.value.as_str());
                 }
                 ClientEvent::Released(number, released)
@@ -433,7 +520,9 @@ impl ProxyEnd {
     /// Removes a lease whose release in message `seq` failed, because the session drops it anyway.
     fn on_failed_release(&self, seq: Seq) {
         let given_back = |open: &&PendingCall| open.seq == seq && open.work == PendingKind::Release;
-        let Some(lease) = self.book().open.iter().find(given_back).map(|open| open.lease) else { return };
+        let Some(lease) = self.book().open.iter().find(given_back).map(|open| open.lease) else {
+            return;
+        };
         self.book().leases.remove(&lease);
         self.close_calls(|open| open.lease == lease);
     }
@@ -446,7 +535,12 @@ impl ProxyEnd {
         self.close_calls(|open| open.work == PendingKind::ReleaseAtTheEnd && !is_kept(open.lease));
     }
 
-    fn granted(&self, view: SessionLeaseInfo, validity: Validity, term: ValidityWindow) -> ClientEvent {
+    fn granted(
+        &self,
+        view: SessionLeaseInfo,
+        validity: Validity,
+        term: ValidityWindow,
+    ) -> ClientEvent {
         let SessionLeaseInfo { lease: number, id, .. } = view;
         let (until, asked) = (self.clock.when(term.ends), self.book().asked.get(&number).cloned());
         let lease = match asked {
@@ -468,7 +562,11 @@ impl ProxyEnd {
         if self.proxy.shared.state().returned.contains(&lease) {
             return;
         }
-        let promise = ValidityPromise { lease, until: self.clock.when(term.ends), kept_until: self.proxy.kept_until(&id) };
+        let promise = ValidityPromise {
+            lease,
+            until: self.clock.when(term.ends),
+            kept_until: self.proxy.kept_until(&id),
+        };
         self.proxy.shared.state().history.promises.push(promise);
     }
 }
@@ -482,7 +580,9 @@ fn label(failure: &RequestError) -> &'static str {
         RequestError::NoSuchLease(_) => "no such lease",
         RequestError::Hindered(_) => "hindered",
         RequestError::SharedAlready => "shared already",
-        RequestError::TooManyLeases | RequestError::TooManyUnanswered | RequestError::TooMany(_) => "exhausted",
+        RequestError::TooManyLeases
+        | RequestError::TooManyUnanswered
+        | RequestError::TooMany(_) => "exhausted",
         RequestError::Denied(_) | RequestError::Unwritten(_) => "denied",
     }
 }

@@ -11,7 +11,9 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
             let (is_in, rest) = class(rest, *byte);
             is_in && matches(rest, tail)
         }
-        ([b'\\', wanted, rest @ ..] | [wanted, rest @ ..], [byte, tail @ ..]) => wanted == byte && matches(rest, tail),
+        ([b'\\', wanted, rest @ ..] | [wanted, rest @ ..], [byte, tail @ ..]) => {
+            wanted == byte && matches(rest, tail)
+        }
     }
 }
 

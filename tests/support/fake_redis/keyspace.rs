@@ -88,7 +88,8 @@ const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong ki
 
 /// A command table entry: name, minimum and maximum word count, whether the command writes, whether
 /// it may allocate memory, and its handler.
-type Command = (&'static str, [usize; 2], bool, bool, fn(&mut Keyspace, &[Vec<u8>]) -> CommandResult);
+type Command =
+    (&'static str, [usize; 2], bool, bool, fn(&mut Keyspace, &[Vec<u8>]) -> CommandResult);
 
 const COMMANDS: [Command; 25] = [
     ("DEL", [2, usize::MAX], true, false, Keyspace::del),
@@ -189,7 +190,8 @@ impl Keyspace {
             Some(left) => *left -= 1,
             None => {}
         }
-        let known = COMMANDS.iter().find(|(name, ..)| words[0].eq_ignore_ascii_case(name.as_bytes()));
+        let known =
+            COMMANDS.iter().find(|(name, ..)| words[0].eq_ignore_ascii_case(name.as_bytes()));
         let Some((_, [least, most], writes, needs_memory, run)) = known else {
             return Err("ERR Unknown Redis command called from script".to_owned());
         };
@@ -212,7 +214,9 @@ impl Keyspace {
         match self.live(key).map(|entry| &entry.content) {
             None => Ok(None),
             Some(RedisValue::Text(bytes)) => Ok(Some(bytes.clone())),
-            Some(RedisValue::Hash(_) | RedisValue::Sorted(_) | RedisValue::List) => Err(WRONG_TYPE.to_owned()),
+            Some(RedisValue::Hash(_) | RedisValue::Sorted(_) | RedisValue::List) => {
+                Err(WRONG_TYPE.to_owned())
+            }
         }
     }
 
@@ -231,22 +235,31 @@ impl Keyspace {
     fn remove(&mut self, key: &str) -> bool {
         let was_live = self.live(key).is_some();
         if let Some(entry) = self.keys.remove(key).filter(|_| was_live) {
-            self.changes.push(KeyChange::Deleted { key: key.to_owned(), value: entry.content.bytes().unwrap_or_default() });
+            self.changes.push(KeyChange::Deleted {
+                key: key.to_owned(),
+                value: entry.content.bytes().unwrap_or_default(),
+            });
         }
         was_live
     }
 
     fn time(&mut self, _: &[Vec<u8>]) -> CommandResult {
         let (seconds, micros) = (self.now.micros / 1_000_000, self.now.micros % 1_000_000);
-        Ok(CommandReply::Array([seconds, micros].map(|number| number.to_string().into_bytes()).to_vec()))
+        Ok(CommandReply::Array(
+            [seconds, micros].map(|number| number.to_string().into_bytes()).to_vec(),
+        ))
     }
 
     fn publish(&mut self, words: &[Vec<u8>]) -> CommandResult {
         if self.forbids_publish {
-            return Err("NOPERM this user has no permissions to run the 'publish' command".to_owned());
+            return Err(
+                "NOPERM this user has no permissions to run the 'publish' command".to_owned()
+            );
         }
         let channel = text(&words[0]);
-        let subscribed = |(who, channels): (&u64, &BTreeSet<String>)| channels.contains(&channel).then_some(*who);
+        let subscribed = |(who, channels): (&u64, &BTreeSet<String>)| {
+            channels.contains(&channel).then_some(*who)
+        };
         let to: Vec<u64> = self.subscribers.iter().filter_map(subscribed).collect();
         let heard = count(to.len());
         self.published.push(Published { message: text(&words[1]), to });
@@ -258,8 +271,12 @@ impl Keyspace {
         if !words[0].eq_ignore_ascii_case(b"NUMSUB") {
             return Err("ERR unknown subcommand".to_owned());
         }
-        let subscribed = |channel: &str| self.subscribers.values().filter(|channels| channels.contains(channel)).count();
-        let counts = words[1..].iter().map(|channel| (channel.clone(), i64::try_from(subscribed(&text(channel))).unwrap()));
+        let subscribed = |channel: &str| {
+            self.subscribers.values().filter(|channels| channels.contains(channel)).count()
+        };
+        let counts = words[1..]
+            .iter()
+            .map(|channel| (channel.clone(), i64::try_from(subscribed(&text(channel))).unwrap()));
         Ok(CommandReply::Counts(counts.collect()))
     }
 
@@ -269,7 +286,9 @@ impl Keyspace {
 
     /// Runs `MGET`. Keys of other types read as nil.
     fn mget(&mut self, words: &[Vec<u8>]) -> CommandResult {
-        Ok(CommandReply::Texts(words.iter().map(|key| self.text(&text(key)).unwrap_or_default()).collect()))
+        Ok(CommandReply::Texts(
+            words.iter().map(|key| self.text(&text(key)).unwrap_or_default()).collect(),
+        ))
     }
 
     fn set(&mut self, words: &[Vec<u8>]) -> CommandResult {
@@ -316,8 +335,10 @@ impl Keyspace {
         match u64::try_from(end).ok().filter(|end| *end > now.as_millis()) {
             None => {
                 // Do not record a change if all shared leases in the set have already expired.
-                let is_over = |ends: &i64| u64::try_from(*ends).is_ok_and(|ends| ends <= now.as_millis());
-                if matches!(&entry.content, RedisValue::Sorted(members) if members.values().all(is_over)) {
+                let is_over =
+                    |ends: &i64| u64::try_from(*ends).is_ok_and(|ends| ends <= now.as_millis());
+                if matches!(&entry.content, RedisValue::Sorted(members) if members.values().all(is_over))
+                {
                     self.keys.remove(&key);
                 } else {
                     self.remove(&key);
@@ -347,7 +368,10 @@ impl Keyspace {
         let ends_at_ms = self.live(&key).and_then(|entry| entry.ends_at_ms);
         match members.is_empty() {
             true => drop(self.keys.remove(&key)),
-            false => drop(self.keys.insert(key, KeyEntry { content: RedisValue::Sorted(members), ends_at_ms })),
+            false => drop(
+                self.keys
+                    .insert(key, KeyEntry { content: RedisValue::Sorted(members), ends_at_ms }),
+            ),
         }
     }
 
@@ -367,7 +391,8 @@ impl Keyspace {
         let (mut members, score) = (self.members(&words[0])?, integer(&words[1])?);
         let is_new = members.insert(words[2].clone(), score).is_none();
         self.set_members(&words[0], members);
-        let (key, value, ends_at_ms) = (text(&words[0]), words[2].clone(), u64::try_from(score).ok());
+        let (key, value, ends_at_ms) =
+            (text(&words[0]), words[2].clone(), u64::try_from(score).ok());
         self.changes.push(match is_new {
             true => KeyChange::Set { key, value, ends_at_ms, over: None },
             false => KeyChange::Expiry { key, value, ends_at_ms },
@@ -384,11 +409,17 @@ impl Keyspace {
 
     fn zrem(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let mut members = self.members(&words[0])?;
-        let removed: Vec<&Vec<u8>> = words[1..].iter().filter(|member| members.remove(*member).is_some()).collect();
+        let removed: Vec<&Vec<u8>> =
+            words[1..].iter().filter(|member| members.remove(*member).is_some()).collect();
         if !removed.is_empty() {
             self.set_members(&words[0], members);
         }
-        self.changes.extend(removed.iter().map(|member| KeyChange::Deleted { key: text(&words[0]), value: (*member).clone() }));
+        self.changes.extend(
+            removed.iter().map(|member| KeyChange::Deleted {
+                key: text(&words[0]),
+                value: (*member).clone(),
+            }),
+        );
         Ok(count(removed.len()))
     }
 
@@ -396,7 +427,8 @@ impl Keyspace {
     /// change.
     fn zremrangebyscore(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let (members, most) = (self.members(&words[0])?, integer(&words[2])?);
-        let stay: BTreeMap<Vec<u8>, i64> = members.clone().into_iter().filter(|(_, score)| *score > most).collect();
+        let stay: BTreeMap<Vec<u8>, i64> =
+            members.clone().into_iter().filter(|(_, score)| *score > most).collect();
         let gone = members.len() - stay.len();
         self.set_members(&words[0], stay);
         Ok(count(gone))
@@ -408,7 +440,8 @@ impl Keyspace {
 
     fn zscore(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let score = self.members(&words[0])?.get(&words[1]).copied();
-        Ok(score.map_or(CommandReply::Nil, |score| CommandReply::Bulk(score.to_string().into_bytes())))
+        Ok(score
+            .map_or(CommandReply::Nil, |score| CommandReply::Bulk(score.to_string().into_bytes())))
     }
 
     fn zrange(&mut self, words: &[Vec<u8>]) -> CommandResult {
@@ -427,21 +460,29 @@ impl Keyspace {
         if is_reversed {
             members.reverse();
         }
-        let option = |name: &str| words.iter().skip(3).position(|word| word == name.as_bytes()).map(|at| at + 3);
-        let index = |word: &[u8]| integer(word).map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        let option = |name: &str| {
+            words.iter().skip(3).position(|word| word == name.as_bytes()).map(|at| at + 3)
+        };
+        let index =
+            |word: &[u8]| integer(word).map(|number| usize::try_from(number).unwrap_or(usize::MAX));
         let (skip, count) = if option("BYSCORE").is_some() {
-            let above = integer(words[1].strip_prefix(b"(").ok_or("ERR the lower bound must be exclusive")?)?;
+            let above = integer(
+                words[1].strip_prefix(b"(").ok_or("ERR the lower bound must be exclusive")?,
+            )?;
             let up_to = if words[2] == b"+inf" { i64::MAX } else { integer(&words[2])? };
             members.retain(|(score, _)| *score > above && *score <= up_to);
-            option("LIMIT")
-                .map_or(Ok((0, usize::MAX)), |at| index(&words[at + 1]).and_then(|skip| Ok((skip, index(&words[at + 2])?))))?
+            option("LIMIT").map_or(Ok((0, usize::MAX)), |at| {
+                index(&words[at + 1]).and_then(|skip| Ok((skip, index(&words[at + 2])?)))
+            })?
         } else {
             let first = index(&words[1])?;
             (first, index(&words[2])?.saturating_add(1).saturating_sub(first))
         };
         let selected = members.into_iter().skip(skip).take(count);
         Ok(CommandReply::Array(match option("WITHSCORES") {
-            Some(_) => selected.flat_map(|(score, member)| [member, score.to_string().into_bytes()]).collect(),
+            Some(_) => selected
+                .flat_map(|(score, member)| [member, score.to_string().into_bytes()])
+                .collect(),
             None => selected.map(|(_, member)| member).collect(),
         }))
     }
@@ -449,7 +490,10 @@ impl Keyspace {
     /// Returns the fields of a hash. With `create`, a missing key becomes an empty hash.
     fn hash(&mut self, key: &str, create: bool) -> Result<Option<&mut HashFields>, String> {
         if self.live(key).is_none() && create {
-            self.keys.insert(key.to_owned(), KeyEntry { content: RedisValue::Hash(BTreeMap::new()), ends_at_ms: None });
+            self.keys.insert(
+                key.to_owned(),
+                KeyEntry { content: RedisValue::Hash(BTreeMap::new()), ends_at_ms: None },
+            );
         }
         match self.live(key).map(|entry| &mut entry.content) {
             None => Ok(None),
@@ -460,7 +504,9 @@ impl Keyspace {
 
     fn hget(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let fields = self.hash(&text(&words[0]), false)?;
-        Ok(fields.and_then(|fields| fields.get(&words[1]).cloned()).map_or(CommandReply::Nil, CommandReply::Bulk))
+        Ok(fields
+            .and_then(|fields| fields.get(&words[1]).cloned())
+            .map_or(CommandReply::Nil, CommandReply::Bulk))
     }
 
     /// Runs `HSCAN`. Unlike Redis, it returns sorted pages of an exact size, which scripts must not
@@ -471,7 +517,12 @@ impl Keyspace {
         let count = usize::try_from(count).map_err(|_| "ERR syntax error")?;
         let fields = self.hash(&text(&words[0]), false)?.cloned().unwrap_or_default();
         let next = if from + count < fields.len() { from + count } else { 0 };
-        let part = fields.into_iter().skip(from).take(count).flat_map(|(field, value)| [field, value]).collect();
+        let part = fields
+            .into_iter()
+            .skip(from)
+            .take(count)
+            .flat_map(|(field, value)| [field, value])
+            .collect();
         Ok(CommandReply::Scanned(next, part))
     }
 
@@ -479,14 +530,22 @@ impl Keyspace {
     fn scan(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let from = usize::try_from(integer(&words[0])?).map_err(|_| "ERR invalid cursor")?;
         let (pattern, count) = scan_options(&words[1..])?;
-        let live = self.keys.iter().filter(|(_, entry)| entry.lives_at(self.now)).map(|(key, _)| key.as_bytes());
-        let mut open: Vec<(usize, &[u8])> = live.map(|key| (bucket(key), key)).filter(|(bucket, _)| *bucket >= from).collect();
+        let live = self
+            .keys
+            .iter()
+            .filter(|(_, entry)| entry.lives_at(self.now))
+            .map(|(key, _)| key.as_bytes());
+        let mut open: Vec<(usize, &[u8])> =
+            live.map(|key| (bucket(key), key)).filter(|(bucket, _)| *bucket >= from).collect();
         open.sort_unstable();
         // The cursor cannot point between keys of the same bucket.
         let next = open.get(count - 1).map_or(0, |(last, _)| last + 1);
         let next = if open.last().is_some_and(|(bucket, _)| *bucket >= next) { next } else { 0 };
         let part = open.iter().filter(|(bucket, _)| next == 0 || *bucket < next);
-        Ok(CommandReply::Scanned(next, part.map(|(_, key)| key.to_vec()).filter(|key| glob::matches(&pattern, key)).collect()))
+        Ok(CommandReply::Scanned(
+            next,
+            part.map(|(_, key)| key.to_vec()).filter(|key| glob::matches(&pattern, key)).collect(),
+        ))
     }
 
     fn hset(&mut self, words: &[Vec<u8>]) -> CommandResult {
@@ -498,8 +557,9 @@ impl Keyspace {
     fn hincrby(&mut self, words: &[Vec<u8>]) -> CommandResult {
         let step = integer(&words[2])?;
         let fields = self.hash(&text(&words[0]), true)?.expect("it was created");
-        let old =
-            fields.get(&words[1]).map_or(Ok(0), |digits| integer(digits).map_err(|_| "ERR hash value is not an integer"))?;
+        let old = fields.get(&words[1]).map_or(Ok(0), |digits| {
+            integer(digits).map_err(|_| "ERR hash value is not an integer")
+        })?;
         let new = old.checked_add(step).ok_or("ERR increment or decrement would overflow")?;
         fields.insert(words[1].clone(), new.to_string().into_bytes());
         Ok(CommandReply::Integer(new))
@@ -524,12 +584,15 @@ fn raw(answer: CommandReply) -> RespValue {
         CommandReply::Integer(number) => RespValue::Integer(number),
         CommandReply::Bulk(text) => bytes(text),
         CommandReply::Array(entries) => RespValue::List(entries.into_iter().map(bytes).collect()),
-        CommandReply::Texts(texts) => {
-            RespValue::List(texts.into_iter().map(|text| text.map_or(RespValue::Nil, bytes)).collect())
-        }
-        CommandReply::Counts(counts) => {
-            RespValue::List(counts.into_iter().flat_map(|(name, number)| [bytes(name), RespValue::Integer(number)]).collect())
-        }
+        CommandReply::Texts(texts) => RespValue::List(
+            texts.into_iter().map(|text| text.map_or(RespValue::Nil, bytes)).collect(),
+        ),
+        CommandReply::Counts(counts) => RespValue::List(
+            counts
+                .into_iter()
+                .flat_map(|(name, number)| [bytes(name), RespValue::Integer(number)])
+                .collect(),
+        ),
         CommandReply::Scanned(next, entries) => {
             let entries = entries.into_iter().map(bytes).collect();
             RespValue::List(vec![bytes(next.to_string().into_bytes()), RespValue::List(entries)])
@@ -549,7 +612,10 @@ fn scan_options(words: &[Vec<u8>]) -> Result<(Vec<u8>, usize), String> {
         match option {
             [name, value] if name.eq_ignore_ascii_case(b"MATCH") => pattern.clone_from(value),
             [name, value] if name.eq_ignore_ascii_case(b"COUNT") => {
-                count = usize::try_from(integer(value)?).ok().filter(|count| *count > 0).ok_or("ERR syntax error")?;
+                count = usize::try_from(integer(value)?)
+                    .ok()
+                    .filter(|count| *count > 0)
+                    .ok_or("ERR syntax error")?;
             }
             _ => return Err("ERR syntax error".to_owned()),
         }
@@ -581,7 +647,8 @@ impl SetOptions {
             }
         }
         match options {
-            Self { only_new: true, only_known: true, .. } | Self { keep_ttl: true, ends_at_ms: Some(_), .. } => {
+            Self { only_new: true, only_known: true, .. }
+            | Self { keep_ttl: true, ends_at_ms: Some(_), .. } => {
                 Err("ERR syntax error".to_owned())
             }
             options => Ok(options),
@@ -595,7 +662,8 @@ impl SetOptions {
             _ => return Err("ERR syntax error".to_owned()),
         };
         let ms = u64::try_from(ms).ok().filter(|ms| *ms > 0);
-        let end = ms.and_then(|ms| start_ms.checked_add(ms)).filter(|end| i64::try_from(*end).is_ok());
+        let end =
+            ms.and_then(|ms| start_ms.checked_add(ms)).filter(|end| i64::try_from(*end).is_ok());
         self.ends_at_ms = Some(end.ok_or("ERR invalid expire time in 'set' command")?);
         Ok(())
     }

@@ -44,7 +44,10 @@ pub fn hash(text: &str) -> String {
 /// Runs the production script with the given hash.
 pub fn run(data: &mut Keyspace, hash: &str, keys: &[Vec<u8>], args: &[Vec<u8>]) -> ScriptResult {
     let known = scripts();
-    let which = [&known.batch, &known.free].iter().position(|script| *script.hash == *hash).expect("a script that ships");
+    let which = [&known.batch, &known.free]
+        .iter()
+        .position(|script| *script.hash == *hash)
+        .expect("a script that ships");
     // A call with a single operation completes it and loses only the reply, because the proxy does
     // not retry an operation that fails on its own.
     let half = match (which, keys.len()) {
@@ -53,7 +56,9 @@ pub fn run(data: &mut Keyspace, hash: &str, keys: &[Vec<u8>], args: &[Vec<u8>]) 
         (_, _) => 1,
     };
     data.begin_script(half);
-    let answered = with_interpreter(data, |interpreter| interpreter.run(&interpreter.compiled[which], keys, args));
+    let answered = with_interpreter(data, |interpreter| {
+        interpreter.run(&interpreter.compiled[which], keys, args)
+    });
     if data.end_script() { Err("ERR Error running script: half way".to_owned()) } else { answered }
 }
 
@@ -66,7 +71,10 @@ pub fn eval(data: &mut Keyspace, script: &str, args: &[&[u8]]) -> ScriptResult {
     })
 }
 
-fn with_interpreter(data: &mut Keyspace, work: impl FnOnce(&Interpreter) -> Result<ScriptResult>) -> ScriptResult {
+fn with_interpreter(
+    data: &mut Keyspace,
+    work: impl FnOnce(&Interpreter) -> Result<ScriptResult>,
+) -> ScriptResult {
     INTERPRETER.with(|interpreter| {
         interpreter.data.swap(&RefCell::new(std::mem::take(data)));
         let reply = work(interpreter);
@@ -77,15 +85,18 @@ fn with_interpreter(data: &mut Keyspace, work: impl FnOnce(&Interpreter) -> Resu
 
 impl Interpreter {
     fn new() -> Result<Self> {
-        let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
+        let lua =
+            Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
         let data = Rc::new(RefCell::new(Keyspace::default()));
         let server = data.clone();
         let command = lua.create_function(move |lua, words: Variadic<Value>| {
             let outcome = words_of(&words).and_then(|words| server.borrow_mut().command(&words));
             to_lua(lua, outcome)
         })?;
-        let sha1 = lua.create_function(|_, text: mlua::LuaString| Ok(sha1_hash(&text.to_string_lossy())))?;
-        let execute = lua.load(include_str!("redis.lua")).set_name("@redis.lua").call((command, sha1))?;
+        let sha1 =
+            lua.create_function(|_, text: mlua::LuaString| Ok(sha1_hash(&text.to_string_lossy())))?;
+        let execute =
+            lua.load(include_str!("redis.lua")).set_name("@redis.lua").call((command, sha1))?;
         let scripts = Arc::new(Scripts::with_hasher(sha1_hash));
         let compile = |script: &str| lua.load(script).set_name("@user_script").into_function();
         let compiled = [compile(scripts.batch.text)?, compile(scripts.free.text)?];
@@ -94,7 +105,10 @@ impl Interpreter {
 
     fn run(&self, script: &Function, keys: &[Vec<u8>], args: &[Vec<u8>]) -> Result<ScriptResult> {
         for (name, words) in [("KEYS", keys), ("ARGV", args)] {
-            let words = words.iter().map(|word| self.lua.create_string(word)).collect::<Result<Vec<_>>>()?;
+            let words = words
+                .iter()
+                .map(|word| self.lua.create_string(word))
+                .collect::<Result<Vec<_>>>()?;
             self.lua.globals().raw_set(name, self.lua.create_sequence_from(words)?)?;
         }
         let reply: Value = self.execute.call(script)?;
@@ -109,7 +123,9 @@ impl Interpreter {
 /// fractions differently, so scripts must not depend on their digits.
 fn words_of(words: &[Value]) -> std::result::Result<Vec<Vec<u8>>, String> {
     if words.is_empty() {
-        return Err("ERR Please specify at least one argument for this redis.call() call".to_owned());
+        return Err(
+            "ERR Please specify at least one argument for this redis.call() call".to_owned()
+        );
     }
     let word = |word: &Value| match word {
         Value::String(text) => Ok(text.as_bytes().to_vec()),
@@ -128,13 +144,18 @@ fn to_lua(lua: &Lua, outcome: std::result::Result<CommandReply, String>) -> Resu
         Ok(CommandReply::Bulk(bytes)) => Value::String(lua.create_string(bytes)?),
         Ok(CommandReply::Status(status)) => Value::Table(lua.create_table_from([("ok", status)])?),
         Ok(CommandReply::Array(entries)) => {
-            let entries = entries.iter().map(|bytes| lua.create_string(bytes)).collect::<Result<Vec<_>>>()?;
+            let entries =
+                entries.iter().map(|bytes| lua.create_string(bytes)).collect::<Result<Vec<_>>>()?;
             Value::Table(lua.create_sequence_from(entries)?)
         }
         Ok(CommandReply::Texts(texts)) => {
             let nothing = || Ok(Value::Boolean(false));
-            let text = |text: Option<Vec<u8>>| text.map_or_else(nothing, |text| lua.create_string(text).map(Value::String));
-            Value::Table(lua.create_sequence_from(texts.into_iter().map(text).collect::<Result<Vec<_>>>()?)?)
+            let text = |text: Option<Vec<u8>>| {
+                text.map_or_else(nothing, |text| lua.create_string(text).map(Value::String))
+            };
+            Value::Table(
+                lua.create_sequence_from(texts.into_iter().map(text).collect::<Result<Vec<_>>>()?)?,
+            )
         }
         Ok(CommandReply::Counts(counts)) => {
             let table = lua.create_table()?;
@@ -145,8 +166,12 @@ fn to_lua(lua: &Lua, outcome: std::result::Result<CommandReply, String>) -> Resu
             Value::Table(table)
         }
         Ok(CommandReply::Scanned(next, entries)) => {
-            let entries = entries.iter().map(|bytes| lua.create_string(bytes)).collect::<Result<Vec<_>>>()?;
-            let parts = [Value::String(lua.create_string(next.to_string())?), Value::Table(lua.create_sequence_from(entries)?)];
+            let entries =
+                entries.iter().map(|bytes| lua.create_string(bytes)).collect::<Result<Vec<_>>>()?;
+            let parts = [
+                Value::String(lua.create_string(next.to_string())?),
+                Value::Table(lua.create_sequence_from(entries)?),
+            ];
             Value::Table(lua.create_sequence_from(parts)?)
         }
         Err(error) => Value::Table(lua.create_table_from([("err", error)])?),
@@ -171,7 +196,9 @@ fn raw(value: Value) -> Result<RespValue> {
         Value::Integer(number) => RespValue::Integer(number),
         Value::Number(number) => RespValue::Integer(number as i64),
         Value::Table(table) => match (table.raw_get("err")?, table.raw_get("ok")?) {
-            (Value::String(text), _) | (_, Value::String(text)) => RespValue::Bytes(text.as_bytes().as_ref().into()),
+            (Value::String(text), _) | (_, Value::String(text)) => {
+                RespValue::Bytes(text.as_bytes().as_ref().into())
+            }
             _ => RespValue::List(list(&table)?),
         },
         _ => RespValue::Nil,

@@ -19,7 +19,8 @@ use redlockd_cluster::node::lua_scripts::{RespValue, Scripts};
 use redlockd_cluster::node::pipeline::{CommandTransport, PipelinePlanner};
 use redlockd_cluster::node::resp::{self, RespReply};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, PubSubChannel, ServerInfo, ServerSettings,
+    BatchReplies, BatchRoundTripLimit, ConnectionError, NodeTimestamp, Op, PubSubChannel,
+    ServerInfo, ServerSettings,
 };
 use redlockd_engine::membership::ReplicationInfo;
 
@@ -71,7 +72,10 @@ impl Server {
             cluster: false,
             loading: false,
             replication: self.replication(),
-            settings: ServerSettings { append_only: (!self.forbids_config).then(|| "no".into()), ..ServerSettings::default() },
+            settings: ServerSettings {
+                append_only: (!self.forbids_config).then(|| "no".into()),
+                ..ServerSettings::default()
+            },
         }
     }
 
@@ -85,7 +89,10 @@ impl Server {
         while let Some((words, after)) = rest.split_first() {
             rest = after;
             if words[0] == b"MULTI" {
-                let queued = rest.iter().position(|words| words[0] == b"EXEC").expect("a request has whole transactions");
+                let queued = rest
+                    .iter()
+                    .position(|words| words[0] == b"EXEC")
+                    .expect("a request has whole transactions");
                 answers.extend(self.transaction(&rest[..queued]));
                 rest = &rest[queued + 1..];
             } else {
@@ -99,18 +106,30 @@ impl Server {
     fn transaction(&mut self, queued: &[Vec<Vec<u8>>]) -> Vec<RespReply> {
         let (while_queueing, exec): (RespReply, RespReply) = if self.data.full {
             let aborted = "EXECABORT Transaction discarded because of previous errors.";
-            (Err("OOM command not allowed when used memory > 'maxmemory'.".into()), Err(aborted.into()))
+            (
+                Err("OOM command not allowed when used memory > 'maxmemory'.".into()),
+                Err(aborted.into()),
+            )
         } else {
             let results = queued.iter().map(|words| self.command(words));
-            let results = results.map(|result| result.unwrap_or_else(|error| RespValue::Bytes(error.as_bytes().into())));
-            (Ok(RespValue::Bytes(b"QUEUED".as_slice().into())), Ok(RespValue::List(results.collect())))
+            let results = results.map(|result| {
+                result.unwrap_or_else(|error| RespValue::Bytes(error.as_bytes().into()))
+            });
+            (
+                Ok(RespValue::Bytes(b"QUEUED".as_slice().into())),
+                Ok(RespValue::List(results.collect())),
+            )
         };
         [vec![Ok(RespValue::Done)], vec![while_queueing; queued.len()], vec![exec]].concat()
     }
 
     /// Executes RESP-encoded commands, but makes each script fail partway through and keep its
     /// writes.
-    pub fn answer_with_aborted_scripts(&mut self, now: NodeTimestamp, request: &[u8]) -> Vec<RespReply> {
+    pub fn answer_with_aborted_scripts(
+        &mut self,
+        now: NodeTimestamp,
+        request: &[u8],
+    ) -> Vec<RespReply> {
         self.data.aborts_scripts = true;
         let answers = self.answer(now, request);
         self.data.aborts_scripts = false;
@@ -125,7 +144,10 @@ impl Server {
         batch: &[&Op],
         course: BatchRoundTripLimit,
     ) -> Result<BatchReplies, ConnectionError> {
-        planner.call(&DirectWire(Mutex::new((self, now))), batch, course).now_or_never().expect("all is answered at once")
+        planner
+            .call(&DirectWire(Mutex::new((self, now))), batch, course)
+            .now_or_never()
+            .expect("all is answered at once")
     }
 
     fn command(&mut self, words: &[Vec<u8>]) -> RespReply {
@@ -154,7 +176,12 @@ impl Server {
     }
 
     /// Runs an arbitrary script with arguments and no keys. `Err` is the server's error reply.
-    pub fn eval(&mut self, now: NodeTimestamp, script: &str, args: &[&[u8]]) -> Result<RespValue, String> {
+    pub fn eval(
+        &mut self,
+        now: NodeTimestamp,
+        script: &str,
+        args: &[&[u8]],
+    ) -> Result<RespValue, String> {
         self.data.begin(now);
         lua::eval(&mut self.data, script, args)
     }
@@ -168,9 +195,15 @@ impl Server {
         let live = self.data.keys.iter().filter(|(_, entry)| entry.lives_at(now));
         live.flat_map(|(key, entry)| match &entry.content {
             RedisValue::Sorted(members) => {
-                let ends = |score: &i64| u64::try_from(*score).unwrap_or_default().min(entry.ends_at_ms.unwrap_or(u64::MAX));
+                let ends = |score: &i64| {
+                    u64::try_from(*score)
+                        .unwrap_or_default()
+                        .min(entry.ends_at_ms.unwrap_or(u64::MAX))
+                };
                 let living = members.iter().filter(|(_, score)| ends(score) > now.as_millis());
-                living.map(|(member, score)| (key.clone(), Some(member.clone()), Some(ends(score)))).collect()
+                living
+                    .map(|(member, score)| (key.clone(), Some(member.clone()), Some(ends(score))))
+                    .collect()
             }
             content => vec![(key.clone(), content.bytes(), entry.ends_at_ms)],
         })
@@ -189,7 +222,11 @@ impl Server {
 
     /// Runs `SUBSCRIBE` on connection number `who`.
     pub fn subscribe(&mut self, who: u64, channels: &[PubSubChannel]) {
-        self.data.subscribers.entry(who).or_default().extend(channels.iter().map(PubSubChannel::to_string));
+        self.data
+            .subscribers
+            .entry(who)
+            .or_default()
+            .extend(channels.iter().map(PubSubChannel::to_string));
     }
 
     /// Runs `UNSUBSCRIBE` on connection number `who`.
@@ -259,18 +296,26 @@ impl Server {
     }
 
     pub fn put(&mut self, key: &str, bytes: &[u8], ends_at_ms: Option<u64>) {
-        self.data.keys.insert(key.to_owned(), KeyEntry { content: RedisValue::Text(bytes.to_vec()), ends_at_ms });
+        self.data.keys.insert(
+            key.to_owned(),
+            KeyEntry { content: RedisValue::Text(bytes.to_vec()), ends_at_ms },
+        );
     }
 
     /// Stores a hash with a single field under `key`.
     pub fn put_field(&mut self, key: &str, field: &str, bytes: &[u8]) {
         let fields = [(field.as_bytes().to_vec(), bytes.to_vec())].into();
-        self.data.keys.insert(key.to_owned(), KeyEntry { content: RedisValue::Hash(fields), ends_at_ms: None });
+        self.data.keys.insert(
+            key.to_owned(),
+            KeyEntry { content: RedisValue::Hash(fields), ends_at_ms: None },
+        );
     }
 
     /// Stores a list under `key`, to represent a Redis type that locks never use.
     pub fn put_list(&mut self, key: &str) {
-        self.data.keys.insert(key.to_owned(), KeyEntry { content: RedisValue::List, ends_at_ms: None });
+        self.data
+            .keys
+            .insert(key.to_owned(), KeyEntry { content: RedisValue::List, ends_at_ms: None });
     }
 
     pub fn delete(&mut self, key: &str) {
@@ -282,7 +327,11 @@ impl Server {
 struct DirectWire<'a>(Mutex<(&'a mut Server, NodeTimestamp)>);
 
 impl CommandTransport for DirectWire<'_> {
-    async fn exchange(&self, _: usize, write: impl FnOnce(&mut Vec<u8>) + Send) -> Result<Vec<RespReply>, ConnectionError> {
+    async fn exchange(
+        &self,
+        _: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> Result<Vec<RespReply>, ConnectionError> {
         let mut request = Vec::new();
         write(&mut request);
         let (server, now) = &mut *self.0.lock().unwrap();
@@ -294,7 +343,9 @@ impl CommandTransport for DirectWire<'_> {
 pub fn commands(mut request: &[u8]) -> Vec<Vec<Vec<u8>>> {
     let mut commands = Vec::new();
     while let Some((command, length)) = resp::read(request).unwrap() {
-        let Ok(RespValue::List(words)) = command else { panic!("a command is a list: {command:?}") };
+        let Ok(RespValue::List(words)) = command else {
+            panic!("a command is a list: {command:?}")
+        };
         let word = |word: RespValue| match word {
             RespValue::Bytes(bytes) => bytes.to_vec(),
             other => panic!("a word is a text: {other:?}"),

@@ -25,7 +25,8 @@ fn overlaps(leases: &mut Vec<(HeldInterval, &Lease)>) -> Vec<Violation> {
     // The latest-ending exclusive lease and the latest-ending shared lease so far.
     let mut longest: [Option<(HeldInterval, &Lease)>; 2] = [None; 2];
     for &(held, lease) in leases.iter() {
-        let [exclusive, shared] = longest.map(|longest| longest.filter(|(before, _)| held.from < before.until));
+        let [exclusive, shared] =
+            longest.map(|longest| longest.filter(|(before, _)| held.from < before.until));
         if let Some((before, holder)) = exclusive.or(shared.filter(|_| !lease.shared)) {
             let what = format!(
                 "{}: {} holds it from {:?} to {:?} (token {:?}), {} from {:?} to {:?} (token {:?})",

@@ -11,14 +11,19 @@ const MAX_OVERTAKES_PER_SLOT: usize = 5;
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
     let has_overtaken = |later: &Wait, earlier: &Wait| {
-        later.got.is_some_and(|got| earlier.joined < later.joined && earlier.left.is_none_or(|left| left > got))
-            && later.queue == earlier.queue
+        later.got.is_some_and(|got| {
+            earlier.joined < later.joined && earlier.left.is_none_or(|left| left > got)
+        }) && later.queue == earlier.queue
             && later.slot < earlier.slots
             && !(earlier.shared && later.shared)
     };
     let was_overtaken = |earlier: &Wait| {
         let mut others = history.waits.iter().filter(|later| has_overtaken(later, earlier));
-        let later = others.nth(if earlier.slots > 1 { MAX_OVERTAKES_PER_SLOT * earlier.slots as usize } else { 0 })?;
+        let later = others.nth(if earlier.slots > 1 {
+            MAX_OVERTAKES_PER_SLOT * earlier.slots as usize
+        } else {
+            0
+        })?;
         Some(Violation {
             invariant: "fifo",
             what: format!(

@@ -359,8 +359,13 @@ impl History {
     /// A subtree lock holds every name below its root exclusively, and every name above it in
     /// shared mode.
     pub fn locks(&self) -> Vec<Lease> {
-        let lock = |lease: LeaseId, name: &str, shared| Lease { name: name.to_owned(), shared, ..self.leases[lease].clone() };
-        let besides = self.extra_keys.iter().map(|beside| lock(beside.lease, &beside.name, beside.shared));
+        let lock = |lease: LeaseId, name: &str, shared| Lease {
+            name: name.to_owned(),
+            shared,
+            ..self.leases[lease].clone()
+        };
+        let besides =
+            self.extra_keys.iter().map(|beside| lock(beside.lease, &beside.name, beside.shared));
         let mut locks: Vec<Lease> = self.leases.iter().cloned().chain(besides).collect();
         let names: BTreeSet<String> = locks.iter().map(|lock| lock.name.clone()).collect();
         for tree in &self.trees {
@@ -378,9 +383,19 @@ impl History {
     pub fn downgrade(&mut self, before: LeaseId, held: HeldInterval) -> LeaseId {
         let lease = self.leases.len();
         // A downgrade issues no new token.
-        self.leases.push(Lease { shared: true, token: None, held: Some(held), ..self.leases[before].clone() });
-        let besides: Vec<ExtraKey> = self.extra_keys.iter().filter(|beside| beside.lease == before).cloned().collect();
-        self.extra_keys.extend(besides.into_iter().map(|beside| ExtraKey { lease, shared: true, ..beside }));
+        self.leases.push(Lease {
+            shared: true,
+            token: None,
+            held: Some(held),
+            ..self.leases[before].clone()
+        });
+        let besides: Vec<ExtraKey> =
+            self.extra_keys.iter().filter(|beside| beside.lease == before).cloned().collect();
+        self.extra_keys.extend(besides.into_iter().map(|beside| ExtraKey {
+            lease,
+            shared: true,
+            ..beside
+        }));
         lease
     }
 

@@ -9,7 +9,8 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         let is_early = |lease: &&super::history::Lease| {
             // A grant that had expired when it arrived never let its client hold the lock.
             let began = lease.held.filter(|held| held.from < held.until).map(|held| held.from);
-            lease.name == before.name && began.is_some_and(|began| kept.from < began && began < kept.until)
+            lease.name == before.name
+                && began.is_some_and(|began| kept.from < began && began < kept.until)
         };
         let next = history.leases.iter().find(is_early)?;
         let what = format!(

@@ -7,7 +7,10 @@ use super::Violation;
 use super::history::History;
 
 pub(super) fn check(history: &History) -> Vec<Violation> {
-    let late = history.recoveries.iter().filter(|recovery| recovery.granted.is_none_or(|granted| granted > recovery.due));
+    let late = history
+        .recoveries
+        .iter()
+        .filter(|recovery| recovery.granted.is_none_or(|granted| granted > recovery.due));
     late.map(|recovery| Violation {
         invariant: "recovery",
         what: format!(

@@ -20,15 +20,27 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     for write in &history.writes {
         let (lease, seen) = (&history.leases[write.lease], (write.name.as_str(), write.reads));
         if write.accepted {
-            let newer = earliest.get(&seen).filter(|(_, holder)| lease.granted_by < holder.not_before);
-            found.extend(newer.map(|(last, holder)| violation(write, lease, last, holder, STALE_ACCEPTED)));
+            let newer =
+                earliest.get(&seen).filter(|(_, holder)| lease.granted_by < holder.not_before);
+            found.extend(
+                newer.map(|(last, holder)| violation(write, lease, last, holder, STALE_ACCEPTED)),
+            );
         } else {
-            let older = latest.get(&seen).filter(|(_, holder)| holder.granted_by < lease.not_before);
-            found.extend(older.map(|(last, holder)| violation(write, lease, last, holder, "refused, though newer")));
+            let older =
+                latest.get(&seen).filter(|(_, holder)| holder.granted_by < lease.not_before);
+            found.extend(older.map(|(last, holder)| {
+                violation(write, lease, last, holder, "refused, though newer")
+            }));
         }
-        for counts_for_reads in [false, true].into_iter().filter(|reads| write.accepted && !(*reads && write.reads)) {
-            keep_newest(&mut earliest, (&write.name, counts_for_reads), (write, lease), |lease| lease.not_before);
-            keep_newest(&mut latest, (&write.name, counts_for_reads), (write, lease), |lease| lease.granted_by);
+        for counts_for_reads in
+            [false, true].into_iter().filter(|reads| write.accepted && !(*reads && write.reads))
+        {
+            keep_newest(&mut earliest, (&write.name, counts_for_reads), (write, lease), |lease| {
+                lease.not_before
+            });
+            keep_newest(&mut latest, (&write.name, counts_for_reads), (write, lease), |lease| {
+                lease.granted_by
+            });
         }
     }
     found

@@ -20,6 +20,10 @@ impl FencedRegisters {
 
     /// Reads with `token` and returns whether the register accepted it.
     pub fn read(&mut self, name: &str, token: Token) -> bool {
-        self.names.entry(name.to_owned()).or_insert_with(|| FencedRegister::new(())).read(token).is_ok()
+        self.names
+            .entry(name.to_owned())
+            .or_insert_with(|| FencedRegister::new(()))
+            .read(token)
+            .is_ok()
     }
 }

@@ -38,7 +38,10 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         let state = states.entry((event.stream, event.lease)).or_insert(fresh);
         if let Some(what) = state.violation_for(event, history) {
             let lease = &history.leases[event.lease];
-            let what = format!("{}: {} at {:?} by {}: {what}", lease.name, lease.client, event.at, event.proxy);
+            let what = format!(
+                "{}: {} at {:?} by {}: {what}",
+                lease.name, lease.client, event.at, event.proxy
+            );
             found.push(Violation { invariant: "words", what });
         }
         state.apply(event);
@@ -53,7 +56,10 @@ impl<'a> LeaseEventState<'a> {
             return Some(format!("received {:?} after {:?}", event.kind, over.kind));
         }
         if let Some(hold_ends) = event.hold_ends.filter(|hold_ends| event.until > *hold_ends) {
-            return Some(format!("may rely on it until {:?}, and is to hold it until {hold_ends:?} at most", event.until));
+            return Some(format!(
+                "may rely on it until {:?}, and is to hold it until {hold_ends:?} at most",
+                event.until
+            ));
         }
         let excused = self.client_paused || self.was_stopped(event, history);
         match event.kind {
@@ -63,12 +69,15 @@ impl<'a> LeaseEventState<'a> {
             ObservedEventKind::Lost { not_held: false } if !self.at_risk_received && !excused => {
                 Some("received LOST without an earlier AT_RISK".to_owned())
             }
-            ObservedEventKind::Lost { not_held: false } if event.at > event.until + READ_TOLERANCE && !excused => {
+            ObservedEventKind::Lost { not_held: false }
+                if event.at > event.until + READ_TOLERANCE && !excused =>
+            {
                 Some(format!("received LOST after its validity had ended at {:?}", event.until))
             }
-            ObservedEventKind::Nothing if !excused => {
-                Some(format!("its validity ended at {:?}, and no loss was reported before then", event.until))
-            }
+            ObservedEventKind::Nothing if !excused => Some(format!(
+                "its validity ended at {:?}, and no loss was reported before then",
+                event.until
+            )),
             _ => None,
         }
     }
@@ -76,7 +85,9 @@ impl<'a> LeaseEventState<'a> {
     /// Returns whether the proxy was paused for long enough to excuse a missing or late event. A
     /// paused proxy sends nothing and receives the client's keep-alives late.
     fn was_stopped(&self, event: &ObservedEvent, history: &History) -> bool {
-        let overlap = |from: RunTime, until: RunTime| until.min(event.at).saturating_sub(from.max(self.counts_from));
+        let overlap = |from: RunTime, until: RunTime| {
+            until.min(event.at).saturating_sub(from.max(self.counts_from))
+        };
         let of_its = history.faults.iter().filter(|fault| fault.to == event.proxy);
         let stopped: RunTime = of_its.map(|fault| overlap(fault.from, fault.until)).sum();
         stopped > event.until.saturating_sub(self.counts_from) / SHORT_PAUSE_DIVISOR
@@ -84,14 +95,17 @@ impl<'a> LeaseEventState<'a> {
 
     fn apply(&mut self, event: &'a ObservedEvent) {
         match event.kind {
-            ObservedEventKind::Granted | ObservedEventKind::Adopted | ObservedEventKind::Renewed => {
-                (self.at_risk_received, self.client_paused, self.counts_from) = (false, false, event.counts_from);
+            ObservedEventKind::Granted
+            | ObservedEventKind::Adopted
+            | ObservedEventKind::Renewed => {
+                (self.at_risk_received, self.client_paused, self.counts_from) =
+                    (false, false, event.counts_from);
             }
             ObservedEventKind::AtRisk => self.at_risk_received = true,
             ObservedEventKind::Unheard => self.client_paused = true,
-            ObservedEventKind::Lost { .. } | ObservedEventKind::Released | ObservedEventKind::Nothing => {
-                self.final_event = Some(event)
-            }
+            ObservedEventKind::Lost { .. }
+            | ObservedEventKind::Released
+            | ObservedEventKind::Nothing => self.final_event = Some(event),
         }
     }
 }

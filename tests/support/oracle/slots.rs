@@ -10,14 +10,18 @@ use super::history::{History, SlotGrant};
 pub(super) fn check(history: &History) -> Vec<Violation> {
     let is_one = |slot: &SlotGrant| {
         let name = &history.leases[slot.lease].name;
-        *name == slot.semaphore || (1..slot.slots).any(|number| *name == format!("{}#{number}", slot.semaphore))
+        *name == slot.semaphore
+            || (1..slot.slots).any(|number| *name == format!("{}#{number}", slot.semaphore))
     };
     let beyond = |slot: &&SlotGrant| !is_one(slot);
     let violation = |slot: &SlotGrant| Violation {
         invariant: "slots",
         what: format!(
             "{} wanted one of {} slots of {}, and got {}",
-            history.leases[slot.lease].client, slot.slots, slot.semaphore, history.leases[slot.lease].name
+            history.leases[slot.lease].client,
+            slot.slots,
+            slot.semaphore,
+            history.leases[slot.lease].name
         ),
     };
     history.slots.iter().filter(beyond).map(violation).collect()

@@ -22,7 +22,10 @@ fn passed_over(history: &History, wait: &Wait) -> Option<Violation> {
     let end = wait.got.or(wait.left).unwrap_or(RunTime::MAX);
     let got = |own: bool| {
         let of_name = history.waits.iter().filter(|other| other.name == wait.name);
-        of_name.filter(move |other| (other.queue == wait.queue) == own).filter_map(|other| other.got).filter(|at| *at < end)
+        of_name
+            .filter(move |other| (other.queue == wait.queue) == own)
+            .filter_map(|other| other.got)
+            .filter(|at| *at < end)
     };
     let since = got(true).max().map_or(wait.joined, |last| last.max(wait.joined));
     let elsewhere = got(false).filter(|at| *at > since).count();

@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use super::history::{
-    Call, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial, LeftoverKey, MinimumHold, ObservedEvent,
-    ObservedEventKind, RecoveryCheck, SlotGrant, StaleLockIdUse, SubtreeGrant, ValidityPromise, Wait, Write,
+    Call, ExtraKey, Fault, HeldInterval, History, KeyRemoval, Lease, LeaseDenial, LeftoverKey,
+    MinimumHold, ObservedEvent, ObservedEventKind, RecoveryCheck, SlotGrant, StaleLockIdUse,
+    SubtreeGrant, ValidityPromise, Wait, Write,
 };
 use super::{Assumptions, Violation, check_history, overlaps, stale_writes_accepted};
 
@@ -60,8 +61,18 @@ fn write(lease: usize, token: u64, ms: u64, accepted: bool) -> Write {
 fn valid_history() -> History {
     History {
         leases: vec![lease("one", 7, 10, 100), lease("two", 8, 110, 200)],
-        writes: vec![write(0, 7, 50, true), write(1, 8, 150, true), write(0, 7, 160, false), write(1, 8, 170, true)],
-        calls: vec![Call { what: "acquire".to_owned(), sent: at(1), answered: Some(at(13)), due: at(20) }],
+        writes: vec![
+            write(0, 7, 50, true),
+            write(1, 8, 150, true),
+            write(0, 7, 160, false),
+            write(1, 8, 170, true),
+        ],
+        calls: vec![Call {
+            what: "acquire".to_owned(),
+            sent: at(1),
+            answered: Some(at(13)),
+            due: at(20),
+        }],
         // Two waiters are granted in order, one leaves without the lock, and two still wait: a
         // later one and one in another queue.
         waits: vec![
@@ -86,15 +97,32 @@ fn valid_history() -> History {
             old_value: "v".to_owned(),
             by: "v".to_owned(),
         }],
-        stale_id_uses: vec![StaleLockIdUse { at: at(150), lease: 0, what: "release".to_owned(), worked: false }],
-        leftovers: vec![LeftoverKey { node: "n1".to_owned(), key: "lock:a".to_owned(), excused: Some("cut".to_owned()) }],
-        recoveries: vec![RecoveryCheck { name: "a".to_owned(), asked: at(300), granted: Some(at(310)), due: at(400) }],
+        stale_id_uses: vec![StaleLockIdUse {
+            at: at(150),
+            lease: 0,
+            what: "release".to_owned(),
+            worked: false,
+        }],
+        leftovers: vec![LeftoverKey {
+            node: "n1".to_owned(),
+            key: "lock:a".to_owned(),
+            excused: Some("cut".to_owned()),
+        }],
+        recoveries: vec![RecoveryCheck {
+            name: "a".to_owned(),
+            asked: at(300),
+            granted: Some(at(310)),
+            due: at(400),
+        }],
         ..History::default()
     }
 }
 
 fn invariants(history: &History, assumptions: Assumptions) -> Vec<&'static str> {
-    check_history(history, assumptions).iter().map(|Violation { invariant, .. }| *invariant).collect()
+    check_history(history, assumptions)
+        .iter()
+        .map(|Violation { invariant, .. }| *invariant)
+        .collect()
 }
 
 /// The most severe class of faults under which an invariant must still hold.
@@ -107,7 +135,11 @@ enum WorstFaultClass {
 
 /// Applies `spoil` to the valid history. Asserts that the oracle reports exactly `invariant` for
 /// fault classes up to `holds_in`, and nothing for more severe ones.
-fn assert_rejected(invariant: &'static str, holds_in: WorstFaultClass, spoil: impl FnOnce(&mut History)) {
+fn assert_rejected(
+    invariant: &'static str,
+    holds_in: WorstFaultClass,
+    spoil: impl FnOnce(&mut History),
+) {
     let mut history = valid_history();
     spoil(&mut history);
     let classes = [
@@ -149,7 +181,8 @@ fn shared_leases_may_overlap() {
         history.leases.iter_mut().for_each(|lease| lease.shared = true);
         history.writes.iter_mut().for_each(|write| (write.reads, write.accepted) = (true, true));
         history.waits.iter_mut().for_each(|wait| wait.shared = true);
-        (history.leases[0].held, history.leases[0].token) = (Some(HeldInterval { from: at(13), until: at(300) }), Some(8));
+        (history.leases[0].held, history.leases[0].token) =
+            (Some(HeldInterval { from: at(13), until: at(300) }), Some(8));
         (history.waits[1].left, history.writes[0].token) = (None, 8);
         history
     };
@@ -163,7 +196,11 @@ fn shared_leases_may_overlap() {
     alone.writes.push(write(2, 9, 220, true));
     assert_eq!(invariants(&alone, Assumptions::Broken), [""; 0]);
     alone.writes.push(Write { reads: true, ..write(0, 8, 230, true) });
-    assert_eq!(invariants(&alone, Assumptions::Broken), ["register"], "what it reads was written by a later holder");
+    assert_eq!(
+        invariants(&alone, Assumptions::Broken),
+        ["register"],
+        "what it reads was written by a later holder"
+    );
 }
 
 /// Every name of a multi-name lease is checked for conflicts, not only the first.
@@ -188,10 +225,15 @@ fn a_lock_that_conflicts_with_a_tree_is_rejected() {
         move |history: &mut History| {
             history.leases[1].name = "//a/b".to_owned();
             history.trees.push(SubtreeGrant { lease: 1, top: "//a/b".to_owned() });
-            history.leases.push(Lease { name: name.to_owned(), shared, ..lease("three", 9, 120, 150) });
+            history.leases.push(Lease {
+                name: name.to_owned(),
+                shared,
+                ..lease("three", 9, 120, 150)
+            });
         }
     };
-    for (name, shared) in [("//a/b/c", false), ("//a/b/c/d", true), ("//a/b", true), ("//a", false)] {
+    for (name, shared) in [("//a/b/c", false), ("//a/b/c/d", true), ("//a/b", true), ("//a", false)]
+    {
         assert_rejected("exclusion", WorstFaultClass::Guarded, beside_a_tree(name, shared));
     }
     for (name, shared) in [("//a", true), ("//a/bc", false), ("//a/c", false), ("//a/b#1", false)] {
@@ -240,7 +282,9 @@ fn leases_that_touch_or_never_reached_their_clients_do_not_overlap() {
 
 #[test]
 fn validity_beyond_the_key_expiry_is_rejected() {
-    assert_rejected("validity", WorstFaultClass::Hold, |history| history.promises[0].kept_until = at(99));
+    assert_rejected("validity", WorstFaultClass::Hold, |history| {
+        history.promises[0].kept_until = at(99)
+    });
 }
 
 #[test]
@@ -275,7 +319,9 @@ fn an_accepted_stale_write_is_rejected() {
 
 #[test]
 fn a_resource_that_refuses_the_newer_holder_is_rejected() {
-    assert_rejected("register", WorstFaultClass::Broken, |history| history.writes[1].accepted = false);
+    assert_rejected("register", WorstFaultClass::Broken, |history| {
+        history.writes[1].accepted = false
+    });
 }
 
 /// The client of the later lease may have sent its request first and then waited.
@@ -284,7 +330,11 @@ fn a_resource_may_refuse_a_holder_whose_successor_requested_first() {
     let mut history = valid_history();
     history.leases.push(Lease { not_before: at(5), ..lease("three", 9, 210, 300) });
     // A lease that is granted between the two, and whose write arrives late.
-    history.leases.push(Lease { not_before: at(201), granted_by: at(202), ..lease("four", 10, 202, 205) });
+    history.leases.push(Lease {
+        not_before: at(201),
+        granted_by: at(202),
+        ..lease("four", 10, 202, 205)
+    });
     history.leases[2].token = Some(11);
     history.writes.extend([write(2, 11, 220, true), write(3, 10, 230, false)]);
     assert_eq!(check_history(&history, Assumptions::Hold), []);
@@ -292,12 +342,16 @@ fn a_resource_may_refuse_a_holder_whose_successor_requested_first() {
 
 #[test]
 fn a_removal_by_a_non_holder_is_rejected() {
-    assert_rejected("ownership", WorstFaultClass::Hold, |history| history.removals[0].by = "w".to_owned());
+    assert_rejected("ownership", WorstFaultClass::Hold, |history| {
+        history.removals[0].by = "w".to_owned()
+    });
 }
 
 #[test]
 fn an_ended_lease_that_works_again_is_rejected() {
-    assert_rejected("finality", WorstFaultClass::Guarded, |history| history.stale_id_uses[0].worked = true);
+    assert_rejected("finality", WorstFaultClass::Guarded, |history| {
+        history.stale_id_uses[0].worked = true
+    });
 }
 
 #[test]
@@ -325,7 +379,12 @@ fn a_slot_outside_the_requested_range_is_rejected() {
     for name in ["a", "a#1", "a#2"] {
         let mut history = valid_history();
         got(name)(&mut history);
-        assert!(check_history(&history, Assumptions::Broken).iter().all(|found| found.invariant != "slots"), "{name}");
+        assert!(
+            check_history(&history, Assumptions::Broken)
+                .iter()
+                .all(|found| found.invariant != "slots"),
+            "{name}"
+        );
     }
     assert_rejected("slots", WorstFaultClass::Broken, got("a#3"));
     assert_rejected("slots", WorstFaultClass::Broken, got("b"));
@@ -333,18 +392,26 @@ fn a_slot_outside_the_requested_range_is_rejected() {
 
 #[test]
 fn a_leftover_key_that_no_fault_explains_is_rejected() {
-    assert_rejected("leftovers", WorstFaultClass::Hold, |history| history.leftovers[0].excused = None);
+    assert_rejected("leftovers", WorstFaultClass::Hold, |history| {
+        history.leftovers[0].excused = None
+    });
 }
 
 #[test]
 fn a_name_that_stays_locked_is_rejected() {
-    assert_rejected("recovery", WorstFaultClass::Broken, |history| history.recoveries[0].granted = None);
-    assert_rejected("recovery", WorstFaultClass::Broken, |history| history.recoveries[0].granted = Some(at(401)));
+    assert_rejected("recovery", WorstFaultClass::Broken, |history| {
+        history.recoveries[0].granted = None
+    });
+    assert_rejected("recovery", WorstFaultClass::Broken, |history| {
+        history.recoveries[0].granted = Some(at(401))
+    });
 }
 
 #[test]
 fn a_grant_out_of_queue_order_is_rejected() {
-    assert_rejected("fifo", WorstFaultClass::Broken, |history| history.waits[1].left = Some(at(31)));
+    assert_rejected("fifo", WorstFaultClass::Broken, |history| {
+        history.waits[1].left = Some(at(31))
+    });
     assert_rejected("fifo", WorstFaultClass::Broken, |history| history.waits[1].left = None);
     assert_rejected("fifo", WorstFaultClass::Broken, |history| history.waits[3].joined = at(11));
 }
@@ -352,7 +419,11 @@ fn a_grant_out_of_queue_order_is_rejected() {
 #[test]
 fn semaphore_waiters_may_be_overtaken_up_to_a_limit() {
     let line = |others: u64, slots| {
-        let all = (0..=others).map(|n| Wait { slots: 3, slot: 2, ..wait(n, Some(100 - n), Some(100 - n)) });
+        let all = (0..=others).map(|n| Wait {
+            slots: 3,
+            slot: 2,
+            ..wait(n, Some(100 - n), Some(100 - n))
+        });
         let mut waits: Vec<Wait> = all.collect();
         waits[0].slots = slots;
         History { waits, ..History::default() }
@@ -365,8 +436,12 @@ fn semaphore_waiters_may_be_overtaken_up_to_a_limit() {
 
 #[test]
 fn a_missing_or_late_response_is_rejected() {
-    assert_rejected("liveness", WorstFaultClass::Broken, |history| history.calls[0].answered = None);
-    assert_rejected("liveness", WorstFaultClass::Broken, |history| history.calls[0].answered = Some(at(21)));
+    assert_rejected("liveness", WorstFaultClass::Broken, |history| {
+        history.calls[0].answered = None
+    });
+    assert_rejected("liveness", WorstFaultClass::Broken, |history| {
+        history.calls[0].answered = Some(at(21))
+    });
 }
 
 #[test]
@@ -386,8 +461,12 @@ fn the_history_hash_depends_only_on_the_log_lines() {
 #[test]
 fn a_starved_wait_queue_is_rejected() {
     let elsewhere = |count: u64| {
-        let grants = (0..count).map(|n| Wait { queue: "b".to_owned(), ..wait(n, Some(100 + n), Some(100 + n)) });
-        History { waits: grants.chain([wait(1, Some(1_000), Some(1_000))]).collect(), ..History::default() }
+        let grants = (0..count)
+            .map(|n| Wait { queue: "b".to_owned(), ..wait(n, Some(100 + n), Some(100 + n)) });
+        History {
+            waits: grants.chain([wait(1, Some(1_000), Some(1_000))]).collect(),
+            ..History::default()
+        }
     };
     assert_eq!(invariants(&elsewhere(150), Assumptions::Hold), Vec::<&str>::new());
     assert_eq!(invariants(&elsewhere(151), Assumptions::Hold), ["starvation"]);
@@ -395,8 +474,17 @@ fn a_starved_wait_queue_is_rejected() {
     own_turn.waits.push(wait(0, Some(200), Some(200)));
     assert_eq!(invariants(&own_turn, Assumptions::Hold), Vec::<&str>::new(), "its line had a turn");
     let mut faulty = elsewhere(200);
-    faulty.faults.push(Fault { what: "stopped".to_owned(), to: "proxy 1".to_owned(), from: at(0), until: at(1) });
-    assert_eq!(invariants(&faulty, Assumptions::Hold), Vec::<&str>::new(), "what went wrong explains it");
+    faulty.faults.push(Fault {
+        what: "stopped".to_owned(),
+        to: "proxy 1".to_owned(),
+        from: at(0),
+        until: at(1),
+    });
+    assert_eq!(
+        invariants(&faulty, Assumptions::Hold),
+        Vec::<&str>::new(),
+        "what went wrong explains it"
+    );
 }
 
 const LOST: ObservedEventKind = ObservedEventKind::Lost { not_held: false };
@@ -409,17 +497,23 @@ fn surplus_session_events_and_excess_validity_are_rejected() {
     assert_rejected("words", WorstFaultClass::Broken, |history| {
         history.session_events.insert(2, session_event(ObservedEventKind::AtRisk, 42, 60))
     });
-    assert_rejected("words", WorstFaultClass::Broken, |history| history.session_events[2].until = at(101));
+    assert_rejected("words", WorstFaultClass::Broken, |history| {
+        history.session_events[2].until = at(101)
+    });
 }
 
 #[test]
 fn missing_or_late_session_events_are_rejected() {
     let in_silence = |history: &mut History| {
-        history.session_events =
-            vec![session_event(ObservedEventKind::Granted, 10, 60), session_event(ObservedEventKind::Nothing, 61, 60)]
+        history.session_events = vec![
+            session_event(ObservedEventKind::Granted, 10, 60),
+            session_event(ObservedEventKind::Nothing, 61, 60),
+        ]
     };
     assert_rejected("words", WorstFaultClass::Broken, in_silence);
-    assert_rejected("words", WorstFaultClass::Broken, |history| drop(history.session_events.remove(3)));
+    assert_rejected("words", WorstFaultClass::Broken, |history| {
+        drop(history.session_events.remove(3))
+    });
     let too_late = |history: &mut History| {
         history.session_events = vec![
             session_event(ObservedEventKind::Granted, 10, 60),
@@ -441,18 +535,35 @@ fn missing_or_late_session_events_are_rejected() {
 fn missing_session_events_are_allowed_if_the_proxy_or_client_paused() {
     for said in [LOST, ObservedEventKind::Nothing] {
         let mut history = valid_history();
-        history.session_events = vec![session_event(ObservedEventKind::Granted, 10, 60), session_event(said, 61, 60)];
-        let stopped =
-            |to: &str, from, until| Fault { what: "stopped".to_owned(), to: to.to_owned(), from: at(from), until: at(until) };
-        history.faults =
-            vec![stopped("proxy 2", 20, 50), stopped("proxy 1", 1, 4), stopped("proxy 1", 62, 70), stopped("proxy 1", 20, 22)];
-        assert_eq!(invariants(&history, Assumptions::Hold), ["words"], "not then, not for so short, or not that one");
+        history.session_events =
+            vec![session_event(ObservedEventKind::Granted, 10, 60), session_event(said, 61, 60)];
+        let stopped = |to: &str, from, until| Fault {
+            what: "stopped".to_owned(),
+            to: to.to_owned(),
+            from: at(from),
+            until: at(until),
+        };
+        history.faults = vec![
+            stopped("proxy 2", 20, 50),
+            stopped("proxy 1", 1, 4),
+            stopped("proxy 1", 62, 70),
+            stopped("proxy 1", 20, 22),
+        ];
+        assert_eq!(
+            invariants(&history, Assumptions::Hold),
+            ["words"],
+            "not then, not for so short, or not that one"
+        );
         history.faults.push(stopped("proxy 1", 30, 55));
         assert_eq!(invariants(&history, Assumptions::Hold), Vec::<&str>::new());
         history.faults.clear();
         history.session_events.insert(1, session_event(ObservedEventKind::Unheard, 15, 60));
         assert_eq!(invariants(&history, Assumptions::Hold), Vec::<&str>::new());
         history.session_events.insert(2, session_event(ObservedEventKind::Renewed, 20, 60));
-        assert_eq!(invariants(&history, Assumptions::Hold), ["words"], "the client received events again");
+        assert_eq!(
+            invariants(&history, Assumptions::Hold),
+            ["words"],
+            "the client received events again"
+        );
     }
 }

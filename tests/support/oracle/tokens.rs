@@ -18,7 +18,10 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             by_name.entry(&lease.name).or_default().push((token, lease));
         }
     }
-    by_name.values().flat_map(|grants| repeated(grants).chain(decreasing(grants)).collect::<Vec<_>>()).collect()
+    by_name
+        .values()
+        .flat_map(|grants| repeated(grants).chain(decreasing(grants)).collect::<Vec<_>>())
+        .collect()
 }
 
 fn repeated<'a>(grants: &'a [(u64, &Lease)]) -> impl Iterator<Item = Violation> + 'a {
@@ -29,7 +32,10 @@ fn repeated<'a>(grants: &'a [(u64, &Lease)]) -> impl Iterator<Item = Violation> 
     });
     twice.map(|(token, lease)| Violation {
         invariant: "tokens",
-        what: format!("{}: token {token} was handed out twice, the second time to {}", lease.name, lease.client),
+        what: format!(
+            "{}: token {token} was handed out twice, the second time to {}",
+            lease.name, lease.client
+        ),
     })
 }
 
@@ -44,14 +50,17 @@ fn decreasing(grants: &[(u64, &Lease)]) -> Vec<Violation> {
     let mut highest: [Option<(u64, &Lease)>; 2] = [None; 2];
     let mut found = Vec::new();
     for (token, lease) in begun {
-        while let Some(earlier) = made.next_if(|(_, earlier)| earlier.granted_by < lease.not_before) {
+        while let Some(earlier) = made.next_if(|(_, earlier)| earlier.granted_by < lease.not_before)
+        {
             for highest in highest.iter_mut().take(if earlier.1.shared { 1 } else { 2 }) {
                 if highest.is_none_or(|(most, _)| most < earlier.0) {
                     *highest = Some(earlier);
                 }
             }
         }
-        if let Some((most, earlier)) = highest[usize::from(lease.shared)].filter(|(most, _)| token < *most) {
+        if let Some((most, earlier)) =
+            highest[usize::from(lease.shared)].filter(|(most, _)| token < *most)
+        {
             let what = format!(
                 "{}: {} got token {token} at {:?}, after {} had got {most} at {:?}",
                 lease.name, lease.client, lease.granted_by, earlier.client, earlier.granted_by

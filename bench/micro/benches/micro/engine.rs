@@ -14,8 +14,12 @@ use redlockd_engine::validity::{DriftFactor, RequestTimeSpent, validity};
 pub fn bench(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("engine");
     let quorum = Quorum::of(5).expect("5 is a valid node count");
-    group.bench_function("granted acquire round", |bencher| bencher.iter(|| granted(black_box(quorum))));
-    group.bench_function("refused acquire round", |bencher| bencher.iter(|| refused(black_box(quorum))));
+    group.bench_function("granted acquire round", |bencher| {
+        bencher.iter(|| granted(black_box(quorum)))
+    });
+    group.bench_function("refused acquire round", |bencher| {
+        bencher.iter(|| refused(black_box(quorum)))
+    });
     group.bench_function("value reached by a quorum", |bencher| {
         bencher.iter(|| quorum.reached_by_quorum(black_box(vec![30, 10, 50, 20, 40])));
     });
@@ -23,12 +27,20 @@ pub fn bench(criterion: &mut Criterion) {
     let start = Duration::ZERO;
     group.bench_function("validity", |bencher| {
         bencher.iter(|| {
-            let spent = RequestTimeSpent::between(black_box(start), start, black_box(Duration::from_micros(1_234)));
+            let spent = RequestTimeSpent::between(
+                black_box(start),
+                start,
+                black_box(Duration::from_micros(1_234)),
+            );
             validity(black_box(ttl), spent, DriftFactor::DEFAULT)
         });
     });
-    group.bench_function("validate a lock name", |bencher| bencher.iter(|| LockName::new(black_box("orders/42"))));
-    group.bench_function("create a lock value", |bencher| bencher.iter(|| LockValue::new(black_box(1 << 100), None, None)));
+    group.bench_function("validate a lock name", |bencher| {
+        bencher.iter(|| LockName::new(black_box("orders/42")))
+    });
+    group.bench_function("create a lock value", |bencher| {
+        bencher.iter(|| LockValue::new(black_box(1 << 100), None, None))
+    });
     group.finish();
 }
 
@@ -37,7 +49,8 @@ fn granted(quorum: Quorum) -> bool {
     let mut granted = false;
     for node in 0..quorum.nodes() {
         round.on_sending(node);
-        granted |= round.on_reply(node, Reply::Yes, MembershipProof::default()) == AcquireStep::Grant;
+        granted |=
+            round.on_reply(node, Reply::Yes, MembershipProof::default()) == AcquireStep::Grant;
     }
     assert!(granted);
     granted
@@ -49,7 +62,10 @@ fn refused(quorum: Quorum) -> usize {
     for node in 0..quorum.nodes() {
         round.on_sending(node);
         let stored = StoredLock { left_ms: Some(1_000), ..StoredLock::default() };
-        given_up |= matches!(round.on_reply(node, Reply::Other(stored), MembershipProof::default()), AcquireStep::GiveUp(_));
+        given_up |= matches!(
+            round.on_reply(node, Reply::Other(stored), MembershipProof::default()),
+            AcquireStep::GiveUp(_)
+        );
     }
     assert!(given_up);
     round.give_up().len()

@@ -12,5 +12,12 @@ mod engine;
 mod operation_queue;
 mod wait_queue;
 
-criterion_group!(benches, engine::bench, codec::bench, operation_queue::bench, wait_queue::bench, acquire::bench);
+criterion_group!(
+    benches,
+    engine::bench,
+    codec::bench,
+    operation_queue::bench,
+    wait_queue::bench,
+    acquire::bench
+);
 criterion_main!(benches);

@@ -10,12 +10,16 @@ use super::row_groups::clients;
 use super::{figure, heading, plots};
 
 /// The CSS class and label of each type of process.
-const PROCESS_KINDS: [(&str, &str); 4] = [("client", "client"), ("proxy", "proxy"), ("redis", "Redis"), ("etcd", "etcd")];
+const PROCESS_KINDS: [(&str, &str); 4] =
+    [("client", "client"), ("proxy", "proxy"), ("redis", "Redis"), ("etcd", "etcd")];
 
 impl HtmlReport<'_> {
     pub(in super::super) fn cpu(&self, page: &mut HtmlBuilder) {
-        let measured =
-            |rows: Vec<_>| rows.into_iter().filter(|row: &&ClosedLoopResult| row.cpu_us_per_pair.is_some()).collect::<Vec<_>>();
+        let measured = |rows: Vec<_>| {
+            rows.into_iter()
+                .filter(|row: &&ClosedLoopResult| row.cpu_us_per_pair.is_some())
+                .collect::<Vec<_>>()
+        };
         let by_clients: Vec<_> = self
             .by_clients()
             .into_iter()
@@ -25,7 +29,11 @@ impl HtmlReport<'_> {
         if by_clients.is_empty() {
             return;
         }
-        heading(page, "CPU", "User and system CPU time of all processes per acquire/release cycle, in microseconds.");
+        heading(
+            page,
+            "CPU",
+            "User and system CPU time of all processes per acquire/release cycle, in microseconds.",
+        );
         legend(page);
         plots(page, |page| {
             for (number, rows) in by_clients {
@@ -47,7 +55,11 @@ fn legend(page: &mut HtmlBuilder) {
         for (class, name) in PROCESS_KINDS {
             list.tag("li", &[("class", &class)], |item| {
                 item.leaf("span", &[("class", &"swatch")], "");
-                item.text(if class == "client" { "client, including the load generator" } else { name });
+                item.text(if class == "client" {
+                    "client, including the load generator"
+                } else {
+                    name
+                });
             });
         }
     });
@@ -55,7 +67,12 @@ fn legend(page: &mut HtmlBuilder) {
 
 fn bar(row: &ClosedLoopResult) -> Bar {
     let cpu = &row.cpu;
-    let figures = [cpu.client_us_per_pair, cpu.proxy_us_per_pair, cpu.redis_us_per_pair, cpu.etcd_us_per_pair];
+    let figures = [
+        cpu.client_us_per_pair,
+        cpu.proxy_us_per_pair,
+        cpu.redis_us_per_pair,
+        cpu.etcd_us_per_pair,
+    ];
     let parts = PROCESS_KINDS.iter().zip(figures).filter_map(|((class, name), figure)| {
         let figure = figure?;
         let tip = format!("{}, {name}: {} \u{b5}s", row.target, format_significant(figure));

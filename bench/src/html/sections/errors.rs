@@ -13,13 +13,22 @@ impl HtmlReport<'_> {
     pub(in super::super) fn errors(&self, page: &mut HtmlBuilder) {
         let failures = failures(self.results).into_iter();
         let cells = |(place, error): (String, &ErrorCount)| {
-            vec![place, error.kind.clone(), format_integer(error.count as f64), error.example.clone()]
+            vec![
+                place,
+                error.kind.clone(),
+                format_integer(error.count as f64),
+                error.example.clone(),
+            ]
         };
         let rows: Vec<Vec<String>> = failures.map(cells).collect();
         if rows.is_empty() {
             return;
         }
-        heading(page, "Errors", "Failed operations by category, with the first error message of each category.");
+        heading(
+            page,
+            "Errors",
+            "Failed operations by category, with the first error message of each category.",
+        );
         page.tag("div", &[("class", &"words")], |page| {
             table::draw(page, &["measurement", "category", "count", "first error"], &rows)
         });

@@ -4,7 +4,9 @@ use crate::results::{FaultPhaseResult, FaultResult};
 
 use super::super::HtmlReport;
 use super::super::markup::HtmlBuilder;
-use super::super::numbers::{MISSING_VALUE, format_duration, format_integer, format_ratio, format_significant, kib_to_mib};
+use super::super::numbers::{
+    MISSING_VALUE, format_duration, format_integer, format_ratio, format_significant, kib_to_mib,
+};
 use super::super::table;
 use super::heading;
 use super::row_groups::{clients, setup_text};
@@ -27,20 +29,43 @@ impl HtmlReport<'_> {
 fn fault_summary(page: &mut HtmlBuilder, fault: &FaultResult) {
     page.tag("p", &[], |line| {
         line.leaf("strong", &[], &fault.what);
-        let rate = fault.offered_per_s.map_or_else(String::new, |rate| format!(" at {} cycles/s", format_integer(rate)));
+        let rate = fault
+            .offered_per_s
+            .map_or_else(String::new, |rate| format!(" at {} cycles/s", format_integer(rate)));
         line.text(format_args!(
             ": {}, {}{rate}, {}. Throughput ",
             fault.target,
             clients(fault.clients),
             setup_text(&fault.setup)
         ));
-        line.leaf("strong", &[], format_args!("{}\u{d7}", format_ratio(Some(fault.throughput_ratio))));
+        line.leaf(
+            "strong",
+            &[],
+            format_args!("{}\u{d7}", format_ratio(Some(fault.throughput_ratio))),
+        );
         line.text(", acquire p99 ");
         line.leaf("strong", &[], format_args!("{}\u{d7}", format_ratio(Some(fault.p99_ratio))));
     });
-    let phases = [("before", Some(&fault.before)), ("during", Some(&fault.during)), ("after", fault.after.as_ref())];
-    let rows: Vec<_> = phases.into_iter().filter_map(|(name, phase)| phase.map(|phase| cells(name, phase))).collect();
-    let heads = ["", "duration", "cycles/s", "acquire p50 ms", "p99 ms", "p99.99 ms", "cycle p99 ms", "errors", "proxy MiB"];
+    let phases = [
+        ("before", Some(&fault.before)),
+        ("during", Some(&fault.during)),
+        ("after", fault.after.as_ref()),
+    ];
+    let rows: Vec<_> = phases
+        .into_iter()
+        .filter_map(|(name, phase)| phase.map(|phase| cells(name, phase)))
+        .collect();
+    let heads = [
+        "",
+        "duration",
+        "cycles/s",
+        "acquire p50 ms",
+        "p99 ms",
+        "p99.99 ms",
+        "cycle p99 ms",
+        "errors",
+        "proxy MiB",
+    ];
     table::draw(page, &heads, &rows);
 }
 
@@ -54,6 +79,9 @@ fn cells(name: &str, phase: &FaultPhaseResult) -> Vec<String> {
         format_significant(phase.acquire.p9999_ms),
         format_significant(phase.latency.p99_ms),
         format_integer(phase.errors.iter().map(|error| error.count).sum::<u64>() as f64),
-        phase.proxy_rss_kib.map_or_else(|| MISSING_VALUE.to_owned(), |kib| format_significant(kib_to_mib(kib as f64))),
+        phase.proxy_rss_kib.map_or_else(
+            || MISSING_VALUE.to_owned(),
+            |kib| format_significant(kib_to_mib(kib as f64)),
+        ),
     ]
 }

@@ -13,12 +13,18 @@ impl HtmlReport<'_> {
         if aims.is_empty() {
             return;
         }
-        heading(page, "Performance goals", "Each metric with its required value, its stricter goal and the measured value.");
+        heading(
+            page,
+            "Performance goals",
+            "Each metric with its required value, its stricter goal and the measured value.",
+        );
         page.tag("div", &[("class", &"scroll aims"), ("tabindex", &"0")], |page| {
             page.tag("table", &[], |table| {
                 table.tag("thead", &[], |head| {
                     head.tag("tr", &[], |row| {
-                        ["", "required", "goal", "measured", ""].iter().for_each(|text| row.leaf("th", &[], text));
+                        ["", "required", "goal", "measured", ""]
+                            .iter()
+                            .for_each(|text| row.leaf("th", &[], text));
                     });
                 });
                 table.tag("tbody", &[], |body| aims.iter().for_each(|goal| goal_row(body, goal)));
@@ -29,14 +35,21 @@ impl HtmlReport<'_> {
 
 fn goal_row(body: &mut HtmlBuilder, goal: &PerformanceGoal) {
     let format_value = |number: f64| {
-        if goal.unit.is_empty() { format_ratio(Some(number)) } else { with_unit(number, &goal.unit) }
+        if goal.unit.is_empty() {
+            format_ratio(Some(number))
+        } else {
+            with_unit(number, &goal.unit)
+        }
     };
     let operator = match goal.better {
         GoalDirection::Higher => "\u{2265}",
         GoalDirection::Lower => "\u{2264}",
     };
     let bound = |bound: Option<f64>| {
-        bound.map_or_else(|| MISSING_VALUE.to_owned(), |bound| format!("{operator} {}", format_value(bound)))
+        bound.map_or_else(
+            || MISSING_VALUE.to_owned(),
+            |bound| format!("{operator} {}", format_value(bound)),
+        )
     };
     let (class, verdict) = match goal.verdict() {
         GoalStatus::GoalMet if goal.aim.is_none() => ("good-text", "\u{2713} met"),
@@ -53,7 +66,11 @@ fn goal_row(body: &mut HtmlBuilder, goal: &PerformanceGoal) {
         row.tag("td", &[], |cell| {
             cell.text(goal.measured.map_or_else(|| MISSING_VALUE.to_owned(), format_value));
             if let (Some(least), Some(most)) = (goal.least, goal.most) {
-                cell.leaf("small", &[], format_args!("{} to {}", format_value(least), format_value(most)));
+                cell.leaf(
+                    "small",
+                    &[],
+                    format_args!("{} to {}", format_value(least), format_value(most)),
+                );
             }
         });
         row.leaf("td", &[("class", &class)], verdict);

@@ -13,7 +13,8 @@ use super::{figure, heading, plots};
 impl HtmlReport<'_> {
     pub(in super::super) fn latency(&self, page: &mut HtmlBuilder) {
         let counted = |rows: &[&ClosedLoopResult]| rows.iter().any(|row| row.latency.count > 0);
-        let by_clients: Vec<_> = self.by_clients().into_iter().filter(|(_, rows)| counted(rows)).collect();
+        let by_clients: Vec<_> =
+            self.by_clients().into_iter().filter(|(_, rows)| counted(rows)).collect();
         if by_clients.is_empty() {
             return;
         }
@@ -58,12 +59,22 @@ fn curve(latency: &LatencySummary) -> Vec<(f64, f64)> {
         (99.99, latency.p9999_ms),
     ];
     let curve = latency.curve.iter().map(|point| (point.percentile, point.ms));
-    let curve: Vec<(f64, f64)> = if latency.curve.is_empty() { summary.to_vec() } else { curve.collect() };
+    let curve: Vec<(f64, f64)> =
+        if latency.curve.is_empty() { summary.to_vec() } else { curve.collect() };
     curve.into_iter().filter(|(percentile, _)| *percentile <= 99.99).collect()
 }
 
 fn points(target: &str, latency: &LatencySummary) -> Vec<DataPoint> {
-    let tooltip = |percentile: f64, ms: f64| format!("{target}: {percentile} % within {} ms", format_significant(ms));
+    let tooltip = |percentile: f64, ms: f64| {
+        format!("{target}: {percentile} % within {} ms", format_significant(ms))
+    };
     let points = curve(latency).into_iter();
-    points.map(|(percentile, ms)| DataPoint { x: percentile, y: ms, range: None, tooltip: tooltip(percentile, ms) }).collect()
+    points
+        .map(|(percentile, ms)| DataPoint {
+            x: percentile,
+            y: ms,
+            range: None,
+            tooltip: tooltip(percentile, ms),
+        })
+        .collect()
 }

@@ -31,7 +31,12 @@ fn plots(page: &mut HtmlBuilder, inside: impl FnOnce(&mut HtmlBuilder)) {
 }
 
 /// Wraps a plot in a `<figure>` element with a caption.
-fn figure(page: &mut HtmlBuilder, caption: &str, description: &str, inside: impl FnOnce(&mut HtmlBuilder)) {
+fn figure(
+    page: &mut HtmlBuilder,
+    caption: &str,
+    description: &str,
+    inside: impl FnOnce(&mut HtmlBuilder),
+) {
     page.tag("figure", &[], |figure| {
         figure.tag("figcaption", &[], |text| {
             text.text(caption);

@@ -38,16 +38,29 @@ impl HtmlReport<'_> {
         });
         if open.steps.len() > 1 {
             plots(page, |page| {
-                figure(page, "Achieved throughput", "completed cycles/s; the dashed line is the offered rate", |page| {
-                    self.throughput_plot(open).draw(page, SMALL);
-                });
-                figure(page, "Latency by offered rate", "from the scheduled start to the end of the release", |page| {
-                    latency(open).draw(page, SMALL);
-                    super::legend(
-                        page,
-                        PERCENTILES.iter().enumerate().map(|(number, (name, _))| (*name, percentile_style(number))),
-                    );
-                });
+                figure(
+                    page,
+                    "Achieved throughput",
+                    "completed cycles/s; the dashed line is the offered rate",
+                    |page| {
+                        self.throughput_plot(open).draw(page, SMALL);
+                    },
+                );
+                figure(
+                    page,
+                    "Latency by offered rate",
+                    "from the scheduled start to the end of the release",
+                    |page| {
+                        latency(open).draw(page, SMALL);
+                        super::legend(
+                            page,
+                            PERCENTILES
+                                .iter()
+                                .enumerate()
+                                .map(|(number, (name, _))| (*name, percentile_style(number))),
+                        );
+                    },
+                );
             });
         }
         table::draw(
@@ -76,8 +89,11 @@ impl HtmlReport<'_> {
             );
             DataPoint { x: step.offered_per_s, y: step.achieved_per_s, range: None, tooltip }
         };
-        let ideal_point =
-            |step: &RateStepResult| DataPoint { x: step.offered_per_s, y: step.offered_per_s, ..DataPoint::default() };
+        let ideal_point = |step: &RateStepResult| DataPoint {
+            x: step.offered_per_s,
+            y: step.offered_per_s,
+            ..DataPoint::default()
+        };
         let steps = open.steps.iter();
         LineChart {
             title: format!("{}: achieved throughput by offered rate", open.target),
@@ -87,7 +103,11 @@ impl HtmlReport<'_> {
                 steps.clone().flat_map(|step| [step.achieved_per_s, step.offered_per_s]),
             ),
             lines: vec![
-                DataSeries { style: None, points: steps.clone().map(ideal_point).collect(), gap: None },
+                DataSeries {
+                    style: None,
+                    points: steps.clone().map(ideal_point).collect(),
+                    gap: None,
+                },
                 DataSeries {
                     style: Some(self.palette.for_target(&open.target)),
                     points: steps.map(point).collect(),
@@ -102,8 +122,11 @@ impl HtmlReport<'_> {
 
 type LatencyGetter = fn(&RateStepResult) -> f64;
 
-const PERCENTILES: [(&str, LatencyGetter); 3] =
-    [("p50", |step| step.latency.p50_ms), ("p99", |step| step.latency.p99_ms), ("p99.99", |step| step.latency.p9999_ms)];
+const PERCENTILES: [(&str, LatencyGetter); 3] = [
+    ("p50", |step| step.latency.p50_ms),
+    ("p99", |step| step.latency.p99_ms),
+    ("p99.99", |step| step.latency.p9999_ms),
+];
 
 /// Returns the series style of a percentile line. The offset avoids the colors of the main targets.
 fn percentile_style(number: usize) -> super::SeriesStyle {
@@ -117,16 +140,26 @@ fn offered_rate_axis(open: &OpenLoopResult) -> ChartAxis {
 fn latency(open: &OpenLoopResult) -> LineChart {
     let line = |(number, (name, of)): (usize, &(&str, LatencyGetter))| {
         let point = |step: &RateStepResult| {
-            let tooltip =
-                format!("{name} at {} cycles/s: {} ms", format_integer(step.offered_per_s), format_significant(of(step)));
+            let tooltip = format!(
+                "{name} at {} cycles/s: {} ms",
+                format_integer(step.offered_per_s),
+                format_significant(of(step))
+            );
             DataPoint { x: step.offered_per_s, y: of(step), range: None, tooltip }
         };
-        DataSeries { style: Some(percentile_style(number)), points: open.steps.iter().map(point).collect(), gap: None }
+        DataSeries {
+            style: Some(percentile_style(number)),
+            points: open.steps.iter().map(point).collect(),
+            gap: None,
+        }
     };
     LineChart {
         title: format!("{}: latency by offered rate", open.target),
         x: offered_rate_axis(open),
-        y: ChartAxis::log("ms", open.steps.iter().flat_map(|step| PERCENTILES.map(|(_, of)| of(step)))),
+        y: ChartAxis::log(
+            "ms",
+            open.steps.iter().flat_map(|step| PERCENTILES.map(|(_, of)| of(step))),
+        ),
         lines: PERCENTILES.iter().enumerate().map(line).collect(),
         bands: Vec::new(),
         mark: saturation_marker(open),
@@ -135,7 +168,10 @@ fn latency(open: &OpenLoopResult) -> LineChart {
 
 fn saturation_marker(open: &OpenLoopResult) -> Option<(f64, String)> {
     open.knee.as_ref().map(|saturation_summary| {
-        (saturation_summary.pairs_per_s, format!("saturation: {}", format_integer(saturation_summary.pairs_per_s)))
+        (
+            saturation_summary.pairs_per_s,
+            format!("saturation: {}", format_integer(saturation_summary.pairs_per_s)),
+        )
     })
 }
 

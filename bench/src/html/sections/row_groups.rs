@@ -50,8 +50,9 @@ impl HtmlReport<'_> {
 /// count, because some targets use no nodes or no proxy.
 fn matches_setup(setup: &ServerSetup, standard: &ServerSetup) -> bool {
     let matches = |own: u32, standard: u32| own == standard || own == 0;
-    let same_options =
-        (setup.held, setup.waiters, setup.threads) == (standard.held, standard.waiters, standard.threads) && !setup.all_on;
+    let same_options = (setup.held, setup.waiters, setup.threads)
+        == (standard.held, standard.waiters, standard.threads)
+        && !setup.all_on;
     same_options && matches(setup.nodes, standard.nodes) && matches(setup.proxies, standard.proxies)
 }
 
@@ -69,7 +70,9 @@ pub(super) fn targets<'a>(rows: &[&'a ClosedLoopResult]) -> Vec<&'a str> {
 /// Returns a human-readable description of a server setup, such as "5 nodes, 1 proxy".
 pub(super) fn setup_text(setup: &ServerSetup) -> String {
     let many = |number: u64, one: &str, more: &str| {
-        (number > 0).then(|| format!("{} {}", format_integer(number as f64), if number == 1 { one } else { more }))
+        (number > 0).then(|| {
+            format!("{} {}", format_integer(number as f64), if number == 1 { one } else { more })
+        })
     };
     let parts = [
         many(setup.nodes.into(), "node", "nodes"),
@@ -77,7 +80,11 @@ pub(super) fn setup_text(setup: &ServerSetup) -> String {
         many(setup.threads.into(), "thread", "threads"),
         setup.all_on.then(|| "access control, audit log and tracing enabled".to_owned()),
         many(setup.held, "other lock held", "other locks held"),
-        many(setup.waiters.into(), "waiter at each of the other proxies", "waiters at each of the other proxies"),
+        many(
+            setup.waiters.into(),
+            "waiter at each of the other proxies",
+            "waiters at each of the other proxies",
+        ),
     ];
     let named: Vec<String> = parts.into_iter().flatten().collect();
     if named.is_empty() { "no nodes or proxies recorded".to_owned() } else { named.join(", ") }

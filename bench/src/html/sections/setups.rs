@@ -6,7 +6,9 @@ use crate::results::{ClosedLoopResult, ServerSetup};
 use super::super::HtmlReport;
 use super::super::bar_chart::{self, Bar};
 use super::super::markup::HtmlBuilder;
-use super::super::numbers::{MISSING_VALUE, format_integer, format_optional, format_significant, kib_to_mib};
+use super::super::numbers::{
+    MISSING_VALUE, format_integer, format_optional, format_significant, kib_to_mib,
+};
 use super::super::table;
 use super::row_groups::{clients, setup_text};
 use super::{figure, heading, plots};
@@ -59,11 +61,24 @@ impl HtmlReport<'_> {
         if others.is_empty() {
             return;
         }
-        heading(page, "Other setups", "The same workload with different numbers of threads, nodes, proxies or held locks.");
+        heading(
+            page,
+            "Other setups",
+            "The same workload with different numbers of threads, nodes, proxies or held locks.",
+        );
         plots(page, |page| groups.iter().for_each(|group| self.group(page, group)));
         let rows: Vec<_> = others.into_iter().map(cells).collect();
-        let heads =
-            ["setup", "target", "clients", "cycles/s", "p99 ms", "CPU \u{b5}s/cycle", "proxy CPU", "Redis CPU", "proxy MiB"];
+        let heads = [
+            "setup",
+            "target",
+            "clients",
+            "cycles/s",
+            "p99 ms",
+            "CPU \u{b5}s/cycle",
+            "proxy CPU",
+            "Redis CPU",
+            "proxy MiB",
+        ];
         table::draw(page, &heads, &rows);
     }
 
@@ -73,12 +88,19 @@ impl HtmlReport<'_> {
             for row in &self.results.rows {
                 let alike = |other: &ClosedLoopResult| {
                     let rest = |row: &ClosedLoopResult| {
-                        (row.target.clone(), row.clients, (dimension.other_settings)(row.setup.clone()))
+                        (
+                            row.target.clone(),
+                            row.clients,
+                            (dimension.other_settings)(row.setup.clone()),
+                        )
                     };
                     rest(other) == rest(row)
                 };
-                let is_known = groups.iter().any(|group| std::ptr::eq(group.dimension, dimension) && alike(group.rows[0]));
-                let mut rows: Vec<&ClosedLoopResult> = self.results.rows.iter().filter(|other| alike(other)).collect();
+                let is_known = groups
+                    .iter()
+                    .any(|group| std::ptr::eq(group.dimension, dimension) && alike(group.rows[0]));
+                let mut rows: Vec<&ClosedLoopResult> =
+                    self.results.rows.iter().filter(|other| alike(other)).collect();
                 if !is_known && rows.len() > 1 {
                     rows.sort_by_key(|row| (dimension.number)(&row.setup));
                     groups.push(SetupSeries { dimension, rows });
@@ -92,10 +114,16 @@ impl HtmlReport<'_> {
         let (first, style) = (rows[0], self.palette.for_target(&rows[0].target));
         let name = |row: &ClosedLoopResult| format_integer((dimension.number)(&row.setup) as f64);
         let throughput = |row: &&ClosedLoopResult| {
-            let bar = Bar::single(&name(row), style, row.pairs_per_s, format_integer(row.pairs_per_s));
+            let bar =
+                Bar::single(&name(row), style, row.pairs_per_s, format_integer(row.pairs_per_s));
             Bar { range: Some((row.pairs_per_s_least, row.pairs_per_s_most)), ..bar }
         };
-        let caption = format!("Throughput by {}: {}, {}", dimension.caption, first.target, clients(first.clients));
+        let caption = format!(
+            "Throughput by {}: {}, {}",
+            dimension.caption,
+            first.target,
+            clients(first.clients)
+        );
         figure(page, &caption, "cycles/s; whiskers show the minimum and maximum", |page| {
             bar_chart::draw(page, &caption, &rows.iter().map(throughput).collect::<Vec<_>>());
         });
@@ -105,8 +133,15 @@ impl HtmlReport<'_> {
         };
         let bars: Vec<Bar> = rows.iter().filter_map(proxy).collect();
         if bars.len() > 1 {
-            let caption = format!("Proxy CPU time by {}: {}, {}", dimension.caption, first.target, clients(first.clients));
-            figure(page, &caption, "\u{b5}s per cycle", |page| bar_chart::draw(page, &caption, &bars));
+            let caption = format!(
+                "Proxy CPU time by {}: {}, {}",
+                dimension.caption,
+                first.target,
+                clients(first.clients)
+            );
+            figure(page, &caption, "\u{b5}s per cycle", |page| {
+                bar_chart::draw(page, &caption, &bars)
+            });
         }
     }
 }
@@ -121,6 +156,9 @@ fn cells(row: &ClosedLoopResult) -> Vec<String> {
         format_optional(row.cpu_us_per_pair),
         format_optional(row.cpu.proxy_us_per_pair),
         format_optional(row.cpu.redis_us_per_pair),
-        row.proxy_rss_kib.map_or_else(|| MISSING_VALUE.to_owned(), |kib| format_significant(kib_to_mib(kib as f64))),
+        row.proxy_rss_kib.map_or_else(
+            || MISSING_VALUE.to_owned(),
+            |kib| format_significant(kib_to_mib(kib as f64)),
+        ),
     ]
 }

@@ -3,7 +3,9 @@
 
 use super::super::HtmlReport;
 use super::super::markup::HtmlBuilder;
-use super::super::numbers::{format_duration, format_integer, format_significant, format_timestamp};
+use super::super::numbers::{
+    format_duration, format_integer, format_significant, format_timestamp,
+};
 use super::heading;
 
 /// The maximum number of safety violations listed in the report.
@@ -15,7 +17,11 @@ impl HtmlReport<'_> {
         page.leaf("h1", &[], "redlockd benchmark report");
         page.tag("p", &[], |line| {
             line.leaf("code", &[], &run.command);
-            line.text(format_args!(", {}, took {}", format_timestamp(&run.started), format_duration(run.took_s)));
+            line.text(format_args!(
+                ", {}, took {}",
+                format_timestamp(&run.started),
+                format_duration(run.took_s)
+            ));
             let machine = &run.machine;
             if !machine.cpu_model.is_empty() {
                 line.text(format_args!("; {} cores, {}", machine.cores, machine.cpu_model));
@@ -30,7 +36,9 @@ impl HtmlReport<'_> {
             page.leaf(
                 "div",
                 &[("class", &"verdict bad")],
-                format_args!("The benchmark ended early, so these results are incomplete: {reason}."),
+                format_args!(
+                    "The benchmark ended early, so these results are incomplete: {reason}."
+                ),
             );
         }
         self.safety_summary(page);
@@ -76,11 +84,17 @@ impl HtmlReport<'_> {
         let (run, load) = (&self.results.run, &self.results.run.load);
         let machine = &run.machine;
         heading(page, "Measurement method", "");
-        let versions: Vec<String> =
-            run.versions.iter().map(|program| format!("{} {}", program.name, program.version)).collect();
+        let versions: Vec<String> = run
+            .versions
+            .iter()
+            .map(|program| format!("{} {}", program.name, program.version))
+            .collect();
         let facts = [
             ("Command", run.command.clone()),
-            ("Date", format!("{}, took {}", format_timestamp(&run.started), format_duration(run.took_s))),
+            (
+                "Date",
+                format!("{}, took {}", format_timestamp(&run.started), format_duration(run.took_s)),
+            ),
             (
                 "Machine",
                 format!(
@@ -112,7 +126,11 @@ impl HtmlReport<'_> {
                     load.rounds,
                     format_duration(load.window_s),
                     format_duration(load.warm_up_s),
-                    if run.threads == 1 { "one thread".to_owned() } else { format!("{} threads", run.threads) }
+                    if run.threads == 1 {
+                        "one thread".to_owned()
+                    } else {
+                        format!("{} threads", run.threads)
+                    }
                 ),
             ),
         ];

@@ -16,7 +16,11 @@ impl HtmlReport<'_> {
     pub(in super::super) fn throughput(&self, page: &mut HtmlBuilder) {
         let rows = self.main_rows();
         let Some(setup) = self.main_setup() else { return };
-        heading(page, "Throughput", &format!("Acquire/release cycles per second with {}.", setup_text(setup)));
+        heading(
+            page,
+            "Throughput",
+            &format!("Acquire/release cycles per second with {}.", setup_text(setup)),
+        );
         plots(page, |page| {
             if self.by_clients().len() > 1 {
                 figure(
@@ -31,29 +35,53 @@ impl HtmlReport<'_> {
             }
             for (number, rows) in self.by_clients() {
                 let caption = format!("Comparison with {}", clients(number));
-                figure(page, &caption, "cycles/s and ratio to rslock; whiskers show the minimum and maximum", |page| {
-                    bar_chart::draw(page, &caption, &rows.iter().map(|row| self.bar(row)).collect::<Vec<_>>());
-                });
+                figure(
+                    page,
+                    &caption,
+                    "cycles/s and ratio to rslock; whiskers show the minimum and maximum",
+                    |page| {
+                        bar_chart::draw(
+                            page,
+                            &caption,
+                            &rows.iter().map(|row| self.bar(row)).collect::<Vec<_>>(),
+                        );
+                    },
+                );
             }
         });
         table::draw(
             page,
-            &["target", "clients", "cycles/s", "min to max", "vs. rslock", "p50 ms", "p99 ms", "p99.9 ms", "CPU \u{b5}s/cycle"],
+            &[
+                "target",
+                "clients",
+                "cycles/s",
+                "min to max",
+                "vs. rslock",
+                "p50 ms",
+                "p99 ms",
+                "p99.9 ms",
+                "CPU \u{b5}s/cycle",
+            ],
             &rows.iter().map(|row| cells(row)).collect::<Vec<_>>(),
         );
     }
 
     fn plot_by_clients(&self, rows: &[&ClosedLoopResult]) -> LineChart {
         let line = |target: &str| {
-            let mut points: Vec<DataPoint> = rows.iter().filter(|row| row.target == target).map(|row| point(row)).collect();
+            let mut points: Vec<DataPoint> =
+                rows.iter().filter(|row| row.target == target).map(|row| point(row)).collect();
             points.sort_by(|a, b| a.x.total_cmp(&b.x));
             DataSeries { style: Some(self.palette.for_target(target)), points, gap: None }
         };
-        let numbers: Vec<f64> = self.by_clients().iter().map(|(clients, _)| f64::from(*clients)).collect();
+        let numbers: Vec<f64> =
+            self.by_clients().iter().map(|(clients, _)| f64::from(*clients)).collect();
         LineChart {
             title: "Throughput by client count".to_owned(),
             x: ChartAxis::log_with_ticks("clients", &numbers),
-            y: ChartAxis::from_zero("cycles/s", rows.iter().flat_map(|row| [row.pairs_per_s, row.pairs_per_s_most])),
+            y: ChartAxis::from_zero(
+                "cycles/s",
+                rows.iter().flat_map(|row| [row.pairs_per_s, row.pairs_per_s_most]),
+            ),
             lines: targets(rows).into_iter().map(line).collect(),
             bands: Vec::new(),
             mark: None,
@@ -61,9 +89,11 @@ impl HtmlReport<'_> {
     }
 
     fn bar(&self, row: &ClosedLoopResult) -> Bar {
-        let times = row.ratio_to_rslock.map_or_else(String::new, |times| format!(" ({times:.2}\u{d7})"));
+        let times =
+            row.ratio_to_rslock.map_or_else(String::new, |times| format!(" ({times:.2}\u{d7})"));
         let text = format!("{}{times}", format_integer(row.pairs_per_s));
-        let bar = Bar::single(&row.target, self.palette.for_target(&row.target), row.pairs_per_s, text);
+        let bar =
+            Bar::single(&row.target, self.palette.for_target(&row.target), row.pairs_per_s, text);
         Bar { range: Some((row.pairs_per_s_least, row.pairs_per_s_most)), ..bar }
     }
 }
@@ -86,7 +116,11 @@ fn cells(row: &ClosedLoopResult) -> Vec<String> {
         row.target.clone(),
         format_integer(f64::from(row.clients)),
         format_integer(row.pairs_per_s),
-        format!("{} to {}", format_integer(row.pairs_per_s_least), format_integer(row.pairs_per_s_most)),
+        format!(
+            "{} to {}",
+            format_integer(row.pairs_per_s_least),
+            format_integer(row.pairs_per_s_most)
+        ),
         format_ratio(row.ratio_to_rslock),
         format_significant(row.latency.p50_ms),
         format_significant(row.latency.p99_ms),

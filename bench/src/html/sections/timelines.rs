@@ -34,13 +34,19 @@ impl TimelineGroup<'_> {
 impl HtmlReport<'_> {
     /// Plots the timelines that contain an injected fault.
     pub(super) fn fault_timelines(&self, page: &mut HtmlBuilder) {
-        self.timeline_groups().iter().filter(|group| group.has_fault()).for_each(|group| self.draw_timeline_group(page, group));
+        self.timeline_groups()
+            .iter()
+            .filter(|group| group.has_fault())
+            .for_each(|group| self.draw_timeline_group(page, group));
     }
 
     /// Writes the section with the timelines that the fault section does not show.
     pub(in super::super) fn timelines(&self, page: &mut HtmlBuilder) {
         let groups = self.timeline_groups();
-        let shown: Vec<_> = groups.iter().filter(|group| !group.has_fault() || self.results.faults.is_empty()).collect();
+        let shown: Vec<_> = groups
+            .iter()
+            .filter(|group| !group.has_fault() || self.results.faults.is_empty())
+            .collect();
         if shown.is_empty() {
             return;
         }
@@ -52,10 +58,14 @@ impl HtmlReport<'_> {
 
     fn timeline_groups(&self) -> Vec<TimelineGroup<'_>> {
         let mut groups: Vec<TimelineGroup<'_>> = Vec::new();
-        for timeline in self.results.timelines.iter().filter(|timeline| !timeline.samples.is_empty()) {
+        for timeline in
+            self.results.timelines.iter().filter(|timeline| !timeline.samples.is_empty())
+        {
             match groups.iter_mut().find(|group| group.title == timeline.title) {
                 Some(group) => group.timelines.push(timeline),
-                None => groups.push(TimelineGroup { title: &timeline.title, timelines: vec![timeline] }),
+                None => {
+                    groups.push(TimelineGroup { title: &timeline.title, timelines: vec![timeline] })
+                }
             }
         }
         groups
@@ -65,16 +75,37 @@ impl HtmlReport<'_> {
         let throughput: SampleGetter = |sample| Some(sample.pairs_per_s);
         let p99: SampleGetter = |sample| sample.p99_ms;
         let memory: SampleGetter = |sample| sample.proxy_rss_kib.map(|kib| kib_to_mib(kib as f64));
-        let values = |of: SampleGetter| group.timelines.iter().flat_map(move |timeline| timeline.samples.iter().filter_map(of));
-        self.plot_over_time(page, group, "Throughput", throughput, ChartAxis::from_zero("cycles/s", values(throughput)));
-        self.plot_over_time(page, group, "p99", p99, ChartAxis::from_zero("cycle p99, ms", values(p99)));
+        let values = |of: SampleGetter| {
+            group.timelines.iter().flat_map(move |timeline| timeline.samples.iter().filter_map(of))
+        };
+        self.plot_over_time(
+            page,
+            group,
+            "Throughput",
+            throughput,
+            ChartAxis::from_zero("cycles/s", values(throughput)),
+        );
+        self.plot_over_time(
+            page,
+            group,
+            "p99",
+            p99,
+            ChartAxis::from_zero("cycle p99, ms", values(p99)),
+        );
         if values(memory).count() > 1 {
             let axis = ChartAxis::from_zero("resident memory, MiB", values(memory));
             self.plot_over_time(page, group, "Proxy memory", memory, axis);
         }
     }
 
-    fn plot_over_time(&self, page: &mut HtmlBuilder, group: &TimelineGroup<'_>, what: &str, of: SampleGetter, y: ChartAxis) {
+    fn plot_over_time(
+        &self,
+        page: &mut HtmlBuilder,
+        group: &TimelineGroup<'_>,
+        what: &str,
+        of: SampleGetter,
+        y: ChartAxis,
+    ) {
         let line = |timeline: &&Timeline| DataSeries {
             style: Some(self.palette.for_target(&timeline.target)),
             points: downsample(timeline, of),
@@ -82,7 +113,10 @@ impl HtmlReport<'_> {
         };
         let samples = || group.timelines.iter().flat_map(|timeline| &timeline.samples);
         let ends = samples().map(|sample| sample.at_s);
-        let begins = group.timelines.iter().filter_map(|timeline| Some(timeline.samples.first()?.at_s - timeline.interval_s));
+        let begins = group
+            .timelines
+            .iter()
+            .filter_map(|timeline| Some(timeline.samples.first()?.at_s - timeline.interval_s));
         let (from, to) = (begins.fold(f64::INFINITY, f64::min).max(0.0), ends.fold(0.0, f64::max));
         let plot = LineChart {
             title: format!("{what} over time: {}", group.title),
@@ -141,7 +175,11 @@ fn downsample(timeline: &Timeline, of: SampleGetter) -> Vec<DataPoint> {
     let points = chunks.filter_map(|samples| {
         let values: Vec<f64> = samples.iter().filter_map(of).collect();
         let (last, count) = (samples.last()?, values.len() as f64);
-        (count > 0.0).then(|| DataPoint { x: last.at_s, y: values.iter().sum::<f64>() / count, ..DataPoint::default() })
+        (count > 0.0).then(|| DataPoint {
+            x: last.at_s,
+            y: values.iter().sum::<f64>() / count,
+            ..DataPoint::default()
+        })
     });
     points.collect()
 }

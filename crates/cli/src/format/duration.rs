@@ -11,14 +11,18 @@ const UNITS: [(u64, &str); 4] = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"
 /// so that the remaining time of a lease is never overstated.
 pub fn format_duration(duration: Duration) -> String {
     let (seconds, ms) = (duration.as_secs(), duration.subsec_millis());
-    let Some(index) = UNITS.iter().position(|(size, _)| seconds >= *size) else { return format!("{ms}ms") };
+    let Some(index) = UNITS.iter().position(|(size, _)| seconds >= *size) else {
+        return format!("{ms}ms");
+    };
     if seconds < 10 && ms >= 100 {
         return format!("{seconds}.{}s", ms / 100);
     }
     let (size, unit) = UNITS[index];
     let (count, rest) = (seconds / size, seconds % size);
     match UNITS.get(index + 1) {
-        Some((next_size, next_unit)) if rest >= *next_size => format!("{count}{unit}{}{next_unit}", rest / next_size),
+        Some((next_size, next_unit)) if rest >= *next_size => {
+            format!("{count}{unit}{}{next_unit}", rest / next_size)
+        }
         _ => format!("{count}{unit}"),
     }
 }

@@ -31,15 +31,23 @@ pub struct HealthSummary {
 
 /// Summarises whether the cluster can grant locks and which servers need attention. `nodes` is
 /// `None` if the client has no permission to list the nodes.
-pub fn summarize_health(overview: &OverviewResponse, nodes: Option<&ListNodesResponse>) -> HealthSummary {
+pub fn summarize_health(
+    overview: &OverviewResponse,
+    nodes: Option<&ListNodesResponse>,
+) -> HealthSummary {
     let OverviewResponse { not_ready, voting, quorum, nodes: all, groups_not_ready, .. } = overview;
     let is_granting = not_ready.is_empty();
     let sentence = match is_granting {
         true if !groups_not_ready.is_empty() => {
-            format!("Locks are granted, except in these node groups: {}.", groups_not_ready.join("; "))
+            format!(
+                "Locks are granted, except in these node groups: {}.",
+                groups_not_ready.join("; ")
+            )
         }
         true if nodes.is_some_and(|nodes| nodes.groups.len() > 1) => {
-            format!("Locks are granted. In the least healthy node group, {voting} of {all} nodes can vote (quorum: {quorum}).")
+            format!(
+                "Locks are granted. In the least healthy node group, {voting} of {all} nodes can vote (quorum: {quorum})."
+            )
         }
         true => format!("Locks are granted. {voting} of {all} nodes can vote (quorum: {quorum})."),
         false => format!("No locks are granted: {}.", not_ready.join("; ")),
@@ -49,7 +57,8 @@ pub fn summarize_health(overview: &OverviewResponse, nodes: Option<&ListNodesRes
         (true, false) => HealthLevel::Fair,
         (false, _) => HealthLevel::Bad,
     };
-    let unhealthy: Vec<&NodeStatus> = nodes.into_iter().flat_map(failing_nodes_first).filter(is_unhealthy).collect();
+    let unhealthy: Vec<&NodeStatus> =
+        nodes.into_iter().flat_map(failing_nodes_first).filter(is_unhealthy).collect();
     let step = match unhealthy.first() {
         _ if not_ready.iter().any(|why| why == SHUTTING_DOWN) => {
             Some("Use another proxy: this one is shutting down.".to_owned())
@@ -113,8 +122,14 @@ pub fn word(state: NodeState) -> &'static str {
 ///
 /// The state name is not repeated if the reason starts with it.
 fn wrong(node: &NodeStatus) -> String {
-    let (word, role) = (word(node.state()), if node.role() == NodeRole::Fence { "The fencing counter " } else { "" });
-    let reason = node.detail.strip_prefix(word).map_or(&*node.detail, |rest| rest.trim_start_matches([':', ' ']));
+    let (word, role) = (
+        word(node.state()),
+        if node.role() == NodeRole::Fence { "The fencing counter " } else { "" },
+    );
+    let reason = node
+        .detail
+        .strip_prefix(word)
+        .map_or(&*node.detail, |rest| rest.trim_start_matches([':', ' ']));
     format!("{role}{} is {word}: {reason}", node.node)
 }
 
@@ -130,7 +145,10 @@ fn step(node: &NodeStatus) -> String {
             )
         }
         (NodeState::Down | NodeState::Unspecified | NodeState::Up, _) => {
-            format!("Start the Redis server at {}, or fix the reported connection error.", node.node)
+            format!(
+                "Start the Redis server at {}, or fix the reported connection error.",
+                node.node
+            )
         }
         (NodeState::Silent | NodeState::Suspended, _) => {
             format!(
@@ -139,14 +157,19 @@ fn step(node: &NodeStatus) -> String {
                 node.node
             )
         }
-        (NodeState::Unfit, _) => format!("Run `redlockd check` for advice on how to fix the Redis server at {}.", node.node),
+        (NodeState::Unfit, _) => format!(
+            "Run `redlockd check` for advice on how to fix the Redis server at {}.",
+            node.node
+        ),
         (NodeState::Quarantined, _) => match from_proto(node.quarantine_left) {
             Some(left) => format!(
                 "Wait for node {} to recover. It will vote again automatically within {}.",
                 node.node,
                 format_duration(left)
             ),
-            None => format!("Wait for node {} to recover. It will vote again automatically.", node.node),
+            None => {
+                format!("Wait for node {} to recover. It will vote again automatically.", node.node)
+            }
         },
     }
 }
@@ -162,7 +185,13 @@ mod tests {
 
     fn node(number: usize, state: NodeState, detail: &str) -> NodeStatus {
         let (node, role) = (format!("r{number}:6379"), NodeRole::Lock.into());
-        NodeStatus { node, role, state: state.into(), detail: detail.to_owned(), ..NodeStatus::default() }
+        NodeStatus {
+            node,
+            role,
+            state: state.into(),
+            detail: detail.to_owned(),
+            ..NodeStatus::default()
+        }
     }
 
     #[test]
@@ -173,7 +202,12 @@ mod tests {
         let bad = summarize_health(&overview(&["2 nodes can vote, 3 are needed"], 2), None);
         assert_eq!(bad.sentence, "No locks are granted: 2 nodes can vote, 3 are needed.");
         assert!(bad.mood == HealthLevel::Bad && bad.step.unwrap().contains("redlockd nodes"));
-        assert!(summarize_health(&overview(&[SHUTTING_DOWN], 5), None).step.unwrap().contains("another proxy"));
+        assert!(
+            summarize_health(&overview(&[SHUTTING_DOWN], 5), None)
+                .step
+                .unwrap()
+                .contains("another proxy")
+        );
     }
 
     #[test]
@@ -183,15 +217,29 @@ mod tests {
             node(2, NodeState::Quarantined, "quarantined: it restarted"),
             node(3, NodeState::Down, "connection refused"),
         ];
-        let fair = summarize_health(&overview(&[], 3), Some(&ListNodesResponse { nodes, ..ListNodesResponse::default() }));
+        let fair = summarize_health(
+            &overview(&[], 3),
+            Some(&ListNodesResponse { nodes, ..ListNodesResponse::default() }),
+        );
         assert_eq!(fair.mood, HealthLevel::Fair);
-        assert_eq!(fair.wrong, ["r3:6379 is down: connection refused", "r2:6379 is quarantined: it restarted"]);
-        assert_eq!(fair.step.unwrap(), "Start the Redis server at r3:6379, or fix the reported connection error.");
-        let fence = NodeStatus { role: NodeRole::Fence.into(), ..node(9, NodeState::Down, "refused") };
+        assert_eq!(
+            fair.wrong,
+            ["r3:6379 is down: connection refused", "r2:6379 is quarantined: it restarted"]
+        );
+        assert_eq!(
+            fair.step.unwrap(),
+            "Start the Redis server at r3:6379, or fix the reported connection error."
+        );
+        let fence =
+            NodeStatus { role: NodeRole::Fence.into(), ..node(9, NodeState::Down, "refused") };
         let nodes = ListNodesResponse { nodes: vec![fence], ..ListNodesResponse::default() };
-        let bad = summarize_health(&overview(&["the fencing counter at r9:6379 is unreachable"], 5), Some(&nodes));
+        let bad = summarize_health(
+            &overview(&["the fencing counter at r9:6379 is unreachable"], 5),
+            Some(&nodes),
+        );
         assert!(
-            bad.wrong[0].starts_with("The fencing counter r9:6379") && bad.step.unwrap().contains("tokens keep increasing")
+            bad.wrong[0].starts_with("The fencing counter r9:6379")
+                && bad.step.unwrap().contains("tokens keep increasing")
         );
     }
 }

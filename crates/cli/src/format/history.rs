@@ -37,7 +37,9 @@ pub(crate) fn kind_name(event: &HistoryEvent) -> String {
 /// Builds the human-readable description of a lock event. `proxy` is the name of the proxy that
 /// recorded the event.
 pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
-    use HistoryEventKind::{Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked, Unspecified};
+    use HistoryEventKind::{
+        Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked, Unspecified,
+    };
     let lasted = duration(event.lasted);
     let after = format!(" after {}", format_duration(lasted));
     let waited = if lasted < MIN_REPORTED_WAIT { "" } else { &after };
@@ -48,9 +50,10 @@ pub fn describe_event(event: &HistoryEvent, proxy: &str) -> EventText {
         Released | Lost => ("by".to_owned(), after),
         Expired => ("for".to_owned(), after),
         Revoked => ("from".to_owned(), String::new()),
-        Refused if event.count > 1 => {
-            ("to".to_owned(), format!("{waited}, the last of {} refused requests in a row", event.count))
-        }
+        Refused if event.count > 1 => (
+            "to".to_owned(),
+            format!("{waited}, the last of {} refused requests in a row", event.count),
+        ),
         Refused => ("to".to_owned(), waited.to_owned()),
         Unspecified => ("for".to_owned(), String::new()),
     };
@@ -73,7 +76,9 @@ mod tests {
 
     #[test]
     fn every_kind_of_event_is_described() {
-        use HistoryEventKind::{Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked};
+        use HistoryEventKind::{
+            Adopted, Expired, Granted, HandedOver, Lost, Refused, Released, Revoked,
+        };
         for (kind, ms, count, detail, expected) in [
             (Granted, 99, 1, "", "granted to ann, token 7 []"),
             (HandedOver, 1_299, 1, "", "handed over to ann after 1.2s, token 7 []"),
@@ -84,10 +89,24 @@ mod tests {
             (Expired, 9_999, 1, "", "expired for ann after 9.9s []"),
             (Revoked, 5_000, 1, "by ops: job_1", "revoked from ann [by ops: job_1]"),
             (Refused, 2, 1, "held", "refused to ann [held]"),
-            (Refused, 100, 4, "held", "refused to ann after 100ms, the last of 4 refused requests in a row [held]"),
+            (
+                Refused,
+                100,
+                4,
+                "held",
+                "refused to ann after 100ms, the last of 4 refused requests in a row [held]",
+            ),
         ] {
-            let (lasted, detail) = (Some(proto_duration(Duration::from_millis(ms))), detail.to_owned());
-            let event = HistoryEvent { kind: kind.into(), lasted, count, detail, fencing_token: Some(7), ..Default::default() };
+            let (lasted, detail) =
+                (Some(proto_duration(Duration::from_millis(ms))), detail.to_owned());
+            let event = HistoryEvent {
+                kind: kind.into(),
+                lasted,
+                count,
+                detail,
+                fencing_token: Some(7),
+                ..Default::default()
+            };
             let EventText { kind, before_owner, after_owner, detail } = describe_event(&event, "p");
             assert_eq!(format!("{kind} {before_owner} ann{after_owner} [{detail}]"), expected);
         }

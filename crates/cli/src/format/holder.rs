@@ -8,7 +8,8 @@ use redlock_types::text;
 use super::duration::{format_duration, from_proto};
 
 /// Explanation shown to users next to a revoked lease.
-pub const REVOKED_NOTICE: &str = "the lease cannot be renewed; the lock is free once it expires or is released";
+pub const REVOKED_NOTICE: &str =
+    "the lease cannot be renewed; the lock is free once it expires or is released";
 
 /// Returns the label that identifies a lock's owner, or a placeholder if the client set none.
 pub(crate) fn owner_label(owner: &str) -> &str {
@@ -19,13 +20,21 @@ pub(crate) fn owner_label(owner: &str) -> &str {
 ///
 /// The named holder is the one whose lease expires last.
 pub(crate) fn holders_cell(lock: &HeldLock) -> String {
-    if lock.holders > 1 { format!("{} +{}", lock.owner, lock.holders - 1) } else { lock.owner.clone() }
+    if lock.holders > 1 {
+        format!("{} +{}", lock.owner, lock.holders - 1)
+    } else {
+        lock.owner.clone()
+    }
 }
 
 /// Describes the long hold of a listed lock, such as `hold until 2026-12-22T14:07:00Z by oncall`.
 /// Returns `None` for a plain lease.
 pub fn listed_hold(lock: &HeldLock) -> Option<String> {
-    let by = if lock.identity.is_empty() { String::new() } else { format!(" by {}", text::visible(&lock.identity)) };
+    let by = if lock.identity.is_empty() {
+        String::new()
+    } else {
+        format!(" by {}", text::visible(&lock.identity))
+    };
     Some(format!("hold until {}{by}", end_time(from_proto(lock.hold_ends_in)?)))
 }
 
@@ -57,7 +66,9 @@ pub fn other_holders(holders: usize) -> String {
 /// Formats how long the holder has held the lock, such as ` for 2m5s`. Returns an empty string if
 /// that time is unknown.
 pub fn held_for(holder: &Holder) -> String {
-    from_proto(holder.held_for).map(|age| format!(" for {}", format_duration(age))).unwrap_or_default()
+    from_proto(holder.held_for)
+        .map(|age| format!(" for {}", format_duration(age)))
+        .unwrap_or_default()
 }
 
 /// Formats the UTC time at which `left` has passed, such as `2026-12-22T14:07:00Z`.
@@ -90,13 +101,18 @@ mod tests {
     #[test]
     fn other_holders_are_counted_only_for_a_shared_lock() {
         assert_eq!([0, 1, 3].map(other_holders), ["", "", " and 2 more"]);
-        let cell = |holders| holders_cell(&HeldLock { owner: "ann".to_owned(), holders, ..HeldLock::default() });
+        let cell = |holders| {
+            holders_cell(&HeldLock { owner: "ann".to_owned(), holders, ..HeldLock::default() })
+        };
         assert_eq!([0, 1, 3].map(cell), ["ann", "ann", "ann +2"]);
     }
 
     #[test]
     fn unknown_age_is_omitted() {
-        let holder = Holder { held_for: Some(prost_types::Duration { seconds: 125, nanos: 0 }), ..Holder::default() };
+        let holder = Holder {
+            held_for: Some(prost_types::Duration { seconds: 125, nanos: 0 }),
+            ..Holder::default()
+        };
         assert_eq!([held_for(&holder), held_for(&Holder::default())], [" for 2m5s", ""]);
     }
 }

@@ -11,7 +11,11 @@ pub fn node_list(settings: &StoredSettings) -> String {
         || settings.pinned_nodes.iter().any(|name| !settings.nodes.contains(name));
     match &settings.list_change {
         Some(change) if is_on_the_way && !settings.pinned_nodes.is_empty() => {
-            format!("{stored}; changing to {}: {}", settings.pinned_nodes.join(","), progress(change))
+            format!(
+                "{stored}; changing to {}: {}",
+                settings.pinned_nodes.join(","),
+                progress(change)
+            )
         }
         Some(change) => format!("{stored}; changing: {}", progress(change)),
         None => stored,
@@ -23,7 +27,11 @@ pub fn max_ttl(settings: &StoredSettings) -> String {
     let stored = format!("stored max_ttl: {}", format_proto_duration(settings.max_ttl));
     match &settings.max_ttl_change {
         Some(change) => {
-            format!("{stored}; leases are limited to {}: {}", format_proto_duration(settings.grant_limit), progress(change))
+            format!(
+                "{stored}; leases are limited to {}: {}",
+                format_proto_duration(settings.grant_limit),
+                progress(change)
+            )
         }
         None => stored,
     }
@@ -31,7 +39,9 @@ pub fn max_ttl(settings: &StoredSettings) -> String {
 
 fn progress(change: &PendingChange) -> String {
     match change.left {
-        Some(left) => format!("{} ({} left)", change.waiting_for, format_proto_duration(Some(left))),
+        Some(left) => {
+            format!("{} ({} left)", change.waiting_for, format_proto_duration(Some(left)))
+        }
         None => change.waiting_for.clone(),
     }
 }

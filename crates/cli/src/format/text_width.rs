@@ -31,7 +31,10 @@ pub(crate) fn truncate(text: &str, width: usize) -> String {
     }
     // Measure whole prefixes, because a variation selector changes the width of its base character.
     let prefixes = text.char_indices().map(|(end, _)| &text[..end]);
-    let kept = prefixes.take_while(|prefix| prefix.width() + ELLIPSIS.len() <= width).last().unwrap_or_default();
+    let kept = prefixes
+        .take_while(|prefix| prefix.width() + ELLIPSIS.len() <= width)
+        .last()
+        .unwrap_or_default();
     format!("{kept}{ELLIPSIS}")
 }
 
@@ -43,12 +46,18 @@ mod tests {
 
     #[test]
     fn width_counts_terminal_columns() {
-        assert_eq!(["abc", "注文/1", "e\u{301}", "🔒", "a\n", "\u{202e}"].map(display_width), [3, 6, 1, 2, 3, 8]);
+        assert_eq!(
+            ["abc", "注文/1", "e\u{301}", "🔒", "a\n", "\u{202e}"].map(display_width),
+            [3, 6, 1, 2, 3, 8]
+        );
     }
 
     #[test]
     fn padding_counts_terminal_columns() {
-        assert_eq!(["注文", "e\u{301}", "too long"].map(|text| pad(text, 5)), ["注文 ", "e\u{301}    ", "too long"]);
+        assert_eq!(
+            ["注文", "e\u{301}", "too long"].map(|text| pad(text, 5)),
+            ["注文 ", "e\u{301}    ", "too long"]
+        );
     }
 
     #[test]

@@ -30,7 +30,11 @@ pub(super) struct Period {
 
 impl Period {
     /// Returns the period that contains `now`. Fails only at the ends of the years -9999 to 9999.
-    pub(super) fn containing(now: Timestamp, unit: CalendarUnit, zone: &TimeZone) -> Result<Self, Error> {
+    pub(super) fn containing(
+        now: Timestamp,
+        unit: CalendarUnit,
+        zone: &TimeZone,
+    ) -> Result<Self, Error> {
         let today = zone.to_datetime(now).date();
         // If a clock change skips or repeats midnight, this is still the first instant of the day.
         let until = |next: Date, label| Ok(Self { label, end: zone.to_timestamp(next.into())? });
@@ -40,9 +44,15 @@ impl Period {
             CalendarUnit::Day => until(today.tomorrow()?, today.to_string()),
             CalendarUnit::Week => {
                 let week = today.iso_week_date();
-                until(today.nth_weekday(1, Weekday::Monday)?, format!("{}-W{:02}", week.year(), week.week()))
+                until(
+                    today.nth_weekday(1, Weekday::Monday)?,
+                    format!("{}-W{:02}", week.year(), week.week()),
+                )
             }
-            CalendarUnit::Month => until(today.last_of_month().tomorrow()?, format!("{}-{:02}", today.year(), today.month())),
+            CalendarUnit::Month => until(
+                today.last_of_month().tomorrow()?,
+                format!("{}-{:02}", today.year(), today.month()),
+            ),
         }
     }
 
@@ -50,7 +60,8 @@ impl Period {
     ///
     /// The label is the start in UTC, because local times repeat when daylight saving time ends.
     fn of_seconds(length: i64, now: Timestamp, zone: &TimeZone) -> Result<Self, Error> {
-        let elapsed = (now.as_second() + i64::from(zone.to_offset(now).seconds())).rem_euclid(length);
+        let elapsed =
+            (now.as_second() + i64::from(zone.to_offset(now).seconds())).rem_euclid(length);
         let start = now.as_second() - elapsed;
         let label = Timestamp::from_second(start)?.strftime("%Y-%m-%dT%H:%MZ").to_string();
         Ok(Self { label, end: Timestamp::from_second(start + length)? })
@@ -65,7 +76,9 @@ impl Period {
 /// Parses the value of `--time-zone`.
 pub(super) fn parse_time_zone(name: &str) -> Result<TimeZone, String> {
     let zone = TimeZone::get(name).ok().filter(|zone| !zone.is_unknown());
-    zone.ok_or_else(|| "unknown time zone; expected an IANA name such as Europe/Berlin or UTC".to_owned())
+    zone.ok_or_else(|| {
+        "unknown time zone; expected an IANA name such as Europe/Berlin or UTC".to_owned()
+    })
 }
 
 /// Returns this machine's time zone. `Err` describes a setting that is present but invalid.
@@ -73,8 +86,15 @@ pub(super) fn local_time_zone() -> Result<TimeZone, String> {
     match TimeZone::try_system() {
         Ok(zone) => Ok(zone),
         // Many containers have no time zone. The C library then uses UTC too.
-        Err(_) if std::env::var_os("TZ").is_none() && !std::path::Path::new("/etc/localtime").exists() => Ok(TimeZone::UTC),
-        Err(error) => Err(format!("cannot determine the local time zone ({error}); correct TZ, or pass --time-zone")),
+        Err(_)
+            if std::env::var_os("TZ").is_none()
+                && !std::path::Path::new("/etc/localtime").exists() =>
+        {
+            Ok(TimeZone::UTC)
+        }
+        Err(error) => Err(format!(
+            "cannot determine the local time zone ({error}); correct TZ, or pass --time-zone"
+        )),
     }
 }
 
@@ -110,7 +130,11 @@ mod tests {
         ] {
             let now = now.parse().unwrap();
             let period = period(zone, unit, now);
-            assert_eq!((&*period.label, period.time_left(now).as_secs()), (label, minutes_left * 60), "{zone} {unit:?} {now}");
+            assert_eq!(
+                (&*period.label, period.time_left(now).as_secs()),
+                (label, minutes_left * 60),
+                "{zone} {unit:?} {now}"
+            );
             assert_eq!(period.time_left(period.end + SignedDuration::from_secs(1)), Duration::ZERO);
         }
     }
@@ -119,12 +143,19 @@ mod tests {
     #[test]
     fn each_period_of_a_year_has_a_new_label_and_ends_when_the_label_changes() {
         for zone in ["Europe/Berlin", "America/Havana", "America/Santiago", "Australia/Lord_Howe"] {
-            for (unit, counts) in [(Hour, 8_760..=8_762), (Day, 365..=366), (Week, 53..=53), (Month, 12..=13)] {
+            for (unit, counts) in
+                [(Hour, 8_760..=8_762), (Day, 365..=366), (Week, 53..=53), (Month, 12..=13)]
+            {
                 let mut now: Timestamp = "2025-01-01T12:00Z".parse().unwrap();
-                let (last, mut labels) = (now + SignedDuration::from_hours(365 * 24), HashSet::new());
+                let (last, mut labels) =
+                    (now + SignedDuration::from_hours(365 * 24), HashSet::new());
                 while now < last {
                     let current = period(zone, unit, now);
-                    assert_eq!(period(zone, unit, current.end - SignedDuration::from_nanos(1)), current, "{zone} {now}");
+                    assert_eq!(
+                        period(zone, unit, current.end - SignedDuration::from_nanos(1)),
+                        current,
+                        "{zone} {now}"
+                    );
                     assert!(labels.insert(current.label), "{zone} {unit:?} {now}");
                     now = current.end;
                 }

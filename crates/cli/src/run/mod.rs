@@ -40,14 +40,21 @@ use once_per::{OncePerArgs, PeriodicJob};
 use supervisor::SupervisedCommand;
 
 /// Signals that `run` forwards to the command.
-const FORWARDED_SIGNALS: [Signal; 6] =
-    [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT, Signal::SIGUSR1, Signal::SIGUSR2];
+const FORWARDED_SIGNALS: [Signal; 6] = [
+    Signal::SIGINT,
+    Signal::SIGTERM,
+    Signal::SIGHUP,
+    Signal::SIGQUIT,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+];
 
 /// Bounds on the safety margin between killing the user's command with SIGKILL and the expiry of
 /// its lease.
 ///
 /// Within these bounds, the margin is 2% of the TTL.
-const KILL_MARGIN_BOUNDS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(500));
+const KILL_MARGIN_BOUNDS: (Duration, Duration) =
+    (Duration::from_millis(5), Duration::from_millis(500));
 
 /// Cap on the default value of `--grace`, the time that the user's command gets to exit before
 /// SIGKILL.
@@ -212,7 +219,9 @@ fn parse_signal(text: &str) -> Result<Signal, String> {
     by_number
         .or_else(|| Signal::from_str(&name).ok())
         .or_else(|| Signal::from_str(&format!("SIG{name}")).ok())
-        .ok_or_else(|| "unknown signal; expected a name such as TERM, or a signal number".to_owned())
+        .ok_or_else(|| {
+            "unknown signal; expected a name such as TERM, or a signal number".to_owned()
+        })
 }
 
 /// The signal and timing used to terminate a command whose lease is lost.
@@ -231,7 +240,9 @@ impl TerminationPolicy {
         let grace = args.grace.unwrap_or_else(|| (args.ttl / 4).min(MAX_DEFAULT_GRACE).min(most));
         if grace > most {
             let (grace, most, ttl) = [grace, most, args.ttl].map(humantime::format_duration).into();
-            return Err(CliError::usage(format!("--grace {grace} is too long: the maximum is {most} with --ttl {ttl}")));
+            return Err(CliError::usage(format!(
+                "--grace {grace} is too long: the maximum is {most} with --ttl {ttl}"
+            )));
         }
         if args.max_hold.is_some_and(|max_hold| max_hold <= grace + margin) {
             return Err(CliError::usage(format!(
@@ -250,11 +261,14 @@ pub async fn run(args: RunArgs) -> Result<ExitCode, CliError> {
     if nested_invocation::is_held(&args) {
         return Ok(exec_wrapper::exec_command(&args.command));
     }
-    let mut signals = listen_for_signals().map_err(|error| internal_error("cannot install signal handlers", &error))?;
+    let mut signals = listen_for_signals()
+        .map_err(|error| internal_error("cannot install signal handlers", &error))?;
     // Wait for a proxy that is restarting, but not forever, because the address may be wrong.
     let connect_timeout = args.wait.unwrap_or_default().saturating_add(CONNECT_TIMEOUT);
-    let client =
-        Client::builder(args.server.list()).credentials(args.server.credentials()).wait_for_proxy(connect_timeout).connect();
+    let client = Client::builder(args.server.list())
+        .credentials(args.server.credentials())
+        .wait_for_proxy(connect_timeout)
+        .connect();
     let client = match unless_signalled(client, &mut signals).await {
         Ok(client) => client.map_err(connect_error)?,
         Err(signal) => return Ok(killed_by(signal)),
@@ -302,9 +316,13 @@ async fn run_with(
     // The process may have been suspended since the grant.
     if !lease.is_valid() {
         let lost = lease.lost().await;
-        return Err(CliError { text: format!("{}: {lost}", text::name(&args.name)), code: ExitCode::TEMPORARY });
+        return Err(CliError {
+            text: format!("{}: {lost}", text::name(&args.name)),
+            code: ExitCode::TEMPORARY,
+        });
     }
-    let mut job = SupervisedCommand::start(args, &lease, period.as_ref().map(|period| &*period.label))?;
+    let mut job =
+        SupervisedCommand::start(args, &lease, period.as_ref().map(|period| &*period.label))?;
     let code = job.supervise(&lease, ending, signals).await?;
     let has_failed = code != ExitCode::DONE && !args.also_after_failure;
     // The next holder of the lock must find the marker, so store it before the release.
@@ -329,7 +347,9 @@ fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRe
         .reason(&args.lock.reason)
         .notice(ending.grace + ending.margin);
     request = args.and.iter().fold(request, LockRequest::and);
-    request = nested_invocation::enclosing_lock_ids().into_iter().fold(request, LockRequest::while_holding);
+    request = nested_invocation::enclosing_lock_ids()
+        .into_iter()
+        .fold(request, LockRequest::while_holding);
     if args.lock.take_over {
         request = request.take_over();
     }
@@ -352,7 +372,10 @@ fn request(client: &Client, args: &RunArgs, ending: TerminationPolicy) -> LockRe
 /// Awaits a future, or returns `Err` with the signal if one arrives first.
 ///
 /// SIGTSTP does not end the wait. It only suspends this process.
-async fn unless_signalled<T>(waiting: impl Future<Output = T>, signals: &mut SignalReceiver) -> Result<T, Signal> {
+async fn unless_signalled<T>(
+    waiting: impl Future<Output = T>,
+    signals: &mut SignalReceiver,
+) -> Result<T, Signal> {
     let mut waiting = std::pin::pin!(waiting);
     loop {
         tokio::select! {
@@ -367,9 +390,12 @@ async fn unless_signalled<T>(waiting: impl Future<Output = T>, signals: &mut Sig
 
 async fn contended(args: &RunArgs, by: &Contended) -> ExitCode {
     if !args.quiet {
-        let (name, owner) = (text::name(&args.name), owner_label(by.owner.as_deref().unwrap_or_default()));
+        let (name, owner) =
+            (text::name(&args.name), owner_label(by.owner.as_deref().unwrap_or_default()));
         let hold = hold_lookup::find(&args.server, &args.name).await;
-        let terms = hold.map(|hold| format!(" {}", hold_terms(hold.left, &hold.reason))).unwrap_or_default();
+        let terms = hold
+            .map(|hold| format!(" {}", hold_terms(hold.left, &hold.reason)))
+            .unwrap_or_default();
         output::note(format_args!("{name} is held by {owner}{terms}"));
     }
     ExitCode(args.conflict_exit_code)
@@ -383,7 +409,10 @@ fn failure(error: &AcquireError) -> CliError {
         AcquireError::NotAllowed(_) => ExitCode::NOT_ALLOWED,
         _ => ExitCode::SOFTWARE,
     };
-    CliError { text: with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:"), code }
+    CliError {
+        text: with_flag_names(&error.to_string()).replace("hold_for:", "--at-most-every:"),
+        code,
+    }
 }
 
 fn internal_error(what: &str, error: &dyn std::error::Error) -> CliError {
@@ -401,9 +430,15 @@ type SignalReceiver = mpsc::Receiver<Signal>;
 fn listen_for_signals() -> io::Result<SignalReceiver> {
     let (sender, signals) = mpsc::channel(16);
     let ignored = ignored_signals();
-    for kind in FORWARDED_SIGNALS.into_iter().chain([Signal::SIGTSTP]).filter(|kind| ignored & (1 << (*kind as u32 - 1)) == 0) {
+    for kind in FORWARDED_SIGNALS
+        .into_iter()
+        .chain([Signal::SIGTSTP])
+        .filter(|kind| ignored & (1 << (*kind as u32 - 1)) == 0)
+    {
         let (mut stream, sender) = (signal(SignalKind::from_raw(kind as i32))?, sender.clone());
-        tokio::spawn(async move { while stream.recv().await.is_some() && sender.send(kind).await.is_ok() {} });
+        tokio::spawn(async move {
+            while stream.recv().await.is_some() && sender.send(kind).await.is_ok() {}
+        });
     }
     Ok(signals)
 }
@@ -448,7 +483,11 @@ mod tests {
         assert_eq!(of("1m"), (5_000, 500));
         assert_eq!(of("100ms"), (25, 5));
         assert_eq!(of("10ms"), (0, 5));
-        for args in [&["--grace", "4900ms"][..], &["--max-hold", "2s"], &["--ttl", "1s", "--grace", "490ms"]] {
+        for args in [
+            &["--grace", "4900ms"][..],
+            &["--max-hold", "2s"],
+            &["--ttl", "1s", "--grace", "490ms"],
+        ] {
             assert_eq!(ending(args).unwrap_err().code, ExitCode::USAGE, "{args:?}");
         }
         assert_eq!(ending(&["--grace", "4800ms"]).unwrap().grace, Duration::from_millis(4_800));
@@ -464,11 +503,17 @@ mod tests {
 
     #[test]
     fn incompatible_lock_flags_are_rejected() {
-        let parses = |flags: &[&str]| TestCli::try_parse_from([&["run", "a"], flags, &["--", "true"]].concat()).is_ok();
+        let parses = |flags: &[&str]| {
+            TestCli::try_parse_from([&["run", "a"], flags, &["--", "true"]].concat()).is_ok()
+        };
         let (slots, period) = ("--slots=2", "--at-most-every=1s");
-        for flags in
-            [["--shared", "--subtree"], ["--shared", slots], ["--subtree", slots], ["--shared", period], ["--subtree", period]]
-        {
+        for flags in [
+            ["--shared", "--subtree"],
+            ["--shared", slots],
+            ["--subtree", slots],
+            ["--shared", period],
+            ["--subtree", period],
+        ] {
             assert!(!parses(&flags) && parses(&flags[..1]) && parses(&flags[1..]), "{flags:?}");
         }
         assert!(parses(&[slots, period]));
@@ -476,7 +521,10 @@ mod tests {
 
     #[test]
     fn acquire_errors_recommend_flags() {
-        let error = AcquireError::Unavailable { message: "Use TOKEN_REQUIREMENT_BEST_EFFORT".to_owned(), retry_after: None };
+        let error = AcquireError::Unavailable {
+            message: "Use TOKEN_REQUIREMENT_BEST_EFFORT".to_owned(),
+            retry_after: None,
+        };
         assert_eq!(failure(&error).text, "UNAVAILABLE: Use --best-effort-token");
     }
 }

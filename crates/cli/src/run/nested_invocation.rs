@@ -27,9 +27,10 @@ pub(super) fn mode(args: &RunArgs) -> &'static str {
 /// Returns whether an outer `redlockd run` process already holds the requested lock, according to
 /// the environment variables that it set.
 pub(super) fn is_held(args: &RunArgs) -> bool {
-    let [names, mode, run] =
-        ["REDLOCK_NAME", "REDLOCK_MODE", "REDLOCK_RUN"].map(|name| std::env::var(name).unwrap_or_default());
-    is_covered_by(args, &names, &mode) && run.parse().is_ok_and(|run| is_ancestor(Pid::from_raw(run)))
+    let [names, mode, run] = ["REDLOCK_NAME", "REDLOCK_MODE", "REDLOCK_RUN"]
+        .map(|name| std::env::var(name).unwrap_or_default());
+    is_covered_by(args, &names, &mode)
+        && run.parse().is_ok_and(|run| is_ancestor(Pid::from_raw(run)))
 }
 
 /// Returns the IDs of the locks that outer `redlockd run` processes hold, from `REDLOCK_LOCK_IDS`.
@@ -53,7 +54,8 @@ fn is_ancestor(run: Pid) -> bool {
 fn is_covered_by(args: &RunArgs, names: &str, mode: &str) -> bool {
     // Holding the outer lock does not satisfy a request for a period, a hold limit, a slot or a
     // subtree.
-    let wants_more = args.has_period() || args.max_hold.is_some() || args.slots() > 1 || args.lock.subtree;
+    let wants_more =
+        args.has_period() || args.max_hold.is_some() || args.slots() > 1 || args.lock.subtree;
     // An exclusive lock also covers a shared request.
     let is_enough = mode == "exclusive" || (mode == "shared" && args.lock.shared);
     is_enough && !wants_more && args.names().all(|name| names.lines().any(|held| held == name))
@@ -77,11 +79,22 @@ mod tests {
             let line = [&["run"], args, &["--", "true"]].concat();
             is_covered_by(&TestCli::try_parse_from(line).unwrap().run, "a\nc", mode)
         };
-        assert!(of(&["a"], "exclusive") && of(&["--shared", "c"], "exclusive") && of(&["--shared", "a"], "shared"));
+        assert!(
+            of(&["a"], "exclusive")
+                && of(&["--shared", "c"], "exclusive")
+                && of(&["--shared", "a"], "shared")
+        );
         assert!(!of(&["a"], "shared"), "a shared lock does not cover an exclusive request");
-        assert!(!of(&["b"], "exclusive") && !of(&["--and", "b", "a"], "exclusive") && of(&["--and", "c", "a"], "exclusive"));
+        assert!(
+            !of(&["b"], "exclusive")
+                && !of(&["--and", "b", "a"], "exclusive")
+                && of(&["--and", "c", "a"], "exclusive")
+        );
         assert!(!of(&["a"], "") && !of(&["a"], "slot"));
-        assert!(!of(&["--slots", "2", "a"], "exclusive") && !of(&["--at-most-every", "1s", "a"], "exclusive"));
+        assert!(
+            !of(&["--slots", "2", "a"], "exclusive")
+                && !of(&["--at-most-every", "1s", "a"], "exclusive")
+        );
         assert!(!of(&["--once-per", "day", "a"], "exclusive"));
     }
 }

@@ -57,7 +57,12 @@ impl<'a> PeriodicJob<'a> {
     /// Returns the job that `args` describe, or `None` without `--once-per`.
     pub(super) fn from_args(args: &'a RunArgs) -> Result<Option<Self>, CliError> {
         let Some(unit) = args.calendar.once_per else { return Ok(None) };
-        let zone = args.calendar.time_zone.clone().map_or_else(local_time_zone, Ok).map_err(CliError::usage)?;
+        let zone = args
+            .calendar
+            .time_zone
+            .clone()
+            .map_or_else(local_time_zone, Ok)
+            .map_err(CliError::usage)?;
         let job = Self { args, unit, zone };
         let (length, marker) = (args.name.len(), job.marker(&job.current_period()?));
         if marker.len() > MAX_NAME_LENGTH {
@@ -80,10 +85,17 @@ impl<'a> PeriodicJob<'a> {
 
     /// Returns the current period if the command has to run. Otherwise prints why it does not, and
     /// returns `None`. `lease` is the job's lock.
-    pub(super) async fn due_period(&self, client: &Client, lease: &Lease) -> Result<Option<Period>, CliError> {
+    pub(super) async fn due_period(
+        &self,
+        client: &Client,
+        lease: &Lease,
+    ) -> Result<Option<Period>, CliError> {
         loop {
             let period = self.current_period()?;
-            let is_due = self.is_due(client, lease, &period).await.map_err(|error| self.check_error(&period, &error))?;
+            let is_due = self
+                .is_due(client, lease, &period)
+                .await
+                .map_err(|error| self.check_error(&period, &error))?;
             // If the check took long, the marker may have expired because its period is over.
             if !is_due || self.current_period()? == period {
                 return Ok(is_due.then_some(period));
@@ -92,7 +104,12 @@ impl<'a> PeriodicJob<'a> {
     }
 
     /// Returns whether `period` has no marker. Fails if this client could not store one.
-    async fn is_due(&self, client: &Client, lease: &Lease, period: &Period) -> Result<bool, AcquireError> {
+    async fn is_due(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        period: &Period,
+    ) -> Result<bool, AcquireError> {
         // Only a grant proves that no quorum stores the marker.
         let probe = match self.request(client, lease, period).try_acquire().await? {
             Some(probe) => probe,
@@ -108,7 +125,11 @@ impl<'a> PeriodicJob<'a> {
         };
         // A job whose marker is too long for the proxy's limits would run at every attempt. The probe
         // blocks this request, so the proxy validates it and stores nothing.
-        let trial = self.request(client, lease, period).at_most_every(self.marker_length(period)).try_acquire().await;
+        let trial = self
+            .request(client, lease, period)
+            .at_most_every(self.marker_length(period))
+            .try_acquire()
+            .await;
         // If this fails, the probe expires within one TTL.
         let _ = probe.release().await;
         if let Some(granted) = trial? {
@@ -120,10 +141,25 @@ impl<'a> PeriodicJob<'a> {
 
     /// Stores the marker of `period`, in which the command started and then exited with `code`.
     /// Prints a message if that fails.
-    pub(super) async fn mark_done(&self, client: &Client, lease: &Lease, period: &Period, code: ExitCode) {
-        let result = if code == ExitCode::DONE { "succeeded".to_owned() } else { format!("failed with exit code {}", code.0) };
-        let (reason, length) = (format!("{result} at {}", end_time(Duration::ZERO)), self.marker_length(period));
-        let request = self.request(client, lease, period).reason(reason).at_most_every(length).wait(STORE_TIMEOUT);
+    pub(super) async fn mark_done(
+        &self,
+        client: &Client,
+        lease: &Lease,
+        period: &Period,
+        code: ExitCode,
+    ) {
+        let result = if code == ExitCode::DONE {
+            "succeeded".to_owned()
+        } else {
+            format!("failed with exit code {}", code.0)
+        };
+        let (reason, length) =
+            (format!("{result} at {}", end_time(Duration::ZERO)), self.marker_length(period));
+        let request = self
+            .request(client, lease, period)
+            .reason(reason)
+            .at_most_every(length)
+            .wait(STORE_TIMEOUT);
         let stored = match request.acquire().await {
             Ok(marker) => marker.release().await.map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
@@ -146,9 +182,14 @@ impl<'a> PeriodicJob<'a> {
     /// Returns a request for the marker of `period`.
     fn request(&self, client: &Client, lease: &Lease, period: &Period) -> LockRequest {
         // Nothing is written under a marker, so it needs no fencing token.
-        let request = client.lock(self.marker(period)).ttl(self.args.ttl).owner(self.args.lock.owner()).best_effort_token();
+        let request = client
+            .lock(self.marker(period))
+            .ttl(self.args.ttl)
+            .owner(self.args.lock.owner())
+            .best_effort_token();
         // Without these, a waiting subtree request would block the marker while it waits for the job.
-        let held = std::iter::once(lease.lock_id().as_str().to_owned()).chain(enclosing_lock_ids().into_iter().rev());
+        let held = std::iter::once(lease.lock_id().as_str().to_owned())
+            .chain(enclosing_lock_ids().into_iter().rev());
         held.take(MAX_ENCLOSING_LOCKS).fold(request, LockRequest::while_holding)
     }
 
@@ -159,8 +200,10 @@ impl<'a> PeriodicJob<'a> {
 
     /// Returns how long a marker that is stored now has to last, in whole seconds.
     fn marker_length(&self, period: &Period) -> Duration {
-        let margin = if self.unit == CalendarUnit::Minute { MINUTE_CLOCK_MARGIN } else { CLOCK_MARGIN };
-        Duration::from_secs(now().map(|now| period.time_left(now).as_secs()).unwrap_or_default()) + margin
+        let margin =
+            if self.unit == CalendarUnit::Minute { MINUTE_CLOCK_MARGIN } else { CLOCK_MARGIN };
+        Duration::from_secs(now().map(|now| period.time_left(now).as_secs()).unwrap_or_default())
+            + margin
     }
 
     fn current_period(&self) -> Result<Period, CliError> {
@@ -176,8 +219,13 @@ impl<'a> PeriodicJob<'a> {
 
     fn report_done(&self, period: &Period, owner: &str, reason: &str) {
         if !self.args.quiet {
-            let (name, separator) = (text::name(&self.args.name), if reason.is_empty() { "" } else { ": " });
-            output::note(format_args!("{name} is done for {}, by {}{separator}{reason}", period.label, owner_label(owner)));
+            let (name, separator) =
+                (text::name(&self.args.name), if reason.is_empty() { "" } else { ": " });
+            output::note(format_args!(
+                "{name} is done for {}, by {}{separator}{reason}",
+                period.label,
+                owner_label(owner)
+            ));
         }
     }
 
@@ -185,11 +233,19 @@ impl<'a> PeriodicJob<'a> {
         let CliError { text, code } = failure(error);
         let text = text.replace("--at-most-every: ", "");
         let remedy = match code {
-            ExitCode::NOT_ALLOWED => format!("; grant the `lock` permission on \"{}@*\"", self.args.name),
+            ExitCode::NOT_ALLOWED => {
+                format!("; grant the `lock` permission on \"{}@*\"", self.args.name)
+            }
             _ => String::new(),
         };
         let marker = self.marker(period);
-        CliError { text: format!("--once-per cannot store its marker {}: {text}{remedy}", text::name(&marker)), code }
+        CliError {
+            text: format!(
+                "--once-per cannot store its marker {}: {text}{remedy}",
+                text::name(&marker)
+            ),
+            code,
+        }
     }
 }
 

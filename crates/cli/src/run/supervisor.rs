@@ -22,7 +22,9 @@ use tokio::time::Instant;
 use super::nested_invocation::{enclosing_lock_ids, mode};
 use super::processes::{ProcessInfo, descendants};
 use super::terminal::{ForegroundTerminal, has_job_control};
-use super::{RunArgs, SignalReceiver, TerminationPolicy, internal_error, killed_by, suspend_ourselves};
+use super::{
+    RunArgs, SignalReceiver, TerminationPolicy, internal_error, killed_by, suspend_ourselves,
+};
 use crate::output;
 use crate::{CliError, ExitCode};
 
@@ -52,12 +54,19 @@ pub(super) struct SupervisedCommand {
 
 impl SupervisedCommand {
     /// Starts the command. `period` is the label of its `--once-per` period.
-    pub(super) fn start(args: &RunArgs, lease: &Lease, period: Option<&str>) -> Result<Self, CliError> {
+    pub(super) fn start(
+        args: &RunArgs,
+        lease: &Lease,
+        period: Option<&str>,
+    ) -> Result<Self, CliError> {
         // If this fails, only processes that leave the process group can escape.
         let _ = prctl::set_child_subreaper(true);
         let others = descendants(getpid(), &[]).into_iter().map(|process| process.pid).collect();
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("redlockd").args(["run-child", &getpid().to_string(), "--"]).args(&args.command);
+        command
+            .arg0("redlockd")
+            .args(["run-child", &getpid().to_string(), "--"])
+            .args(&args.command);
         // Do not leak the Redis passwords of a co-located proxy to the command.
         let secrets = std::env::vars_os().map(|(name, _)| name).filter(|name| {
             let name = name.to_string_lossy();
@@ -67,7 +76,9 @@ impl SupervisedCommand {
             command.env_remove(name);
         }
         let names: Vec<&str> = args.names().map(String::as_str).collect();
-        command.env("REDLOCK_NAME", names.join("\n")).env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
+        command
+            .env("REDLOCK_NAME", names.join("\n"))
+            .env("REDLOCK_LOCK_ID", lease.lock_id().as_str());
         command.env("REDLOCK_SLOT", lease.slot().to_string()).env("REDLOCK_MODE", mode(args));
         command.env("REDLOCK_RUN", getpid().to_string());
         command.envs(period.map(|period| ("REDLOCK_PERIOD", period)));
@@ -77,15 +88,20 @@ impl SupervisedCommand {
             Some(token) => command.env("REDLOCK_FENCING_TOKEN", token.to_string()),
             None => command.env_remove("REDLOCK_FENCING_TOKEN"),
         };
-        let child = command
-            .process_group(0)
-            .spawn()
-            .map_err(|error| internal_error("failed to spawn a child process for the command", &error))?;
+        let child = command.process_group(0).spawn().map_err(|error| {
+            internal_error("failed to spawn a child process for the command", &error)
+        })?;
         // The conversion cannot fail: the value came from a `pid_t`.
         let leader = Pid::from_raw(i32::try_from(child.id()).unwrap_or_default());
         let name = lease.name().to_owned();
-        let job =
-            Self { name, leader, preexisting: others, code: None, terminal: ForegroundTerminal::detect(), has_warned: false };
+        let job = Self {
+            name,
+            leader,
+            preexisting: others,
+            code: None,
+            terminal: ForegroundTerminal::detect(),
+            has_warned: false,
+        };
         if let Some(terminal) = &job.terminal {
             terminal.set_foreground(leader);
             // The command may have been stopped for using the terminal before it was in the
@@ -109,10 +125,15 @@ impl SupervisedCommand {
     fn forward_received_signal(&self, signal: Signal) {
         self.forward_signal(signal);
         // `killpg` succeeds if it reaches any process of the group, so check each one.
-        let is_unreachable =
-            |process: &ProcessInfo| process.group == self.leader && kill(process.pid, None) == Err(Errno::EPERM);
-        let unreachable: Vec<String> =
-            self.members().into_iter().filter(is_unreachable).map(|process| process.to_string()).collect();
+        let is_unreachable = |process: &ProcessInfo| {
+            process.group == self.leader && kill(process.pid, None) == Err(Errno::EPERM)
+        };
+        let unreachable: Vec<String> = self
+            .members()
+            .into_iter()
+            .filter(is_unreachable)
+            .map(|process| process.to_string())
+            .collect();
         if !unreachable.is_empty() {
             let text = format!(
                 "{}: cannot forward {signal}, because the current user has no permission to signal {}; the lock stays held \
@@ -137,7 +158,10 @@ impl SupervisedCommand {
     /// Each signalled process is expected to stop its own children.
     fn request_exit(&mut self, asked: Signal) {
         let ours = getpid();
-        let members = self.members().into_iter().filter(|process| process.group == self.leader || process.parent == ours);
+        let members = self
+            .members()
+            .into_iter()
+            .filter(|process| process.group == self.leader || process.parent == ours);
         // A stopped process needs SIGCONT to handle the signal.
         self.signal(members.collect(), &[asked, Signal::SIGCONT]);
     }
@@ -149,8 +173,14 @@ impl SupervisedCommand {
     }
 
     fn signal(&mut self, processes: Vec<ProcessInfo>, signals: &[Signal]) {
-        let refuses = |process: &ProcessInfo| signals.iter().any(|signal| kill(process.pid, *signal) == Err(Errno::EPERM));
-        let refusing: Vec<String> = processes.iter().filter(|process| refuses(process)).map(ProcessInfo::to_string).collect();
+        let refuses = |process: &ProcessInfo| {
+            signals.iter().any(|signal| kill(process.pid, *signal) == Err(Errno::EPERM))
+        };
+        let refusing: Vec<String> = processes
+            .iter()
+            .filter(|process| refuses(process))
+            .map(ProcessInfo::to_string)
+            .collect();
         if !refusing.is_empty() && !self.has_warned {
             self.has_warned = true;
             let text = format!(
@@ -176,8 +206,8 @@ impl SupervisedCommand {
         policy: TerminationPolicy,
         signals: &mut SignalReceiver,
     ) -> Result<ExitCode, CliError> {
-        let mut changes =
-            signal(SignalKind::child()).map_err(|error| internal_error("cannot install the SIGCHLD handler", &error))?;
+        let mut changes = signal(SignalKind::child())
+            .map_err(|error| internal_error("cannot install the SIGCHLD handler", &error))?;
         let mut lost = std::pin::pin!(lease.lost());
         let (mut kill_at, mut why, mut pause) = (None, None, POLL_BACKOFF.0);
         self.reap(lease)?;
@@ -253,7 +283,11 @@ impl SupervisedCommand {
                     return Ok(true);
                 }
             }
-            let next = if now < kill_at { kill_at.min(now + POLL_BACKOFF.1) } else { now + POLL_BACKOFF.0 };
+            let next = if now < kill_at {
+                kill_at.min(now + POLL_BACKOFF.1)
+            } else {
+                now + POLL_BACKOFF.0
+            };
             tokio::select! {
                 _ = changes.recv() => {}
                 () = clock::sleep_until(next) => {}
@@ -272,16 +306,29 @@ impl SupervisedCommand {
                 Ok(WaitStatus::Exited(pid, code)) if pid == self.leader => {
                     self.code = Some(ExitCode(u8::try_from(code).unwrap_or(u8::MAX)));
                 }
-                Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.leader => self.code = Some(killed_by(signal)),
-                Ok(WaitStatus::Stopped(pid, _)) if pid == self.leader && self.terminal.is_some() => self.suspend(lease),
-                Ok(WaitStatus::Stopped(pid, why @ (Signal::SIGTTIN | Signal::SIGTTOU))) if pid == self.leader => {
+                Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.leader => {
+                    self.code = Some(killed_by(signal))
+                }
+                Ok(WaitStatus::Stopped(pid, _))
+                    if pid == self.leader && self.terminal.is_some() =>
+                {
+                    self.suspend(lease)
+                }
+                Ok(WaitStatus::Stopped(pid, why @ (Signal::SIGTTIN | Signal::SIGTTOU)))
+                    if pid == self.leader =>
+                {
                     self.wait_for_terminal(lease, why);
                 }
                 Ok(WaitStatus::StillAlive) => break true,
                 // An orphan that was reparented to this process, or an interrupted call.
                 Ok(_) | Err(Errno::EINTR) => {}
                 Err(Errno::ECHILD) => break false,
-                Err(error) => return Err(internal_error("failed to get the exit status of the command (waitpid)", &error)),
+                Err(error) => {
+                    return Err(internal_error(
+                        "failed to get the exit status of the command (waitpid)",
+                        &error,
+                    ));
+                }
             }
         };
         if let Some(terminal) = self.terminal.take_if(|_| self.code.is_some()) {
@@ -326,7 +373,9 @@ impl SupervisedCommand {
             terminal.set_foreground(getpgrp());
         }
         suspend_ourselves();
-        if let Some(terminal) = self.terminal.as_ref().filter(|_| tcgetpgrp(std::io::stdin()) == Ok(getpgrp())) {
+        if let Some(terminal) =
+            self.terminal.as_ref().filter(|_| tcgetpgrp(std::io::stdin()) == Ok(getpgrp()))
+        {
             terminal.set_foreground(self.leader);
         }
         // If the lease has expired, the command stays stopped and the supervision loop kills it

@@ -24,16 +24,26 @@ pub(super) async fn print_holder(args: &RunArgs) -> Infallible {
 
 async fn describe_wait(args: &RunArgs) -> String {
     if args.slots() > 1 {
-        return format!("waiting for one of the {} slots of {}", args.slots(), text::name(&args.name));
+        return format!(
+            "waiting for one of the {} slots of {}",
+            args.slots(),
+            text::name(&args.name)
+        );
     }
     for name in args.names() {
-        let Some((holder, votes)) = hold_lookup::find_holder(&args.server, name).await else { continue };
+        let Some((holder, votes)) = hold_lookup::find_holder(&args.server, name).await else {
+            continue;
+        };
         let terms = match hold_lookup::time_left(&holder, &votes) {
             Some(left) => format!(" {}", hold_terms(left, &holder.reason)),
             None if holder.reason.is_empty() => held_for(&holder),
             None => format!("{}: {}", held_for(&holder), text::visible(&holder.reason)),
         };
-        return format!("waiting for {}, which is held by {}{terms}", text::name(name), owner_label(&holder.owner));
+        return format!(
+            "waiting for {}, which is held by {}{terms}",
+            text::name(name),
+            owner_label(&holder.owner)
+        );
     }
     format!("waiting for {}", text::name(&args.name))
 }

@@ -4,14 +4,16 @@
 use std::collections::BTreeMap;
 
 use redlock_proto::{
-    Deadlock, DeadlockMember, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse, NodeRole, NodeState, NodeStatus,
-    OverviewResponse, OwnerShare, WaitingLine,
+    Deadlock, DeadlockMember, HeldLock, LeaseAtRisk, ListNodesResponse, ListWaitsResponse,
+    NodeRole, NodeState, NodeStatus, OverviewResponse, OwnerShare, WaitingLine,
 };
 use redlock_types::text;
 
 use crate::format::counts::lock_count_summary;
 use crate::format::duration::{format_proto_duration, from_proto};
-use crate::format::health::{HealthLevel, cluster_label, failing_nodes_first, summarize_health, word};
+use crate::format::health::{
+    HealthLevel, cluster_label, failing_nodes_first, summarize_health, word,
+};
 use crate::format::holder::{contested_subtree, holders_cell, reason_suffix};
 use crate::format::text_width::truncate;
 use crate::table::{Alignment, Table, wrapped_to};
@@ -70,36 +72,62 @@ impl Dashboard {
         if let OverviewResponse { proxy, version, cluster, .. } = overview
             && !version.is_empty()
         {
-            let cluster = if cluster.is_empty() { String::new() } else { format!(" of cluster {}", cluster_label(cluster)) };
+            let cluster = if cluster.is_empty() {
+                String::new()
+            } else {
+                format!(" of cluster {}", cluster_label(cluster))
+            };
             board.wrapped(LineStyle::Head, &format!("Proxy {proxy}{cluster}, version {version}"));
         }
         verdict.wrong.iter().for_each(|wrong| board.wrapped(LineStyle::Plain, wrong));
-        verdict
-            .step
+        verdict.step.iter().for_each(|step| {
+            board.wrapped(LineStyle::Plain, &format!("Next step: {}", step.replace('`', "\"")))
+        });
+        waits
+            .deadlocks
             .iter()
-            .for_each(|step| board.wrapped(LineStyle::Plain, &format!("Next step: {}", step.replace('`', "\""))));
-        waits.deadlocks.iter().for_each(|deadlock| board.wrapped(LineStyle::Bad, &self::deadlock_text(deadlock)));
-        overview.at_risk.iter().take(MAX_TABLE_ROWS).for_each(|lease| board.wrapped(LineStyle::Fair, &at_risk_text(lease)));
+            .for_each(|deadlock| board.wrapped(LineStyle::Bad, &self::deadlock_text(deadlock)));
+        overview
+            .at_risk
+            .iter()
+            .take(MAX_TABLE_ROWS)
+            .for_each(|lease| board.wrapped(LineStyle::Fair, &at_risk_text(lease)));
         // The last column of each table is narrow. The others share the rest of the line.
         let rest = width.max(MIN_LAYOUT_WIDTH) - NARROW_COLUMN - 1;
         let owner_width = (rest - 1) * 3 / 7;
         let lock_columns = [rest - 1 - owner_width, owner_width];
-        board.table(&lock_columns, ["WAIT QUEUE", "FIRST WAITER", "WAITED"], waits.lines.iter().map(line));
+        board.table(
+            &lock_columns,
+            ["WAIT QUEUE", "FIRST WAITER", "WAITED"],
+            waits.lines.iter().map(line),
+        );
         board.gap();
         board.wrapped(LineStyle::Plain, &lock_count_summary(overview));
         // Very recent leases have no recorded age yet.
         let is_lease = |lock: &&HeldLock| lock.hold_left.is_none();
-        let (first, longest) = (overview.first.iter().filter(is_lease), overview.longest_held.iter().filter(is_lease));
+        let (first, longest) =
+            (overview.first.iter().filter(is_lease), overview.longest_held.iter().filter(is_lease));
         match longest.clone().next() {
             None => board.table(&lock_columns, ["LOCK", "HELD BY", "TIME LEFT"], first.map(held)),
-            Some(_) => board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest.map(long_held)),
+            Some(_) => {
+                board.table(&lock_columns, ["LOCK", "HELD BY", "HELD FOR"], longest.map(long_held))
+            }
         }
-        let holds = overview.longest_held.iter().chain(&overview.first).filter(|lock| !is_lease(lock));
+        let holds =
+            overview.longest_held.iter().chain(&overview.first).filter(|lock| !is_lease(lock));
         let holds = BTreeMap::from_iter(holds.map(|lock| (&lock.name, lock))).into_values();
-        board.table(&[owner_width, rest - 1 - owner_width], ["HOLD", "SET BY", "ENDS IN"], holds.map(hold));
+        board.table(
+            &[owner_width, rest - 1 - owner_width],
+            ["HOLD", "SET BY", "ENDS IN"],
+            holds.map(hold),
+        );
         board.table(&[rest], ["HELD BY", "LOCKS"], overview.owners.iter().map(share));
         let nodes = nodes.iter().flat_map(failing_nodes_first).map(node);
-        board.table(&[rest - 1 - NARROW_COLUMN, NARROW_COLUMN], ["NODE", "STATE", "ROUND TRIP"], nodes);
+        board.table(
+            &[rest - 1 - NARROW_COLUMN, NARROW_COLUMN],
+            ["NODE", "STATE", "ROUND TRIP"],
+            nodes,
+        );
         board
     }
 
@@ -113,13 +141,25 @@ impl Dashboard {
     }
 
     fn wrapped(&mut self, style: LineStyle, text: &str) {
-        self.lines.extend(wrapped_to(&text::visible(text), 0, self.width).lines().map(|line| (style, line.to_owned())));
+        self.lines.extend(
+            wrapped_to(&text::visible(text), 0, self.width)
+                .lines()
+                .map(|line| (style, line.to_owned())),
+        );
     }
 
     /// Appends a table unless it has no rows. `widths` has the width of each column except the last.
-    fn table<const N: usize>(&mut self, widths: &[usize], head: [&str; N], rows: impl Iterator<Item = [String; N]>) {
-        let columns: Vec<_> =
-            widths.iter().map(|width| (*width, Alignment::Left)).chain([(NARROW_COLUMN, Alignment::Right)]).collect();
+    fn table<const N: usize>(
+        &mut self,
+        widths: &[usize],
+        head: [&str; N],
+        rows: impl Iterator<Item = [String; N]>,
+    ) {
+        let columns: Vec<_> = widths
+            .iter()
+            .map(|width| (*width, Alignment::Left))
+            .chain([(NARROW_COLUMN, Alignment::Right)])
+            .collect();
         let table = Table::truncating(&columns);
         for (index, row) in rows.take(MAX_TABLE_ROWS).enumerate() {
             if index == 0 {
@@ -161,12 +201,20 @@ fn long_held(lock: &HeldLock) -> [String; 3] {
 /// Formats a hold with its identity, or else its owner, and its reason.
 fn hold(lock: &HeldLock) -> [String; 3] {
     let by = if lock.identity.is_empty() { &lock.owner } else { &lock.identity };
-    [text::name(&lock.name).to_string(), by.clone() + &reason_suffix(&lock.reason), format_proto_duration(lock.hold_ends_in)]
+    [
+        text::name(&lock.name).to_string(),
+        by.clone() + &reason_suffix(&lock.reason),
+        format_proto_duration(lock.hold_ends_in),
+    ]
 }
 
 fn line(line: &WaitingLine) -> [String; 3] {
     let first = line.first.first().cloned().unwrap_or_default();
-    [format!("{} waiting for {}", line.waiters, text::name(&line.name)), first.owner, format_proto_duration(first.waited)]
+    [
+        format!("{} waiting for {}", line.waiters, text::name(&line.name)),
+        first.owner,
+        format_proto_duration(first.waited),
+    ]
 }
 
 fn at_risk_text(lease: &LeaseAtRisk) -> String {
@@ -183,21 +231,35 @@ fn deadlock_text(deadlock: &Deadlock) -> String {
     let member = |member: &DeadlockMember| {
         let owner = member.waiter.as_ref().map_or("", |waiter| waiter.owner.as_str());
         match contested_subtree(member) {
-            Some(path) => format!("{owner} holds part of the subtree {} and waits for another part", text::name(path)),
-            None => format!("{owner} holds {} and waits for {}", text::name(&member.holds), text::name(&member.wants)),
+            Some(path) => format!(
+                "{owner} holds part of the subtree {} and waits for another part",
+                text::name(path)
+            ),
+            None => format!(
+                "{owner} holds {} and waits for {}",
+                text::name(&member.holds),
+                text::name(&member.wants)
+            ),
         }
     };
     format!("Deadlock: {}.", deadlock.members.iter().map(member).collect::<Vec<_>>().join("; "))
 }
 
 fn share(share: &OwnerShare) -> [String; 2] {
-    [if share.owner.is_empty() { "no label" } else { &share.owner }.to_owned(), share.locks.to_string()]
+    [
+        if share.owner.is_empty() { "no label" } else { &share.owner }.to_owned(),
+        share.locks.to_string(),
+    ]
 }
 
 fn node(node: &NodeStatus) -> [String; 3] {
     let took = from_proto(node.round_trip).filter(|_| node.state() == NodeState::Up);
     let took = took.map(|took| format!("{:.1} ms", took.as_secs_f64() * 1e3)).unwrap_or_default();
-    let name = if node.role() == NodeRole::Fence { format!("{} (counter)", node.node) } else { node.node.clone() };
+    let name = if node.role() == NodeRole::Fence {
+        format!("{} (counter)", node.node)
+    } else {
+        node.node.clone()
+    };
     [name, word(node.state()).to_owned(), took]
 }
 
@@ -207,7 +269,11 @@ mod tests {
     use crate::format::text_width::display_width;
     use crate::table::WIDTH;
 
-    fn board(overview: OverviewResponse, nodes: Option<ListNodesResponse>, width: usize) -> Dashboard {
+    fn board(
+        overview: OverviewResponse,
+        nodes: Option<ListNodesResponse>,
+        width: usize,
+    ) -> Dashboard {
         Dashboard::new(&Snapshot { overview, waits: ListWaitsResponse::default(), nodes }, width)
     }
 
@@ -240,7 +306,8 @@ mod tests {
         let text = board(overview(), Some(nodes), WIDTH).text(false, usize::MAX);
         assert!(text.lines().all(|line| display_width(line) <= WIDTH), "{text}");
         assert!(
-            text.starts_with("Locks are granted. 3 of 3 nodes can vote (quorum: 2).\n") && !text.contains('\x1b'),
+            text.starts_with("Locks are granted. 3 of 3 nodes can vote (quorum: 2).\n")
+                && !text.contains('\x1b'),
             "{text}"
         );
         assert!(text.contains("20 locks.") && text.contains("app@web-3 "), "{text}");
@@ -249,17 +316,26 @@ mod tests {
     #[test]
     fn text_applies_colours_and_row_limit() {
         let text = board(overview(), None, WIDTH).text(true, 5);
-        assert!(text.starts_with("\x1b[1;32mLocks are granted.") && text.lines().count() == 5, "{text:?}");
+        assert!(
+            text.starts_with("\x1b[1;32mLocks are granted.") && text.lines().count() == 5,
+            "{text:?}"
+        );
     }
 
     #[test]
     fn rows_with_wide_characters_end_in_the_last_column() {
         for name in ["注文/42".to_owned(), "cafe\u{301}".to_owned(), "東京".repeat(30)] {
             let time_left = Some(prost_types::Duration { seconds: 125, nanos: 0 });
-            let first = vec![HeldLock { owner: name.clone(), name, time_left, ..HeldLock::default() }];
+            let first =
+                vec![HeldLock { owner: name.clone(), name, time_left, ..HeldLock::default() }];
             for width in [MIN_LAYOUT_WIDTH, WIDTH, 200] {
-                let text = board(OverviewResponse { first: first.clone(), ..overview() }, None, width).text(false, usize::MAX);
-                assert!(text.lines().any(|row| display_width(row) == width && row.ends_with(" 2m5s")), "{text}");
+                let text =
+                    board(OverviewResponse { first: first.clone(), ..overview() }, None, width)
+                        .text(false, usize::MAX);
+                assert!(
+                    text.lines().any(|row| display_width(row) == width && row.ends_with(" 2m5s")),
+                    "{text}"
+                );
             }
         }
     }
@@ -278,7 +354,10 @@ mod tests {
             let state = if number == MAX_TABLE_ROWS { NodeState::Down } else { NodeState::Up };
             NodeStatus { node: format!("r{number}"), state: state.into(), ..NodeStatus::default() }
         };
-        let nodes = ListNodesResponse { nodes: (0..=MAX_TABLE_ROWS).map(node).collect(), ..ListNodesResponse::default() };
+        let nodes = ListNodesResponse {
+            nodes: (0..=MAX_TABLE_ROWS).map(node).collect(),
+            ..ListNodesResponse::default()
+        };
         let text = board(overview(), Some(nodes), WIDTH).text(false, usize::MAX);
         assert!(text.contains("ROUND TRIP\nr8 "), "{text}");
     }

@@ -19,8 +19,10 @@ use terminal::{AlternateScreenGuard, TerminalEvent};
 
 /// Arguments of `redlockd top`.
 #[derive(Args, Debug)]
-#[command(after_help = "In a terminal, the display refreshes until you press q or Ctrl-C. Otherwise it is printed once. Set \
-         NO_COLOR to disable colours.")]
+#[command(
+    after_help = "In a terminal, the display refreshes until you press q or Ctrl-C. Otherwise it is printed once. Set \
+         NO_COLOR to disable colours."
+)]
 pub struct TopArgs {
     /// Print the dashboard this many times, then exit
     #[arg(short = 'n', long, value_name = "TIMES")]
@@ -49,7 +51,8 @@ pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
                 tokio::time::sleep(args.delay).await;
             }
             let board = Dashboard::new(&fetch_snapshot(&calls, &args).await?, terminal::columns());
-            let written = output::written(&board.text(in_colour, usize::MAX)).map_err(CliError::output)?;
+            let written =
+                output::written(&board.text(in_colour, usize::MAX)).map_err(CliError::output)?;
             if written == WriteOutcome::Unread {
                 break;
             }
@@ -62,7 +65,9 @@ pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
         let mut refresh = std::pin::pin!(tokio::time::sleep(args.delay));
         loop {
             let mut board = Dashboard::new(&snapshot, terminal::columns());
-            failure.iter().for_each(|error| board.add_banner(LineStyle::Bad, format!("Refresh failed: {error}")));
+            failure.iter().for_each(|error| {
+                board.add_banner(LineStyle::Bad, format!("Refresh failed: {error}"))
+            });
             if !screen.show(&board.text(in_colour, screen.rows())) {
                 return Ok(ExitCode::DONE);
             }
@@ -81,16 +86,28 @@ pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
     }
 }
 
-async fn fetch_snapshot(calls: &Calls, TopArgs { prefix, host, .. }: &TopArgs) -> Result<Snapshot, CliError> {
+async fn fetch_snapshot(
+    calls: &Calls,
+    TopArgs { prefix, host, .. }: &TopArgs,
+) -> Result<Snapshot, CliError> {
     let mut client = OperatorServiceClient::new(calls.clone());
-    let request = OverviewRequest { prefix: prefix.clone(), host: host.clone(), ..OverviewRequest::default() };
+    let request = OverviewRequest {
+        prefix: prefix.clone(),
+        host: host.clone(),
+        ..OverviewRequest::default()
+    };
     let overview = client.overview(request).await?.into_inner();
     if !host.is_empty() && overview.version.is_empty() {
-        let text = "this proxy version cannot filter by host; use a newer proxy or `redlockd list --host`".to_owned();
+        let text =
+            "this proxy version cannot filter by host; use a newer proxy or `redlockd list --host`"
+                .to_owned();
         return Err(CliError { text, code: ExitCode::UNAVAILABLE });
     }
     // Listing nodes requires the `operate` permission, so a failure is not an error.
     let nodes = client.list_nodes(ListNodesRequest {}).await.ok().map(tonic::Response::into_inner);
-    let waits = client.list_waits(ListWaitsRequest { prefix: prefix.clone(), limit: 0 }).await?.into_inner();
+    let waits = client
+        .list_waits(ListWaitsRequest { prefix: prefix.clone(), limit: 0 })
+        .await?
+        .into_inner();
     Ok(Snapshot { overview, waits, nodes })
 }

@@ -31,7 +31,8 @@ pub(super) enum TerminalEvent {
 
 /// Returns the width of the terminal on stdout, or the default width if stdout is not a terminal.
 pub(super) fn columns() -> usize {
-    terminal_size::terminal_size_of(std::io::stdout()).map_or(WIDTH, |(columns, _)| usize::from(columns.0).max(2))
+    terminal_size::terminal_size_of(std::io::stdout())
+        .map_or(WIDTH, |(columns, _)| usize::from(columns.0).max(2))
 }
 
 /// Returns whether the bytes of one read contain a quit key.
@@ -57,7 +58,9 @@ fn has_quit_key(input: &[u8]) -> bool {
 /// Blocks until the user presses a quit key or the input ends.
 fn wait_for_quit_key() {
     let mut input = [0; 4096];
-    while stdin().read(&mut input).is_ok_and(|length| length > 0 && !has_quit_key(&input[..length])) {}
+    while stdin().read(&mut input).is_ok_and(|length| length > 0 && !has_quit_key(&input[..length]))
+    {
+    }
 }
 
 /// A handle that keeps the terminal in raw mode on the alternate screen until it is dropped.
@@ -93,7 +96,8 @@ impl AlternateScreenGuard {
 
     /// Returns the number of lines that fit on the screen.
     pub(super) fn rows(&self) -> usize {
-        usize::from(terminal_size::terminal_size().map_or(DEFAULT_ROWS, |(_, rows)| rows.0)).saturating_sub(1)
+        usize::from(terminal_size::terminal_size().map_or(DEFAULT_ROWS, |(_, rows)| rows.0))
+            .saturating_sub(1)
     }
 
     /// Replaces the screen contents. Returns `false` if stdout can no longer be written.

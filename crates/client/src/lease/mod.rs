@@ -35,7 +35,11 @@ pub(super) struct LeaseHandle {
 }
 
 impl LeaseHandle {
-    fn send_release(&self, skip_min_hold: bool, reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>) {
+    fn send_release(
+        &self,
+        skip_min_hold: bool,
+        reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>,
+    ) {
         self.registry.remove(self);
         // Sending fails if the client has shut down. The lease then expires after its TTL.
         let _ = self.commands.send(Command::Release { id: self.id, skip_min_hold, reply });
@@ -90,7 +94,10 @@ impl Lease {
     pub(super) async fn release_after<T>(self, done: Result<T, Lost>) -> Result<T, Lost> {
         // If the release fails, the lease expires after its TTL.
         if self.release().await == Ok(Released::NotHeld) && done.is_ok() {
-            return Err(Lost { reason: LossReason::NotHeld, detail: "the release found that the lease had ended".to_owned() });
+            return Err(Lost {
+                reason: LossReason::NotHeld,
+                detail: "the release found that the lease had ended".to_owned(),
+            });
         }
         done
     }
@@ -167,7 +174,9 @@ impl Lease {
     /// A lease is at risk while less than half of its validity is left and renewal has not
     /// succeeded. It may still be renewed.
     pub fn at_risk(&self) -> impl Future<Output = String> + Send + use<> {
-        self.state().clone().wait_for(|state| state.lost.as_ref().map(|lost| lost.detail.clone()).or(state.risk.clone()))
+        self.state().clone().wait_for(|state| {
+            state.lost.as_ref().map(|lost| lost.detail.clone()).or(state.risk.clone())
+        })
     }
 
     /// Downgrades the exclusive lock to a shared lock. Stop writing before calling this method.
@@ -203,13 +212,21 @@ impl Lease {
         if !self.handle.registry.begin_detach(&self.handle) {
             return Err(DetachError::Reentered(self));
         }
-        self.repeat_command(|id, reply| Command::Detach { id, reply }).await.map_err(DetachError::Lost)?;
-        self.state().mark_lost(Lost { reason: LossReason::Detached, detail: "the lease was detached".to_owned() });
+        self.repeat_command(|id, reply| Command::Detach { id, reply })
+            .await
+            .map_err(DetachError::Lost)?;
+        self.state().mark_lost(Lost {
+            reason: LossReason::Detached,
+            detail: "the lease was detached".to_owned(),
+        });
         Ok(self.lock_id())
     }
 
     /// Sends a command until it succeeds. Fails if the lease is lost first.
-    async fn repeat_command(&self, command: impl Fn(u64, oneshot::Sender<Result<(), ()>>) -> Command) -> Result<(), Lost> {
+    async fn repeat_command(
+        &self,
+        command: impl Fn(u64, oneshot::Sender<Result<(), ()>>) -> Command,
+    ) -> Result<(), Lost> {
         loop {
             let (reply, reply_rx) = oneshot::channel();
             let sent = self.handle.commands.send(command(self.handle.id, reply));
@@ -244,7 +261,9 @@ impl Lease {
     }
 
     async fn release_inner(self, skip_min_hold: bool) -> Result<Released, ReleaseError> {
-        let Some(hold) = Arc::into_inner(self.handle).and_then(Arc::into_inner) else { return Ok(Released::Shared) };
+        let Some(hold) = Arc::into_inner(self.handle).and_then(Arc::into_inner) else {
+            return Ok(Released::Shared);
+        };
         let (reply, reply_rx) = oneshot::channel();
         hold.send_release(skip_min_hold, Some(reply));
         drop(hold);

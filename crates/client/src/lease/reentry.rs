@@ -34,14 +34,21 @@ impl LeaseRegistry {
 
     /// Returns a valid lease that excludes every holder that `request` would exclude.
     pub(crate) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
-        let covers = |entry: &&Entry| (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1);
+        let covers = |entry: &&Entry| {
+            (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1)
+        };
         // Unlock the mutex before the handle can be dropped, because its `Drop` locks it too.
         let handle = self.map().get(&key(request)).filter(covers)?.handle.upgrade()?;
         (!handle.state.is_lost(now)).then_some(handle)
     }
 
     pub(crate) fn insert(&self, lock: &LockOptions, handle: &Arc<LeaseHandle>) {
-        let entry = Entry { id: handle.id, handle: Arc::downgrade(handle), is_shared: lock.is_shared, slots: lock.slots };
+        let entry = Entry {
+            id: handle.id,
+            handle: Arc::downgrade(handle),
+            is_shared: lock.is_shared,
+            slots: lock.slots,
+        };
         self.map().extend(handle.reentry_key.clone().map(|key| (key, entry)));
     }
 

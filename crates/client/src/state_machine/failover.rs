@@ -31,7 +31,9 @@ impl LockStateMachine {
                     *from = None;
                     detached.push((state.lost_at(), *id));
                 }
-                (LockPhase::AcquireQueued { from }, _) if from.is_none() || entry.progress.failover_error.is_some() => {
+                (LockPhase::AcquireQueued { from }, _)
+                    if from.is_none() || entry.progress.failover_error.is_some() =>
+                {
                     (*from, entry.progress.failover_error) = (None, None);
                     wanted.push(*id);
                 }
@@ -47,7 +49,12 @@ impl LockStateMachine {
     /// Prepares to switch to a new session by recording which locks still await a response on the
     /// current one.
     pub(crate) fn begin_switch(&mut self) {
-        let in_flight = self.entries.iter().filter(|(_, entry)| is_in_flight(entry.phase)).map(|(id, _)| *id).collect();
+        let in_flight = self
+            .entries
+            .iter()
+            .filter(|(_, entry)| is_in_flight(entry.phase))
+            .map(|(id, _)| *id)
+            .collect();
         if let Some(session) = &mut self.session {
             session.awaited_before_switch = Some(in_flight);
         }
@@ -60,11 +67,15 @@ impl LockStateMachine {
     /// responses. Without the response to a release, it could not determine whether the lease was
     /// held until the end.
     pub(crate) fn can_switch(&self) -> bool {
-        let Some(session) = self.session.as_ref().filter(|session| session.is_draining && self.overdue.is_empty()) else {
+        let Some(session) =
+            self.session.as_ref().filter(|session| session.is_draining && self.overdue.is_empty())
+        else {
             return true;
         };
-        let is_awaited = |id: &u64| self.entries.get(id).is_some_and(|entry| is_in_flight(entry.phase));
-        !self.outbox.iter().any(QueuedMessage::is_cleanup) && !session.awaited_before_switch.iter().flatten().any(is_awaited)
+        let is_awaited =
+            |id: &u64| self.entries.get(id).is_some_and(|entry| is_in_flight(entry.phase));
+        !self.outbox.iter().any(QueuedMessage::is_cleanup)
+            && !session.awaited_before_switch.iter().flatten().any(is_awaited)
     }
 
     /// Handles the loss of the session. The outcome of every request in flight is unknown.
@@ -93,7 +104,8 @@ impl LockStateMachine {
             LockPhase::Acquiring { .. } => {
                 entry.progress.is_in_doubt = true;
                 entry.attempt += 1;
-                entry.last_error = Some("the connection to the proxy was lost before it responded".to_owned());
+                entry.last_error =
+                    Some("the connection to the proxy was lost before it responded".to_owned());
                 entry.phase = LockPhase::AcquireQueued { from: None };
             }
             LockPhase::Held { .. } if is_wanted => entry.phase = LockPhase::Detached { from: None },
@@ -115,9 +127,14 @@ impl LockStateMachine {
     /// waiting only for that fail.
     pub(crate) fn on_open_attempt(&mut self, has_succeeded: bool) {
         for id in self.overdue.iter().copied().filter(|_| !has_succeeded).collect::<Vec<_>>() {
-            let Some(progress) = self.entries.get_mut(&id).map(|entry| &mut entry.progress) else { continue };
+            let Some(progress) = self.entries.get_mut(&id).map(|entry| &mut entry.progress) else {
+                continue;
+            };
             progress.failed_proxies += usize::from(progress.failover_error.is_some());
-            if let Some(error) = progress.failover_error.take_if(|_| progress.failed_proxies >= self.settings.proxy_count) {
+            if let Some(error) = progress
+                .failover_error
+                .take_if(|_| progress.failed_proxies >= self.settings.proxy_count)
+            {
                 self.fail_acquire(id, error);
             }
         }
@@ -134,7 +151,8 @@ impl LockStateMachine {
     /// The time is measured until a lease would be declared lost.
     pub(crate) fn min_time_left(&self, now: Instant) -> Option<Duration> {
         let wanted = self.entries.values().filter(|entry| entry.release.is_none());
-        let held = wanted.filter_map(|entry| entry.state.as_ref()).filter(|state| !state.is_lost(now));
+        let held =
+            wanted.filter_map(|entry| entry.state.as_ref()).filter(|state| !state.is_lost(now));
         held.map(|state| state.lost_at().saturating_duration_since(now)).min()
     }
 }
@@ -143,9 +161,10 @@ impl LockStateMachine {
 /// response.
 fn is_in_flight(phase: LockPhase) -> bool {
     match phase {
-        LockPhase::Acquiring { .. } | LockPhase::Adopting { .. } | LockPhase::Releasing { .. } | LockPhase::UnaryReleasing => {
-            true
-        }
+        LockPhase::Acquiring { .. }
+        | LockPhase::Adopting { .. }
+        | LockPhase::Releasing { .. }
+        | LockPhase::UnaryReleasing => true,
         LockPhase::AcquireQueued { .. }
         | LockPhase::Held { .. }
         | LockPhase::Detached { .. }

@@ -13,7 +13,9 @@ use crate::lease_state::LeaseState;
 use crate::outcome::{AcquireError, Contended, LockId, LossReason, Lost, ReleaseError, Released};
 use crate::send_times::offset_send_time;
 
-use super::{LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage, RETRY_DELAY_RANGE};
+use super::{
+    LockEntry, LockPhase, LockStateMachine, ProtocolViolation, QueuedMessage, RETRY_DELAY_RANGE,
+};
 
 /// Numeric gRPC status code, as sent in `SessionFailed.code`.
 pub(super) const CANCELLED: u32 = 1;
@@ -32,7 +34,11 @@ const UNAUTHENTICATED: u32 = 16;
 const BUSY_FAILOVER_TTL_DIVISOR: u32 = 4;
 
 impl LockStateMachine {
-    pub(crate) fn on_message(&mut self, now: Instant, response: SessionResponse) -> Result<(), ProtocolViolation> {
+    pub(crate) fn on_message(
+        &mut self,
+        now: Instant,
+        response: SessionResponse,
+    ) -> Result<(), ProtocolViolation> {
         let Some(session) = &mut self.session else { return Ok(()) };
         session.last_received = now;
         let since_ack = duration(response.since_ack);
@@ -42,38 +48,56 @@ impl LockStateMachine {
             Some(ProxyMessage::Granted(granted)) => {
                 // After a long wait, `MessageSendTimes` may have discarded the request's send time. The
                 // entry stores the exact time until the response arrives.
-                let sent =
-                    self.entry_by_seq.get(&granted.lease).and_then(|id| self.entries.get(id)?.sent_at(response.acked_seq));
+                let sent = self
+                    .entry_by_seq
+                    .get(&granted.lease)
+                    .and_then(|id| self.entries.get(id)?.sent_at(response.acked_seq));
                 let end = match sent {
-                    Some(sent) => offset_send_time(sent, since_ack, now).checked_add(duration(granted.validity)),
+                    Some(sent) => offset_send_time(sent, since_ack, now)
+                        .checked_add(duration(granted.validity)),
                     None => end_of(granted.validity),
                 };
-                let end =
-                    end.ok_or(ProtocolViolation("the proxy granted a lock in reply to a message that this client never sent"))?;
+                let end = end.ok_or(ProtocolViolation(
+                    "the proxy granted a lock in reply to a message that this client never sent",
+                ))?;
                 self.on_granted(now, end, granted);
             }
             Some(ProxyMessage::Renewed(renewed)) => {
-                if let (Some(id), Some(end)) = (self.entry_by_seq.get(&renewed.lease).copied(), end_of(renewed.validity)) {
+                if let (Some(id), Some(end)) =
+                    (self.entry_by_seq.get(&renewed.lease).copied(), end_of(renewed.validity))
+                {
                     self.fit_notice(now, id, duration(renewed.validity));
                     self.on_renewed(now, id, end);
                     self.complete_downgrade(id, response.acked_seq);
                 }
             }
             Some(ProxyMessage::AtRisk(risk)) => {
-                if let Some(state) = self.entry_by_seq.get(&risk.lease).and_then(|id| self.entries.get(id)?.state.as_ref()) {
+                if let Some(state) = self
+                    .entry_by_seq
+                    .get(&risk.lease)
+                    .and_then(|id| self.entries.get(id)?.state.as_ref())
+                {
                     state.mark_at_risk(risk.detail);
                 }
             }
-            Some(ProxyMessage::Lost(lost)) => self.on_lost(now, end_of(lost.validity).unwrap_or(now), &lost),
-            Some(ProxyMessage::Released(response)) => self.on_released(now, response.lease, response.outcome()),
+            Some(ProxyMessage::Lost(lost)) => {
+                self.on_lost(now, end_of(lost.validity).unwrap_or(now), &lost)
+            }
+            Some(ProxyMessage::Released(response)) => {
+                self.on_released(now, response.lease, response.outcome())
+            }
             Some(ProxyMessage::Contended(response)) => self.on_contended(now, response),
-            Some(ProxyMessage::Failed(failed)) if failed.code == INVALID_ARGUMENT && self.is_releasing(failed.request) => {
+            Some(ProxyMessage::Failed(failed))
+                if failed.code == INVALID_ARGUMENT && self.is_releasing(failed.request) =>
+            {
                 self.finish(self.entry_by_seq[&failed.request], Err(ReleaseError(failed.message)));
                 // The session would keep renewing the lease, and closing it would also end the hold.
                 return Err(ProtocolViolation("the proxy rejected a release"));
             }
             Some(ProxyMessage::Failed(failed)) => self.on_failed(now, &failed),
-            Some(ProxyMessage::Draining(_)) => self.session.iter_mut().for_each(|session| session.is_draining = true),
+            Some(ProxyMessage::Draining(_)) => {
+                self.session.iter_mut().for_each(|session| session.is_draining = true)
+            }
             // `SessionOpened` is handled when the session is opened, in `session.rs`.
             Some(ProxyMessage::Opened(_)) | None => {}
         }
@@ -81,12 +105,17 @@ impl LockStateMachine {
     }
 
     fn on_granted(&mut self, now: Instant, end: Instant, granted: proto::SessionGranted) {
-        let entry = self.entry_by_seq.get(&granted.lease).and_then(|id| Some((*id, self.entries.get_mut(id)?)));
+        let entry = self
+            .entry_by_seq
+            .get(&granted.lease)
+            .and_then(|id| Some((*id, self.entries.get_mut(id)?)));
         match entry {
-            Some((id, entry)) if matches!(entry.phase, LockPhase::Acquiring { seq, .. } if seq == granted.lease) => {
+            Some((id, entry)) if matches!(entry.phase, LockPhase::Acquiring { seq, .. } if seq == granted.lease) =>
+            {
                 self.on_first_grant(now, id, end, granted);
             }
-            Some((id, entry)) if matches!(entry.phase, LockPhase::Adopting { seq, .. } if seq == granted.lease) => {
+            Some((id, entry)) if matches!(entry.phase, LockPhase::Adopting { seq, .. } if seq == granted.lease) =>
+            {
                 if let Some(state) = &entry.state {
                     state.set_lock_id(LockId::new(&granted.lock_id));
                 }
@@ -104,14 +133,21 @@ impl LockStateMachine {
         }
     }
 
-    fn on_first_grant(&mut self, now: Instant, id: u64, end: Instant, granted: proto::SessionGranted) {
+    fn on_first_grant(
+        &mut self,
+        now: Instant,
+        id: u64,
+        end: Instant,
+        granted: proto::SessionGranted,
+    ) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let token = match granted.fencing {
             Some(Fencing::FencingToken(number)) => Token::new(number),
             Some(Fencing::NoToken(_)) | None => None,
         };
         // The period counts from the grant. Time spent waiting for the lock is no part of it.
-        entry.min_hold_until = entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
+        entry.min_hold_until =
+            entry.options.lock.min_hold.and_then(|period| now.checked_add(period));
         let hold_ends = entry.options.lock.max_hold.and_then(|max_hold| now.checked_add(max_hold));
         let lock_id = LockId::new(&granted.lock_id);
         let state = LeaseState::new(
@@ -128,9 +164,9 @@ impl LockStateMachine {
             Some(_) if token.is_none() && !entry.options.lock.best_effort_token => {
                 Err(Some("the proxy granted the lock without the required fencing token"))
             }
-            Some(_) if state.is_lost(now) => {
-                Err(Some("the lease was already about to expire when the grant arrived; use a longer TTL"))
-            }
+            Some(_) if state.is_lost(now) => Err(Some(
+                "the lease was already about to expire when the grant arrived; use a longer TTL",
+            )),
             Some(_) => Ok(()),
         };
         if let Err(why) = usability {
@@ -138,14 +174,21 @@ impl LockStateMachine {
             self.entry_by_seq.remove(&granted.lease);
             return match why {
                 None => self.finish(id, Ok(Released::Freed)),
-                Some(why) => self.retry_or_fail(now, id, AcquireError::unavailable(why.to_owned(), None), None),
+                Some(why) => self.retry_or_fail(
+                    now,
+                    id,
+                    AcquireError::unavailable(why.to_owned(), None),
+                    None,
+                ),
             };
         }
         let state = Arc::new(state);
         entry.state = Some(state.clone());
-        entry.phase = LockPhase::Held { lease: granted.lease, late: Some(renewal_overdue_at(now, &state)) };
+        entry.phase =
+            LockPhase::Held { lease: granted.lease, late: Some(renewal_overdue_at(now, &state)) };
         self.overdue.remove(&id);
-        let needs_ttl_reduction = entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
+        let needs_ttl_reduction =
+            entry.options.first_ttl > entry.options.lock.ttl && !entry.progress.uses_long_hold;
         if let Some(caller) = entry.caller.take() {
             // If the caller has gone in the meantime, its drop guard releases the lease.
             let _ = caller.reply.send(Ok(state));
@@ -161,10 +204,13 @@ impl LockStateMachine {
     /// That happens after an operator has lowered `max_ttl`. The full period could then be longer than
     /// a renewal, which would lose the lease.
     fn fit_notice(&self, now: Instant, id: u64, validity: Duration) {
-        let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else { return };
+        let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else {
+            return;
+        };
         let (ttl, notice) = (options.lock.ttl, options.notice);
         // Renewals also get shorter towards the maximum hold, where the whole period is needed.
-        let is_ending = state.max_hold_deadline().is_some_and(|ends| ends < now + validity + validity / 2);
+        let is_ending =
+            state.max_hold_deadline().is_some_and(|ends| ends < now + validity + validity / 2);
         if !is_ending {
             state.set_notice(if validity < ttl / 2 + notice / 2 {
                 notice.mul_f64(validity.div_duration_f64(ttl))
@@ -192,7 +238,8 @@ impl LockStateMachine {
     /// renewal confirms the downgrade if that was sent no later than this message.
     fn complete_downgrade(&mut self, id: u64, acked: u64) {
         let opening = self.entries.get_mut(&id).map(|entry| &mut entry.downgrade);
-        let done = opening.and_then(|opening| opening.take_if(|(seq, _)| seq.is_some_and(|seq| seq <= acked)));
+        let done = opening
+            .and_then(|opening| opening.take_if(|(seq, _)| seq.is_some_and(|seq| seq <= acked)));
         if let Some((_, reply)) = done {
             let _ = reply.send(Ok(()));
         }
@@ -205,13 +252,17 @@ impl LockStateMachine {
         state.shorten(end);
         if matches!(entry.phase, LockPhase::Releasing { .. }) {
             return match lost.reason() {
-                SessionLossReason::NotHeld => self.complete_release(now, id, ReleaseOutcome::NotHeld),
+                SessionLossReason::NotHeld => {
+                    self.complete_release(now, id, ReleaseOutcome::NotHeld)
+                }
                 // The lease's keys may still exist.
                 _ => self.queue_unary_release(id),
             };
         }
         let final_reason = match lost.reason() {
-            SessionLossReason::NotHeld | SessionLossReason::Unspecified => Some(LossReason::NotHeld),
+            SessionLossReason::NotHeld | SessionLossReason::Unspecified => {
+                Some(LossReason::NotHeld)
+            }
             SessionLossReason::MaxHold => Some(LossReason::MaxHold),
             SessionLossReason::NotAllowed => Some(LossReason::Refused),
             SessionLossReason::Revoked => Some(LossReason::Revoked),
@@ -248,7 +299,13 @@ impl LockStateMachine {
     ///
     /// Unless `stay_on_proxy` is set, also requests a failover, in which case the new session takes
     /// the lease over without the delay.
-    fn retry_adoption(&mut self, now: Instant, id: u64, after: Option<Duration>, stay_on_proxy: bool) {
+    fn retry_adoption(
+        &mut self,
+        now: Instant,
+        id: u64,
+        after: Option<Duration>,
+        stay_on_proxy: bool,
+    ) {
         let from = Some(now + self.retry_delay(after));
         self.set_phase(id, LockPhase::Detached { from });
         if self.settings.has_other_proxies() && !stay_on_proxy {
@@ -278,8 +335,9 @@ impl LockStateMachine {
         let Some(id) = self.pending_acquire(response.acquire) else { return };
         let contended = Contended::from(response.contended.unwrap_or_default());
         let after = contended.retry_after;
-        let is_continued =
-            |entry: &LockEntry| entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now);
+        let is_continued = |entry: &LockEntry| {
+            entry.release.is_none() && entry.progress.continues_at.is_some_and(|at| at <= now)
+        };
         if self.entries.get(&id).is_some_and(is_continued) {
             // Any delay would let a later waiter pass.
             return self.retry(id, None, AcquireError::Contended(contended).to_string());
@@ -305,7 +363,9 @@ impl LockStateMachine {
             return self.on_acquire_failed(now, id, failed, after);
         }
         let is_downgrade = |entry: &&mut LockEntry| matches!(&entry.downgrade, Some((Some(seq), _)) if *seq == failed.request);
-        if let Some((_, reply)) = self.entries.values_mut().find(is_downgrade).and_then(|entry| entry.downgrade.take()) {
+        if let Some((_, reply)) =
+            self.entries.values_mut().find(is_downgrade).and_then(|entry| entry.downgrade.take())
+        {
             // FAILED_PRECONDITION is treated as "already shared", as after an earlier downgrade.
             let _ = reply.send(if failed.code == FAILED_PRECONDITION { Ok(()) } else { Err(()) });
             return;
@@ -313,9 +373,14 @@ impl LockStateMachine {
         let Some(id) = self.entry_by_seq.get(&failed.request).copied() else { return };
         let Some(entry) = self.entries.get_mut(&id) else { return };
         match entry.phase {
-            LockPhase::Adopting { .. } if failed.code == INVALID_ARGUMENT || is_auth_error(failed.code) => {
+            LockPhase::Adopting { .. }
+                if failed.code == INVALID_ARGUMENT || is_auth_error(failed.code) =>
+            {
                 if let Some(state) = &entry.state {
-                    state.mark_lost(Lost { reason: LossReason::Refused, detail: failed.message.clone() });
+                    state.mark_lost(Lost {
+                        reason: LossReason::Refused,
+                        detail: failed.message.clone(),
+                    });
                 }
                 self.set_phase(id, LockPhase::Detached { from: None });
                 self.reset_adoptions(id);
@@ -339,7 +404,13 @@ impl LockStateMachine {
         }
     }
 
-    fn on_acquire_failed(&mut self, now: Instant, id: u64, failed: &proto::SessionFailed, after: Option<Duration>) {
+    fn on_acquire_failed(
+        &mut self,
+        now: Instant,
+        id: u64,
+        failed: &proto::SessionFailed,
+        after: Option<Duration>,
+    ) {
         let is_draining = self.session.as_ref().is_some_and(|session| session.is_draining);
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let message = failed.message.clone();
@@ -349,10 +420,22 @@ impl LockStateMachine {
                 self.retry(id, None, message);
             }
             UNAVAILABLE if entry.release.is_none() && self.settings.has_other_proxies() => {
-                self.retry_at_another_proxy(now, id, AcquireError::unavailable(message, after), after);
+                self.retry_at_another_proxy(
+                    now,
+                    id,
+                    AcquireError::unavailable(message, after),
+                    after,
+                );
             }
-            UNAVAILABLE | CANCELLED => self.retry_or_fail(now, id, AcquireError::unavailable(message, after), after),
-            RESOURCE_EXHAUSTED => self.retry_or_fail(now, id, AcquireError::Busy { message, retry_after: after }, after),
+            UNAVAILABLE | CANCELLED => {
+                self.retry_or_fail(now, id, AcquireError::unavailable(message, after), after)
+            }
+            RESOURCE_EXHAUSTED => self.retry_or_fail(
+                now,
+                id,
+                AcquireError::Busy { message, retry_after: after },
+                after,
+            ),
             INVALID_ARGUMENT => self.on_invalid_acquire(id, message),
             ABORTED => self.fail_acquire(id, AcquireError::Deadlock(message)),
             code if is_auth_error(code) => self.fail_acquire(id, AcquireError::NotAllowed(message)),
@@ -371,7 +454,8 @@ impl LockStateMachine {
         };
         let error = match progress.rejection.take() {
             None if is_about_period && entry.release.is_none() => {
-                (progress.uses_long_hold, progress.rejection) = (!progress.uses_long_hold, Some(message.clone()));
+                (progress.uses_long_hold, progress.rejection) =
+                    (!progress.uses_long_hold, Some(message.clone()));
                 return self.retry(id, None, message);
             }
             Some(first) if is_about_period && progress.uses_long_hold => {
@@ -384,10 +468,17 @@ impl LockStateMachine {
 
     /// Requests a failover after the proxy could not serve an acquire, for example because it has no
     /// quorum. A caller whose wait is over still gets one attempt at each proxy.
-    fn retry_at_another_proxy(&mut self, now: Instant, id: u64, error: AcquireError, after: Option<Duration>) {
+    fn retry_at_another_proxy(
+        &mut self,
+        now: Instant,
+        id: u64,
+        error: AcquireError,
+        after: Option<Duration>,
+    ) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.progress.failed_proxies += 1;
-        let is_over = entry.options.wait_deadline.is_some_and(|ends| ends <= now + RETRY_DELAY_RANGE.1);
+        let is_over =
+            entry.options.wait_deadline.is_some_and(|ends| ends <= now + RETRY_DELAY_RANGE.1);
         if is_over && entry.progress.failed_proxies < self.settings.proxy_count {
             entry.progress.failover_error = Some(error.clone());
             self.retry(id, Some(now + self.settings.retry_timeout), error.to_string());
@@ -403,7 +494,13 @@ impl LockStateMachine {
     ///
     /// It fails if the caller has cancelled it, or if its wait deadline would pass before the
     /// retry.
-    fn retry_or_fail(&mut self, now: Instant, id: u64, error: AcquireError, after: Option<Duration>) {
+    fn retry_or_fail(
+        &mut self,
+        now: Instant,
+        id: u64,
+        error: AcquireError,
+        after: Option<Duration>,
+    ) {
         let from = now + self.retry_delay(after);
         let Some(entry) = self.entries.get_mut(&id) else { return };
         if entry.release.is_some() || entry.options.wait_deadline.is_some_and(|ends| ends <= from) {

@@ -156,7 +156,11 @@ impl LockEntry {
     /// The request is either an acquire or a move to a new session.
     fn sent_at(&self, number: u64) -> Option<Instant> {
         match self.phase {
-            LockPhase::Acquiring { seq, sent, .. } | LockPhase::Adopting { seq, sent, .. } if seq == number => Some(sent),
+            LockPhase::Acquiring { seq, sent, .. } | LockPhase::Adopting { seq, sent, .. }
+                if seq == number =>
+            {
+                Some(sent)
+            }
             _ => None,
         }
     }
@@ -174,7 +178,9 @@ impl LockEntry {
 
     fn next_deadline(&self, retry_timeout: Duration) -> Option<Instant> {
         let by_phase = match self.phase {
-            LockPhase::AcquireQueued { from } | LockPhase::Detached { from } | LockPhase::UnaryReleaseQueued { from } => from,
+            LockPhase::AcquireQueued { from }
+            | LockPhase::Detached { from }
+            | LockPhase::UnaryReleaseQueued { from } => from,
             LockPhase::Acquiring { late, .. }
             | LockPhase::Held { late, .. }
             | LockPhase::Adopting { late, .. }
@@ -188,7 +194,10 @@ impl LockEntry {
             true => state.valid_until(),
             false => state.lost_at(),
         });
-        [by_phase, asked, ends, self.release.as_ref().map(|leaving| leaving.deadline)].into_iter().flatten().min()
+        [by_phase, asked, ends, self.release.as_ref().map(|leaving| leaving.deadline)]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -304,18 +313,28 @@ impl LockStateMachine {
             return;
         }
         // A maximum hold also caps the first TTL.
-        let uses_long_hold =
-            options.lock.min_hold.is_some() && options.lock.max_hold.is_some_and(|max| max < options.first_ttl);
+        let uses_long_hold = options.lock.min_hold.is_some()
+            && options.lock.max_hold.is_some_and(|max| max < options.first_ttl);
         let entry = self.insert_entry(id, options, lease_permit);
-        (entry.request_id, entry.caller, entry.progress.uses_long_hold) = (request_id, Some(caller), uses_long_hold);
+        (entry.request_id, entry.caller, entry.progress.uses_long_hold) =
+            (request_id, Some(caller), uses_long_hold);
         self.enqueue(QueuedMessage::Acquire(id));
         self.update_timer(id);
     }
 
     /// Starts holding a lease that another process has acquired, and moves it to this session.
-    pub(super) fn attach(&mut self, id: u64, options: AcquireOptions, state: Arc<LeaseState>, permit: OwnedSemaphorePermit) {
+    pub(super) fn attach(
+        &mut self,
+        id: u64,
+        options: AcquireOptions,
+        state: Arc<LeaseState>,
+        permit: OwnedSemaphorePermit,
+    ) {
         if self.is_closed {
-            return state.mark_lost(Lost { reason: LossReason::Closed, detail: "the client was shut down".to_owned() });
+            return state.mark_lost(Lost {
+                reason: LossReason::Closed,
+                detail: "the client was shut down".to_owned(),
+            });
         }
         let entry = self.insert_entry(id, options, permit);
         (entry.state, entry.phase) = (Some(state), LockPhase::Detached { from: None });
@@ -326,14 +345,23 @@ impl LockStateMachine {
     /// Forgets a lease without releasing it. The caller must then break the session. Fails unless the
     /// lease is valid and in a session, because its lock ID could otherwise be about to change.
     pub(super) fn detach(&mut self, now: Instant, id: u64) -> Result<(), ()> {
-        let entry =
-            self.entries.get(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }) && entry.release.is_none());
-        entry.and_then(|entry| entry.state.as_ref()).filter(|state| !state.is_lost(now)).ok_or(())?;
+        let entry = self.entries.get(&id).filter(|entry| {
+            matches!(entry.phase, LockPhase::Held { .. }) && entry.release.is_none()
+        });
+        entry
+            .and_then(|entry| entry.state.as_ref())
+            .filter(|state| !state.is_lost(now))
+            .ok_or(())?;
         self.finish(id, Ok(Released::NotHeld));
         Ok(())
     }
 
-    fn insert_entry(&mut self, id: u64, options: AcquireOptions, lease_permit: OwnedSemaphorePermit) -> &mut LockEntry {
+    fn insert_entry(
+        &mut self,
+        id: u64,
+        options: AcquireOptions,
+        lease_permit: OwnedSemaphorePermit,
+    ) -> &mut LockEntry {
         *self.ttls.entry(options.lock.ttl).or_default() += 1;
         let entry = LockEntry {
             options,
@@ -355,7 +383,12 @@ impl LockStateMachine {
     }
 
     /// Releases the lease of lock `id`, or cancels its acquire if that is still pending.
-    pub(super) fn release(&mut self, now: Instant, id: u64, reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>) {
+    pub(super) fn release(
+        &mut self,
+        now: Instant,
+        id: u64,
+        reply: Option<oneshot::Sender<Result<Released, ReleaseError>>>,
+    ) {
         let Some(entry) = self.entries.get_mut(&id) else {
             if let Some(reply) = reply {
                 let _ = reply.send(Ok(Released::NotHeld));
@@ -365,7 +398,10 @@ impl LockStateMachine {
         entry.caller = None;
         let is_first = entry.release.is_none();
         // Stop retrying shortly after the lease expires, when nothing is left to release.
-        let ends = entry.state.as_ref().map(|state| state.valid_until().max(now) + self.settings.retry_timeout / 10);
+        let ends = entry
+            .state
+            .as_ref()
+            .map(|state| state.valid_until().max(now) + self.settings.retry_timeout / 10);
         let until = ends.into_iter().fold(now + self.settings.retry_timeout, Instant::min);
         let was_valid = entry.state.as_ref().is_some_and(|state| !state.is_lost(now));
         let ends = entry.state.as_ref().map_or(now, |state| state.valid_until());
@@ -419,7 +455,8 @@ impl LockStateMachine {
     /// Queues a request to downgrade an exclusive lock to a shared lock. Replies with `Err` if the
     /// lease is not currently held in a session.
     pub(super) fn downgrade(&mut self, id: u64, reply: oneshot::Sender<Result<(), ()>>) {
-        let held = self.entries.get_mut(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }));
+        let held =
+            self.entries.get_mut(&id).filter(|entry| matches!(entry.phase, LockPhase::Held { .. }));
         match held {
             Some(entry) => {
                 // A shared lease has no minimum hold, and a proxy rejects a release that requests one.
@@ -436,7 +473,10 @@ impl LockStateMachine {
         for id in self.entries.keys().copied().collect::<Vec<_>>() {
             let Some(entry) = self.entries.get_mut(&id) else { continue };
             if let Some(state) = entry.state.as_ref().filter(|_| entry.release.is_none()) {
-                state.mark_lost(Lost { reason: LossReason::Closed, detail: "the client was shut down".to_owned() });
+                state.mark_lost(Lost {
+                    reason: LossReason::Closed,
+                    detail: "the client was shut down".to_owned(),
+                });
                 self.update_timer(id);
             } else if let Some(caller) = entry.caller.take() {
                 let _ = caller.reply.send(Err(AcquireError::Closed));
@@ -470,7 +510,12 @@ impl LockStateMachine {
     /// A lease that expired while its release was in flight counts as freed, because it was valid
     /// for as long as its holder used it.
     fn complete_release(&mut self, now: Instant, id: u64, outcome: ReleaseOutcome) {
-        if self.entries.get(&id).and_then(|entry| entry.release.as_ref()).is_some_and(|leaving| leaving.lease_expiry <= now) {
+        if self
+            .entries
+            .get(&id)
+            .and_then(|entry| entry.release.as_ref())
+            .is_some_and(|leaving| leaving.lease_expiry <= now)
+        {
             self.mark_release_in_doubt(id);
         }
         self.finish(id, release_result(outcome));
@@ -520,7 +565,9 @@ impl LockStateMachine {
         let Some(leaving) = entry.release else { return };
         let outcome = match outcome {
             // The lease was valid, so an earlier attempt freed it or it expired after use.
-            Ok(Released::NotHeld) if leaving.was_valid && leaving.is_in_doubt => Ok(Released::Freed),
+            Ok(Released::NotHeld) if leaving.was_valid && leaving.is_in_doubt => {
+                Ok(Released::Freed)
+            }
             outcome => outcome,
         };
         for reply in leaving.replies {
@@ -547,8 +594,13 @@ impl LockStateMachine {
     /// The suggestion (100 ms by default) is clamped to `RETRY_DELAY_RANGE`, then scaled by a
     /// random factor between 0.5 and 1.
     fn retry_delay(&mut self, after: Option<Duration>) -> Duration {
-        self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let pause = after.unwrap_or(RETRY_DELAY_RANGE.0 * 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
+        self.random = self
+            .random
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
+        let pause = after
+            .unwrap_or(RETRY_DELAY_RANGE.0 * 10)
+            .clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
         pause / 2 + pause.mul_f64((self.random >> 33) as f64 / f64::from(1_u32 << 31)) / 2
     }
 }
@@ -573,9 +625,10 @@ fn release_result(outcome: ReleaseOutcome) -> Result<Released, ReleaseError> {
     match outcome {
         ReleaseOutcome::Released => Ok(Released::Freed),
         ReleaseOutcome::NotHeld => Ok(Released::NotHeld),
-        ReleaseOutcome::Unspecified => {
-            Err(ReleaseError("the proxy's response to the release does not state whether the lock was released".to_owned()))
-        }
+        ReleaseOutcome::Unspecified => Err(ReleaseError(
+            "the proxy's response to the release does not state whether the lock was released"
+                .to_owned(),
+        )),
     }
 }
 

@@ -120,19 +120,29 @@ impl LockStateMachine {
         SessionRequest { seq, message: Some(message) }
     }
 
-    pub(super) fn build_message(&mut self, queued: QueuedMessage, seq: u64, now: Instant) -> Option<ClientMessage> {
+    pub(super) fn build_message(
+        &mut self,
+        queued: QueuedMessage,
+        seq: u64,
+        now: Instant,
+    ) -> Option<ClientMessage> {
         match queued {
             QueuedMessage::Acquire(id) => self.acquire_message(id, seq, now),
             QueuedMessage::Adopt(id) => self.adopt_message(id, seq, now),
             QueuedMessage::Release(id) => self.release_message(id, seq, now),
-            QueuedMessage::Cancel(acquire) => {
-                self.entry_by_seq.contains_key(&acquire).then_some(ClientMessage::Cancel(proto::SessionCancel { acquire }))
-            }
+            QueuedMessage::Cancel(acquire) => self
+                .entry_by_seq
+                .contains_key(&acquire)
+                .then_some(ClientMessage::Cancel(proto::SessionCancel { acquire })),
             QueuedMessage::Downgrade(id) => {
                 let entry = self.entries.get_mut(&id)?;
                 let LockPhase::Held { lease, .. } = entry.phase else { return None };
                 entry.downgrade.as_mut()?.0 = Some(seq);
-                Some(ClientMessage::Renew(proto::SessionRenew { lease, ttl: None, downgrade: true }))
+                Some(ClientMessage::Renew(proto::SessionRenew {
+                    lease,
+                    ttl: None,
+                    downgrade: true,
+                }))
             }
             QueuedMessage::ReduceTtl(id) => {
                 let entry = self.entries.get(&id)?;
@@ -151,15 +161,21 @@ impl LockStateMachine {
 
     fn acquire_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
         let session = self.session.as_ref().filter(|session| !session.is_draining)?;
-        let entry = self.entries.get_mut(&id).filter(|entry| entry.phase == LockPhase::AcquireQueued { from: None })?;
+        let entry = self
+            .entries
+            .get_mut(&id)
+            .filter(|entry| entry.phase == LockPhase::AcquireQueued { from: None })?;
         let options = &entry.options;
         let (progress, abandon) = (&mut entry.progress, entry.release.is_some());
         let slice = match session.keeps_place {
             false => MAX_WAIT,
-            true if self.settings.has_other_proxies() && progress.first_sent.is_none() => FIRST_WAIT_SLICE,
+            true if self.settings.has_other_proxies() && progress.first_sent.is_none() => {
+                FIRST_WAIT_SLICE
+            }
             true => WAIT_SLICE,
         };
-        let left = options.wait_deadline.map_or(Duration::MAX, |ends| ends.saturating_duration_since(now));
+        let left =
+            options.wait_deadline.map_or(Duration::MAX, |ends| ends.saturating_duration_since(now));
         let wait = if abandon { Duration::ZERO } else { left.min(slice) };
         // The margin allows for a proxy whose clock runs faster.
         progress.continues_at = (left > slice).then(|| now + slice - slice / 10);
@@ -172,7 +188,11 @@ impl LockStateMachine {
         };
         let request = proto::AcquireRequest {
             name: options.lock.name.clone(),
-            ttl: Some(proto_duration(if hold_for.is_some() { options.lock.ttl } else { options.first_ttl })),
+            ttl: Some(proto_duration(if hold_for.is_some() {
+                options.lock.ttl
+            } else {
+                options.first_ttl
+            })),
             wait: Some(proto_duration(wait)),
             owner: options.owner.clone(),
             mode: if hold_for.is_some() { proto::LockMode::Hold } else { mode(options) }.into(),
@@ -180,11 +200,17 @@ impl LockStateMachine {
             request_id: entry.request_id.to_vec().into(),
             attempt: entry.attempt,
             // A lease with less validity than the notice period would be lost on arrival.
-            min_validity: Some(proto_duration((options.notice + Duration::from_millis(1)).min(options.lock.ttl))),
+            min_validity: Some(proto_duration(
+                (options.notice + Duration::from_millis(1)).min(options.lock.ttl),
+            )),
             slots: options.lock.slots,
             reason: options.lock.reason.clone(),
             take_over: options.lock.takes_over && !abandon,
-            deadlock: if options.lock.while_holding.is_empty() { 0 } else { proto::DeadlockPolicy::Refuse.into() },
+            deadlock: if options.lock.while_holding.is_empty() {
+                0
+            } else {
+                proto::DeadlockPolicy::Refuse.into()
+            },
             while_holding: options.lock.while_holding.clone(),
             more_names: options.lock.more_names.clone(),
             subtree: options.lock.is_subtree,
@@ -193,21 +219,31 @@ impl LockStateMachine {
             abandon,
         };
         let max_hold = options.lock.max_hold.map(proto_duration);
-        entry.phase = LockPhase::Acquiring { seq, sent: now, late: Some(now + wait + self.settings.retry_timeout / 3) };
+        entry.phase = LockPhase::Acquiring {
+            seq,
+            sent: now,
+            late: Some(now + wait + self.settings.retry_timeout / 3),
+        };
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
         Some(ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), max_hold }))
     }
 
     fn adopt_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
-        let entry = self.entries.get_mut(&id).filter(|entry| entry.phase == LockPhase::Detached { from: None })?;
+        let entry = self
+            .entries
+            .get_mut(&id)
+            .filter(|entry| entry.phase == LockPhase::Detached { from: None })?;
         let state = entry.state.as_ref()?;
         if state.is_lost(now) && entry.release.is_none() {
             return None;
         }
         entry.adopt_attempts += 1;
-        entry.phase = LockPhase::Adopting { seq, sent: now, late: Some(midpoint(now, state.lost_at())) };
-        let left = state.max_hold_deadline().map(|ends| ends.saturating_duration_since(now).max(MIN_MAX_HOLD));
+        entry.phase =
+            LockPhase::Adopting { seq, sent: now, late: Some(midpoint(now, state.lost_at())) };
+        let left = state
+            .max_hold_deadline()
+            .map(|ends| ends.saturating_duration_since(now).max(MIN_MAX_HOLD));
         let adopt = proto::SessionAdopt {
             lock_id: state.lock_id().as_str().to_owned(),
             ttl: Some(proto_duration(entry.options.lock.ttl)),
@@ -223,10 +259,14 @@ impl LockStateMachine {
     fn release_message(&mut self, id: u64, seq: u64, now: Instant) -> Option<ClientMessage> {
         let entry = self.entries.get_mut(&id)?;
         let LockPhase::Held { lease, .. } = entry.phase else { return None };
-        entry.phase = LockPhase::Releasing { lease, seq, late: Some(now + self.settings.retry_timeout / 3) };
+        entry.phase =
+            LockPhase::Releasing { lease, seq, late: Some(now + self.settings.retry_timeout / 3) };
         self.entry_by_seq.insert(seq, id);
         self.update_timer(id);
-        Some(ClientMessage::Release(proto::SessionRelease { lease, keep_for: self.keep_for(now, id) }))
+        Some(ClientMessage::Release(proto::SessionRelease {
+            lease,
+            keep_for: self.keep_for(now, id),
+        }))
     }
 
     /// Returns the next lease to release with a unary `Release` RPC, and marks that release as in
@@ -238,8 +278,10 @@ impl LockStateMachine {
             return None;
         }
         while let Some(id) = self.unary_release_queue.pop_front() {
-            let Some(entry) =
-                self.entries.get_mut(&id).filter(|entry| entry.phase == LockPhase::UnaryReleaseQueued { from: None })
+            let Some(entry) = self
+                .entries
+                .get_mut(&id)
+                .filter(|entry| entry.phase == LockPhase::UnaryReleaseQueued { from: None })
             else {
                 continue;
             };
@@ -252,7 +294,12 @@ impl LockStateMachine {
         None
     }
 
-    pub(crate) fn on_unary_release_done(&mut self, now: Instant, id: u64, outcome: Option<ReleaseOutcome>) {
+    pub(crate) fn on_unary_release_done(
+        &mut self,
+        now: Instant,
+        id: u64,
+        outcome: Option<ReleaseOutcome>,
+    ) {
         match outcome {
             Some(outcome) => self.complete_release(now, id, outcome),
             None => {
@@ -269,7 +316,9 @@ impl LockStateMachine {
 /// An exclusive request with options that old proxies would silently ignore uses the mode `All`,
 /// which those proxies reject.
 fn mode(options: &AcquireOptions) -> proto::LockMode {
-    let needs_all = options.lock.min_hold.is_some() || options.lock.is_subtree || !options.lock.more_names.is_empty();
+    let needs_all = options.lock.min_hold.is_some()
+        || options.lock.is_subtree
+        || !options.lock.more_names.is_empty();
     match (options.lock.is_shared, needs_all) {
         (true, _) => proto::LockMode::Shared,
         (false, true) => proto::LockMode::All,

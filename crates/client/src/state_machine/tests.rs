@@ -39,10 +39,19 @@ struct Harness {
 impl Harness {
     fn new(has_others: bool) -> Self {
         let keeper = LockStateMachine::new(
-            StateMachineConfig { retry_timeout: RETRY_TIMEOUT, proxy_count: 1 + usize::from(has_others) },
+            StateMachineConfig {
+                retry_timeout: RETRY_TIMEOUT,
+                proxy_count: 1 + usize::from(has_others),
+            },
             1,
         );
-        Self { machine: keeper, now: Instant::now(), next_id: 1, keeps_place: false, permits: Arc::new(Semaphore::new(10_000)) }
+        Self {
+            machine: keeper,
+            now: Instant::now(),
+            next_id: 1,
+            keeps_place: false,
+            permits: Arc::new(Semaphore::new(10_000)),
+        }
     }
 
     /// Creates a harness with an open session.
@@ -73,7 +82,13 @@ impl Harness {
         let id = self.next_id;
         self.next_id += 1;
         let [_call, place] = [(); 2].map(|()| self.permits.clone().try_acquire_owned().unwrap());
-        self.machine.acquire(id, options, [7; 16], PendingCaller { reply: answer, _call_permit: _call }, place);
+        self.machine.acquire(
+            id,
+            options,
+            [7; 16],
+            PendingCaller { reply: answer, _call_permit: _call },
+            place,
+        );
         (id, reply_rx)
     }
 
@@ -109,7 +124,12 @@ impl Harness {
     }
 
     fn receive(&mut self, acked_seq: u64, message: ProxyMessage) {
-        self.machine.on_message(self.now, SessionResponse { acked_seq, since_ack: None, message: Some(message) }).unwrap();
+        self.machine
+            .on_message(
+                self.now,
+                SessionResponse { acked_seq, since_ack: None, message: Some(message) },
+            )
+            .unwrap();
     }
 
     fn jump_time(&mut self, duration: Duration) {
@@ -152,15 +172,28 @@ fn renewed(lease: u64, validity: u64) -> ProxyMessage {
 
 fn lost(lease: u64, validity: u64, reason: SessionLossReason) -> ProxyMessage {
     let validity = proto_duration(ms(validity));
-    ProxyMessage::Lost(proto::SessionLost { lease, validity, reason: reason.into(), detail: "gone".to_owned() })
+    ProxyMessage::Lost(proto::SessionLost {
+        lease,
+        validity,
+        reason: reason.into(),
+        detail: "gone".to_owned(),
+    })
 }
 
 fn failed(request: u64, code: u32) -> ProxyMessage {
-    ProxyMessage::Failed(proto::SessionFailed { request, code, message: "no".to_owned(), retry_after: proto_duration(ms(20)) })
+    ProxyMessage::Failed(proto::SessionFailed {
+        request,
+        code,
+        message: "no".to_owned(),
+        retry_after: proto_duration(ms(20)),
+    })
 }
 
 fn freed(lease: u64) -> ProxyMessage {
-    ProxyMessage::Released(proto::SessionReleased { lease, outcome: ReleaseOutcome::Released.into() })
+    ProxyMessage::Released(proto::SessionReleased {
+        lease,
+        outcome: ReleaseOutcome::Released.into(),
+    })
 }
 
 /// Otherwise, a holder that crashes late would block others for another whole period.
@@ -208,24 +241,36 @@ fn release_sends_the_minimum_hold_left_since_the_grant_unless_cleared() {
         }
         harness.machine.release(harness.now, id, None);
         let keep_for = if has_failed { None } else { proto_duration(ms(6_000)) };
-        assert_eq!(harness.expect_one_message().1, ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for }));
+        assert_eq!(
+            harness.expect_one_message().1,
+            ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for })
+        );
     }
 }
 
 fn invalid(request: u64, message: &str) -> ProxyMessage {
-    ProxyMessage::Failed(proto::SessionFailed { request, code: 3, message: message.to_owned(), retry_after: None })
+    ProxyMessage::Failed(proto::SessionFailed {
+        request,
+        code: 3,
+        message: message.to_owned(),
+        retry_after: None,
+    })
 }
 
 /// Requests a period of a day, lets the proxy reject the long TTL, and returns the second request.
 fn request_long_hold(harness: &mut Harness) -> (u64, oneshot::Receiver<AcquireResult>, u64) {
     let day = ms(86_400_000);
     let lock = LockOptions { min_hold: Some(day), ..lock_options() };
-    let (id, reply) = harness.acquire(AcquireOptions { first_ttl: day, lock, ..harness.options(Duration::ZERO) });
+    let (id, reply) =
+        harness.acquire(AcquireOptions { first_ttl: day, lock, ..harness.options(Duration::ZERO) });
     let (seq, _) = harness.expect_acquire();
     harness.receive(seq, invalid(seq, "ttl: too long"));
     let (seq, second) = harness.expect_acquire();
     let second = second.request.unwrap();
-    assert_eq!((second.mode(), second.ttl, second.hold_for), (proto::LockMode::Hold, proto_duration(TTL), proto_duration(day)));
+    assert_eq!(
+        (second.mode(), second.ttl, second.hold_for),
+        (proto::LockMode::Hold, proto_duration(TTL), proto_duration(day))
+    );
     (id, reply, seq)
 }
 
@@ -248,7 +293,13 @@ fn a_rejected_release_breaks_the_session_so_that_the_hold_stays() {
     let (acked_seq, _) = harness.expect_one_message();
     let message = Some(invalid(acked_seq, "keep_for: too long"));
     assert!(
-        harness.machine.on_message(harness.now, proto::SessionResponse { acked_seq, message, ..Default::default() }).is_err()
+        harness
+            .machine
+            .on_message(
+                harness.now,
+                proto::SessionResponse { acked_seq, message, ..Default::default() }
+            )
+            .is_err()
     );
     assert!(released.try_recv().unwrap().unwrap_err().to_string().contains("keep_for: too long"));
 }
@@ -263,7 +314,10 @@ fn a_cancelled_long_hold_with_an_unknown_result_is_abandoned() {
     let (seq, acquire) = harness.expect_acquire();
     assert!(acquire.request.is_some_and(|request| request.abandon && request.attempt == 3));
     harness.receive(seq, granted(seq, "rl1_first", 9_000));
-    assert_eq!(harness.expect_one_message().1, ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for: None }));
+    assert_eq!(
+        harness.expect_one_message().1,
+        ClientMessage::Release(proto::SessionRelease { lease: seq, keep_for: None })
+    );
 }
 
 #[test]
@@ -274,9 +328,15 @@ fn a_long_wait_continues_at_once_and_states_its_age() {
     let (seq, first) = harness.expect_acquire();
     assert_eq!(first.request.unwrap().wait, proto_duration(ms(20_000)));
     harness.now += ms(20_001);
-    harness.receive(seq, ProxyMessage::Contended(proto::SessionContended { acquire: seq, contended: None }));
+    harness.receive(
+        seq,
+        ProxyMessage::Contended(proto::SessionContended { acquire: seq, contended: None }),
+    );
     let second = harness.expect_acquire().1.request.unwrap();
-    assert_eq!((second.wait, second.waited), (proto_duration(ms(9_999)), proto_duration(ms(20_001))));
+    assert_eq!(
+        (second.wait, second.waited),
+        (proto_duration(ms(9_999)), proto_duration(ms(20_001)))
+    );
 }
 
 #[test]
@@ -294,7 +354,10 @@ fn an_acquire_without_a_wait_tries_each_proxy_once() {
             let (seq, _) = harness.expect_acquire();
             harness.receive(seq, failed(seq, UNAVAILABLE));
         }
-        assert!(matches!(reply.try_recv(), Ok(Err(AcquireError::Unavailable { .. }))) && !harness.machine.needs_failover());
+        assert!(
+            matches!(reply.try_recv(), Ok(Err(AcquireError::Unavailable { .. })))
+                && !harness.machine.needs_failover()
+        );
     }
 }
 
@@ -304,7 +367,10 @@ fn short_renewals_shorten_the_notice_period() {
     let (_, lease, state) = harness.acquire_granted();
     for _ in 0..100 {
         harness.advance_time(ms(100));
-        let seq = harness.machine.record_send(ClientMessage::KeepAlive(Default::default()), harness.now).seq;
+        let seq = harness
+            .machine
+            .record_send(ClientMessage::KeepAlive(Default::default()), harness.now)
+            .seq;
         harness.receive(seq, renewed(lease, 400));
     }
     assert_eq!(state.lost_at(), harness.now + ms(380));
@@ -318,7 +384,8 @@ fn excessive_since_ack_is_capped() {
     let (seq, _) = harness.expect_acquire();
     harness.jump_time(ms(700));
     let since_ack = proto_duration(Duration::from_secs(i64::MAX as u64));
-    let response = SessionResponse { acked_seq: seq, since_ack, message: Some(granted(seq, "rl1_a", 9_000)) };
+    let response =
+        SessionResponse { acked_seq: seq, since_ack, message: Some(granted(seq, "rl1_a", 9_000)) };
     harness.machine.on_message(harness.now, response).unwrap();
     assert!(reply_rx.try_recv().unwrap().unwrap().valid_until() <= harness.now + ms(9_000));
 }
@@ -330,11 +397,20 @@ fn validity_counts_from_send_time() {
     let sent = harness.now;
     let (seq, acquire) = harness.expect_acquire();
     let request = acquire.request.unwrap();
-    assert_eq!((request.name.as_str(), request.owner.as_str(), request.attempt), ("orders/42", "ann", 1));
-    assert_eq!((duration(request.ttl), duration(request.wait), request.request_id.len()), (TTL, ms(3_000), 16));
+    assert_eq!(
+        (request.name.as_str(), request.owner.as_str(), request.attempt),
+        ("orders/42", "ann", 1)
+    );
+    assert_eq!(
+        (duration(request.ttl), duration(request.wait), request.request_id.len()),
+        (TTL, ms(3_000), 16)
+    );
     harness.jump_time(ms(700));
-    let response =
-        SessionResponse { acked_seq: seq, since_ack: proto_duration(ms(40)), message: Some(granted(seq, "rl1_a", 9_000)) };
+    let response = SessionResponse {
+        acked_seq: seq,
+        since_ack: proto_duration(ms(40)),
+        message: Some(granted(seq, "rl1_a", 9_000)),
+    };
     harness.machine.on_message(harness.now, response).unwrap();
     let state = reply_rx.try_recv().unwrap().unwrap();
     assert_eq!(state.valid_until(), sent + ms(9_040));
@@ -364,7 +440,11 @@ fn grant_for_unsent_message_is_protocol_violation() {
     let mut harness = Harness::connected(true);
     let _asked = harness.acquire(harness.options(Duration::ZERO));
     let (seq, _) = harness.expect_acquire();
-    let response = SessionResponse { acked_seq: seq + 1, since_ack: None, message: Some(granted(seq, "rl1_a", 9_000)) };
+    let response = SessionResponse {
+        acked_seq: seq + 1,
+        since_ack: None,
+        message: Some(granted(seq, "rl1_a", 9_000)),
+    };
     assert!(harness.machine.on_message(harness.now, response).is_err());
 }
 
@@ -414,7 +494,10 @@ fn adoption_is_retried_with_increasing_attempts() {
         harness.jump_time(ms(500));
         harness.connect();
         let (_, adopt) = harness.expect_adopt();
-        assert_eq!((adopt.lock_id.as_str(), adopt.attempt, duration(adopt.ttl)), ("rl1_first", attempt, TTL));
+        assert_eq!(
+            (adopt.lock_id.as_str(), adopt.attempt, duration(adopt.ttl)),
+            ("rl1_first", attempt, TTL)
+        );
     }
     // A temporary failure triggers a retry at the next proxy.
     harness.machine.on_disconnect();
@@ -428,10 +511,17 @@ fn adoption_is_retried_with_increasing_attempts() {
     assert_eq!(adopt.attempt, 4);
     assert_eq!(state.valid_until(), end, "only a successful response extends the lease");
     harness.receive(seq, granted(seq, "rl1_second", 9_000));
-    assert_eq!((state.lock_id().as_str(), state.valid_until()), ("rl1_second", harness.now + ms(9_000)));
+    assert_eq!(
+        (state.lock_id().as_str(), state.valid_until()),
+        ("rl1_second", harness.now + ms(9_000))
+    );
     assert!(!state.is_lost(harness.now) && !harness.machine.needs_failover());
     harness.receive(seq, renewed(seq, 9_500));
-    assert_eq!(state.valid_until(), harness.now + ms(9_500), "the lease number is the adoption's seq");
+    assert_eq!(
+        state.valid_until(),
+        harness.now + ms(9_500),
+        "the lease number is the adoption's seq"
+    );
     harness.machine.on_disconnect();
     harness.connect();
     let (_, adopt) = harness.expect_adopt();
@@ -472,8 +562,11 @@ fn acquire_times_out_after_wait_plus_retry_timeout() {
 fn contended_acquire_is_retried_until_wait_ends() {
     let mut harness = Harness::connected(true);
     let contended = |acquire| {
-        let contended =
-            proto::Contended { owner: "bob".to_owned(), retry_after: proto_duration(ms(300)), ..Default::default() };
+        let contended = proto::Contended {
+            owner: "bob".to_owned(),
+            retry_after: proto_duration(ms(300)),
+            ..Default::default()
+        };
         ProxyMessage::Contended(proto::SessionContended { acquire, contended: Some(contended) })
     };
     let (_, mut reply_rx) = harness.acquire(harness.options(ms(5_000)));
@@ -485,7 +578,9 @@ fn contended_acquire_is_retried_until_wait_ends() {
     assert_eq!(again.request.unwrap().attempt, 2);
     harness.advance_time(ms(4_600));
     harness.receive(seq, contended(seq));
-    let Err(AcquireError::Contended(by)) = reply_rx.try_recv().unwrap() else { panic!("not contended") };
+    let Err(AcquireError::Contended(by)) = reply_rx.try_recv().unwrap() else {
+        panic!("not contended")
+    };
     assert_eq!((by.owner.as_deref(), by.retry_after), (Some("bob"), ms(300)));
 }
 
@@ -500,7 +595,10 @@ fn abandoned_acquire_is_cancelled_and_late_grant_released() {
     assert_eq!(cancel, ClientMessage::Cancel(proto::SessionCancel { acquire: seq }));
     harness.receive(seq, granted(seq, "rl1_a", 9_000));
     let (_, release) = harness.expect_one_message();
-    assert_eq!(release, ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() }));
+    assert_eq!(
+        release,
+        ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() })
+    );
     assert!(harness.machine.is_idle());
 
     // A cancellation that arrives before the grant needs no release.
@@ -522,7 +620,10 @@ fn nearly_expired_grant_is_released_and_retried() {
     harness.receive(seq, granted(seq, "rl1_a", 9_000));
     assert!(reply_rx.try_recv().is_err());
     let (_, release) = harness.expect_one_message();
-    assert_eq!(release, ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() }));
+    assert_eq!(
+        release,
+        ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() })
+    );
     harness.advance_time(ms(200));
     let (again, acquire) = harness.expect_acquire();
     assert_eq!(acquire.request.unwrap().attempt, 2);
@@ -549,7 +650,10 @@ fn overdue_renewal_triggers_failover() {
         harness.advance_time(ms(4_600));
         if !is_silent {
             let detail = "no quorum".to_owned();
-            harness.receive(seq, ProxyMessage::AtRisk(proto::SessionAtRisk { lease: seq, validity: None, detail }));
+            harness.receive(
+                seq,
+                ProxyMessage::AtRisk(proto::SessionAtRisk { lease: seq, validity: None, detail }),
+            );
         }
         harness.advance_time(ms(3_800));
         assert!(!state.is_lost(harness.now));
@@ -573,14 +677,15 @@ fn late_renewal_does_not_revive_lost_lease() {
     assert_eq!(state.valid_until(), end);
     // The lease is not released during the notice period, while its holder stops.
     harness.advance_time(ms(499));
-    assert!(harness.drain_outbound().iter().all(|(_, message)| matches!(message, ClientMessage::KeepAlive(_))));
-    harness.advance_time(ms(2));
     assert!(
         harness
             .drain_outbound()
             .iter()
-            .any(|(_, message)| *message == ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() }))
+            .all(|(_, message)| matches!(message, ClientMessage::KeepAlive(_)))
     );
+    harness.advance_time(ms(2));
+    assert!(harness.drain_outbound().iter().any(|(_, message)| *message
+        == ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() })));
 }
 
 #[test]
@@ -590,7 +695,10 @@ fn reported_loss_is_immediate_unless_recoverable() {
     harness.jump_time(ms(1_000));
     harness.receive(seq, lost(seq, 300, SessionLossReason::NotHeld));
     assert!(state.is_lost(harness.now));
-    assert!(state.valid_until() <= harness.now, "the lease expired 300 ms after the acquire was sent");
+    assert!(
+        state.valid_until() <= harness.now,
+        "the lease expired 300 ms after the acquire was sent"
+    );
 
     // After a loss due to a missing quorum or keep-alive, another proxy may adopt the lease.
     let (_, seq, state) = harness.acquire_granted();
@@ -632,8 +740,15 @@ fn adoptions_are_limited_and_overload_does_not_trigger_failover() {
     }
     let rest = harness.drain_outbound();
     assert_eq!(rest.len(), 1_000);
-    assert!(rest.iter().any(|(_, message)| matches!(message, ClientMessage::Adopt(adopt) if adopt.attempt == 2)));
-    assert!(!harness.machine.needs_failover() && leases.iter().all(|(_, _, state)| !state.is_lost(harness.now)));
+    assert!(
+        rest.iter().any(
+            |(_, message)| matches!(message, ClientMessage::Adopt(adopt) if adopt.attempt == 2)
+        )
+    );
+    assert!(
+        !harness.machine.needs_failover()
+            && leases.iter().all(|(_, _, state)| !state.is_lost(harness.now))
+    );
 
     // A lease that is about to expire does trigger a failover.
     for (after, wants_another) in [(5_900, false), (6_100, true)] {
@@ -698,7 +813,10 @@ fn release_completes_on_session_or_unary_call() {
     let (answer, mut reply_rx) = oneshot::channel();
     harness.machine.release(harness.now, id, Some(answer));
     let (number, release) = harness.expect_one_message();
-    assert_eq!(release, ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() }));
+    assert_eq!(
+        release,
+        ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() })
+    );
     harness.receive(number, freed(seq));
     assert_eq!(reply_rx.try_recv().unwrap(), Ok(Released::Freed));
 
@@ -715,7 +833,11 @@ fn release_completes_on_session_or_unary_call() {
     harness.advance_time(ms(100));
     assert!(harness.machine.next_unary_release().is_some());
     harness.machine.on_unary_release_done(harness.now, id, Some(ReleaseOutcome::NotHeld));
-    assert_eq!(reply_rx.try_recv().unwrap(), Ok(Released::Freed), "an unconfirmed attempt freed the lease");
+    assert_eq!(
+        reply_rx.try_recv().unwrap(),
+        Ok(Released::Freed),
+        "an unconfirmed attempt freed the lease"
+    );
 
     // No response ever arrives.
     let (id, ..) = harness.acquire_granted();
@@ -738,7 +860,8 @@ fn lease_expiring_during_release_counts_as_freed() {
         harness.expect_one_message();
         harness.now += after;
         let outcome = ReleaseOutcome::NotHeld.into();
-        harness.receive(seq, ProxyMessage::Released(proto::SessionReleased { lease: seq, outcome }));
+        harness
+            .receive(seq, ProxyMessage::Released(proto::SessionReleased { lease: seq, outcome }));
         assert_eq!(reply_rx.try_recv().unwrap(), Ok(expected));
     }
 }
@@ -746,7 +869,8 @@ fn lease_expiring_during_release_counts_as_freed() {
 /// A release that failed with `UNAVAILABLE`, or whose session broke, may have taken effect.
 #[test]
 fn not_held_counts_as_freed_only_after_unconfirmed_release() {
-    let in_doubt = |harness: &mut Harness, number| harness.receive(number, failed(number, UNAVAILABLE));
+    let in_doubt =
+        |harness: &mut Harness, number| harness.receive(number, failed(number, UNAVAILABLE));
     let broken = |harness: &mut Harness, _| {
         harness.machine.on_disconnect();
         harness.connect();
@@ -800,7 +924,10 @@ fn release_after_unconfirmed_adoption_adopts_first() {
     assert_eq!(adopt.attempt, 2);
     harness.receive(seq, granted(seq, "rl1_second", 9_000));
     let (number, release) = harness.expect_one_message();
-    assert_eq!(release, ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() }));
+    assert_eq!(
+        release,
+        ClientMessage::Release(proto::SessionRelease { lease: seq, ..Default::default() })
+    );
     harness.receive(number, freed(seq));
     assert!(harness.machine.is_idle());
 }
@@ -842,7 +969,10 @@ fn switch_waits_for_responses_from_draining_proxy() {
     harness.jump_time(TTL / 4);
     assert!(!harness.machine.can_switch());
     let said = harness.drain_outbound();
-    assert!(matches!(&said[..], [(_, ClientMessage::KeepAlive(_))]), "expected only a keep-alive: {said:?}");
+    assert!(
+        matches!(&said[..], [(_, ClientMessage::KeepAlive(_))]),
+        "expected only a keep-alive: {said:?}"
+    );
     harness.receive(number, freed(lease));
     assert_eq!(released.try_recv().unwrap(), Ok(Released::Freed));
     assert!(!harness.machine.can_switch(), "an acquire is still in flight");
@@ -851,7 +981,10 @@ fn switch_waits_for_responses_from_draining_proxy() {
     harness.machine.on_disconnect();
     harness.connect();
     let said = harness.drain_outbound();
-    assert!(matches!(&said[..], [(_, ClientMessage::Acquire(_)), (_, ClientMessage::Acquire(_))]), "{said:?}");
+    assert!(
+        matches!(&said[..], [(_, ClientMessage::Acquire(_)), (_, ClientMessage::Acquire(_))]),
+        "{said:?}"
+    );
     assert!(waiting.try_recv().is_err());
     for id in [waiter, later] {
         harness.machine.release(harness.now, id, None);
@@ -870,12 +1003,18 @@ fn cleanup_messages_are_sent_before_switch() {
     harness.machine.release(harness.now, id, None);
     assert!(!harness.machine.can_switch() && harness.machine.has_outbound(harness.now));
     let said = harness.drain_outbound();
-    assert!(matches!(&said[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == asked), "{said:?}");
+    assert!(
+        matches!(&said[..], [(_, ClientMessage::Cancel(cancel))] if cancel.acquire == asked),
+        "{said:?}"
+    );
     // The grant was already in flight.
     harness.receive(asked, granted(asked, "rl1_a", 9_000));
     assert!(!harness.machine.can_switch());
     let said = harness.drain_outbound();
-    assert!(matches!(&said[..], [(_, ClientMessage::Release(release))] if release.lease == asked), "{said:?}");
+    assert!(
+        matches!(&said[..], [(_, ClientMessage::Release(release))] if release.lease == asked),
+        "{said:?}"
+    );
     assert!(harness.machine.can_switch());
 }
 

@@ -24,7 +24,9 @@ impl LockStateMachine {
     /// Returns a lock whose response is overdue but caused no failover, because there is no other
     /// proxy. The caller may still pass it to [`Self::request_failover`].
     pub(crate) fn on_timer(&mut self, now: Instant) -> Option<u64> {
-        while let Some((instant, id)) = self.timers.first().copied().filter(|(instant, _)| *instant <= now) {
+        while let Some((instant, id)) =
+            self.timers.first().copied().filter(|(instant, _)| *instant <= now)
+        {
             self.timers.remove(&(instant, id));
             if let Some(entry) = self.entries.get_mut(&id) {
                 entry.timer = None;
@@ -48,8 +50,11 @@ impl LockStateMachine {
             }
             return self.finish(id, Err(ReleaseError("no proxy responded in time".to_owned())));
         }
-        if entry.caller.is_some() && entry.reply_deadline(self.settings.retry_timeout).is_some_and(|by| by <= now) {
-            let error = entry.last_error.take().unwrap_or_else(|| "no proxy responded in time".to_owned());
+        if entry.caller.is_some()
+            && entry.reply_deadline(self.settings.retry_timeout).is_some_and(|by| by <= now)
+        {
+            let error =
+                entry.last_error.take().unwrap_or_else(|| "no proxy responded in time".to_owned());
             if let Some(caller) = entry.caller.take() {
                 let _ = caller.reply.send(Err(AcquireError::unavailable(error, None)));
             }
@@ -67,7 +72,11 @@ impl LockStateMachine {
 
     fn on_phase_timer(&mut self, now: Instant, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        let again = entry.state.as_ref().map(|state| midpoint(now, state.lost_at())).filter(|again| *again > now);
+        let again = entry
+            .state
+            .as_ref()
+            .map(|state| midpoint(now, state.lost_at()))
+            .filter(|again| *again > now);
         let is_due = |instant: Option<Instant>| instant.is_some_and(|instant| instant <= now);
         match &mut entry.phase {
             LockPhase::AcquireQueued { from } if is_due(*from) => {
@@ -83,7 +92,9 @@ impl LockStateMachine {
                 *late = again;
                 self.on_overdue(now, id);
             }
-            LockPhase::Acquiring { late, .. } | LockPhase::Releasing { late, .. } if is_due(*late) => {
+            LockPhase::Acquiring { late, .. } | LockPhase::Releasing { late, .. }
+                if is_due(*late) =>
+            {
                 *late = Some(now + self.settings.retry_timeout / 3);
                 self.on_overdue(now, id);
             }
@@ -97,8 +108,11 @@ impl LockStateMachine {
     /// TTL.
     fn on_overdue(&mut self, now: Instant, id: u64) {
         let Some(session) = &self.session else { return };
-        let max_silence = self.entries.get(&id).map_or(Duration::ZERO, |entry| entry.options.lock.ttl / 2);
-        if self.settings.has_other_proxies() || now.saturating_duration_since(session.last_received) >= max_silence {
+        let max_silence =
+            self.entries.get(&id).map_or(Duration::ZERO, |entry| entry.options.lock.ttl / 2);
+        if self.settings.has_other_proxies()
+            || now.saturating_duration_since(session.last_received) >= max_silence
+        {
             self.request_failover(id);
         } else {
             self.overdue_without_failover = Some(id);

@@ -119,16 +119,24 @@ impl FakeConnection {
             match command {
                 None => return,
                 Some(Command::Attach { .. }) => {}
-                Some(Command::Acquire { id, options, caller, .. }) => match validation::check(&options, *max_ttl) {
-                    Ok(()) => table.enqueue(self.key(id), *options, caller),
-                    Err(problem) => drop(caller.reply.send(Err(AcquireError::Invalid(problem)))),
-                },
+                Some(Command::Acquire { id, options, caller, .. }) => {
+                    match validation::check(&options, *max_ttl) {
+                        Ok(()) => table.enqueue(self.key(id), *options, caller),
+                        Err(problem) => {
+                            drop(caller.reply.send(Err(AcquireError::Invalid(problem))))
+                        }
+                    }
+                }
                 Some(Command::Release { id, skip_min_hold, reply }) => {
                     let released = table.release(self.key(id), skip_min_hold);
                     reply.into_iter().for_each(|reply| drop(reply.send(Ok(released))));
                 }
-                Some(Command::Downgrade { id, reply }) => reply.send(table.downgrade(self.key(id))).unwrap_or_default(),
-                Some(Command::Detach { id, reply }) => reply.send(table.detach(self.key(id))).unwrap_or_default(),
+                Some(Command::Downgrade { id, reply }) => {
+                    reply.send(table.downgrade(self.key(id))).unwrap_or_default()
+                }
+                Some(Command::Detach { id, reply }) => {
+                    reply.send(table.detach(self.key(id))).unwrap_or_default()
+                }
                 Some(Command::Close { done }) => {
                     table.close(self.1);
                     commands.close();
@@ -160,7 +168,10 @@ mod tests {
         let service = FakeService::default();
         let client = service.client();
         let lose = async |_: &crate::Lease| service.lose("a");
-        assert!(matches!(client.with_lock(client.lock("a"), lose).await, Err(crate::WithLockError::Lost(_))));
+        assert!(matches!(
+            client.with_lock(client.lock("a"), lose).await,
+            Err(crate::WithLockError::Lost(_))
+        ));
         let mut terms = 0;
         let work = |_| {
             terms += 1;
@@ -181,14 +192,18 @@ mod tests {
         let (first, second) = (service.client(), service.client());
         let lease = first.lock("a").owner("first").acquire().await.unwrap();
         assert_eq!(second.leader("a").await.unwrap().as_deref(), Some("first"));
-        let waiter = tokio::spawn(second.lock("a").wait(HOUR).at_most_every(HOUR).reason("daily").acquire());
+        let waiter =
+            tokio::spawn(second.lock("a").wait(HOUR).at_most_every(HOUR).reason("daily").acquire());
         service.lose("a");
         assert_eq!(lease.lost().await.reason, LossReason::NotHeld);
         assert_eq!(waiter.await.unwrap().unwrap().release().await, Ok(Released::Freed));
         assert_eq!(first.hold("a").await.unwrap().unwrap().reason, "daily");
         assert!(first.lock("a").try_acquire().await.unwrap().is_none());
         service.set_unavailable(true);
-        assert!(matches!(first.lock("b").try_acquire().await, Err(AcquireError::Unavailable { .. })));
+        assert!(matches!(
+            first.lock("b").try_acquire().await,
+            Err(AcquireError::Unavailable { .. })
+        ));
     }
 
     #[tokio::test]

@@ -37,7 +37,9 @@ struct Scope {
 }
 
 fn is_below(name: &str, top: &str) -> bool {
-    is_path(name) && is_path(top) && name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
+    is_path(name)
+        && is_path(top)
+        && name.strip_prefix(top).is_some_and(|rest| rest.starts_with('/'))
 }
 
 impl Scope {
@@ -52,12 +54,16 @@ impl Scope {
     }
 
     fn conflicts_with(&self, other: &Self) -> bool {
-        let blocks_below = |top: Mode, below: Mode| top == Mode::Subtree || (top == Mode::Exclusive && below == Mode::Subtree);
-        self.names.iter().flat_map(|ours| other.names.iter().map(move |theirs| (ours, theirs))).any(|(ours, theirs)| {
-            (ours == theirs && (self.mode, other.mode) != (Mode::Shared, Mode::Shared))
-                || (is_below(theirs, ours) && blocks_below(self.mode, other.mode))
-                || (is_below(ours, theirs) && blocks_below(other.mode, self.mode))
-        })
+        let blocks_below = |top: Mode, below: Mode| {
+            top == Mode::Subtree || (top == Mode::Exclusive && below == Mode::Subtree)
+        };
+        self.names.iter().flat_map(|ours| other.names.iter().map(move |theirs| (ours, theirs))).any(
+            |(ours, theirs)| {
+                (ours == theirs && (self.mode, other.mode) != (Mode::Shared, Mode::Shared))
+                    || (is_below(theirs, ours) && blocks_below(self.mode, other.mode))
+                    || (is_below(ours, theirs) && blocks_below(other.mode, self.mode))
+            },
+        )
     }
 }
 
@@ -128,9 +134,22 @@ pub(super) struct LockTable {
     last_token: u64,
 }
 
-fn new_state(options: &AcquireOptions, name: String, token: Option<Token>, slot: u32, lock_id: &str) -> Arc<LeaseState> {
+fn new_state(
+    options: &AcquireOptions,
+    name: String,
+    token: Option<Token>,
+    slot: u32,
+    lock_id: &str,
+) -> Arc<LeaseState> {
     let hold_ends = options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
-    Arc::new(LeaseState::new(name, (token, slot), options.notice, hold_ends, LockId::new(lock_id), clock::now() + UNLIMITED))
+    Arc::new(LeaseState::new(
+        name,
+        (token, slot),
+        options.notice,
+        hold_ends,
+        LockId::new(lock_id),
+        clock::now() + UNLIMITED,
+    ))
 }
 
 fn lost(reason: LossReason, detail: &str) -> Lost {
@@ -145,14 +164,18 @@ impl LockTable {
 
     fn check_available(&self) -> Result<(), AcquireError> {
         if self.is_unavailable {
-            return Err(AcquireError::unavailable("the test has made the service unavailable".to_owned(), None));
+            return Err(AcquireError::unavailable(
+                "the test has made the service unavailable".to_owned(),
+                None,
+            ));
         }
         Ok(())
     }
 
     pub(super) fn lose(&mut self, name: &str) {
-        let has_name =
-            |lease: &mut FakeLease| lease.options.lock.name == name || lease.scope.names.iter().any(|own| own == name);
+        let has_name = |lease: &mut FakeLease| {
+            lease.options.lock.name == name || lease.scope.names.iter().any(|own| own == name)
+        };
         for lease in self.leases.extract_if(.., has_name) {
             lease.state.mark_lost(lost(LossReason::NotHeld, "the test has ended the lease"));
         }
@@ -162,17 +185,27 @@ impl LockTable {
         self.check_available()?;
         // A subtree lock is also a shared holder of each ancestor.
         let holds = |lease: &&FakeLease| {
-            lease.scope.names.iter().any(|own| own == name || (lease.scope.mode == Mode::Subtree && is_below(own, name)))
+            lease.scope.names.iter().any(|own| {
+                own == name || (lease.scope.mode == Mode::Subtree && is_below(own, name))
+            })
         };
         Ok(self.leases.iter().find(holds).map(|lease| Holder {
             owner: lease.options.owner.clone(),
             reason: lease.options.lock.reason.clone(),
-            hold_left: lease.hold_until.and_then(|until| until.checked_duration_since(clock::now())).map(proto_duration),
+            hold_left: lease
+                .hold_until
+                .and_then(|until| until.checked_duration_since(clock::now()))
+                .map(proto_duration),
             ..Holder::default()
         }))
     }
 
-    pub(super) fn enqueue(&mut self, key: LeaseKey, options: AcquireOptions, caller: PendingCaller) {
+    pub(super) fn enqueue(
+        &mut self,
+        key: LeaseKey,
+        options: AcquireOptions,
+        caller: PendingCaller,
+    ) {
         self.waiters.push(Waiter { key, options, caller });
     }
 
@@ -181,7 +214,9 @@ impl LockTable {
     pub(super) fn serve_waiters(&mut self, client: u64) -> bool {
         for waiter in std::mem::take(&mut self.waiters) {
             match self.try_acquire(waiter.key, &waiter.options) {
-                Err(_) if waiter.options.wait_deadline.is_none_or(|ends| clock::now() < ends) => self.waiters.push(waiter),
+                Err(_) if waiter.options.wait_deadline.is_none_or(|ends| clock::now() < ends) => {
+                    self.waiters.push(waiter)
+                }
                 // If the caller has gone, its drop guard releases the lease.
                 result => drop(waiter.caller.reply.send(result)),
             }
@@ -197,13 +232,25 @@ impl LockTable {
             self.leases.iter().find(|lease| lease.blocks(&wanted))
         };
         let must_wait = self.waiters.iter().any(|waiter| waiter.has_priority_over(lock));
-        let Some(slot) = (0..lock.slots.max(1)).find(|slot| !must_wait && blocker(*slot).is_none()) else {
-            let owner = blocker(0).map(|lease| lease.options.owner.clone()).filter(|owner| !owner.is_empty());
-            return Err(AcquireError::Contended(Contended { owner, retry_after: lock.ttl, ..Contended::default() }));
+        let Some(slot) = (0..lock.slots.max(1)).find(|slot| !must_wait && blocker(*slot).is_none())
+        else {
+            let owner = blocker(0)
+                .map(|lease| lease.options.owner.clone())
+                .filter(|owner| !owner.is_empty());
+            return Err(AcquireError::Contended(Contended {
+                owner,
+                retry_after: lock.ttl,
+                ..Contended::default()
+            }));
         };
         self.last_token += 1;
-        let state =
-            new_state(options, lock.name.clone(), Token::new(self.last_token), slot, &format!("fake-{}", self.last_token));
+        let state = new_state(
+            options,
+            lock.name.clone(),
+            Token::new(self.last_token),
+            slot,
+            &format!("fake-{}", self.last_token),
+        );
         let hold_until = lock.min_hold.and_then(|period| clock::now().checked_add(period));
         let (phase, scope, options) = (Phase::Held(key), Scope::new(lock, slot), options.clone());
         self.leases.push(FakeLease { phase, scope, options, state: state.clone(), hold_until });
@@ -243,12 +290,15 @@ impl LockTable {
         options: &AcquireOptions,
     ) -> Result<Option<Arc<LeaseState>>, AcquireError> {
         self.check_available()?;
-        let found =
-            self.leases.iter_mut().find(|lease| lease.is_live(clock::now()) && lease.state.lock_id().as_str() == lock_id);
+        let found = self
+            .leases
+            .iter_mut()
+            .find(|lease| lease.is_live(clock::now()) && lease.state.lock_id().as_str() == lock_id);
         Ok(found.map(|lease| {
             let old = &lease.state;
             old.mark_lost(lost(LossReason::NotHeld, "another client has attached the lease"));
-            lease.state = new_state(options, old.name().to_owned(), old.token(), old.slot(), lock_id);
+            lease.state =
+                new_state(options, old.name().to_owned(), old.token(), old.slot(), lock_id);
             (lease.phase, lease.options.lock.ttl) = (Phase::Held(key), options.lock.ttl);
             lease.state.clone()
         }))
@@ -257,7 +307,11 @@ impl LockTable {
     /// Ends a client's requests, signals its holders and leaves their leases to expire.
     pub(super) fn close(&mut self, client: u64) {
         self.waiters.retain(|waiter| waiter.key.client != client);
-        for lease in self.leases.iter_mut().filter(|lease| matches!(lease.phase, Phase::Held(key) if key.client == client)) {
+        for lease in self
+            .leases
+            .iter_mut()
+            .filter(|lease| matches!(lease.phase, Phase::Held(key) if key.client == client))
+        {
             lease.state.mark_lost(lost(LossReason::Closed, "the client was shut down"));
             lease.stop_renewing();
         }

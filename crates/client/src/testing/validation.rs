@@ -20,33 +20,57 @@ fn require(is_valid: bool, problem: &str) -> Result<(), String> {
 
 fn check_text(field: &str, text: &str, max_bytes: usize) -> Result<(), String> {
     let is_valid = text.len() <= max_bytes && !text.contains(char::is_control);
-    require(is_valid, &format!("{field}: use at most {max_bytes} bytes, without control characters"))
+    require(
+        is_valid,
+        &format!("{field}: use at most {max_bytes} bytes, without control characters"),
+    )
 }
 
 pub(super) fn check_name(name: &str) -> Result<(), String> {
     check_text("name", name, 512)?;
-    require(!name.is_empty() && !name.starts_with("redlockd:"), "name: must not be empty or start with `redlockd:`")
+    require(
+        !name.is_empty() && !name.starts_with("redlockd:"),
+        "name: must not be empty or start with `redlockd:`",
+    )
 }
 
 /// Returns the problem with a request. `max_ttl` is `None` for the default.
 pub(super) fn check(options: &AcquireOptions, max_ttl: Option<Duration>) -> Result<(), String> {
     let (lock, max_ttl) = (&options.lock, max_ttl.unwrap_or(DEFAULT_MAX_TTL));
     let names = || std::iter::once(&lock.name).chain(&lock.more_names);
-    require(names().count() <= 64 && names().map(String::len).sum::<usize>() <= 16 << 10, "use at most 64 names and 16 KiB")?;
+    require(
+        names().count() <= 64 && names().map(String::len).sum::<usize>() <= 16 << 10,
+        "use at most 64 names and 16 KiB",
+    )?;
     names().try_for_each(|name| check_name(name))?;
-    require(HashSet::<&String>::from_iter(names()).len() == names().count(), "one of the names is listed twice")?;
+    require(
+        HashSet::<&String>::from_iter(names()).len() == names().count(),
+        "one of the names is listed twice",
+    )?;
     check_text("reason", &lock.reason, 256)?;
     check_text("owner", &options.owner, 128)?;
     require(!options.owner.contains(';'), "owner: must not contain `;`")?;
-    require(lock.ttl <= max_ttl, &format!("ttl: {:?} exceeds {max_ttl:?} (limits.max_ttl; see `set_max_ttl`)", lock.ttl))?;
-    require(lock.min_hold <= Some(MAX_HOLD), "at_most_every: the period exceeds 35 days (limits.max_hold)")?;
+    require(
+        lock.ttl <= max_ttl,
+        &format!("ttl: {:?} exceeds {max_ttl:?} (limits.max_ttl; see `set_max_ttl`)", lock.ttl),
+    )?;
+    require(
+        lock.min_hold <= Some(MAX_HOLD),
+        "at_most_every: the period exceeds 35 days (limits.max_hold)",
+    )?;
     if lock.is_subtree {
-        require(names().all(|name| is_path(name)), "name: a subtree lock needs a path, such as `//a/b`")?;
+        require(
+            names().all(|name| is_path(name)),
+            "name: a subtree lock needs a path, such as `//a/b`",
+        )?;
         require(!lock.is_shared, "a subtree lock cannot be shared")?;
     }
     if lock.slots > 1 {
         let is_plain = !lock.is_shared && !lock.is_subtree && lock.more_names.is_empty();
-        require(is_plain, "slots: a semaphore cannot be shared, have more names or lock a subtree")?;
+        require(
+            is_plain,
+            "slots: a semaphore cannot be shared, have more names or lock a subtree",
+        )?;
         require(lock.slots <= 1_000, "slots: use at most 1,000")?;
         check_text("name", &lock.name, 508)?;
     }

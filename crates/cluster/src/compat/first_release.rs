@@ -44,7 +44,12 @@ impl ServerSettings {
     #[deprecated = "persistence settings do not prove that a restarted node kept its locks"]
     pub fn durable() -> Self {
         let set = |value: &str| Some(Arc::from(value));
-        Self { eviction: set("noeviction"), append_only: set("yes"), fsync: set("always"), no_fsync_on_rewrite: set("no") }
+        Self {
+            eviction: set("noeviction"),
+            append_only: set("yes"),
+            fsync: set("always"),
+            no_fsync_on_rewrite: set("no"),
+        }
     }
 
     /// Returns whether the server is configured to sync every write to disk before it replies.
@@ -53,7 +58,8 @@ impl ServerSettings {
     #[doc(hidden)]
     #[deprecated = "persistence settings do not prove that a restarted node kept its locks; use `MembershipHandle::vote_status`"]
     pub fn is_durable(&self) -> bool {
-        let values = [&self.append_only, &self.fsync, &self.no_fsync_on_rewrite].map(Option::as_deref);
+        let values =
+            [&self.append_only, &self.fsync, &self.no_fsync_on_rewrite].map(Option::as_deref);
         values == [Some("yes"), Some("always"), Some("no")]
     }
 }
@@ -101,9 +107,17 @@ mod tests {
     #[test]
     fn durability_needs_all_three_persistence_settings() {
         assert!(ServerSettings { eviction: None, ..ServerSettings::durable() }.is_durable());
-        assert!(!ServerSettings { append_only: Some("no".into()), ..ServerSettings::durable() }.is_durable());
-        assert!(!ServerSettings { fsync: Some("everysec".into()), ..ServerSettings::durable() }.is_durable());
-        assert!(!ServerSettings { no_fsync_on_rewrite: None, ..ServerSettings::durable() }.is_durable());
+        assert!(
+            !ServerSettings { append_only: Some("no".into()), ..ServerSettings::durable() }
+                .is_durable()
+        );
+        assert!(
+            !ServerSettings { fsync: Some("everysec".into()), ..ServerSettings::durable() }
+                .is_durable()
+        );
+        assert!(
+            !ServerSettings { no_fsync_on_rewrite: None, ..ServerSettings::durable() }.is_durable()
+        );
     }
 
     #[test]
@@ -112,7 +126,10 @@ mod tests {
             BatchRoundTripLimit::OneTurn => true,
             BatchRoundTripLimit::Turns => false,
         };
-        assert_eq!([BatchRoundTripLimit::OneRoundTrip, BatchRoundTripLimit::RoundTrips].map(is_single), [true, false]);
+        assert_eq!(
+            [BatchRoundTripLimit::OneRoundTrip, BatchRoundTripLimit::RoundTrips].map(is_single),
+            [true, false]
+        );
     }
 
     #[test]
@@ -122,7 +139,10 @@ mod tests {
         metrics.observe(-1, 7);
         let page = registry.render();
         for line in ["redlock_quorum_margin -1", "redlock_tasks 7"] {
-            assert!(page.lines().any(|rendered| rendered == line), "{line} is missing from:\n{page}");
+            assert!(
+                page.lines().any(|rendered| rendered == line),
+                "{line} is missing from:\n{page}"
+            );
         }
     }
 }

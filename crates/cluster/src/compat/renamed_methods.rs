@@ -117,13 +117,22 @@ impl Coordinator {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `lease_metadata`"]
-    pub async fn described(&self, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<(LeaseMetadata, Duration)>> {
+    pub async fn described(
+        &self,
+        leases: impl Iterator<Item = LeaseId>,
+    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
         self.lease_metadata(leases).await
     }
 
     #[doc(hidden)]
     #[deprecated = "renamed to `record_event`"]
-    pub fn tell(&self, id: &LockId, lease_event: LeaseEvent<'_>, at: Instant, observer: &dyn LeaseObserver) {
+    pub fn tell(
+        &self,
+        id: &LockId,
+        lease_event: LeaseEvent<'_>,
+        at: Instant,
+        observer: &dyn LeaseObserver,
+    ) {
         self.record_event(id, lease_event, at, observer)
     }
 
@@ -135,7 +144,12 @@ impl Coordinator {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `query_history`"]
-    pub fn recall(&self, scope: &LockSelector, rights: Option<&PermissionSet>, limit: usize) -> HistoryQueryResult {
+    pub fn recall(
+        &self,
+        scope: &LockSelector,
+        rights: Option<&PermissionSet>,
+        limit: usize,
+    ) -> HistoryQueryResult {
         self.query_history(scope, rights, limit)
     }
 
@@ -152,7 +166,11 @@ impl Coordinator {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `to_listed_locks`"]
-    pub fn as_held<'a>(&self, locks: impl Iterator<Item = &'a LockListingEntry>, started: Instant) -> Vec<ListedLock> {
+    pub fn as_held<'a>(
+        &self,
+        locks: impl Iterator<Item = &'a LockListingEntry>,
+        started: Instant,
+    ) -> Vec<ListedLock> {
         self.to_listed_locks(locks, started)
     }
 
@@ -194,7 +212,10 @@ impl Coordinator {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `release_unless_revoked`"]
-    pub async fn release_what_stands(self: &Arc<Self>, id: &LockId) -> Result<ReleaseOutcome, NoQuorum> {
+    pub async fn release_what_stands(
+        self: &Arc<Self>,
+        id: &LockId,
+    ) -> Result<ReleaseOutcome, NoQuorum> {
         self.release_unless_revoked(id).await
     }
 
@@ -247,7 +268,12 @@ impl NodeGroupRouter {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `downgrade`"]
-    pub async fn let_others_in(&self, id: &LockId, ttl: Ttl, received: Instant) -> Result<LeaseStatus, NoQuorum> {
+    pub async fn let_others_in(
+        &self,
+        id: &LockId,
+        ttl: Ttl,
+        received: Instant,
+    ) -> Result<LeaseStatus, NoQuorum> {
         self.downgrade(id, ttl, received).await
     }
 
@@ -259,13 +285,20 @@ impl NodeGroupRouter {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `find_split_names`"]
-    pub fn apart<'a>(&self, names: impl Iterator<Item = &'a LockName>) -> Option<(&'a LockName, &'a LockName)> {
+    pub fn apart<'a>(
+        &self,
+        names: impl Iterator<Item = &'a LockName>,
+    ) -> Option<(&'a LockName, &'a LockName)> {
         self.find_split_names(names)
     }
 
     #[doc(hidden)]
     #[deprecated = "renamed to `acquire_with_reply`"]
-    pub async fn try_until_answered(&self, spec: AcquireSpec, answer: oneshot::Sender<Result<Grant, AcquireFailure>>) {
+    pub async fn try_until_answered(
+        &self,
+        spec: AcquireSpec,
+        answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+    ) {
         self.acquire_with_reply(spec, answer).await
     }
 
@@ -277,7 +310,13 @@ impl NodeGroupRouter {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `record_event`"]
-    pub fn tell(&self, id: &LockId, event: LeaseEvent<'_>, at: Instant, observer: &dyn LeaseObserver) {
+    pub fn tell(
+        &self,
+        id: &LockId,
+        event: LeaseEvent<'_>,
+        at: Instant,
+        observer: &dyn LeaseObserver,
+    ) {
         self.record_event(id, event, at, observer)
     }
 
@@ -300,13 +339,20 @@ impl NodeGroupRouter {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `to_listed_locks`"]
-    pub fn as_held<'a>(&self, locks: impl Iterator<Item = &'a LockListingEntry>, started: Instant) -> Vec<ListedLock> {
+    pub fn as_held<'a>(
+        &self,
+        locks: impl Iterator<Item = &'a LockListingEntry>,
+        started: Instant,
+    ) -> Vec<ListedLock> {
         self.to_listed_locks(locks, started)
     }
 
     #[doc(hidden)]
     #[deprecated = "renamed to `lease_metadata`"]
-    pub async fn described(&self, leases: &[(LockName, LeaseId)]) -> Vec<Option<(LeaseMetadata, Duration)>> {
+    pub async fn described(
+        &self,
+        leases: &[(LockName, LeaseId)],
+    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
         self.lease_metadata(leases).await
     }
 
@@ -318,7 +364,12 @@ impl NodeGroupRouter {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `query_history`"]
-    pub fn recall(&self, scope: &LockSelector, rights: Option<&PermissionSet>, limit: usize) -> HistoryQueryResult {
+    pub fn recall(
+        &self,
+        scope: &LockSelector,
+        rights: Option<&PermissionSet>,
+        limit: usize,
+    ) -> HistoryQueryResult {
         self.query_history(scope, rights, limit)
     }
 
@@ -366,7 +417,11 @@ impl NodeGroupRouter {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `start_migration`"]
-    pub async fn begin_to_move(&self, prefix: &str, to: &str) -> Result<Arc<RoutingTable>, MigrationStartError> {
+    pub async fn begin_to_move(
+        &self,
+        prefix: &str,
+        to: &str,
+    ) -> Result<Arc<RoutingTable>, MigrationStartError> {
         self.start_migration(prefix, to).await
     }
 
@@ -420,7 +475,13 @@ impl OperationQueue {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `post_reserved`"]
-    pub fn post_in(&self, permit: QueuePermit, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
+    pub fn post_in(
+        &self,
+        permit: QueuePermit,
+        op: impl Into<Arc<Op>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) {
         self.post_reserved(permit, op, reply_to, now)
     }
 
@@ -506,7 +567,13 @@ impl NodeLink {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `post_reserved`"]
-    pub fn post_in(&self, permit: QueuePermit, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
+    pub fn post_in(
+        &self,
+        permit: QueuePermit,
+        op: impl Into<Arc<Op>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) {
         self.post_reserved(permit, op, reply_to, now)
     }
 
@@ -572,7 +639,12 @@ impl RedisNode {
 impl Registry {
     #[doc(hidden)]
     #[deprecated = "renamed to `metrics_with_groups`"]
-    pub fn metrics_of(&self, nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Metrics {
+    pub fn metrics_of(
+        &self,
+        nodes: &[Arc<str>],
+        fence: Option<&Arc<str>>,
+        groups: &[Arc<str>],
+    ) -> Metrics {
         self.metrics_with_groups(nodes, fence, groups)
     }
 }

@@ -58,7 +58,8 @@ impl Coordinator {
     ) -> Result<bool, String> {
         let quorum = self.quorum();
         let all = || quorum.members().map(|node| (node, &self.links[node]));
-        let voting: Vec<usize> = all().filter(|(_, link)| link.can_serve()).map(|(node, _)| node).collect();
+        let voting: Vec<usize> =
+            all().filter(|(_, link)| link.can_serve()).map(|(node, _)| node).collect();
         // Fall back to non-voting nodes, although they may have lost locks.
         let up: Vec<usize> = all().filter(|(_, link)| link.is_up()).map(|(node, _)| node).collect();
         let mut nodes = if voting.is_empty() { up } else { voting };
@@ -67,10 +68,15 @@ impl Coordinator {
         nodes.truncate(quorum.size());
         let scans = nodes.iter().enumerate().map(|(index, &node)| async move {
             let scan = self.scan_node_slowly(node, index == 0, started, consumer);
-            scan.await.map(|vote| (node, vote)).map_err(|why| format!("{}: {why}", self.links[node].address()))
+            scan.await
+                .map(|vote| (node, vote))
+                .map_err(|why| format!("{}: {why}", self.links[node].address()))
         });
         let mut tally = VoteTally::new(quorum, ());
-        try_join_all(scans).await?.into_iter().for_each(|(node, vote)| tally.record(node, (), vote));
+        try_join_all(scans)
+            .await?
+            .into_iter()
+            .for_each(|(node, vote)| tally.record(node, (), vote));
         Ok(tally.has_quorum(|()| true))
     }
 
@@ -88,10 +94,14 @@ impl Coordinator {
         while let Some(step) = scan.next().await? {
             vote = proof.extend(node, step.metadata.vote);
             let (asked_ms, received_at) = (step.sent_ms(started), self.env.now());
-            let scanned = (received_at - started).saturating_sub(Duration::from_millis(asked_ms)).min(MAX_STEP_BUSY_TIME);
+            let scanned = (received_at - started)
+                .saturating_sub(Duration::from_millis(asked_ms))
+                .min(MAX_STEP_BUSY_TIME);
             let needs_holders = consumer.needs_all_holders();
-            let (shared, others) =
-                step.locks.into_iter().partition::<Vec<_>, _>(|(_, stored)| needs_holders && stored.sharers > 1);
+            let (shared, others) = step
+                .locks
+                .into_iter()
+                .partition::<Vec<_>, _>(|(_, stored)| needs_holders && stored.sharers > 1);
             consumer.add_rows(self.to_rows(node, others).await, asked_ms, is_first);
             let mut busy = scanned + (self.env.now() - received_at).min(MAX_STEP_BUSY_TIME);
             for (key, last_holder) in shared {
@@ -123,8 +133,10 @@ impl Coordinator {
     async fn to_rows(&self, node: NodeIndex, keys: Vec<(Key, StoredLock)>) -> Vec<ScannedLock> {
         let name = |key: &str| LockName::new(key.strip_prefix(&*self.settings.key_prefix)?).ok();
         let locks = keys.into_iter().filter_map(|(key, stored)| Some((name(&key)?, stored)));
-        let mut rows: Vec<ScannedLock> = locks.map(|(name, stored)| ScannedLock { name, stored, since_ms: None }).collect();
-        let leases = rows.iter().map(|row| lease_id(row.stored.value.as_deref().unwrap_or_default()));
+        let mut rows: Vec<ScannedLock> =
+            locks.map(|(name, stored)| ScannedLock { name, stored, since_ms: None }).collect();
+        let leases =
+            rows.iter().map(|row| lease_id(row.stored.value.as_deref().unwrap_or_default()));
         let since = self.held_since(node, leases).await;
         rows.iter_mut().zip(since).for_each(|(row, since_ms)| row.since_ms = since_ms);
         rows
@@ -133,8 +145,13 @@ impl Coordinator {
     /// Converts scanned locks to list entries that contain no secret lock values.
     ///
     /// `started` is the start time of the scan, from which the expiry times count.
-    pub fn to_listed_locks<'a>(&self, locks: impl Iterator<Item = &'a LockListingEntry>, started: Instant) -> Vec<ListedLock> {
-        let spent = RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
+    pub fn to_listed_locks<'a>(
+        &self,
+        locks: impl Iterator<Item = &'a LockListingEntry>,
+        started: Instant,
+    ) -> Vec<ListedLock> {
+        let spent =
+            RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
         locks.map(|listed| self.listed_lock(listed.clone(), spent)).collect()
     }
 }

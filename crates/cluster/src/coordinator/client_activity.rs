@@ -75,9 +75,11 @@ impl ClientActivity {
     /// delay every step of in-flight requests and short-lease renewals. The wait runs in its own
     /// task so that a connection that is no longer polled cannot block others.
     pub fn throttle_resume(self: &Arc<Self>, idle_for: Duration) -> Option<JoinHandle<()>> {
-        let this = (idle_for > ACTIVITY_WINDOW && !mutant!("no-client-activity")).then(|| self.clone())?;
+        let this =
+            (idle_for > ACTIVITY_WINDOW && !mutant!("no-client-activity")).then(|| self.clone())?;
         let before = self.resuming.fetch_add(1, Ordering::Relaxed);
-        let until = self.now() + (before * RESUME_DELAY_PER_CONNECTION).min(MAX_RESUME_DELAY).min(idle_for / 2);
+        let until = self.now()
+            + (before * RESUME_DELAY_PER_CONNECTION).min(MAX_RESUME_DELAY).min(idle_for / 2);
         Some(tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -98,7 +100,8 @@ impl ClientActivity {
         self.last_client.store(client_id, Ordering::Relaxed);
         if before != 0 {
             let until = self.env.now() - self.epoch + ACTIVITY_WINDOW;
-            self.multiple_until_ms.store(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+            self.multiple_until_ms
+                .store(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
         }
     }
 
@@ -145,7 +148,10 @@ mod tests {
         let _all_permits = company.resume_permits.acquire_many(MAX_RESUMES_PER_YIELD as u32).await;
         for (herd, pause_s, waits_ms) in [(20_000, 60, 2_000), (20_000, 2, 1_000), (51, 60, 10)] {
             let began = company.now();
-            futures::future::join_all((0..herd).filter_map(|_| company.throttle_resume(Duration::from_secs(pause_s)))).await;
+            futures::future::join_all(
+                (0..herd).filter_map(|_| company.throttle_resume(Duration::from_secs(pause_s))),
+            )
+            .await;
             assert_eq!((company.now() - began).as_millis(), waits_ms);
         }
     }

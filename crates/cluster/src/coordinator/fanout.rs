@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
 use redlockd_engine::round::{
-    LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy, MetadataKeyQuery, MetadataKeyValue, SharedHolder,
-    SharedHolderQuery,
+    LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy, MetadataKeyQuery, MetadataKeyValue,
+    SharedHolder, SharedHolderQuery,
 };
 use redlockd_engine::semaphore::{SemaphoreSlotQuery, SlotAvailability};
 use tokio::sync::{Notify, oneshot};
@@ -33,13 +33,21 @@ pub(super) async fn ask(link: &NodeLink, op: Op, env: &dyn Env) -> ReplyWithMeta
     let (sender, answer) = oneshot::channel();
     link.post(op, Arc::new(OneshotReplyHandler(Mutex::new(Some(sender)))), env.now());
     // The link replies to every posted operation, so the fallback is not expected to be used.
-    answer.await.unwrap_or((Reply::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, may_have_landed: true }), None))
+    answer.await.unwrap_or((
+        Reply::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, may_have_landed: true }),
+        None,
+    ))
 }
 
 /// Returns the latest time on any node's clock in Unix microseconds, or 0 if no node replies.
 pub(super) async fn latest_time(links: &[Arc<NodeLink>], env: &dyn Env) -> u64 {
     let reads = links.iter().map(|link| ask(link, Op::Inspect { key: BLOCK_KEY.into() }, env));
-    join_all(reads).await.into_iter().filter_map(|(_, metadata)| Some(metadata?.time.micros)).max().unwrap_or_default()
+    join_all(reads)
+        .await
+        .into_iter()
+        .filter_map(|(_, metadata)| Some(metadata?.time.micros))
+        .max()
+        .unwrap_or_default()
 }
 
 /// A reply handler that forwards the first reply to a oneshot channel.
@@ -55,7 +63,12 @@ impl ReplyHandler for OneshotReplyHandler {
 }
 
 /// Posts `op` to every node. The replies go to `reply_to`.
-pub(super) fn post_to_all(links: &[Arc<NodeLink>], reply_to: &Arc<impl ReplyHandler + 'static>, now: Instant, op: Op) {
+pub(super) fn post_to_all(
+    links: &[Arc<NodeLink>],
+    reply_to: &Arc<impl ReplyHandler + 'static>,
+    now: Instant,
+    op: Op,
+) {
     let op = Arc::new(op);
     for link in links {
         link.post(op.clone(), reply_to.clone(), now);
@@ -65,40 +78,70 @@ pub(super) fn post_to_all(links: &[Arc<NodeLink>], reply_to: &Arc<impl ReplyHand
 /// A state machine that consumes node replies and produces exactly one decision.
 pub(super) trait QuorumReplyCounter: Send {
     type Outcome: Send;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> Option<Self::Outcome>;
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> Option<Self::Outcome>;
 }
 
 impl QuorumReplyCounter for LeaseRound {
     type Outcome = LeaseVerdict;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> Option<LeaseVerdict> {
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> Option<LeaseVerdict> {
         self.record(node, reply, metadata.and_then(|metadata| metadata.vote))
     }
 }
 
 impl QuorumReplyCounter for LockHolderQuery {
     type Outcome = LockOccupancy;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> Option<LockOccupancy> {
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> Option<LockOccupancy> {
         self.record(node, reply, metadata.and_then(|metadata| metadata.vote))
     }
 }
 
 impl QuorumReplyCounter for SharedHolderQuery {
     type Outcome = Option<Vec<SharedHolder>>;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> Option<Self::Outcome> {
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> Option<Self::Outcome> {
         self.record(node, reply, metadata.and_then(|metadata| metadata.vote))
     }
 }
 
 impl QuorumReplyCounter for MetadataKeyQuery {
     type Outcome = Vec<Option<MetadataKeyValue>>;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) -> Option<Self::Outcome> {
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        _: Option<ReplyMetadata>,
+    ) -> Option<Self::Outcome> {
         Self::on_reply(self, node, reply)
     }
 }
 
 impl QuorumReplyCounter for SemaphoreSlotQuery {
     type Outcome = SlotAvailability;
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> Option<SlotAvailability> {
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> Option<SlotAvailability> {
         self.record(node, reply, metadata.and_then(|metadata| metadata.vote))
     }
 }
@@ -124,7 +167,12 @@ impl<R: QuorumReplyCounter> FanOut<R> {
     }
 
     /// Records a node's reply. Returns `true` if this reply decided the operation's outcome.
-    pub(super) fn record_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> bool {
+    pub(super) fn record_reply(
+        &self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> bool {
         let decided = self.with(|collected| {
             let answer = collected.round.on_reply(node, reply, metadata);
             let decided = answer.is_some();
@@ -159,13 +207,27 @@ impl<R: QuorumReplyCounter> ReplyHandler for FanOut<R> {
 
 impl Coordinator {
     /// Posts `op` to every node, and records the replies in the current trace if there is one.
-    pub(super) fn broadcast(&self, reply_to: &Arc<impl ReplyHandler + 'static>, now: Instant, op: Op) {
+    pub(super) fn broadcast(
+        &self,
+        reply_to: &Arc<impl ReplyHandler + 'static>,
+        now: Instant,
+        op: Op,
+    ) {
         self.broadcast_traced(&Trace::current(), reply_to, now, op);
     }
 
     /// Posts `op` to every node, and records the replies in `trace`.
-    pub(super) fn broadcast_traced(&self, trace: &Trace, reply_to: &Arc<impl ReplyHandler + 'static>, now: Instant, op: Op) {
-        match trace.recorder().map(|recorder| self.tracing_handler(recorder, None, reply_to.clone(), now)) {
+    pub(super) fn broadcast_traced(
+        &self,
+        trace: &Trace,
+        reply_to: &Arc<impl ReplyHandler + 'static>,
+        now: Instant,
+        op: Op,
+    ) {
+        match trace
+            .recorder()
+            .map(|recorder| self.tracing_handler(recorder, None, reply_to.clone(), now))
+        {
             None => post_to_all(&self.links, reply_to, now, op),
             Some(listener) => post_to_all(&self.links, &listener, now, op),
         }

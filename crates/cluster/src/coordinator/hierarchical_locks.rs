@@ -28,11 +28,16 @@ impl Coordinator {
         }
         let (tree, above) = (name.tree(), ancestor_names(name));
         let trees: Vec<LockName> = above.iter().map(LockName::tree).collect();
-        let (below, holders) = join(self.holder(&tree), try_join_all(trees.iter().map(|tree| self.holder(tree)))).await;
+        let (below, holders) =
+            join(self.holder(&tree), try_join_all(trees.iter().map(|tree| self.holder(tree))))
+                .await;
         // An exclusive holder of the subtree key holds the name itself, so it is not counted as
         // below.
         let below = below?.map_or(0, |held| held.sharers);
         let owned = above.into_iter().zip(holders?).filter_map(|(name, held)| Some((name, held?)));
-        Ok(RelatedPathLocks { below, above: owned.into_iter().find(|(_, held)| held.mode == HoldMode::Alone) })
+        Ok(RelatedPathLocks {
+            below,
+            above: owned.into_iter().find(|(_, held)| held.mode == HoldMode::Alone),
+        })
     }
 }

@@ -12,8 +12,12 @@ use std::time::Duration;
 use lru::LruCache;
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::fencing::Token;
-use redlockd_engine::lease::{HoldMode, LeaseId, LockName, LockSelector, LockValue, OwnerLabel, Ttl};
-use redlockd_engine::lock_history::{LockActivity, LockActivityKind, LockEventSubject, RecentLockEvents};
+use redlockd_engine::lease::{
+    HoldMode, LeaseId, LockName, LockSelector, LockValue, OwnerLabel, Ttl,
+};
+use redlockd_engine::lock_history::{
+    LockActivity, LockActivityKind, LockEventSubject, RecentLockEvents,
+};
 use redlockd_engine::permissions::{Permission, PermissionSet};
 use redlockd_engine::renewal_schedule::CompactInstant;
 use redlockd_engine::semaphore::slot_of;
@@ -86,7 +90,11 @@ impl Default for HistoryShard {
             names.resize(MAX_NAMES_PER_CACHE);
             names
         };
-        Self { notable: names(), routine: names(), evicted_until: CompactInstant::at(Duration::ZERO) }
+        Self {
+            notable: names(),
+            routine: names(),
+            evicted_until: CompactInstant::at(Duration::ZERO),
+        }
     }
 }
 
@@ -99,7 +107,8 @@ impl HistoryShard {
         if let Some(past) = self.routine.get_mut(name).filter(|_| !is_of_note) {
             return past.add(event);
         }
-        let mut past = self.routine.pop(name).unwrap_or_else(|| RecentLockEvents::since(self.evicted_until));
+        let mut past =
+            self.routine.pop(name).unwrap_or_else(|| RecentLockEvents::since(self.evicted_until));
         past.add(event);
         let names = if is_of_note { &mut self.notable } else { &mut self.routine };
         if let Some((_, gone)) = names.push(name.clone(), past) {
@@ -109,7 +118,9 @@ impl HistoryShard {
 
     /// Sets the detail of the latest event of a lease, which makes the lock's history notable.
     fn describe_last(&mut self, name: &LockName, lease: &LockValue, detail: Arc<str>) {
-        let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else { return };
+        let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else {
+            return;
+        };
         past.describe_last(lease, detail);
         if let Some((_, gone)) = self.notable.push(name.clone(), past) {
             self.evicted_until = self.evicted_until.max(gone.newest());
@@ -188,7 +199,13 @@ pub struct HistoryQueryResult {
 
 impl Coordinator {
     /// Passes a lease event to `observer` and records it in the history at time `at`.
-    pub fn record_event(&self, id: &LockId, lease_event: LeaseEvent<'_>, at: Instant, observer: &dyn LeaseObserver) {
+    pub fn record_event(
+        &self,
+        id: &LockId,
+        lease_event: LeaseEvent<'_>,
+        at: Instant,
+        observer: &dyn LeaseObserver,
+    ) {
         observer.sees(id, lease_event);
         if matches!(lease_event, LeaseEvent::Renewed) && id.mode == HoldMode::Shared {
             // A shared lock can have more holders than the history retains. Their renewals would
@@ -214,7 +231,10 @@ impl Coordinator {
                 _ => detail.clone(),
             };
             let who = LockEventSubject::Lease(value.clone());
-            self.history.add(name, LockActivity { kind, at, who, token: id.token, lasted, detail, count: 1 });
+            self.history.add(
+                name,
+                LockActivity { kind, at, who, token: id.token, lasted, detail, count: 1 },
+            );
         }
     }
 
@@ -225,15 +245,24 @@ impl Coordinator {
 
     /// Records the change of a hold as a new grant with the given detail.
     pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
-        let (at, who) = (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
+        let (at, who) =
+            (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
         let (kind, lasted) = (LockActivityKind::Granted, Duration::ZERO);
-        self.history.add(name, LockActivity { kind, at, who, token: None, lasted, detail: None, count: 1 });
+        self.history
+            .add(name, LockActivity { kind, at, who, token: None, lasted, detail: None, count: 1 });
         self.describe_last_event(name, lease, detail);
     }
 
     /// Records that a caller waited for a lock without getting it.
-    pub(super) fn record_refusal(&self, name: &LockName, owner: Option<&OwnerLabel>, waited: Duration, why: &str) {
-        let (at, who) = (self.history.moment(self.env.now()), LockEventSubject::Caller(owner.cloned()));
+    pub(super) fn record_refusal(
+        &self,
+        name: &LockName,
+        owner: Option<&OwnerLabel>,
+        waited: Duration,
+        why: &str,
+    ) {
+        let (at, who) =
+            (self.history.moment(self.env.now()), LockEventSubject::Caller(owner.cloned()));
         let event = LockActivity {
             kind: LockActivityKind::Refused,
             at,
@@ -251,7 +280,8 @@ impl Coordinator {
     /// `why` states who revoked the lease and why. `left` is how long the holder may still rely on
     /// it.
     pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        let (at, who) = (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
+        let (at, who) =
+            (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
         let event = LockActivity {
             kind: LockActivityKind::Revoked,
             at,
@@ -278,29 +308,54 @@ impl Coordinator {
     ) {
         let before = self.lease_cache.insert(id, seen, ends, handovers, about);
         // A replaced lease that had time left must have been released through another proxy.
-        before.into_iter().filter(|before| before.at <= self.env.now()).for_each(|before| self.record_expiry(before));
+        before
+            .into_iter()
+            .filter(|before| before.at <= self.env.now())
+            .for_each(|before| self.record_expiry(before));
     }
 
     /// Records the expiry of a lease that was neither released nor renewed through this proxy.
-    pub(super) fn record_expiry(&self, EndedLease { name, value, token, granted_at, at }: EndedLease) {
+    pub(super) fn record_expiry(
+        &self,
+        EndedLease { name, value, token, granted_at, at }: EndedLease,
+    ) {
         let since = self.env.now().saturating_duration_since(at);
         let held = self.env.wall_clock().duration_since(granted_at).unwrap_or_default();
-        let (at, who, lasted) = (self.history.moment(at), LockEventSubject::Lease(value), held.saturating_sub(since));
-        self.history
-            .add(&name, LockActivity { kind: LockActivityKind::Expired, at, who, token, lasted, detail: None, count: 1 });
+        let (at, who, lasted) =
+            (self.history.moment(at), LockEventSubject::Lease(value), held.saturating_sub(since));
+        self.history.add(
+            &name,
+            LockActivity {
+                kind: LockActivityKind::Expired,
+                at,
+                who,
+                token,
+                lasted,
+                detail: None,
+                count: 1,
+            },
+        );
     }
 
     /// Returns the latest `limit` events for the lock name or prefix in `scope`. Omits locks that
     /// `rights` do not allow the caller to see.
-    pub fn query_history(&self, scope: &LockSelector, rights: Option<&PermissionSet>, limit: usize) -> HistoryQueryResult {
+    pub fn query_history(
+        &self,
+        scope: &LockSelector,
+        rights: Option<&PermissionSet>,
+        limit: usize,
+    ) -> HistoryQueryResult {
         // Each slot of a semaphore is a separate lock.
         let is_slot = |name: &LockName| {
             let of = slot_of(name.as_str()).map(|(semaphore, _)| semaphore);
             matches!(scope, LockSelector::Name(wanted) if of == Some(wanted.as_str()))
         };
         let covers = |name: &LockName| scope.covers(name) || is_slot(name);
-        let may_see = |name: &LockName| rights.is_none_or(|rights| rights.allow(Permission::See, name.as_str()));
-        let (mut found, mut since, mut forgotten) = (Vec::new(), None, CompactInstant::at(Duration::ZERO));
+        let may_see = |name: &LockName| {
+            rights.is_none_or(|rights| rights.allow(Permission::See, name.as_str()))
+        };
+        let (mut found, mut since, mut forgotten) =
+            (Vec::new(), None, CompactInstant::at(Duration::ZERO));
         for part in &self.history.shards {
             let part = lock(part);
             forgotten = forgotten.max(part.evicted_until);
@@ -318,15 +373,24 @@ impl Coordinator {
         let cut = found.len().saturating_sub(limit);
         found.drain(..cut).for_each(|(_, event)| since = since.max(event.at));
         let now = self.env.now();
-        let ago = |at: CompactInstant| now.saturating_duration_since(self.history.began + at.since_beginning());
+        let ago = |at: CompactInstant| {
+            now.saturating_duration_since(self.history.began + at.since_beginning())
+        };
         HistoryQueryResult {
-            events: found.into_iter().map(|(name, event)| history_entry(name, event, ago)).collect(),
+            events: found
+                .into_iter()
+                .map(|(name, event)| history_entry(name, event, ago))
+                .collect(),
             reaches_back: ago(since),
         }
     }
 }
 
-fn history_entry(name: LockName, event: LockActivity, ago: impl Fn(CompactInstant) -> Duration) -> HistoryEntry {
+fn history_entry(
+    name: LockName,
+    event: LockActivity,
+    ago: impl Fn(CompactInstant) -> Duration,
+) -> HistoryEntry {
     let LockActivity { kind, at, who, token, lasted, detail, count } = event;
     let (owner, lease) = match who {
         LockEventSubject::Lease(value) => {
@@ -351,9 +415,18 @@ mod tests {
     use super::*;
 
     fn event(second: u64, ms: u64) -> LockActivity {
-        let (at, who) = (CompactInstant::at(Duration::from_secs(second)), LockEventSubject::Caller(None));
+        let (at, who) =
+            (CompactInstant::at(Duration::from_secs(second)), LockEventSubject::Caller(None));
         let lasted = Duration::from_millis(ms);
-        LockActivity { kind: LockActivityKind::Granted, at, who, token: None, lasted, detail: None, count: 1 }
+        LockActivity {
+            kind: LockActivityKind::Granted,
+            at,
+            who,
+            token: None,
+            lasted,
+            detail: None,
+            count: 1,
+        }
     }
 
     fn name(number: usize) -> LockName {
@@ -361,21 +434,32 @@ mod tests {
     }
 
     fn event_count(part: &HistoryShard, name: &LockName) -> usize {
-        part.names().filter(|(known, _)| *known == name).map(|(_, past)| past.events().count()).sum()
+        part.names()
+            .filter(|(known, _)| *known == name)
+            .map(|(_, past)| past.events().count())
+            .sum()
     }
 
     #[test]
     fn routine_events_do_not_evict_notable_names() {
-        let (mut part, settle) = (HistoryShard::default(), LockName::new("payments/settle").unwrap());
+        let (mut part, settle) =
+            (HistoryShard::default(), LockName::new("payments/settle").unwrap());
         part.add(&settle, event(1, 0));
         (0..10_000).for_each(|_| part.add(&name(0), event(2, 0)));
-        assert_eq!(event_count(&part, &settle), 1, "events for one busy name must not evict another name");
+        assert_eq!(
+            event_count(&part, &settle),
+            1,
+            "events for one busy name must not evict another name"
+        );
         part.add(&settle, event(3, 5_000));
         (0..10_000).for_each(|number| part.add(&name(number), event(4, 0)));
         assert_eq!(event_count(&part, &settle), 2, "a name with a wait must outlast routine names");
         assert_eq!(part.routine.len(), MAX_NAMES_PER_CACHE.get());
         (0..MAX_NAMES_PER_CACHE.get()).for_each(|number| part.add(&name(number), event(5, 5_000)));
-        assert_eq!((event_count(&part, &settle), part.notable.len()), (0, MAX_NAMES_PER_CACHE.get()));
+        assert_eq!(
+            (event_count(&part, &settle), part.notable.len()),
+            (0, MAX_NAMES_PER_CACHE.get())
+        );
         assert_eq!(part.evicted_until, CompactInstant::at(Duration::from_secs(4)));
     }
 

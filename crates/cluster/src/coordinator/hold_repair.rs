@@ -52,7 +52,8 @@ fn error_of(reply: Reply) -> NodeErrorKind {
 
 /// Returns whether an error means that the Redis user may not run a command or access a key.
 pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
-    let is_acl_error = |text: &str| ["NOPERM", "ACL", "The user executing"].iter().any(|word| text.contains(word));
+    let is_acl_error =
+        |text: &str| ["NOPERM", "ACL", "The user executing"].iter().any(|word| text.contains(word));
     matches!(error, NodeErrorKind::ServerError(text) if is_acl_error(text))
 }
 
@@ -116,9 +117,18 @@ impl<'a> HoldStore<'a> {
         key_prefix: &'a str,
         (quorum, nodes): (Quorum, NodeSet),
     ) -> (Self, Option<NodeErrorKind>) {
-        let mut store = Self { links, env, key_prefix, quorum, nodes: NodeSet::default(), index: HoldIndex::default() };
+        let mut store = Self {
+            links,
+            env,
+            key_prefix,
+            quorum,
+            nodes: NodeSet::default(),
+            index: HoldIndex::default(),
+        };
         let mut error = None;
-        for (node, members) in nodes.iter().zip(join_all(nodes.iter().map(|node| read_index(&links[node], env))).await) {
+        for (node, members) in
+            nodes.iter().zip(join_all(nodes.iter().map(|node| read_index(&links[node], env))).await)
+        {
             match members {
                 Ok(members) => {
                     members.iter().for_each(|(member, ms)| store.index.add(node, member, *ms));
@@ -149,25 +159,44 @@ impl<'a> HoldStore<'a> {
     }
 
     async fn ask_all(&self, op: Op) -> Vec<(NodeIndex, ReplyWithMetadata)> {
-        self.nodes.iter().zip(join_all(self.nodes.iter().map(|node| self.ask(node, op.clone()))).await).collect()
+        self.nodes
+            .iter()
+            .zip(join_all(self.nodes.iter().map(|node| self.ask(node, op.clone()))).await)
+            .collect()
     }
 
     /// Reads `keys` on every node of this store.
-    pub(crate) async fn read<'k>(&'k self, keys: &'k [Key]) -> Result<Vec<KeyReading<'k>>, NodeErrorKind> {
-        let mut readings: Vec<_> = keys.iter().map(|key| KeyReading::new(key, &self.index, self.quorum)).collect();
+    pub(crate) async fn read<'k>(
+        &'k self,
+        keys: &'k [Key],
+    ) -> Result<Vec<KeyReading<'k>>, NodeErrorKind> {
+        let mut readings: Vec<_> =
+            keys.iter().map(|key| KeyReading::new(key, &self.index, self.quorum)).collect();
         for (node, (reply, metadata)) in self.ask_all(Op::read_keys(keys)).await {
             let Reply::Scanned { locks, .. } = reply else { return Err(error_of(reply)) };
             let mut locks: BTreeMap<Key, StoredLock> = locks.into_iter().collect();
             for (key, reading) in keys.iter().zip(&mut readings) {
-                reading.record(node, locks.remove(key), metadata.and_then(|metadata| metadata.vote));
+                reading.record(
+                    node,
+                    locks.remove(key),
+                    metadata.and_then(|metadata| metadata.vote),
+                );
             }
         }
         Ok(readings)
     }
 
     /// Returns the goal of storing `hold` on these nodes. See [`CopyGoal`].
-    pub(crate) fn goal<'r>(&self, hold: Option<Hold>, witness: Option<&'r KeyReading<'r>>) -> CopyGoal<'r> {
-        let longest_lease = self.links.first().and_then(|link| link.longest_lease()).unwrap_or(Ttl::LONGEST.as_duration());
+    pub(crate) fn goal<'r>(
+        &self,
+        hold: Option<Hold>,
+        witness: Option<&'r KeyReading<'r>>,
+    ) -> CopyGoal<'r> {
+        let longest_lease = self
+            .links
+            .first()
+            .and_then(|link| link.longest_lease())
+            .unwrap_or(Ttl::LONGEST.as_duration());
         CopyGoal { hold, witness, longest_lease_ms: ceil_millis(longest_lease) }
     }
 
@@ -175,7 +204,10 @@ impl<'a> HoldStore<'a> {
     ///
     /// `part_of` is called with each lock name after the nodes were read. Fails unless a quorum then
     /// stores every hold that may be in force.
-    pub(crate) async fn repair(&self, part_of: impl Fn(&str) -> GroupPart) -> Result<CopyTotals, NodeErrorKind> {
+    pub(crate) async fn repair(
+        &self,
+        part_of: impl Fn(&str) -> GroupPart,
+    ) -> Result<CopyTotals, NodeErrorKind> {
         let (mut totals, mut outcome) = (CopyTotals::default(), Ok(()));
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
@@ -198,12 +230,14 @@ impl<'a> HoldStore<'a> {
             if !index_updates.is_empty() {
                 self.ask_all(Op::update_hold_index(&index_updates)).await;
             }
-            let copied = self.copy_to_quorum(self, &keys, &readings, &goals, &CopyCondition::Always).await;
+            let copied =
+                self.copy_to_quorum(self, &keys, &readings, &goals, &CopyCondition::Always).await;
             // One blocked hold must not keep the later ones from being repaired.
             for result in join_all(left).await.into_iter().chain([copied]) {
                 match result {
                     Ok(more) => {
-                        (totals.writes, totals.failures) = (totals.writes + more.writes, totals.failures + more.failures)
+                        (totals.writes, totals.failures) =
+                            (totals.writes + more.writes, totals.failures + more.failures)
                     }
                     Err(error) => outcome = Err(error),
                 }
@@ -213,13 +247,25 @@ impl<'a> HoldStore<'a> {
     }
 
     /// Deletes the holds under a key that has moved to another group.
-    async fn drop_holds(&self, key: &Key, hold: Option<Hold>, table: u64) -> Result<CopyTotals, NodeErrorKind> {
-        let entries =
-            self.index.entry_texts(key).flat_map(|(entry, nodes)| nodes.iter().map(move |node| (node, entry.clone())));
+    async fn drop_holds(
+        &self,
+        key: &Key,
+        hold: Option<Hold>,
+        table: u64,
+    ) -> Result<CopyTotals, NodeErrorKind> {
+        let entries = self
+            .index
+            .entry_texts(key)
+            .flat_map(|(entry, nodes)| nodes.iter().map(move |node| (node, entry.clone())));
         let replies =
-            join_all(entries.map(|(node, entry)| self.ask(node, Op::drop_moved_hold(key.clone(), entry, table)))).await;
+            join_all(entries.map(|(node, entry)| {
+                self.ask(node, Op::drop_moved_hold(key.clone(), entry, table))
+            }))
+            .await;
         if replies.iter().any(|(reply, _)| *reply != Reply::Yes) {
-            return Err(NodeErrorKind::ServerError("a node did not delete a long hold that has moved to another group".into()));
+            return Err(NodeErrorKind::ServerError(
+                "a node did not delete a long hold that has moved to another group".into(),
+            ));
         }
         if let Some(hold) = hold {
             self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
@@ -238,9 +284,14 @@ impl<'a> HoldStore<'a> {
         condition: &CopyCondition,
     ) -> Result<CopyTotals, NodeErrorKind> {
         let outcomes = self.copy(source, self.nodes, keys, readings, goals, condition).await;
-        match outcomes.iter().find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures)) {
+        match outcomes
+            .iter()
+            .find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures))
+        {
             Some(CopyOutcome { error: Some(error), .. }) => Err(error.clone()),
-            Some(_) => Err(NodeErrorKind::ServerError("too few nodes accepted a copy of a long hold".into())),
+            Some(_) => Err(NodeErrorKind::ServerError(
+                "too few nodes accepted a copy of a long hold".into(),
+            )),
             None => Ok(CopyTotals {
                 writes: outcomes.iter().map(|outcome| outcome.writes).sum(),
                 failures: outcomes.iter().map(|outcome| outcome.failures).sum(),
@@ -260,8 +311,16 @@ impl<'a> HoldStore<'a> {
     ) -> Vec<CopyOutcome> {
         let copies = keys.iter().zip(readings).zip(goals);
         let outcomes =
-            join_all(copies.map(|((key, reading), goal)| self.copy_key(targets, key, reading, goal, condition))).await;
-        self.copy_metadata(source, targets, goals.iter().filter_map(|goal| goal.hold.as_ref()).collect()).await;
+            join_all(copies.map(|((key, reading), goal)| {
+                self.copy_key(targets, key, reading, goal, condition)
+            }))
+            .await;
+        self.copy_metadata(
+            source,
+            targets,
+            goals.iter().filter_map(|goal| goal.hold.as_ref()).collect(),
+        )
+        .await;
         outcomes
     }
 
@@ -275,7 +334,9 @@ impl<'a> HoldStore<'a> {
     ) -> CopyOutcome {
         let write = |node| match reading.step(node, goal) {
             CopyStep::Keep => None,
-            CopyStep::Store(write) => Some(self.ask(node, Op::copy_hold(key.clone(), &write, condition))),
+            CopyStep::Store(write) => {
+                Some(self.ask(node, Op::copy_hold(key.clone(), &write, condition)))
+            }
             CopyStep::Delete(value) => Some(self.ask(node, Op::drop_hold(key.clone(), value, 0))),
         };
         let mut outcome = CopyOutcome::default();
@@ -284,7 +345,9 @@ impl<'a> HoldStore<'a> {
                 Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
                 // The node knows that the hold has ended, or no longer stores the value to delete.
                 Reply::Absent => {}
-                Reply::Unknown(error) => (outcome.failures, outcome.error) = (outcome.failures + 1, Some(error.kind)),
+                Reply::Unknown(error) => {
+                    (outcome.failures, outcome.error) = (outcome.failures + 1, Some(error.kind))
+                }
                 _ => outcome.failures += 1,
             }
         }
@@ -294,18 +357,32 @@ impl<'a> HoldStore<'a> {
     /// Copies the metadata of `holds` from `source` to those of `targets` that lack it, and renews it.
     /// Metadata is best effort, so failures are ignored.
     async fn copy_metadata(&self, source: &HoldStore<'_>, targets: NodeSet, holds: Vec<&Hold>) {
-        let keys: Vec<Key> = holds.iter().map(|hold| metadata_key(lease_id(hold.value.as_str().as_bytes()))).collect();
+        let keys: Vec<Key> = holds
+            .iter()
+            .map(|hold| metadata_key(lease_id(hold.value.as_str().as_bytes())))
+            .collect();
         let Some(first) = keys.first() else { return };
         let read = Op::ReadNotes { key: first.clone(), keys: pack(&keys) };
-        let notes = |(node, (reply, _))| if let Reply::Notes(notes) = reply { Some((node, notes)) } else { None };
-        let known: BTreeMap<NodeIndex, IndexPage> = source.ask_all(read).await.into_iter().filter_map(notes).collect();
+        let notes = |(node, (reply, _))| {
+            if let Reply::Notes(notes) = reply { Some((node, notes)) } else { None }
+        };
+        let known: BTreeMap<NodeIndex, IndexPage> =
+            source.ask_all(read).await.into_iter().filter_map(notes).collect();
         let mut writes = Vec::new();
         for (at, (key, hold)) in keys.iter().zip(holds).enumerate() {
             let copies = known.values().filter_map(|notes| notes.get(at)).filter(|(_, ms)| *ms > 0);
             let Some((line, _)) = copies.max_by_key(|(_, ms)| *ms) else { continue };
             for node in targets.iter() {
-                let own = known.get(&node).filter(|_| std::ptr::eq(self.links, source.links)).and_then(|notes| notes.get(at));
-                let write = |ms| self.ask(node, Op::Describe { key: key.clone(), line: line.clone(), ms, before: None });
+                let own = known
+                    .get(&node)
+                    .filter(|_| std::ptr::eq(self.links, source.links))
+                    .and_then(|notes| notes.get(at));
+                let write = |ms| {
+                    self.ask(
+                        node,
+                        Op::Describe { key: key.clone(), line: line.clone(), ms, before: None },
+                    )
+                };
                 writes.extend(hold.metadata_renewal(own.map_or(0, |(_, ms)| *ms)).map(write));
             }
         }

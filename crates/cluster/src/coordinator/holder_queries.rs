@@ -85,10 +85,13 @@ impl Coordinator {
         let quorum = self.quorum();
         let vote = |node, reply: &Reply| match quorum.includes(node) {
             true => node_lock_state(reply, by.contains(&node)),
-            false => NodeLockState::Unknown("standby: the node is not in the stored node list".to_owned()),
+            false => NodeLockState::Unknown(
+                "standby: the node is not in the stored node list".to_owned(),
+            ),
         };
-        let votes: Vec<NodeLockState> =
-            fan_out.with(|state| state.round.replies().enumerate().map(|(node, reply)| vote(node, reply)).collect());
+        let votes: Vec<NodeLockState> = fan_out.with(|state| {
+            state.round.replies().enumerate().map(|(node, reply)| vote(node, reply)).collect()
+        });
         Ok(LockStatus { held, sharers, votes: self.addresses().cloned().zip(votes).collect() })
     }
 
@@ -99,7 +102,10 @@ impl Coordinator {
     }
 
     /// Returns the leases on `name` with their secret values, latest expiry first.
-    pub(crate) async fn leases_with_values(&self, name: &LockName) -> Result<Vec<StoredLease>, NoQuorum> {
+    pub(crate) async fn leases_with_values(
+        &self,
+        name: &LockName,
+    ) -> Result<Vec<StoredLease>, NoQuorum> {
         Ok(self.all_holders(name).await?.0)
     }
 
@@ -114,7 +120,9 @@ impl Coordinator {
         if !is_exclusive && fan_out.with(|state| state.round.has_shared_holders()) {
             let (holders, is_confirmed) = self.shared_holders(name).await?;
             match occupancy {
-                _ if holders.is_empty() && occupancy != LockOccupancy::Unknown => occupancy = LockOccupancy::Free,
+                _ if holders.is_empty() && occupancy != LockOccupancy::Unknown => {
+                    occupancy = LockOccupancy::Free
+                }
                 LockOccupancy::Held { by, .. } => return Ok((holders, fan_out, by)),
                 // A partly downgraded lease is exclusive on some nodes and shared on others.
                 _ if is_confirmed => return Ok((holders, fan_out, Vec::new())),
@@ -122,11 +130,15 @@ impl Coordinator {
             }
         }
         match occupancy {
-            LockOccupancy::Unknown => Err(self.no_quorum(fan_out.with(|state| state.round.report()))),
-            LockOccupancy::Free => Ok((Vec::new(), fan_out, Vec::new())),
-            LockOccupancy::Held { value, left_ms, by, sharers } => {
-                Ok((vec![(self.holder_info(name, &value, left_ms, sharers, started), value)], fan_out, by))
+            LockOccupancy::Unknown => {
+                Err(self.no_quorum(fan_out.with(|state| state.round.report())))
             }
+            LockOccupancy::Free => Ok((Vec::new(), fan_out, Vec::new())),
+            LockOccupancy::Held { value, left_ms, by, sharers } => Ok((
+                vec![(self.holder_info(name, &value, left_ms, sharers, started), value)],
+                fan_out,
+                by,
+            )),
         }
     }
 
@@ -135,7 +147,9 @@ impl Coordinator {
     pub(super) async fn holder(&self, name: &LockName) -> Result<Option<HolderInfo>, NoQuorum> {
         let (started, fan_out) = (self.env.now(), self.inspect_all(name));
         match fan_out.answer().await {
-            LockOccupancy::Unknown => Err(self.no_quorum(fan_out.with(|state| state.round.report()))),
+            LockOccupancy::Unknown => {
+                Err(self.no_quorum(fan_out.with(|state| state.round.report())))
+            }
             LockOccupancy::Free => Ok(None),
             LockOccupancy::Held { value, left_ms, sharers, .. } => {
                 Ok(Some(self.holder_info(name, &value, left_ms, sharers, started)))
@@ -146,19 +160,29 @@ impl Coordinator {
     /// Returns the possible holders of a shared lock, latest expiry first, and whether a quorum
     /// stores any one of them.
     async fn shared_holders(&self, name: &LockName) -> Result<(Vec<StoredLease>, bool), NoQuorum> {
-        let (started, fan_out) = (self.env.now(), Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum()))));
+        let (started, fan_out) =
+            (self.env.now(), Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum()))));
         let key = self.key(name);
         self.broadcast(&fan_out, started, Op::Look { keys: lua_scripts::pack([&key]), key });
         let Some(sharers) = fan_out.answer().await else {
             return Err(self.no_quorum_for("too few nodes returned the holders of the shared lock"));
         };
         let count = u32::try_from(sharers.len()).unwrap_or(u32::MAX);
-        let held = |(value, left_ms): (Arc<[u8]>, u64)| (self.holder_info(name, &value, Some(left_ms), count, started), value);
-        Ok((sharers.into_iter().map(held).collect(), fan_out.with(|state| state.round.has_confirmed_holder())))
+        let held = |(value, left_ms): (Arc<[u8]>, u64)| {
+            (self.holder_info(name, &value, Some(left_ms), count, started), value)
+        };
+        Ok((
+            sharers.into_iter().map(held).collect(),
+            fan_out.with(|state| state.round.has_confirmed_holder()),
+        ))
     }
 
     /// Returns the index and holder of each occupied semaphore slot, ordered by index.
-    pub async fn holders(&self, semaphore: &LockName, slots: u32) -> Result<Vec<(u32, HolderInfo)>, NoQuorum> {
+    pub async fn holders(
+        &self,
+        semaphore: &LockName,
+        slots: u32,
+    ) -> Result<Vec<(u32, HolderInfo)>, NoQuorum> {
         let names: Vec<LockName> = (0..slots).map(|slot| slot_name(semaphore, slot)).collect();
         // All queries are posted before the first reply arrives, so each node gets one or two
         // batches.
@@ -172,9 +196,21 @@ impl Coordinator {
         fan_out
     }
 
-    fn holder_info(&self, name: &LockName, value: &[u8], left_ms: Option<u64>, sharers: u32, started: Instant) -> HolderInfo {
-        let spent = RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
-        let left = validity::remaining(left_ms.unwrap_or(Ttl::LONGEST.as_millis()), spent, self.settings.drift);
+    fn holder_info(
+        &self,
+        name: &LockName,
+        value: &[u8],
+        left_ms: Option<u64>,
+        sharers: u32,
+        started: Instant,
+    ) -> HolderInfo {
+        let spent =
+            RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
+        let left = validity::remaining(
+            left_ms.unwrap_or(Ttl::LONGEST.as_millis()),
+            spent,
+            self.settings.drift,
+        );
         HolderInfo {
             lease: lease_id(value),
             mode: if sharers > 0 { HoldMode::Shared } else { HoldMode::Alone },

@@ -72,7 +72,13 @@ pub(super) struct EndedLease {
 
 impl CachedLease {
     fn into_ended(self, name: LockName) -> EndedLease {
-        EndedLease { name, value: self.value, token: self.token, granted_at: self.granted_at, at: self.ends }
+        EndedLease {
+            name,
+            value: self.value,
+            token: self.token,
+            granted_at: self.granted_at,
+            at: self.ends,
+        }
     }
 }
 
@@ -104,9 +110,11 @@ impl LeaseCache {
     ) -> Option<EndedLease> {
         let mut entries = self.entries();
         // A client can forge the token in its lock ID, so prefer the cached token.
-        let granted = entries.peek(&id.name).filter(|entry| entry.value == id.value).map(|entry| entry.token);
+        let granted =
+            entries.peek(&id.name).filter(|entry| entry.value == id.value).map(|entry| entry.token);
         let (value, token) = (id.value.clone(), granted.unwrap_or(id.token));
-        let entry = CachedLease { value, token, ends, seen, handovers, granted_at: id.granted_at, about };
+        let entry =
+            CachedLease { value, token, ends, seen, handovers, granted_at: id.granted_at, about };
         let before = entries.put(id.name.clone(), entry).filter(|before| before.value != id.value);
         before.map(|before| before.into_ended(id.name.clone()))
     }
@@ -115,9 +123,14 @@ impl LeaseCache {
     ///
     /// Each item has a lock ID, the caller details and the lease's remaining TTL. Details are due
     /// once their lease is at least `METADATA_DELAY` old.
-    pub(super) fn take_unpublished(&self, now: Instant) -> Vec<(LockId, Arc<CallerInfo>, Duration)> {
+    pub(super) fn take_unpublished(
+        &self,
+        now: Instant,
+    ) -> Vec<(LockId, Arc<CallerInfo>, Duration)> {
         let mut entries = self.entries();
-        let old = entries.iter_mut().filter(|(_, entry)| entry.about.is_some() && now - entry.seen >= METADATA_DELAY);
+        let old = entries
+            .iter_mut()
+            .filter(|(_, entry)| entry.about.is_some() && now - entry.seen >= METADATA_DELAY);
         let take_pending = |(name, entry): (&LockName, &mut CachedLease)| {
             let (value, about) = (entry.value.clone(), entry.about.take()?);
             let id = LockId {
@@ -146,7 +159,12 @@ impl LeaseCache {
     ///
     /// Does nothing unless `holds` returns `true` for the lease's value, meaning that a quorum
     /// stores it.
-    pub(super) fn confirm(&self, name: &LockName, seen: Instant, holds: impl FnOnce(&[u8]) -> bool) {
+    pub(super) fn confirm(
+        &self,
+        name: &LockName,
+        seen: Instant,
+        holds: impl FnOnce(&[u8]) -> bool,
+    ) {
         if let Some(entry) = self.entries().peek_mut(name)
             && holds(entry.value.as_str().as_bytes())
         {
@@ -165,7 +183,9 @@ impl LeaseCache {
     /// The lease must be unexpired, and confirmed within `HINT_MAX_AGE`.
     pub(super) fn hint(&self, name: &LockName, now: Instant) -> Option<(LockValue, Instant)> {
         let entries = self.entries();
-        let entry = entries.peek(name).filter(|entry| now < entry.ends && now - entry.seen <= HINT_MAX_AGE)?;
+        let entry = entries
+            .peek(name)
+            .filter(|entry| now < entry.ends && now - entry.seen <= HINT_MAX_AGE)?;
         Some((entry.value.clone(), entry.ends))
     }
 
@@ -188,7 +208,11 @@ impl LeaseCache {
     /// Removes and returns all expired leases. The cache is small enough to scan under its mutex.
     pub(super) fn remove_expired(&self, now: Instant) -> Vec<EndedLease> {
         let mut entries = self.entries();
-        let over: Vec<LockName> = entries.iter().filter(|(_, entry)| entry.ends <= now).map(|(name, _)| name.clone()).collect();
+        let over: Vec<LockName> = entries
+            .iter()
+            .filter(|(_, entry)| entry.ends <= now)
+            .map(|(name, _)| name.clone())
+            .collect();
         over.into_iter().filter_map(|name| Some(entries.pop(&name)?.into_ended(name))).collect()
     }
 }
@@ -216,7 +240,10 @@ mod tests {
         let (old, new) = (id("a", 1, 7), id("a", 2, 8));
         cache.insert(&old, now, now, 0, None);
         let before = cache.insert(&new, now, now + Duration::from_secs(1), 3, None).unwrap();
-        assert!(before.value == old.value && before.at == now, "the unreleased previous lease must be returned");
+        assert!(
+            before.value == old.value && before.at == now,
+            "the unreleased previous lease must be returned"
+        );
         assert!(
             cache.insert(&new, now, now + Duration::from_secs(1), 3, None).is_none(),
             "a renewal must not replace the lease"
@@ -225,7 +252,10 @@ mod tests {
         assert_eq!(cache.token(&new.name, new.value.as_str().as_bytes()), Token::new(8));
         assert_eq!(cache.token(&old.name, old.value.as_str().as_bytes()), None);
         cache.remove(&old);
-        assert!(cache.token(&new.name, new.value.as_str().as_bytes()).is_some(), "removing an old lease must keep the new one");
+        assert!(
+            cache.token(&new.name, new.value.as_str().as_bytes()).is_some(),
+            "removing an old lease must keep the new one"
+        );
         let over = cache.remove_expired(now + Duration::from_secs(1));
         assert!(over.len() == 1 && over[0].value == new.value && cache.entries().is_empty());
     }
@@ -234,7 +264,9 @@ mod tests {
     fn a_forged_lock_id_does_not_change_the_cached_token() {
         let (cache, now) = (LeaseCache::default(), Instant::now());
         let (granted, forged) = (id("a", 1, 7), id("a", 1, 1 << 52));
-        [&granted, &forged].into_iter().for_each(|id| drop(cache.insert(id, now, now + Duration::from_secs(1), 0, None)));
+        [&granted, &forged]
+            .into_iter()
+            .for_each(|id| drop(cache.insert(id, now, now + Duration::from_secs(1), 0, None)));
         assert_eq!(cache.token(&granted.name, granted.value.as_str().as_bytes()), Token::new(7));
     }
 
@@ -250,7 +282,10 @@ mod tests {
         cache.confirm(&lease.name, now + ms(50), |value| value == lease.value.as_str().as_bytes());
         assert!(hinted(now + ms(60)));
         cache.confirm(&lease.name, now + ms(999), |_| true);
-        assert!(hinted(now + ms(999)) && !hinted(now + ms(1_000)), "an expired lease must give no hint");
+        assert!(
+            hinted(now + ms(999)) && !hinted(now + ms(1_000)),
+            "an expired lease must give no hint"
+        );
         cache.remove(&lease);
         assert!(!hinted(now + ms(60)));
     }
@@ -259,7 +294,8 @@ mod tests {
     fn eviction_follows_insertion_order_and_ignores_reads() {
         let (cache, now) = (LeaseCache::default(), Instant::now());
         let (bound, ends) = (MAX_ENTRIES.get(), now + Duration::from_secs(1));
-        let leases: Vec<LockId> = (0..bound + 3).map(|n| id(&n.to_string(), n as u128, n as u64 + 1)).collect();
+        let leases: Vec<LockId> =
+            (0..bound + 3).map(|n| id(&n.to_string(), n as u128, n as u64 + 1)).collect();
         let is_remembered = |lease: &LockId| {
             let token = cache.token(&lease.name, lease.value.as_str().as_bytes());
             assert!(token.is_none() || token == lease.token);
@@ -270,9 +306,12 @@ mod tests {
         // Renew the first lease. Access the second through every method that must not reorder it.
         cache.insert(&leases[0], now, ends, 0, None);
         cache.confirm(&leases[1].name, now, |_| true);
-        assert!(cache.hint(&leases[1].name, now).is_some() && cache.handovers(&leases[1]) == Some(0));
+        assert!(
+            cache.hint(&leases[1].name, now).is_some() && cache.handovers(&leases[1]) == Some(0)
+        );
         leases[bound..].iter().for_each(|lease| drop(cache.insert(lease, now, ends, 0, None)));
-        let forgotten: Vec<usize> = (0..leases.len()).filter(|n| !is_remembered(&leases[*n])).collect();
+        let forgotten: Vec<usize> =
+            (0..leases.len()).filter(|n| !is_remembered(&leases[*n])).collect();
         assert_eq!(forgotten, [1, 2, 3]);
         assert_eq!(cache.entries().len(), bound);
     }
@@ -282,7 +321,13 @@ mod tests {
         let (cache, now) = (LeaseCache::default(), Instant::now());
         let leases: Vec<LockId> = (0..6).map(|n| id(&n.to_string(), n, 1)).collect();
         for (n, lease) in (0..).zip(&leases) {
-            cache.insert(lease, now, now + Duration::from_secs(if n % 2 == 0 { 1 } else { 9 }), 0, None);
+            cache.insert(
+                lease,
+                now,
+                now + Duration::from_secs(if n % 2 == 0 { 1 } else { 9 }),
+                0,
+                None,
+            );
         }
         cache.remove_expired(now + Duration::from_secs(1));
         let left: Vec<LockName> = cache.entries().iter().map(|(name, _)| name.clone()).collect();

@@ -8,7 +8,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures::future::join_all;
 use redlockd_engine::lease::{HoldMode, LeaseId, LockValue, Ttl};
-use redlockd_engine::lease_metadata::{LeaseMetadata, hides_renewals, is_refresh_due, time_since_renewal};
+use redlockd_engine::lease_metadata::{
+    LeaseMetadata, hides_renewals, is_refresh_due, time_since_renewal,
+};
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::ceil_millis;
@@ -34,14 +36,29 @@ pub(super) fn delete_metadata(lease: LeaseId) -> Op {
 impl Coordinator {
     /// Posts the deletion of a lease's metadata.
     pub(crate) fn delete_metadata(&self, lease: LeaseId) {
-        post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), delete_metadata(lease));
+        post_to_all(
+            &self.links,
+            &Arc::new(DiscardReplyHandler),
+            self.env.now(),
+            delete_metadata(lease),
+        );
     }
 
     /// Replaces a lease's metadata and its TTL on every node that replies.
-    pub(crate) async fn replace_metadata(&self, lease: LeaseId, metadata: &LeaseMetadata, ttl: Duration) {
+    pub(crate) async fn replace_metadata(
+        &self,
+        lease: LeaseId,
+        metadata: &LeaseMetadata,
+        ttl: Duration,
+    ) {
         self.delete_metadata(lease);
         let ms = ceil_millis(LeaseMetadata::key_ttl(ttl));
-        let op = Op::Describe { key: metadata_key(lease), line: metadata.write().into(), ms, before: None };
+        let op = Op::Describe {
+            key: metadata_key(lease),
+            line: metadata.write().into(),
+            ms,
+            before: None,
+        };
         join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env))).await;
     }
 
@@ -54,7 +71,13 @@ impl Coordinator {
 
     /// Caches a lease that was delivered to its holder, and writes its metadata immediately if the
     /// caller gave a reason.
-    pub(super) fn on_granted(&self, id: &LockId, (started, ttl): (Instant, Ttl), handovers: u32, about: &Arc<CallerInfo>) {
+    pub(super) fn on_granted(
+        &self,
+        id: &LockId,
+        (started, ttl): (Instant, Ttl),
+        handovers: u32,
+        about: &Arc<CallerInfo>,
+    ) {
         let has_reason = !about.reason.is_empty();
         // Cache exclusive leases only: a cache entry implies that its holder excludes all others.
         if id.mode == HoldMode::Alone {
@@ -70,15 +93,34 @@ impl Coordinator {
     /// to a new lock ID.
     ///
     /// `left` is the remaining time of the key. `before` is the previous lock value if the value changed.
-    pub(super) fn refresh_metadata(&self, id: &LockId, (ttl, left): (Ttl, Duration), before: Option<&LockValue>) {
+    pub(super) fn refresh_metadata(
+        &self,
+        id: &LockId,
+        (ttl, left): (Ttl, Duration),
+        before: Option<&LockValue>,
+    ) {
         let age = self.env.wall_clock().duration_since(id.granted_at).unwrap_or_default();
-        if before.is_some() || is_refresh_due(age, ttl.as_duration()) || hides_renewals(left, ttl.as_duration()) {
-            self.write_metadata(id, &CallerInfo::default(), ttl.as_duration(), before.or(Some(&id.value)));
+        if before.is_some()
+            || is_refresh_due(age, ttl.as_duration())
+            || hides_renewals(left, ttl.as_duration())
+        {
+            self.write_metadata(
+                id,
+                &CallerInfo::default(),
+                ttl.as_duration(),
+                before.or(Some(&id.value)),
+            );
         }
     }
 
     /// Posts a lease's metadata. `before` is the lock value before a renewal, or `None` for a grant.
-    pub(super) fn write_metadata(&self, id: &LockId, about: &CallerInfo, ttl: Duration, before: Option<&LockValue>) {
+    pub(super) fn write_metadata(
+        &self,
+        id: &LockId,
+        about: &CallerInfo,
+        ttl: Duration,
+        before: Option<&LockValue>,
+    ) {
         let since = id.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let metadata = LeaseMetadata {
             since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
@@ -89,37 +131,72 @@ impl Coordinator {
         let key_of = |value: &LockValue| metadata_key(lease_id(value.as_str().as_bytes()));
         let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);
         let key = key_of(&id.value);
-        let before = before.map(|before| if *before == id.value { key.clone() } else { key_of(before) });
+        let before =
+            before.map(|before| if *before == id.value { key.clone() } else { key_of(before) });
         let op = Op::Describe { key, line: metadata.write().into(), ms, before };
         post_to_all(&self.links, &Arc::new(DiscardReplyHandler), self.env.now(), op);
     }
 
     /// Reads the grant time of each lease, in Unix milliseconds, from a single node. Intended for
     /// bulk reads. Returns an empty vector if the read fails.
-    pub(super) async fn held_since(&self, node: NodeIndex, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<u64>> {
+    pub(super) async fn held_since(
+        &self,
+        node: NodeIndex,
+        leases: impl Iterator<Item = LeaseId>,
+    ) -> Vec<Option<u64>> {
         let keys: Vec<Key> = leases.map(metadata_key).collect();
         let Some(first) = keys.first().cloned() else { return Vec::new() };
-        let (reply, _) = ask(&self.links[node], Op::ReadNotes { key: first, keys: lua_scripts::pack(&keys) }, &*self.env).await;
+        let (reply, _) = ask(
+            &self.links[node],
+            Op::ReadNotes { key: first, keys: lua_scripts::pack(&keys) },
+            &*self.env,
+        )
+        .await;
         let Reply::Notes(notes) = reply else { return Vec::new() };
-        notes.iter().map(|(text, _)| LeaseMetadata::read(text).map(|metadata| metadata.since_ms)).collect()
+        notes
+            .iter()
+            .map(|(text, _)| LeaseMetadata::read(text).map(|metadata| metadata.since_ms))
+            .collect()
     }
 
     /// Returns the time since each lease was last renewed, or `None` if no renewal is recorded.
     /// `leases` has the remaining validity of each one.
-    pub(crate) async fn times_since_renewal(&self, leases: &[(LeaseId, Duration)]) -> Vec<Option<Duration>> {
-        let records =
-            self.read_notes(leases.iter().map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into()).collect()).await;
+    pub(crate) async fn times_since_renewal(
+        &self,
+        leases: &[(LeaseId, Duration)],
+    ) -> Vec<Option<Duration>> {
+        let records = self
+            .read_notes(
+                leases
+                    .iter()
+                    .map(|(lease, _)| format!("{}:renewed", metadata_key(*lease)).into())
+                    .collect(),
+            )
+            .await;
         let estimate = |record: Option<(Arc<str>, u64)>, validity: Duration| {
-            let (record_ttl, record_left) = record.map(|(text, ms)| (text, Duration::from_millis(ms)))?;
-            let left = validity + Duration::from_millis(self.settings.drift.drift_ms(ceil_millis(validity)));
-            Some(time_since_renewal(Duration::from_millis(record_ttl.parse().ok()?), record_left, left))
+            let (record_ttl, record_left) =
+                record.map(|(text, ms)| (text, Duration::from_millis(ms)))?;
+            let left = validity
+                + Duration::from_millis(self.settings.drift.drift_ms(ceil_millis(validity)));
+            Some(time_since_renewal(
+                Duration::from_millis(record_ttl.parse().ok()?),
+                record_left,
+                left,
+            ))
         };
-        records.into_iter().zip(leases).map(|(record, (_, validity))| estimate(record, *validity)).collect()
+        records
+            .into_iter()
+            .zip(leases)
+            .map(|(record, (_, validity))| estimate(record, *validity))
+            .collect()
     }
 
     /// Returns each lease's stored metadata and how long it has been held, or `None` for a lease
     /// without metadata.
-    pub async fn lease_metadata(&self, leases: impl Iterator<Item = LeaseId>) -> Vec<Option<(LeaseMetadata, Duration)>> {
+    pub async fn lease_metadata(
+        &self,
+        leases: impl Iterator<Item = LeaseId>,
+    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
         let notes = self.read_notes(leases.map(metadata_key).collect()).await;
         let now = Duration::from_millis(self.wall_ms());
         let read = |text: &str| {

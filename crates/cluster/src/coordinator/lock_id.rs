@@ -85,7 +85,9 @@ pub enum LockIdError {
     )]
     Version(String),
     /// The ID is truncated or modified.
-    #[error("the value is a truncated or modified lock ID; use the exact lock ID that Acquire returned")]
+    #[error(
+        "the value is a truncated or modified lock ID; use the exact lock ID that Acquire returned"
+    )]
     Damaged,
 }
 
@@ -93,15 +95,22 @@ impl LockId {
     /// Returns the ID that this lease has after a downgrade to shared mode.
     pub fn shared(&self) -> Self {
         let mut id = Self { mode: HoldMode::Shared, ..self.clone() };
-        id.bundle.iter_mut().flat_map(|keys| &mut keys.0).for_each(|key| key.mode = HoldMode::Shared);
+        id.bundle
+            .iter_mut()
+            .flat_map(|keys| &mut keys.0)
+            .for_each(|key| key.mode = HoldMode::Shared);
         id
     }
 
     /// Returns a copy of this ID whose keys are replaced by `parts`.
     pub fn with_parts(&self, parts: Vec<Self>) -> Self {
         let main = parts.iter().find(|part| part.name == self.name);
-        let (mode, value) = main.map_or((self.mode, self.value.clone()), |part| (part.mode, part.value.clone()));
-        let keys = parts.into_iter().map(|Self { name, mode, value, .. }| HeldKey { name, mode, value }).collect();
+        let (mode, value) =
+            main.map_or((self.mode, self.value.clone()), |part| (part.mode, part.value.clone()));
+        let keys = parts
+            .into_iter()
+            .map(|Self { name, mode, value, .. }| HeldKey { name, mode, value })
+            .collect();
         Self { mode, value, bundle: Some(Box::new(MultiKeyLeaseKeys(keys))), ..self.clone() }
     }
 
@@ -156,7 +165,10 @@ impl LockId {
     }
 
     fn is_subtree(&self) -> bool {
-        self.bundle.iter().flat_map(|keys| &keys.0).any(|key| key.name.subtree_root().is_some() && key.mode == HoldMode::Alone)
+        self.bundle
+            .iter()
+            .flat_map(|keys| &keys.0)
+            .any(|key| key.name.subtree_root().is_some() && key.mode == HoldMode::Alone)
     }
 
     /// Returns whether every key in this ID belongs to a lock name that the holder requested.
@@ -173,7 +185,8 @@ impl LockId {
         let (name, value) = (self.name.as_str().as_bytes(), self.value.as_str().as_bytes());
         let granted_ms = self.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let mut bytes = Vec::with_capacity(23 + name.len() + value.len());
-        let (version, mode) = if self.bundle.is_some() { ("2", BUNDLE_TAG) } else { version_and_tag(self.mode) };
+        let (version, mode) =
+            if self.bundle.is_some() { ("2", BUNDLE_TAG) } else { version_and_tag(self.mode) };
         bytes.push(mode);
         bytes.extend(u64::try_from(granted_ms).unwrap_or_default().to_be_bytes());
         bytes.extend(self.token.map_or(0, Token::get).to_be_bytes());
@@ -195,12 +208,22 @@ impl LockId {
 
     /// Decodes a string produced by [`LockId::encode`].
     pub fn decode(text: &str) -> Result<Self, LockIdError> {
-        let (version, body) =
-            text.strip_prefix(ID_PREFIX).and_then(|rest| rest.split_once('_')).ok_or(LockIdError::NotALockId)?;
-        let Some(mode) = [HoldMode::Alone, HoldMode::Shared].into_iter().find(|mode| version_and_tag(*mode).0 == version)
+        let (version, body) = text
+            .strip_prefix(ID_PREFIX)
+            .and_then(|rest| rest.split_once('_'))
+            .ok_or(LockIdError::NotALockId)?;
+        let Some(mode) = [HoldMode::Alone, HoldMode::Shared]
+            .into_iter()
+            .find(|mode| version_and_tag(*mode).0 == version)
         else {
-            let is_number = !version.is_empty() && version.len() < 6 && version.bytes().all(|b| b.is_ascii_digit());
-            return Err(if is_number { LockIdError::Version(version.to_owned()) } else { LockIdError::NotALockId });
+            let is_number = !version.is_empty()
+                && version.len() < 6
+                && version.bytes().all(|b| b.is_ascii_digit());
+            return Err(if is_number {
+                LockIdError::Version(version.to_owned())
+            } else {
+                LockIdError::NotALockId
+            });
         };
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|_| LockIdError::Damaged)?;
         let (bytes, checksum) = bytes.split_last_chunk::<4>().ok_or(LockIdError::Damaged)?;
@@ -215,7 +238,8 @@ impl LockId {
         let (granted_ms, rest) = rest.split_first_chunk::<8>()?;
         let (token, rest) = rest.split_first_chunk::<8>()?;
         let token = u64::from_be_bytes(*token);
-        let granted_at = UNIX_EPOCH.checked_add(Duration::from_millis(u64::from_be_bytes(*granted_ms)))?;
+        let granted_at =
+            UNIX_EPOCH.checked_add(Duration::from_millis(u64::from_be_bytes(*granted_ms)))?;
         (token < Token::LIMIT).then_some(())?;
         let token = Token::new(token);
         if (mode, *first) == (HoldMode::Shared, BUNDLE_TAG) {
@@ -255,7 +279,11 @@ impl MultiKeyLeaseKeys {
     /// `first` is the first lock name in the acquire request. The length limits on names and values
     /// make the casts lossless.
     fn write(&self, first: &LockName, bytes: &mut Vec<u8>) {
-        let label = self.0.first().and_then(|key| key.value.as_str().split_once(';')).map_or("", |(_, label)| label);
+        let label = self
+            .0
+            .first()
+            .and_then(|key| key.value.as_str().split_once(';'))
+            .map_or("", |(_, label)| label);
         let main = self.0.iter().position(|key| key.name == *first).unwrap_or_default();
         bytes.extend((main as u16).to_be_bytes());
         bytes.push(label.len() as u8);
@@ -284,10 +312,13 @@ impl MultiKeyLeaseKeys {
             let (secret, after) = after.split_at_checked((*secret_len).into())?;
             // All keys share one owner label, so a secret must not carry its own.
             let secret = std::str::from_utf8(secret).ok().filter(|secret| !secret.contains(';'))?;
-            let value = if label.is_empty() { secret.to_owned() } else { format!("{secret};{label}") };
+            let value =
+                if label.is_empty() { secret.to_owned() } else { format!("{secret};{label}") };
             keys.push(HeldKey {
                 name: LockName::parse_stored(std::str::from_utf8(name).ok()?).ok()?,
-                mode: [HoldMode::Alone, HoldMode::Shared].into_iter().find(|known| version_and_tag(*known).1 == *mode)?,
+                mode: [HoldMode::Alone, HoldMode::Shared]
+                    .into_iter()
+                    .find(|known| version_and_tag(*known).1 == *mode)?,
                 value: parse_granted_value(&value)?,
             });
             rest = after;
@@ -338,12 +369,23 @@ mod tests {
             let text = id.encode();
             assert!(text.starts_with("rl2_") && LockId::decode(&text) == Ok(id.clone()));
             assert_eq!(id.names().map(LockName::as_str).collect::<Vec<_>>(), ["//a/b", "c"]);
-            assert!(!id.is_subtree() && id.shared().parts().unwrap().iter().all(|part| part.mode == HoldMode::Shared));
+            assert!(
+                !id.is_subtree()
+                    && id
+                        .shared()
+                        .parts()
+                        .unwrap()
+                        .iter()
+                        .all(|part| part.mode == HoldMode::Shared)
+            );
         }
         let longest = "x".repeat(512);
         let names: Vec<String> = (0..32).map(|n| format!("{n:02}{}", &longest[2..])).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-        assert!(bundle(&names, 0, &"o".repeat(128)).encode().len() < 64 * 1024, "the longest lock ID must fit in a request");
+        assert!(
+            bundle(&names, 0, &"o".repeat(128)).encode().len() < 64 * 1024,
+            "the longest lock ID must fit in a request"
+        );
     }
 
     /// Replaces text of equal length inside an encoded ID, and corrects the checksum.
@@ -368,13 +410,19 @@ mod tests {
             id
         });
         for id in [exclusive.shared(), exclusive].into_iter().chain(bundles) {
-            assert!(LockId::decode(&edited(&id, head, "0123456789abcdef0000000000000001.0.0.")).is_ok());
+            assert!(
+                LockId::decode(&edited(&id, head, "0123456789abcdef0000000000000001.0.0.")).is_ok()
+            );
             for reserved in [
                 "0123456789abcdef0000000000000000.0.0.",
                 "0123456789abcdef0000000000000000.0.1.",
                 "blocked:00000000000000000000000000000",
             ] {
-                assert_eq!(LockId::decode(&edited(&id, head, reserved)), Err(LockIdError::Damaged), "{reserved}");
+                assert_eq!(
+                    LockId::decode(&edited(&id, head, reserved)),
+                    Err(LockIdError::Damaged),
+                    "{reserved}"
+                );
             }
         }
     }
@@ -393,7 +441,11 @@ mod tests {
     fn a_bundle_cannot_hide_a_key_from_the_permission_check() {
         let mut mixed_modes = bundle(&["allowed", "forbidden"], 0, "");
         mixed_modes.bundle.as_mut().unwrap().0[0].mode = HoldMode::Shared;
-        for id in [mixed_modes, bundle(&["//a/b", "redlockd:tree://a"], 1, ""), bundle(&["//ab", "redlockd:tree://a"], 0, "")] {
+        for id in [
+            mixed_modes,
+            bundle(&["//a/b", "redlockd:tree://a"], 1, ""),
+            bundle(&["//ab", "redlockd:tree://a"], 0, ""),
+        ] {
             assert_eq!(LockId::decode(&id.encode()), Err(LockIdError::Damaged));
         }
     }

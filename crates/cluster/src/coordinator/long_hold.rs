@@ -95,13 +95,23 @@ pub(crate) async fn extend(
     spec: &AcquireSpec,
 ) -> Result<Grant, AcquireFailure> {
     let (id, token) = (lease.lock_id(), lease.token.clone());
-    let hold = HoldGrant { lease, groups, hold_for, about: spec.about.clone(), is_delivered: false.into() };
-    for group in hold.groups.iter().take(if mutant!("hold-skips-the-destination") { 1 } else { 2 }) {
+    let hold = HoldGrant {
+        lease,
+        groups,
+        hold_for,
+        about: spec.about.clone(),
+        is_delivered: false.into(),
+    };
+    for group in hold.groups.iter().take(if mutant!("hold-skips-the-destination") { 1 } else { 2 })
+    {
         group.extend_key(&id, ceil_millis(hold_for)).await.map_err(AcquireFailure::NoQuorum)?;
     }
     match hold.answer() {
         Some(_) => Ok(Grant::new(Arc::new(hold), token)),
-        None => Err(AcquireFailure::TooLate { elapsed: hold.groups[0].now() - hold.started(), ttl: spec.ttl }),
+        None => Err(AcquireFailure::TooLate {
+            elapsed: hold.groups[0].now() - hold.started(),
+            ttl: spec.ttl,
+        }),
     }
 }
 
@@ -141,7 +151,9 @@ impl Coordinator {
         self.broadcast(&fan_out, self.now(), Op::extend_hold(self.key(&id.name), &id.value, ms));
         match fan_out.answer().await {
             LeaseVerdict::Held => Ok(()),
-            LeaseVerdict::NotHeld | LeaseVerdict::Unknown => Err(self.no_quorum(fan_out.with(|state| state.round.report()))),
+            LeaseVerdict::NotHeld | LeaseVerdict::Unknown => {
+                Err(self.no_quorum(fan_out.with(|state| state.round.report())))
+            }
         }
     }
 
@@ -154,7 +166,10 @@ impl Coordinator {
     /// Describes a hold for the history. `peer` is the stored client address with its [`HoldOrigin`].
     pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
         let identity = HoldOrigin::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
-        let (by, colon) = (if identity.is_empty() { "" } else { " by " }, if reason.is_empty() { "" } else { ": " });
+        let (by, colon) = (
+            if identity.is_empty() { "" } else { " by " },
+            if reason.is_empty() { "" } else { ": " },
+        );
         format!("hold until {}{by}{identity}{colon}{reason}", self.hold_end(hold_for))
     }
 
@@ -199,7 +214,10 @@ impl Coordinator {
 
     /// Returns a number that changes when a hold is granted or deleted, or when a node may have missed a write.
     pub(crate) fn hold_activity(&self) -> u32 {
-        self.links.iter().map(|link| link.failed_calls()).fold(self.hold_changes.load(Ordering::Relaxed), u32::wrapping_add)
+        self.links
+            .iter()
+            .map(|link| link.failed_calls())
+            .fold(self.hold_changes.load(Ordering::Relaxed), u32::wrapping_add)
     }
 
     /// Returns the interval between probes of an idle node.
@@ -209,15 +227,24 @@ impl Coordinator {
 
     /// Returns the listed nodes that can vote now.
     pub(crate) fn voters(&self) -> NodeSet {
-        self.quorum().members().filter(|node| self.links[*node].can_serve()).fold(NodeSet::default(), NodeSet::with)
+        self.quorum()
+            .members()
+            .filter(|node| self.links[*node].can_serve())
+            .fold(NodeSet::default(), NodeSet::with)
     }
 
     /// Reads the hold indexes of the voting nodes. Fails unless a quorum replies.
-    pub(crate) async fn hold_store<'a>(&'a self, key_prefix: &'a str) -> Result<HoldStore<'a>, NodeErrorKind> {
+    pub(crate) async fn hold_store<'a>(
+        &'a self,
+        key_prefix: &'a str,
+    ) -> Result<HoldStore<'a>, NodeErrorKind> {
         let quorum = self.quorum();
-        let (store, error) = HoldStore::open_available(&self.links, &*self.env, key_prefix, (quorum, self.voters())).await;
+        let (store, error) =
+            HoldStore::open_available(&self.links, &*self.env, key_prefix, (quorum, self.voters()))
+                .await;
         if !quorum.reached(store.nodes().count()) {
-            return Err(error.unwrap_or_else(|| NodeErrorKind::ServerError("too few nodes can vote".into())));
+            return Err(error
+                .unwrap_or_else(|| NodeErrorKind::ServerError("too few nodes can vote".into())));
         }
         Ok(store)
     }

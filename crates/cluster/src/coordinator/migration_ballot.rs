@@ -38,13 +38,21 @@ impl BallotAction<'_> {
 impl Coordinator {
     /// Sends a ballot request to every node. A read returns as soon as a quorum has replied,
     /// because a client is waiting for it.
-    pub(crate) async fn exchange_ballot(&self, action: BallotAction<'_>, number: u64, ballot: Ballot) -> BallotTally {
-        let request = async |node: usize| (node, ask(&self.links[node], action.to_op(number, ballot), &*self.env).await);
+    pub(crate) async fn exchange_ballot(
+        &self,
+        action: BallotAction<'_>,
+        number: u64,
+        ballot: Ballot,
+    ) -> BallotTally {
+        let request = async |node: usize| {
+            (node, ask(&self.links[node], action.to_op(number, ballot), &*self.env).await)
+        };
         let mut replies: FuturesUnordered<_> = (0..self.links.len()).map(request).collect();
         let mut tally = BallotTally::new(self.quorum(), number, ballot);
         while let Some((node, (reply, metadata))) = replies.next().await {
             tally.record(node, &reply, metadata.and_then(|metadata| metadata.vote));
-            if action == BallotAction::Read && matches!(tally.reading(), BallotReading::Read { .. }) {
+            if action == BallotAction::Read && matches!(tally.reading(), BallotReading::Read { .. })
+            {
                 break;
             }
         }

@@ -217,7 +217,8 @@ impl Coordinator {
     /// Restricts this coordinator to the lock names that `routing` assigns to `group`.
     pub fn set_group(&self, group: &Arc<str>, routing: &Arc<SharedRoutingTable>) {
         // Only the first call takes effect.
-        let _ = self.group_routing.set(GroupRouting { group: group.clone(), routing: routing.clone() });
+        let _ =
+            self.group_routing.set(GroupRouting { group: group.clone(), routing: routing.clone() });
     }
 
     /// Returns whether this group serves `name` according to the latest known routing table.
@@ -225,7 +226,9 @@ impl Coordinator {
     /// Check this after the last vote and the token have arrived, because they can carry a newer
     /// table. Tokens issued after a prefix has migrated may be lower than those of the new group.
     fn serves_name(&self, name: &LockName, is_dual_write: bool) -> bool {
-        let Some(GroupRouting { group, routing }) = self.group_routing.get().filter(|share| share.routing.changes() > 0) else {
+        let Some(GroupRouting { group, routing }) =
+            self.group_routing.get().filter(|share| share.routing.changes() > 0)
+        else {
             return true;
         };
         match routing.current().place(name.as_str()) {
@@ -241,7 +244,10 @@ impl Coordinator {
         self.acquire_key(spec.into()).await
     }
 
-    pub(crate) async fn acquire_key(self: &Arc<Self>, spec: KeyRequest) -> Result<Grant, AcquireFailure> {
+    pub(crate) async fn acquire_key(
+        self: &Arc<Self>,
+        spec: KeyRequest,
+    ) -> Result<Grant, AcquireFailure> {
         if self.draining.is_cancelled() {
             return Err(AcquireFailure::Draining);
         }
@@ -314,7 +320,9 @@ impl Coordinator {
     /// the lock nodes issue them.
     pub fn fence(&self) -> Option<ServerStatusSnapshot> {
         match &self.counter {
-            FencingCounter::Designated(fence) => Some(ServerStatusSnapshot::from_link(fence.link())),
+            FencingCounter::Designated(fence) => {
+                Some(ServerStatusSnapshot::from_link(fence.link()))
+            }
             FencingCounter::Quorum => None,
         }
     }
@@ -331,7 +339,10 @@ impl Coordinator {
 
     /// Returns the longest time for which a lease can be valid: the stored `max_ttl` plus drift.
     pub(crate) fn longest_lease(&self) -> Duration {
-        self.links.first().and_then(|link| link.longest_lease()).unwrap_or(Ttl::LONGEST.as_duration())
+        self.links
+            .first()
+            .and_then(|link| link.longest_lease())
+            .unwrap_or(Ttl::LONGEST.as_duration())
     }
 
     /// Returns the number of nodes that can currently vote.
@@ -369,8 +380,10 @@ impl Coordinator {
         if let FencingCounter::Designated(fence) = &self.counter
             && !fence.link().can_serve()
         {
-            let (address, what) =
-                (fence.link().address(), if fence.link().is_up() { "rejects writes" } else { "is unreachable" });
+            let (address, what) = (
+                fence.link().address(),
+                if fence.link().is_up() { "rejects writes" } else { "is unreachable" },
+            );
             reasons.push(format!("the fencing counter at {address} {what}"));
         }
         if self.shutdown_announced.load(Ordering::Relaxed) || self.draining.is_cancelled() {
@@ -388,7 +401,9 @@ impl Coordinator {
             self.metrics.node(node).clock(clock.offset, clock.rate);
             self.metrics.node(node).up(link.can_serve());
         }
-        if let (FencingCounter::Designated(fence), Some(metrics)) = (&self.counter, self.metrics.fence()) {
+        if let (FencingCounter::Designated(fence), Some(metrics)) =
+            (&self.counter, self.metrics.fence())
+        {
             metrics.up(fence.link().can_serve());
         }
         // The casts are lossless: both values are at most `MAX_NODES`.
@@ -400,7 +415,10 @@ impl Coordinator {
     /// Evicts expired leases from the cache, drops idle subscriptions, updates watches, and
     /// publishes wait reports and lease metadata.
     pub fn run_maintenance(self: &Arc<Self>) {
-        self.lease_cache.remove_expired(self.env.now()).into_iter().for_each(|ended| self.record_expiry(ended));
+        self.lease_cache
+            .remove_expired(self.env.now())
+            .into_iter()
+            .for_each(|ended| self.record_expiry(ended));
         self.unsubscribe_idle();
         self.check_expiries();
         self.review_watches();
@@ -464,8 +482,10 @@ impl Coordinator {
     /// list, because their replies do not count.
     fn no_quorum(&self, messages: Vec<String>) -> NoQuorum {
         let quorum = self.quorum();
-        let nodes = self.addresses().zip(messages).enumerate().filter(|(node, _)| quorum.includes(*node));
-        let nodes = nodes.map(|(_, (address, said))| NodeDiagnostic { node: address.clone(), said });
+        let nodes =
+            self.addresses().zip(messages).enumerate().filter(|(node, _)| quorum.includes(*node));
+        let nodes =
+            nodes.map(|(_, (address, said))| NodeDiagnostic { node: address.clone(), said });
         NoQuorum { needed: quorum.size(), nodes: nodes.collect() }
     }
 
@@ -509,15 +529,21 @@ impl ServerStatusSnapshot {
     /// Returns the server's health and the reason for it. The reason is empty if the server is up.
     pub fn condition(&self) -> (ServerHealth, String) {
         match (&self.status.reach, &self.status.vote_status) {
-            (Reachability::Silent, _) => (ServerHealth::Silent, "a request to the server timed out".to_owned()),
-            (Reachability::Suspended, _) => (ServerHealth::Suspended, NodeErrorKind::Suspended.to_string()),
+            (Reachability::Silent, _) => {
+                (ServerHealth::Silent, "a request to the server timed out".to_owned())
+            }
+            (Reachability::Suspended, _) => {
+                (ServerHealth::Suspended, NodeErrorKind::Suspended.to_string())
+            }
             (Reachability::Down(why), _) => (ServerHealth::Down, why.to_string()),
             (Reachability::Unfit(why), _) => (ServerHealth::Unfit, why.to_string()),
             (Reachability::Up, None | Some(VoteStatus::Votes)) => match &self.status.refuses {
                 None => (ServerHealth::Up, String::new()),
                 Some(why) => (ServerHealth::Unfit, format!("the server rejects writes: {why}")),
             },
-            (Reachability::Up, Some(status @ VoteStatus::Foreign(_))) => (ServerHealth::Unfit, status.to_string()),
+            (Reachability::Up, Some(status @ VoteStatus::Foreign(_))) => {
+                (ServerHealth::Unfit, status.to_string())
+            }
             (Reachability::Up, Some(status)) => (ServerHealth::Quarantined, status.to_string()),
         }
     }

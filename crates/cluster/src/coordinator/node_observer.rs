@@ -35,7 +35,12 @@ impl LinkObserver for NodeObserver {
         self.metrics.connected(took, restarted);
         let (node, version, run_id) = (self.metrics.address(), &*probe.version, &*probe.run_id);
         if restarted {
-            warn!(node, version, run_id, "reconnected to a different Redis process; the server restarted or was replaced");
+            warn!(
+                node,
+                version,
+                run_id,
+                "reconnected to a different Redis process; the server restarted or was replaced"
+            );
         } else {
             info!(node, version, run_id, "connected to the Redis server");
         }
@@ -46,10 +51,15 @@ impl LinkObserver for NodeObserver {
         self.metrics.no_vote(match status {
             VoteStatus::Votes => None,
             VoteStatus::New { .. } => Some(RecoveryReason::Missing.as_str()),
-            VoteStatus::Quarantined { because, .. } | VoteStatus::Seating { because, .. } => Some(because.as_str()),
+            VoteStatus::Quarantined { because, .. } | VoteStatus::Seating { because, .. } => {
+                Some(because.as_str())
+            }
             VoteStatus::OutNamed => Some("out_named"),
             VoteStatus::Suspect => Some("suspect"),
-            VoteStatus::Unread | VoteStatus::Raising | VoteStatus::Listing | VoteStatus::Elsewhere => Some("joining"),
+            VoteStatus::Unread
+            | VoteStatus::Raising
+            | VoteStatus::Listing
+            | VoteStatus::Elsewhere => Some("joining"),
             VoteStatus::Foreign(_) => Some("foreign"),
         });
         match status {
@@ -81,10 +91,15 @@ impl LinkObserver for NodeObserver {
         let node = self.metrics.address();
         match reach {
             Reachability::Up => info!(node, "node is up"),
-            Reachability::Silent => warn!(node, "request timed out; the node is treated as unresponsive until it replies"),
+            Reachability::Silent => warn!(
+                node,
+                "request timed out; the node is treated as unresponsive until it replies"
+            ),
             Reachability::Down(why) => warn!(node, %why, "node is down"),
             Reachability::Unfit(why) => error!(node, %why, "node is connected but unfit"),
-            Reachability::Suspended => warn!(node, "requests to the node are suspended after several consecutive timeouts"),
+            Reachability::Suspended => {
+                warn!(node, "requests to the node are suspended after several consecutive timeouts")
+            }
         }
     }
 }

@@ -25,7 +25,11 @@ impl TokenReceiver for TestFencingTokenReceiver {
 }
 
 /// Makes each server's periodic test write cover what an acquire needs there.
-pub(super) fn configure_write_probes(links: &[Arc<NodeLink>], counter: &FencingCounter, key_prefix: &str) {
+pub(super) fn configure_write_probes(
+    links: &[Arc<NodeLink>],
+    counter: &FencingCounter,
+    key_prefix: &str,
+) {
     for link in links {
         link.probe_acquires(key_prefix, matches!(counter, FencingCounter::Quorum));
     }
@@ -39,13 +43,19 @@ impl Coordinator {
     /// Writes a key that expires after a second on every node. A node can vote and still reject
     /// writes, for example when it is out of memory.
     pub(crate) async fn probe_writes(&self) -> Result<(), NoQuorum> {
-        let write = Op::Describe { key: WRITE_PROBE_KEY.into(), line: "probe".into(), ms: 1_000, before: None };
+        let write = Op::Describe {
+            key: WRITE_PROBE_KEY.into(),
+            line: "probe".into(),
+            ms: 1_000,
+            before: None,
+        };
         let links: Vec<_> = self.quorum().members().map(|node| &self.links[node]).collect();
         let replies = join_all(links.iter().map(|link| ask(link, write.clone(), &*self.env))).await;
         let failures = links.iter().zip(replies).filter_map(|(link, (reply, _))| match reply {
-            Reply::Unknown(error) => {
-                Some(NodeDiagnostic { node: link.address().clone(), said: format!("a test write failed: {}", error.kind) })
-            }
+            Reply::Unknown(error) => Some(NodeDiagnostic {
+                node: link.address().clone(),
+                said: format!("a test write failed: {}", error.kind),
+            }),
             _ => None,
         });
         let nodes: Vec<NodeDiagnostic> = failures.collect();
@@ -57,7 +67,9 @@ impl Coordinator {
     /// With a dedicated counter server, takes tokens and discards them. Counters on the lock nodes
     /// issue tokens only with a lock, so they are read from a quorum of voting nodes instead.
     pub(crate) async fn probe_counter(&self) -> Result<(), NoQuorum> {
-        let FencingCounter::Designated(counter) = &self.counter else { return self.token_upper_bound().await.map(drop) };
+        let FencingCounter::Designated(counter) = &self.counter else {
+            return self.token_upper_bound().await.map(drop);
+        };
         let (sender, mut receiver) = mpsc::unbounded_channel();
         // The first token can come with a new block, which uses other commands than later ones.
         for _ in 0..2 {

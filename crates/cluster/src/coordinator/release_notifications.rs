@@ -49,7 +49,11 @@ struct PubSubChannelSubscribers {
 impl PubSubSubscriptions {
     /// Creates an empty subscription set whose proxy ID is derived from `random`.
     pub(super) fn new(random: u64) -> Self {
-        Self { interests: Mutex::default(), semaphores: Mutex::default(), proxy_id: format!("{random:016x}").into() }
+        Self {
+            interests: Mutex::default(),
+            semaphores: Mutex::default(),
+            proxy_id: format!("{random:016x}").into(),
+        }
     }
 
     fn interests(&self) -> MutexGuard<'_, BTreeMap<PubSubChannel, PubSubChannelSubscribers>> {
@@ -63,7 +67,12 @@ impl PubSubSubscriptions {
     /// Adds a waiter or watcher to a pub/sub channel by applying `update`.
     ///
     /// Calls `listen` if the channel is new.
-    fn add(&self, channel: PubSubChannel, update: impl FnOnce(&mut PubSubChannelSubscribers), listen: impl FnOnce()) {
+    fn add(
+        &self,
+        channel: PubSubChannel,
+        update: impl FnOnce(&mut PubSubChannelSubscribers),
+        listen: impl FnOnce(),
+    ) {
         let mut wanted = self.interests();
         if !wanted.contains_key(&channel) {
             listen();
@@ -76,7 +85,12 @@ impl PubSubSubscriptions {
     /// Removes a waiter or watcher from a pub/sub channel by applying `update`.
     ///
     /// Marks the channel idle if it has no waiters or watchers left.
-    fn remove(&self, channel: PubSubChannel, now: Instant, update: impl FnOnce(&mut PubSubChannelSubscribers)) {
+    fn remove(
+        &self,
+        channel: PubSubChannel,
+        now: Instant,
+        update: impl FnOnce(&mut PubSubChannelSubscribers),
+    ) {
         if let Some(entry) = self.interests().get_mut(&channel) {
             update(entry);
             if entry.names.is_empty() && entry.watchers == 0 {
@@ -124,7 +138,11 @@ impl Coordinator {
         }
         for slot in subscribed_slots..slots {
             let channel = self.wake_channel(&slot_name(name, slot));
-            self.channels.add(channel, |wanted| wanted.names.extend([name.clone()]), || self.subscribe(channel));
+            self.channels.add(
+                channel,
+                |wanted| wanted.names.extend([name.clone()]),
+                || self.subscribe(channel),
+            );
         }
     }
 
@@ -160,7 +178,9 @@ impl Coordinator {
     /// Removes an ended watch from the pub/sub `channels`.
     pub(super) fn stop_watching(&self, channels: &[PubSubChannel]) {
         let now = self.env.now();
-        channels.iter().for_each(|channel| self.channels.remove(*channel, now, |wanted| wanted.watchers -= 1));
+        channels
+            .iter()
+            .for_each(|channel| self.channels.remove(*channel, now, |wanted| wanted.watchers -= 1));
     }
 
     /// Unsubscribes from channels that have been idle for `IDLE_SUBSCRIPTION_TIMEOUT`. Called
@@ -169,7 +189,8 @@ impl Coordinator {
         let now = self.env.now();
         let mut wanted = self.channels.interests();
         wanted.retain(|channel, entry| {
-            let is_over = entry.idle_since.is_some_and(|since| now - since >= IDLE_SUBSCRIPTION_TIMEOUT);
+            let is_over =
+                entry.idle_since.is_some_and(|since| now - since >= IDLE_SUBSCRIPTION_TIMEOUT);
             if is_over {
                 self.links.iter().for_each(|link| link.subscription().set_wanted(*channel, false));
             }
@@ -185,7 +206,10 @@ impl Coordinator {
     }
 
     fn subscription_count(&self, channel: PubSubChannel) -> usize {
-        self.quorum().members().filter(|node| self.links[*node].subscription().is_subscribed(channel)).count()
+        self.quorum()
+            .members()
+            .filter(|node| self.links[*node].subscription().is_subscribed(channel))
+            .count()
     }
 
     fn needed_subscriptions(&self) -> usize {
@@ -222,11 +246,13 @@ impl MessageHandler for NodeMessageHandler {
             coordinator.on_lock_event(self.node, &event);
             return;
         }
-        let Some(freed) = WaiterWakeupMessage::read(message).filter(|freed| !coordinator.channels.is_own_message(freed.sender))
+        let Some(freed) = WaiterWakeupMessage::read(message)
+            .filter(|freed| !coordinator.channels.is_own_message(freed.sender))
         else {
             return;
         };
-        let name = freed.key.strip_prefix(&*coordinator.settings.key_prefix).map(LockName::parse_stored);
+        let name =
+            freed.key.strip_prefix(&*coordinator.settings.key_prefix).map(LockName::parse_stored);
         // A key that is not a valid lock name under our prefix belongs to another program.
         if let Some(Ok(name)) = name {
             let from_first_node = coordinator.first_node(&name) == self.node;
@@ -247,7 +273,8 @@ impl MessageHandler for NodeMessageHandler {
         {
             let mut wanted = coordinator.channels.interests();
             for channel in channels {
-                let enough = coordinator.subscription_count(*channel) >= coordinator.needed_subscriptions();
+                let enough =
+                    coordinator.subscription_count(*channel) >= coordinator.needed_subscriptions();
                 if let Some(entry) = wanted.get_mut(channel).filter(|_| enough)
                     && !std::mem::replace(&mut entry.covered, true)
                 {
@@ -265,9 +292,14 @@ impl MessageHandler for NodeMessageHandler {
 
     fn on_deaf(&self, why: &str) {
         let node = &**self.coordinator.links[self.node].address();
-        info!(node, why, "cannot subscribe to release notifications from other proxies; waiters may poll more often");
+        info!(
+            node,
+            why,
+            "cannot subscribe to release notifications from other proxies; waiters may poll more often"
+        );
         for (channel, wanted) in self.coordinator.channels.interests().iter_mut() {
-            wanted.covered &= self.coordinator.subscription_count(*channel) >= self.coordinator.needed_subscriptions();
+            wanted.covered &= self.coordinator.subscription_count(*channel)
+                >= self.coordinator.needed_subscriptions();
         }
         self.coordinator.review_watches();
         self.coordinator.metrics.node(self.node).set_subscribed(false);

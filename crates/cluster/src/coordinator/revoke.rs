@@ -101,25 +101,43 @@ pub(crate) async fn revoke(
 ) -> Result<RevokeOutcome, NoQuorum> {
     for _ in 0..MAX_REVOKE_ATTEMPTS {
         let leases = store.read_leases(name).await?;
-        let Some((held, value)) = leases.iter().find(|(held, _)| only.is_none_or(|lease| lease == held.lease)).cloned() else {
-            return Ok(leases.into_iter().next().map_or(RevokeOutcome::Free, |(held, _)| RevokeOutcome::Other(held)));
+        let Some((held, value)) =
+            leases.iter().find(|(held, _)| only.is_none_or(|lease| lease == held.lease)).cloned()
+        else {
+            return Ok(leases
+                .into_iter()
+                .next()
+                .map_or(RevokeOutcome::Free, |(held, _)| RevokeOutcome::Other(held)));
         };
         let Some(value) = std::str::from_utf8(&value).ok().and_then(LockValue::parse) else {
             return Ok(RevokeOutcome::Foreign);
         };
-        let id = LockId { name: name.clone(), mode: held.mode, value, token: held.token, granted_at: UNIX_EPOCH, bundle: None };
+        let id = LockId {
+            name: name.clone(),
+            mode: held.mode,
+            value,
+            token: held.token,
+            granted_at: UNIX_EPOCH,
+            bundle: None,
+        };
         if !store.end_lease(&id, LeaseRequest::Revoke).await? {
             continue;
         }
         let revoke_key = async |name| {
             let key = LockId { name, ..id.clone() };
-            if store.end_lease(&key, LeaseRequest::Revoke).await? && revoke_mode == RevokeMode::Now {
+            if store.end_lease(&key, LeaseRequest::Revoke).await? && revoke_mode == RevokeMode::Now
+            {
                 store.end_lease(&key, LeaseRequest::Delete).await?;
             }
             Ok::<(), NoQuorum>(())
         };
         try_join_all(implied_keys(name).into_iter().map(revoke_key)).await?;
-        let taken = RevokedLease { lease: held.lease, value: id.value.clone(), owner: held.owner, left: held.left };
+        let taken = RevokedLease {
+            lease: held.lease,
+            value: id.value.clone(),
+            owner: held.owner,
+            left: held.left,
+        };
         if revoke_mode == RevokeMode::RunsOut {
             return Ok(RevokeOutcome::Ending(taken));
         }

@@ -22,19 +22,28 @@ use crate::node::time_and_random::Env;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Watches the announcements on one group of nodes. Never returns.
-pub(super) async fn run(membership: &SharedMembershipState, links: &[Arc<NodeLink>], env: &dyn Env) {
+pub(super) async fn run(
+    membership: &SharedMembershipState,
+    links: &[Arc<NodeLink>],
+    env: &dyn Env,
+) {
     let (mut logged, mut serving_since) = (None, None);
     loop {
         env.sleep_until(env.now() + POLL_INTERVAL).await;
         let Some(settings) = membership.stored_settings() else { continue };
         let wanted = membership.wanted_changes();
         // Give other proxies time to announce themselves after a common start or an outage.
-        let has_quorum = membership.quorum().reached(links.iter().filter(|link| link.can_serve()).count());
+        let has_quorum =
+            membership.quorum().reached(links.iter().filter(|link| link.can_serve()).count());
         serving_since = serving_since.or(Some(env.now())).filter(|_| has_quorum);
         let may_change = serving_since.is_some_and(|since| env.now() - since >= ANNOUNCEMENT_TTL);
         membership.on_unused_settings(SettingFlags {
-            nodes: may_change && wanted.nodes && is_unused(NODES_IN_USE_KEY, membership, links, env).await,
-            max_ttl: may_change && wanted.max_ttl && is_unused(MAX_TTL_IN_USE_KEY, membership, links, env).await,
+            nodes: may_change
+                && wanted.nodes
+                && is_unused(NODES_IN_USE_KEY, membership, links, env).await,
+            max_ttl: may_change
+                && wanted.max_ttl
+                && is_unused(MAX_TTL_IN_USE_KEY, membership, links, env).await,
         });
         logged.iter().for_each(|before| log_changes(before, &settings));
         logged = Some(settings);
@@ -42,9 +51,15 @@ pub(super) async fn run(membership: &SharedMembershipState, links: &[Arc<NodeLin
 }
 
 /// Returns whether a quorum of voting nodes lacks the announcement `key`.
-async fn is_unused(key: &str, membership: &SharedMembershipState, links: &[Arc<NodeLink>], env: &dyn Env) -> bool {
+async fn is_unused(
+    key: &str,
+    membership: &SharedMembershipState,
+    links: &[Arc<NodeLink>],
+    env: &dyn Env,
+) -> bool {
     let mut replies = VoteTally::new(membership.quorum(), false);
-    let answers = join_all(links.iter().map(|link| ask(link, Op::Inspect { key: key.into() }, env))).await;
+    let answers =
+        join_all(links.iter().map(|link| ask(link, Op::Inspect { key: key.into() }, env))).await;
     for (node, (reply, metadata)) in answers.into_iter().enumerate() {
         replies.record(node, reply == Reply::Absent, metadata.and_then(|metadata| metadata.vote));
     }
@@ -56,7 +71,11 @@ fn log_changes(before: &StoredSettings, now: &StoredSettings) {
     if before.nodes != now.nodes {
         let (stored, configured) = (now.nodes.join(","), now.configured_nodes.join(","));
         if now.nodes_differ() {
-            warn!(stored, configured, "the stored node list differs from nodes.urls; this proxy uses the stored list");
+            warn!(
+                stored,
+                configured,
+                "the stored node list differs from nodes.urls; this proxy uses the stored list"
+            );
         } else {
             info!(stored, "the stored node list has changed");
         }

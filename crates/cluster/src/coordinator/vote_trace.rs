@@ -38,7 +38,11 @@ impl VoteTrace {
     /// Records the attempt's voting span, and its token span if it reached a quorum.
     pub(super) fn end(&self, started: Instant, now: Instant, outcome: AttemptOutcome) {
         let quorum = self.quorum.get().copied();
-        self.recorder.ended(TraceSpan::Votes { number: self.number, outcome }, started, quorum.unwrap_or(now));
+        self.recorder.ended(
+            TraceSpan::Votes { number: self.number, outcome },
+            started,
+            quorum.unwrap_or(now),
+        );
         if let Some(quorum) = quorum {
             self.recorder.ended(TraceSpan::Token, quorum, now);
         }
@@ -94,7 +98,14 @@ impl Coordinator {
         asked: Instant,
     ) -> Arc<TracingReplyHandler> {
         let (recorder, links, env) = (recorder.clone(), self.links.clone(), self.env.clone());
-        Arc::new(TracingReplyHandler { reply_to, recorder, attempt: of, posted_at: asked, links, env })
+        Arc::new(TracingReplyHandler {
+            reply_to,
+            recorder,
+            attempt: of,
+            posted_at: asked,
+            links,
+            env,
+        })
     }
 
     /// Wraps `reply_to` to record replies in the current task's trace. Returns `None` if the task
@@ -116,12 +127,21 @@ impl Coordinator {
         now: Instant,
     ) {
         if let Some(recorder) = Trace::current().recorder() {
-            recorder.ended(vote_span(None, self.links[node].address(), reply, metadata.as_ref()), asked, now);
+            recorder.ended(
+                vote_span(None, self.links[node].address(), reply, metadata.as_ref()),
+                asked,
+                now,
+            );
         }
     }
 }
 
-fn vote_span<'a>(of: Option<u32>, node: &'a str, reply: &'a Reply, metadata: Option<&ReplyMetadata>) -> TraceSpan<'a> {
+fn vote_span<'a>(
+    of: Option<u32>,
+    node: &'a str,
+    reply: &'a Reply,
+    metadata: Option<&ReplyMetadata>,
+) -> TraceSpan<'a> {
     let (answer, is_known) = match reply {
         Reply::Unknown(NodeError { kind, .. }) => (kind.label(), false),
         Reply::HandedOver { no_vote: Some(kind), .. } => (kind.label(), true),

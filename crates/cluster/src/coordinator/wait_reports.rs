@@ -93,7 +93,10 @@ impl Coordinator {
     }
 
     fn publish_report(&self, text: String, now: Instant) {
-        let (key, ms) = (format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into(), REPORT_TTL.as_millis() as u64);
+        let (key, ms) = (
+            format!("{REPORT_INDEX_KEY}:{}", self.channels.proxy_id()).into(),
+            REPORT_TTL.as_millis() as u64,
+        );
         post_to_all(
             &self.links,
             &Arc::new(DiscardReplyHandler),
@@ -113,16 +116,29 @@ impl Coordinator {
         }
         let lines = self.wait_queues.all_waits(self.env.now(), self.wall_ms());
         let here = WaitReport { proxy: self.name().to_owned(), lines };
-        let reports: Arc<[WaitReport]> = std::iter::once(here).chain(self.read_other_reports().await).collect();
+        let reports: Arc<[WaitReport]> =
+            std::iter::once(here).chain(self.read_other_reports().await).collect();
         *cached = Some((self.env.now(), reports.clone()));
         reports
     }
 
     async fn read_other_reports(&self) -> Vec<WaitReport> {
-        let Some(Some((list, _))) = self.read_notes(vec![REPORT_INDEX_KEY.into()]).await.pop() else { return Vec::new() };
-        let keys: Vec<Key> = list.lines().filter(|key| !key.ends_with(self.channels.proxy_id())).map(Key::from).collect();
+        let Some(Some((list, _))) = self.read_notes(vec![REPORT_INDEX_KEY.into()]).await.pop()
+        else {
+            return Vec::new();
+        };
+        let keys: Vec<Key> = list
+            .lines()
+            .filter(|key| !key.ends_with(self.channels.proxy_id()))
+            .map(Key::from)
+            .collect();
         let age = |left: u64| (REPORT_TTL.as_millis() as u64).saturating_sub(left);
-        self.read_notes(keys).await.into_iter().flatten().map(|(text, left)| WaitReport::read(&text, age(left))).collect()
+        self.read_notes(keys)
+            .await
+            .into_iter()
+            .flatten()
+            .map(|(text, left)| WaitReport::read(&text, age(left)))
+            .collect()
     }
 
     /// Reads keys that store diagnostic text, such as lease metadata, from the nodes. Returns each
@@ -131,7 +147,12 @@ impl Coordinator {
         let Some(key) = keys.first().cloned() else { return Vec::new() };
         let fan_out = Arc::new(FanOut::new(MetadataKeyQuery::new(self.quorum(), keys.len())));
         // This read is not a vote, so it bypasses request tracing.
-        post_to_all(&self.links, &fan_out, self.env.now(), Op::ReadNotes { key, keys: lua_scripts::pack(&keys) });
+        post_to_all(
+            &self.links,
+            &fan_out,
+            self.env.now(),
+            Op::ReadNotes { key, keys: lua_scripts::pack(&keys) },
+        );
         fan_out.answer().await
     }
 
@@ -140,20 +161,35 @@ impl Coordinator {
     /// The waiter is chosen among those that opted in. Only the proxy of the chosen waiter aborts
     /// it.
     async fn break_deadlocks(&self) {
-        let here =
-            WaitReport { proxy: self.name().to_owned(), lines: self.wait_queues.long_waits(self.env.now(), self.wall_ms()).0 };
-        let reports: Vec<WaitReport> = std::iter::once(here).chain(self.read_other_reports().await).collect();
+        let here = WaitReport {
+            proxy: self.name().to_owned(),
+            lines: self.wait_queues.long_waits(self.env.now(), self.wall_ms()).0,
+        };
+        let reports: Vec<WaitReport> =
+            std::iter::once(here).chain(self.read_other_reports().await).collect();
         let found = find_cycles(&reports);
         // Every shard sees all deadlocks. Count each one only in the shard that owns the lowest
         // name for which a caller of this proxy waits.
-        let firsts = found
-            .iter()
-            .filter_map(|cycle| cycle.0.iter().filter(|member| member.proxy == self.name()).map(|member| &member.wants).min());
+        let firsts = found.iter().filter_map(|cycle| {
+            cycle
+                .0
+                .iter()
+                .filter(|member| member.proxy == self.name())
+                .map(|member| &member.wants)
+                .min()
+        });
         self.metrics.deadlocks(firsts.filter(|name| self.waiters(name) > 0).count());
         for cycle in found {
-            let Some(victim) = cycle.victim().filter(|member| member.proxy == self.name()).cloned() else { continue };
+            let Some(victim) = cycle.victim().filter(|member| member.proxy == self.name()).cloned()
+            else {
+                continue;
+            };
             // Callers only claim to hold leases, so verify each claim on the nodes.
-            if join_all(cycle.0.iter().map(|member| self.still_holds_lease(member))).await.into_iter().all(|is_held| is_held) {
+            if join_all(cycle.0.iter().map(|member| self.still_holds_lease(member)))
+                .await
+                .into_iter()
+                .all(|is_held| is_held)
+            {
                 info!(
                     name = victim.wants.as_str(),
                     callers = cycle.0.len(),
@@ -164,7 +200,10 @@ impl Coordinator {
         }
     }
 
-    async fn still_holds_lease(&self, DeadlockParticipant { holds, .. }: &DeadlockParticipant) -> bool {
+    async fn still_holds_lease(
+        &self,
+        DeadlockParticipant { holds, .. }: &DeadlockParticipant,
+    ) -> bool {
         self.leases(&holds.name).await.is_ok_and(|leases| leases.contains(&holds.lease))
     }
 }

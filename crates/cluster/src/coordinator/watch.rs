@@ -144,10 +144,12 @@ impl Watcher {
     /// Notifies the watcher that events were dropped, as soon as its buffer has room.
     fn catch_up(&mut self) {
         if self.has_dropped_events && self.events.capacity() >= 2 {
-            let why = "events were dropped because the client read the watch stream too slowly".to_owned();
+            let why = "events were dropped because the client read the watch stream too slowly"
+                .to_owned();
             let gap_sent = self.events.try_send(WatchEvent::Gap(why)).is_ok();
             // All dropped events precede the gap marker, so the stream can be complete again.
-            let complete = self.complete != Some(true) || self.events.try_send(WatchEvent::Complete).is_ok();
+            let complete =
+                self.complete != Some(true) || self.events.try_send(WatchEvent::Complete).is_ok();
             self.has_dropped_events = !(gap_sent && complete);
         }
     }
@@ -176,10 +178,20 @@ impl WatchState {
     /// expire, and as released otherwise.
     fn end_leases(&mut self, name: &LockName, mode: HoldMode, now: Instant) {
         let of_name = (name.clone(), None)..;
-        let places = self.leases.range(of_name).map(|(lease_key, _)| lease_key).take_while(|(other, _)| other == name);
-        for lease_key in places.filter(|lease_key| mode_of(lease_key) == mode).cloned().collect::<Vec<_>>() {
+        let places = self
+            .leases
+            .range(of_name)
+            .map(|(lease_key, _)| lease_key)
+            .take_while(|(other, _)| other == name);
+        for lease_key in
+            places.filter(|lease_key| mode_of(lease_key) == mode).cloned().collect::<Vec<_>>()
+        {
             let Some(lease) = self.leases.remove(&lease_key) else { continue };
-            let ended = if lease.ends <= now + EXPIRY_TOLERANCE { WatchEvent::Expired } else { WatchEvent::Released };
+            let ended = if lease.ends <= now + EXPIRY_TOLERANCE {
+                WatchEvent::Expired
+            } else {
+                WatchEvent::Released
+            };
             self.notify(name, &ended(name.clone(), mode));
         }
     }
@@ -189,20 +201,29 @@ impl WatchState {
         if self.is_scanning && self.touched.len() < MAX_ENTRIES {
             self.touched.insert(name.clone());
         }
-        let (owner, ttl) = (OwnerLabel::new(notification.owner).ok().flatten(), Duration::from_millis(notification.ms));
-        let (alone, shared) = ((name.clone(), None), (name.clone(), Some(Arc::from(notification.lease))));
+        let (owner, ttl) = (
+            OwnerLabel::new(notification.owner).ok().flatten(),
+            Duration::from_millis(notification.ms),
+        );
+        let (alone, shared) =
+            ((name.clone(), None), (name.clone(), Some(Arc::from(notification.lease))));
         match notification.what {
             LockEventKind::Joined => self.end_leases(&name, HoldMode::Alone, now),
             LockEventKind::Granted => self.end_leases(&name, HoldMode::Shared, now),
             _ => {}
         }
-        let before = self.leases.get(&alone).filter(|lease| lease.id.as_deref() != Some(notification.lease));
+        let before =
+            self.leases.get(&alone).filter(|lease| lease.id.as_deref() != Some(notification.lease));
         let lease = || TrackedLease::new(Some(notification.lease.into()), now + ttl);
         let event = match notification.what {
-            LockEventKind::Granted => WatchEvent::Granted(name.clone(), HoldMode::Alone, owner, ttl),
+            LockEventKind::Granted => {
+                WatchEvent::Granted(name.clone(), HoldMode::Alone, owner, ttl)
+            }
             LockEventKind::HandedOver => WatchEvent::HandedOver(name.clone(), owner, ttl),
             LockEventKind::Released => WatchEvent::Released(name.clone(), HoldMode::Alone),
-            LockEventKind::Joined => WatchEvent::Granted(name.clone(), HoldMode::Shared, owner, ttl),
+            LockEventKind::Joined => {
+                WatchEvent::Granted(name.clone(), HoldMode::Shared, owner, ttl)
+            }
             LockEventKind::Left => WatchEvent::Released(name.clone(), HoldMode::Shared),
         };
         match (notification.what, before.map(|lease| (lease.id.is_some(), lease.ends))) {
@@ -212,15 +233,22 @@ impl WatchState {
             (LockEventKind::Released, _) => drop(self.leases.remove(&alone)),
             (LockEventKind::Joined, _) => self.track_lease(shared, lease()),
             (LockEventKind::Left, _) => drop(self.leases.remove(&shared)),
-            (LockEventKind::HandedOver, _) | (LockEventKind::Granted, None) => self.track_lease(alone, lease()),
+            (LockEventKind::HandedOver, _) | (LockEventKind::Granted, None) => {
+                self.track_lease(alone, lease())
+            }
             // The initial scan found this same lease before its grant event arrived.
             (LockEventKind::Granted, Some((false, ends)))
-                if ends + EXPIRY_TOLERANCE + ttl / 100 >= now + ttl && ends <= now + ttl + EXPIRY_TOLERANCE =>
+                if ends + EXPIRY_TOLERANCE + ttl / 100 >= now + ttl
+                    && ends <= now + ttl + EXPIRY_TOLERANCE =>
             {
                 self.track_lease(alone, lease())
             }
             (LockEventKind::Granted, Some((_, ends))) => {
-                let ended = if ends <= now + EXPIRY_TOLERANCE { WatchEvent::Expired } else { WatchEvent::Released };
+                let ended = if ends <= now + EXPIRY_TOLERANCE {
+                    WatchEvent::Expired
+                } else {
+                    WatchEvent::Released
+                };
                 self.notify(&name, &ended(name.clone(), HoldMode::Alone));
                 self.track_lease(alone, lease());
             }
@@ -256,7 +284,8 @@ impl Drop for Watch {
             let state = &mut *self.coordinator.watches.state();
             state.watchers.remove(&self.number);
             if state.watchers.is_empty() {
-                (state.tallies, state.leases, state.pending_scans, state.touched) = Default::default();
+                (state.tallies, state.leases, state.pending_scans, state.touched) =
+                    Default::default();
             }
             state.watchers.len()
         };
@@ -273,7 +302,13 @@ impl Coordinator {
         let (number, count) = {
             let state = &mut *self.watches.state();
             state.next += 1;
-            let watcher = Watcher { scope, events, since: self.env.now(), complete: None, has_dropped_events: false };
+            let watcher = Watcher {
+                scope,
+                events,
+                since: self.env.now(),
+                complete: None,
+                has_dropped_events: false,
+            };
             state.watchers.insert(state.next, watcher);
             (state.next, state.watchers.len())
         };
@@ -285,7 +320,9 @@ impl Coordinator {
 
     fn channels_of(&self, scope: &LockSelector) -> Vec<PubSubChannel> {
         match scope {
-            LockSelector::Name(name) => vec![PubSubChannel::Watch(self.channel_number(name)), PubSubChannel::Watchers],
+            LockSelector::Name(name) => {
+                vec![PubSubChannel::Watch(self.channel_number(name)), PubSubChannel::Watchers]
+            }
             // Names with the prefix can hash to any channel.
             LockSelector::Prefix(_) => Self::all_channels(),
         }
@@ -305,12 +342,16 @@ impl Coordinator {
             // Partly counted events are lost. The next `review_watches` call restores completeness.
             for watcher in state.watchers.values_mut() {
                 watcher.complete = Some(false);
-                watcher.send(&WatchEvent::Gap("events were dropped because too many lock events arrived at once".to_owned()));
+                watcher.send(&WatchEvent::Gap(
+                    "events were dropped because too many lock events arrived at once".to_owned(),
+                ));
             }
         }
         let key = (name.clone(), notification.what, Arc::from(notification.lease));
-        let tally =
-            state.tallies.entry(key.clone()).or_insert_with(|| LockEventQuorumTracker { nodes: BTreeSet::new(), since: now });
+        let tally = state
+            .tallies
+            .entry(key.clone())
+            .or_insert_with(|| LockEventQuorumTracker { nodes: BTreeSet::new(), since: now });
         let quorum = self.quorum();
         let is_new = tally.nodes.insert(node) && quorum.includes(node);
         let count = tally.nodes.iter().filter(|node| quorum.includes(**node)).count();
@@ -337,7 +378,9 @@ impl Coordinator {
             for watcher in state.watchers.values_mut() {
                 watcher.catch_up();
                 let unsubscribed = match &watcher.scope {
-                    LockSelector::Name(_) => self.unsubscribed_node(&subscribed, &self.channels_of(&watcher.scope)),
+                    LockSelector::Name(_) => {
+                        self.unsubscribed_node(&subscribed, &self.channels_of(&watcher.scope))
+                    }
                     LockSelector::Prefix(_) => all.clone(),
                 };
                 let is_late = now - watcher.since >= SUBSCRIBE_TIMEOUT;
@@ -353,7 +396,9 @@ impl Coordinator {
                     }
                     (_, Some(node)) => {
                         watcher.complete = Some(false);
-                        watcher.send(&WatchEvent::Gap(format!("the proxy is not subscribed to lock events on node {node}")));
+                        watcher.send(&WatchEvent::Gap(format!(
+                            "the proxy is not subscribed to lock events on node {node}"
+                        )));
                     }
                 }
             }
@@ -370,8 +415,14 @@ impl Coordinator {
     }
 
     /// Returns the address of the first node that lacks a subscription to any of `channels`.
-    fn unsubscribed_node(&self, subscribed: &[BTreeSet<PubSubChannel>], channels: &[PubSubChannel]) -> Option<Arc<str>> {
-        let lacks_channel = |subscribed: &BTreeSet<PubSubChannel>| !channels.iter().all(|channel| subscribed.contains(channel));
+    fn unsubscribed_node(
+        &self,
+        subscribed: &[BTreeSet<PubSubChannel>],
+        channels: &[PubSubChannel],
+    ) -> Option<Arc<str>> {
+        let lacks_channel = |subscribed: &BTreeSet<PubSubChannel>| {
+            !channels.iter().all(|channel| subscribed.contains(channel))
+        };
         let unsubscribed = subscribed.iter().position(lacks_channel)?;
         Some(self.links[unsubscribed].address().clone())
     }
@@ -382,7 +433,8 @@ impl Coordinator {
         loop {
             let scope = {
                 let state = &mut *self.watches.state();
-                let next = state.pending_scans.pop_front().filter(|_| !self.draining.is_cancelled());
+                let next =
+                    state.pending_scans.pop_front().filter(|_| !self.draining.is_cancelled());
                 if next.is_none() {
                     state.is_scanning = false;
                     state.touched.clear();
@@ -406,10 +458,13 @@ impl Coordinator {
         let found = match scope {
             LockSelector::Name(name) => match self.get(name).await {
                 Ok(holding) if !holding.sharers.is_empty() => {
-                    let lease_key = |held: &HolderInfo| (name.clone(), Some(held.lease.to_string().into()));
+                    let lease_key =
+                        |held: &HolderInfo| (name.clone(), Some(held.lease.to_string().into()));
                     holding.sharers.iter().map(|held| (lease_key(held), held.left)).collect()
                 }
-                Ok(holding) => holding.held.map(|held| ((name.clone(), None), held.left)).into_iter().collect(),
+                Ok(holding) => {
+                    holding.held.map(|held| ((name.clone(), None), held.left)).into_iter().collect()
+                }
                 Err(_) => Vec::new(),
             },
             LockSelector::Prefix(prefix) => self.first_pages(prefix).await,
@@ -420,7 +475,9 @@ impl Coordinator {
             return;
         }
         for (lease_key, left) in found {
-            if state.is_watched(&lease_key.0) && !state.touched.contains(&lease_key.0) && !state.leases.contains_key(&lease_key)
+            if state.is_watched(&lease_key.0)
+                && !state.touched.contains(&lease_key.0)
+                && !state.leases.contains_key(&lease_key)
             {
                 let id = lease_key.1.clone();
                 state.track_lease(lease_key, TrackedLease::new(id, now + left));
@@ -434,7 +491,13 @@ impl Coordinator {
         let (mut found, mut after) = (Vec::new(), None);
         for _ in 0..INITIAL_SCAN_LIMITS.1 {
             let Ok(page) = self
-                .list(&LockPageQuery { after, prefix: prefix.clone(), size: INITIAL_SCAN_LIMITS.0, seen_by: None, owner: None })
+                .list(&LockPageQuery {
+                    after,
+                    prefix: prefix.clone(),
+                    size: INITIAL_SCAN_LIMITS.0,
+                    seen_by: None,
+                    owner: None,
+                })
                 .await
             else {
                 break;
@@ -477,7 +540,9 @@ impl Coordinator {
         let Ok(holding) = self.get(&lease_key.0).await else { return };
         let held = match &lease_key.1 {
             None => holding.held.filter(|held| held.mode == HoldMode::Alone),
-            Some(lease) => holding.sharers.into_iter().find(|held| held.lease.to_string() == **lease),
+            Some(lease) => {
+                holding.sharers.into_iter().find(|held| held.lease.to_string() == **lease)
+            }
         };
         let (now, state) = (self.env.now(), &mut *self.watches.state());
         if id(state).as_ref() != Some(&before) {
@@ -488,7 +553,10 @@ impl Coordinator {
             Some(held) => state.track_lease(lease_key, TrackedLease::new(before, now + held.left)),
             None if state.leases.get(&lease_key).is_some_and(|lease| lease.is_gone) => {
                 state.leases.remove(&lease_key);
-                state.notify(&lease_key.0, &WatchEvent::Expired(lease_key.0.clone(), mode_of(&lease_key)));
+                state.notify(
+                    &lease_key.0,
+                    &WatchEvent::Expired(lease_key.0.clone(), mode_of(&lease_key)),
+                );
             }
             None => {
                 if let Some(lease) = state.leases.get_mut(&lease_key) {
@@ -511,7 +579,13 @@ mod tests {
     fn slow_reader_receives_a_gap_and_then_a_complete_marker() {
         let (events, mut received) = mpsc::channel(4);
         let scope = LockSelector::Prefix(NamePrefix::new("").unwrap());
-        let mut watcher = Watcher { scope, events, since: Instant::now(), complete: Some(true), has_dropped_events: false };
+        let mut watcher = Watcher {
+            scope,
+            events,
+            since: Instant::now(),
+            complete: Some(true),
+            has_dropped_events: false,
+        };
         (0..6).for_each(|number| watcher.send(&released(number)));
         (0..4).for_each(|number| assert_eq!(received.try_recv().unwrap(), released(number)));
         watcher.send(&released(6));
@@ -541,14 +615,26 @@ mod tests {
     }
 
     /// Replays `steps` for a lock that the initial scan found with `left` seconds remaining.
-    fn replay_with_existing_lease(left: Option<u64>, steps: &[(LockEventKind, &str, u64)]) -> Vec<WatchEvent> {
+    fn replay_with_existing_lease(
+        left: Option<u64>,
+        steps: &[(LockEventKind, &str, u64)],
+    ) -> Vec<WatchEvent> {
         let (events, mut received) = mpsc::channel(99);
         let (scope, begin) = (LockSelector::Prefix(NamePrefix::new("").unwrap()), Instant::now());
         let mut state = WatchState::default();
-        let watcher = Watcher { scope, events, since: begin, complete: Some(true), has_dropped_events: false };
+        let watcher = Watcher {
+            scope,
+            events,
+            since: begin,
+            complete: Some(true),
+            has_dropped_events: false,
+        };
         state.watchers.insert(0, watcher);
         if let Some(left) = left {
-            state.track_lease((LockName::new("a").unwrap(), None), TrackedLease::new(None, begin + Duration::from_secs(left)));
+            state.track_lease(
+                (LockName::new("a").unwrap(), None),
+                TrackedLease::new(None, begin + Duration::from_secs(left)),
+            );
         }
         for (what, lease, second) in steps {
             state.on_quorum_event(
@@ -564,19 +650,34 @@ mod tests {
     fn every_lease_gets_exactly_one_end_event() {
         use LockEventKind::{Granted, HandedOver, Released};
         let name = || LockName::new("a").unwrap();
-        let granted = || WatchEvent::Granted(name(), HoldMode::Alone, None, Duration::from_secs(10));
-        let (released, expired) =
-            (|| WatchEvent::Released(name(), HoldMode::Alone), || WatchEvent::Expired(name(), HoldMode::Alone));
+        let granted =
+            || WatchEvent::Granted(name(), HoldMode::Alone, None, Duration::from_secs(10));
+        let (released, expired) = (
+            || WatchEvent::Released(name(), HoldMode::Alone),
+            || WatchEvent::Expired(name(), HoldMode::Alone),
+        );
         assert_eq!(replay(&[(Granted, "1", 0), (Released, "1", 5)]), [granted(), released()]);
-        assert_eq!(replay(&[(Granted, "1", 0), (Granted, "2", 10)]), [granted(), expired(), granted()]);
+        assert_eq!(
+            replay(&[(Granted, "1", 0), (Granted, "2", 10)]),
+            [granted(), expired(), granted()]
+        );
         // The release event arrives after the grant that it enabled.
         let late = [(Granted, "1", 0), (Granted, "2", 5), (Released, "1", 5)];
         assert_eq!(replay(&late), [granted(), released(), granted()]);
         let handed = WatchEvent::HandedOver(name(), None, Duration::from_secs(10));
-        assert_eq!(replay(&[(Granted, "1", 0), (HandedOver, "2", 5), (Released, "2", 6)]), [granted(), handed, released()]);
+        assert_eq!(
+            replay(&[(Granted, "1", 0), (HandedOver, "2", 5), (Released, "2", 6)]),
+            [granted(), handed, released()]
+        );
         assert_eq!(replay(&[(Released, "0", 0)]), [released()], "the lease predates the watch");
-        assert_eq!(replay_with_existing_lease(Some(8), &[(Granted, "1", 0)]), [released(), granted()]);
-        assert_eq!(replay_with_existing_lease(Some(8), &[(Granted, "1", 8)]), [expired(), granted()]);
+        assert_eq!(
+            replay_with_existing_lease(Some(8), &[(Granted, "1", 0)]),
+            [released(), granted()]
+        );
+        assert_eq!(
+            replay_with_existing_lease(Some(8), &[(Granted, "1", 8)]),
+            [expired(), granted()]
+        );
         assert_eq!(
             replay_with_existing_lease(Some(10), &[(Granted, "1", 1)]),
             [granted()],
@@ -594,9 +695,17 @@ mod tests {
         use LockEventKind::{Granted, Joined, Left};
         let name = || LockName::new("a").unwrap();
         let granted = |mode| WatchEvent::Granted(name(), mode, None, Duration::from_secs(10));
-        let (left, expired) =
-            (|| WatchEvent::Released(name(), HoldMode::Shared), || WatchEvent::Expired(name(), HoldMode::Shared));
-        let events = replay(&[(Granted, "0", 0), (Joined, "1", 5), (Joined, "2", 6), (Left, "1", 7), (Granted, "3", 16)]);
+        let (left, expired) = (
+            || WatchEvent::Released(name(), HoldMode::Shared),
+            || WatchEvent::Expired(name(), HoldMode::Shared),
+        );
+        let events = replay(&[
+            (Granted, "0", 0),
+            (Joined, "1", 5),
+            (Joined, "2", 6),
+            (Left, "1", 7),
+            (Granted, "3", 16),
+        ]);
         let let_in = WatchEvent::Released(name(), HoldMode::Alone);
         let [alone, shared] = [HoldMode::Alone, HoldMode::Shared].map(|mode| move || granted(mode));
         assert_eq!(events, [alone(), let_in, shared(), shared(), left(), expired(), alone()]);

@@ -10,7 +10,9 @@ use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
-use crate::coordinator::acquire::request::{AcquireFailure, AcquireOptions, AcquireSpec, GroupMigrationRole, KeyRequest};
+use crate::coordinator::acquire::request::{
+    AcquireFailure, AcquireOptions, AcquireSpec, GroupMigrationRole, KeyRequest,
+};
 use crate::coordinator::history::LeaseObserver;
 use crate::coordinator::lease::{KeyGroups, LeaseRequest, LeaseRun};
 use crate::coordinator::lock_id::LockId;
@@ -77,15 +79,27 @@ pub(super) async fn acquire(
     spec: &AcquireSpec,
     options: AcquireOptions,
 ) -> Result<Grant, AcquireFailure> {
-    let source =
-        from.acquire_key(KeyRequest::new(AcquireSpec { half: GroupMigrationRole::First, ..spec.clone() }, options)).await?;
+    let source = from
+        .acquire_key(KeyRequest::new(
+            AcquireSpec { half: GroupMigrationRole::First, ..spec.clone() },
+            options,
+        ))
+        .await?;
     let (id, source_token) = (source.lock_id(), source.token.clone());
-    let destination = DestinationLeaseCopy { to: to.clone(), id: id.clone(), is_delivered: false.into() };
+    let destination =
+        DestinationLeaseCopy { to: to.clone(), id: id.clone(), is_delivered: false.into() };
     let lease = MigratingLease { destination, source };
     let token = if phase == MigrationPhase::DualWrite {
-        to.store_migrating_lease(&id, &id, spec.ttl, spec.received).await.map_err(map_destination_failure)?
+        to.store_migrating_lease(&id, &id, spec.ttl, spec.received)
+            .await
+            .map_err(map_destination_failure)?
     } else {
-        let groups = KeyGroups { destination: Some(to), is_migrating: true, is_applied: true, ..KeyGroups::only(from) };
+        let groups = KeyGroups {
+            destination: Some(to),
+            is_migrating: true,
+            is_applied: true,
+            ..KeyGroups::only(from)
+        };
         let copy = LeaseRun::start(&id, LeaseRequest::Renew(spec.ttl), |_| groups);
         copy.is_held(copy.verdict().await).map_err(AcquireFailure::NoQuorum)?;
         source_token
@@ -93,11 +107,16 @@ pub(super) async fn acquire(
     if let Err(why) = &token
         && spec.token_required
     {
-        return Err(AcquireFailure::NoToken(NodeDiagnostic { node: "fencing counter".into(), said: why.to_string() }));
+        return Err(AcquireFailure::NoToken(NodeDiagnostic {
+            node: "fencing counter".into(),
+            said: why.to_string(),
+        }));
     }
     match lease.answer() {
         Some(_) => Ok(Grant::new(Arc::new(lease), token)),
-        None => Err(AcquireFailure::TooLate { elapsed: from.now() - lease.started(), ttl: spec.ttl }),
+        None => {
+            Err(AcquireFailure::TooLate { elapsed: from.now() - lease.started(), ttl: spec.ttl })
+        }
     }
 }
 
@@ -108,7 +127,9 @@ pub(super) async fn acquire(
 fn map_destination_failure(failure: AcquireFailure) -> AcquireFailure {
     let message = "the lock is migrating to another group, in which a failed acquire attempt still occupies its key";
     match failure {
-        AcquireFailure::Contended { .. } => AcquireFailure::NoQuorum(super::routing_error(message.to_owned())),
+        AcquireFailure::Contended { .. } => {
+            AcquireFailure::NoQuorum(super::routing_error(message.to_owned()))
+        }
         failure => failure,
     }
 }

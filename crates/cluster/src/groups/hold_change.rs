@@ -30,20 +30,36 @@ pub enum HoldChange {
 impl NodeGroupRouter {
     /// Makes the long hold on `name` end in `hold_for`. After an error, it has either end.
     #[doc(hidden)]
-    pub async fn change_hold(&self, name: &LockName, hold_for: Duration) -> Result<HoldChange, NoQuorum> {
-        let is_migrating =
-            || routing_error("a hold cannot be changed while its prefix is migrating; retry afterwards".to_owned());
+    pub async fn change_hold(
+        &self,
+        name: &LockName,
+        hold_for: Duration,
+    ) -> Result<HoldChange, NoQuorum> {
+        let is_migrating = || {
+            routing_error(
+                "a hold cannot be changed while its prefix is migrating; retry afterwards"
+                    .to_owned(),
+            )
+        };
         let changes = self.routing.changes();
         let LockLocation::In(group) = self.locate(name, name)? else { return Err(is_migrating()) };
         // A failed read reports the state of each node.
         group.get(name).await?;
-        let outcome = write_next_version(group, name, hold_for).await.map_err(|why| group.no_quorum_for(&why.to_string()))?;
+        let outcome = write_next_version(group, name, hold_for)
+            .await
+            .map_err(|why| group.no_quorum_for(&why.to_string()))?;
         if self.routing.changes() == changes { Ok(outcome) } else { Err(is_migrating()) }
     }
 
     /// Replaces the metadata of the hold on `name`, so that it lasts for `ttl`.
     #[doc(hidden)]
-    pub async fn replace_hold_metadata(&self, name: &LockName, value: &LockValue, metadata: &LeaseMetadata, ttl: Duration) {
+    pub async fn replace_hold_metadata(
+        &self,
+        name: &LockName,
+        value: &LockValue,
+        metadata: &LeaseMetadata,
+        ttl: Duration,
+    ) {
         let lease = lease_id(value.as_str().as_bytes());
         if let Ok(group) = self.coordinator_for(name) {
             group.replace_metadata(lease, metadata, ttl).await;
@@ -51,7 +67,11 @@ impl NodeGroupRouter {
     }
 }
 
-async fn write_next_version(group: &Coordinator, name: &LockName, hold_for: Duration) -> Result<HoldChange, NodeErrorKind> {
+async fn write_next_version(
+    group: &Coordinator,
+    name: &LockName,
+    hold_for: Duration,
+) -> Result<HoldChange, NodeErrorKind> {
     let store = group.hold_store(group.key_prefix()).await?;
     let keys = store.keys(&[name.as_str()]);
     let readings = store.read(&keys).await?;
@@ -65,8 +85,10 @@ async fn write_next_version(group: &Coordinator, name: &LockName, hold_for: Dura
     let ms = ceil_millis(hold_for);
     let hold = hold.with_time(ms + group.drift().drift_ms(ms)).ok_or_else(too_few)?;
     // No holder relies on a released lease, so the key may become shorter than any lease.
-    let (value, goals) = (hold.value.clone(), [CopyGoal { hold: Some(hold), witness: None, longest_lease_ms: 0 }]);
-    let outcomes = store.copy(&store, store.nodes(), &keys, &readings, &goals, &CopyCondition::Always).await;
+    let (value, goals) =
+        (hold.value.clone(), [CopyGoal { hold: Some(hold), witness: None, longest_lease_ms: 0 }]);
+    let outcomes =
+        store.copy(&store, store.nodes(), &keys, &readings, &goals, &CopyCondition::Always).await;
     match outcomes.into_iter().next() {
         Some(outcome) if group.quorum().reached(outcome.writes) => Ok(HoldChange::Changed(value)),
         outcome => Err(outcome.and_then(|outcome| outcome.error).unwrap_or_else(too_few)),

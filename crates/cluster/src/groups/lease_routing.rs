@@ -14,7 +14,9 @@ use tokio::time::Instant;
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, REROUTE_TIMEOUT};
 use crate::coordinator::holder_queries::StoredLease;
-use crate::coordinator::lease::{KeyGroups, LeaseAdoption, LeaseRequest, LeaseRun, LeaseStatus, ReleaseOutcome};
+use crate::coordinator::lease::{
+    KeyGroups, LeaseAdoption, LeaseRequest, LeaseRun, LeaseStatus, ReleaseOutcome,
+};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
 use crate::coordinator::{Coordinator, NoQuorum};
@@ -47,13 +49,23 @@ impl NodeGroupRouter {
     }
 
     /// Renews a lease so that it lasts for `ttl` from now.
-    pub async fn renew(&self, id: &LockId, ttl: Ttl, received: Instant) -> Result<LeaseStatus, NoQuorum> {
+    pub async fn renew(
+        &self,
+        id: &LockId,
+        ttl: Ttl,
+        received: Instant,
+    ) -> Result<LeaseStatus, NoQuorum> {
         let (run, verdict) = self.run_in_either_list(id, LeaseRequest::Renew(ttl)).await?;
         run.status(verdict, received)
     }
 
     /// Downgrades an exclusive lease to shared.
-    pub async fn downgrade(&self, id: &LockId, ttl: Ttl, received: Instant) -> Result<LeaseStatus, NoQuorum> {
+    pub async fn downgrade(
+        &self,
+        id: &LockId,
+        ttl: Ttl,
+        received: Instant,
+    ) -> Result<LeaseStatus, NoQuorum> {
         let (run, verdict) = self.run(id, LeaseRequest::Downgrade(ttl)).await?;
         run.status(verdict, received)
     }
@@ -65,21 +77,31 @@ impl NodeGroupRouter {
     }
 
     /// Moves a lease to a new lock ID, after which the old ID has no effect.
-    pub async fn adopt(&self, adoption: &mut LeaseAdoption, received: Instant) -> Result<LeaseStatus, NoQuorum> {
+    pub async fn adopt(
+        &self,
+        adoption: &mut LeaseAdoption,
+        received: Instant,
+    ) -> Result<LeaseStatus, NoQuorum> {
         let (run, verdict) = self.run(&adoption.old, LeaseRequest::Adopt(adoption)).await?;
         adoption.update_mode(&run);
         run.status(verdict, received)
     }
 
     /// Releases a lease but keeps the lock unavailable to other callers for `keep_for`.
-    pub async fn release_and_keep(&self, id: &LockId, keep_for: Duration) -> Result<ReleaseOutcome, NoQuorum> {
-        let (run, verdict) = self.run(id, LeaseRequest::Release(ReleasedBy::Holder, keep_for)).await?;
+    pub async fn release_and_keep(
+        &self,
+        id: &LockId,
+        keep_for: Duration,
+    ) -> Result<ReleaseOutcome, NoQuorum> {
+        let (run, verdict) =
+            self.run(id, LeaseRequest::Release(ReleasedBy::Holder, keep_for)).await?;
         run.release_outcome(verdict)
     }
 
     /// Releases a lease when its session ends, but lets a revoked lease expire.
     pub async fn release_unless_revoked(&self, id: &LockId) -> Result<ReleaseOutcome, NoQuorum> {
-        let (run, verdict) = self.run(id, LeaseRequest::Release(ReleasedBy::Session, Duration::ZERO)).await?;
+        let (run, verdict) =
+            self.run(id, LeaseRequest::Release(ReleasedBy::Session, Duration::ZERO)).await?;
         run.release_outcome(verdict)
     }
 
@@ -104,24 +126,45 @@ impl NodeGroupRouter {
     ///
     /// A lease can have a quorum only in that list. A renewal there repairs the nodes that lack the
     /// lease, which gives it a quorum in the current list.
-    async fn run_in_either_list(&self, id: &LockId, request: LeaseRequest<'_>) -> Result<(LeaseRun, Verdict), NoQuorum> {
+    async fn run_in_either_list(
+        &self,
+        id: &LockId,
+        request: LeaseRequest<'_>,
+    ) -> Result<(LeaseRun, Verdict), NoQuorum> {
         let (run, verdict) = self.run(id, request).await?;
-        if verdict.outcome != Outcome::Undecided(GroupRole::Serving) || mutant!("renewal-ignores-the-previous-list") {
+        if verdict.outcome != Outcome::Undecided(GroupRole::Serving)
+            || mutant!("renewal-ignores-the-previous-list")
+        {
             return Ok((run, verdict));
         }
-        let (changes, groups) = (self.routing.changes(), id.key_names().map(|key| self.groups_of(id, key, request, None)));
+        let (changes, groups) = (
+            self.routing.changes(),
+            id.key_names().map(|key| self.groups_of(id, key, request, None)),
+        );
         let groups = groups.collect::<Result<Vec<_>, _>>()?;
-        let has_other_list =
-            |key: &KeyGroups<'_>| key.serving.previous_quorum().is_some_and(|previous| previous != key.serving.quorum());
+        let has_other_list = |key: &KeyGroups<'_>| {
+            key.serving.previous_quorum().is_some_and(|previous| previous != key.serving.quorum())
+        };
         if !groups.iter().any(has_other_list) || groups.iter().any(|key| key.is_migrating) {
             return Ok((run, verdict));
         }
-        let again = LeaseRun::start(id, request, |index| KeyGroups { uses_previous_list: true, ..groups[index] });
+        let again = LeaseRun::start(id, request, |index| KeyGroups {
+            uses_previous_list: true,
+            ..groups[index]
+        });
         let second = again.verdict().await;
-        Ok(if second.outcome == Outcome::Held && self.routing.changes() == changes { (again, second) } else { (run, verdict) })
+        Ok(if second.outcome == Outcome::Held && self.routing.changes() == changes {
+            (again, second)
+        } else {
+            (run, verdict)
+        })
     }
 
-    async fn run(&self, id: &LockId, request: LeaseRequest<'_>) -> Result<(LeaseRun, Verdict), NoQuorum> {
+    async fn run(
+        &self,
+        id: &LockId,
+        request: LeaseRequest<'_>,
+    ) -> Result<(LeaseRun, Verdict), NoQuorum> {
         let mut first = None;
         if self.routing.changes() == 0 {
             let run = self.all[0].shard_for(&id.name).start(id, request, false);
@@ -150,28 +193,44 @@ impl NodeGroupRouter {
         let (mut ended_in, mut doubtful) = (vec![None; id.key_names().count()], None);
         loop {
             if let Some((run, verdict)) = outdated.take().filter(|_| request.ends_lease()) {
-                ended_in.iter_mut().zip(run.applied_in()).for_each(|(known, group)| *known = group.or(known.take()));
-                doubtful = doubtful.or(matches!(verdict.outcome, Outcome::Undecided(_)).then_some((run, verdict)));
+                ended_in
+                    .iter_mut()
+                    .zip(run.applied_in())
+                    .for_each(|(known, group)| *known = group.or(known.take()));
+                doubtful = doubtful
+                    .or(matches!(verdict.outcome, Outcome::Undecided(_)).then_some((run, verdict)));
             }
             let (changes, disturbances) = (self.routing.changes(), self.routing.disturbances());
-            let groups =
-                id.key_names().zip(&ended_in).map(|(key, ended_in)| self.groups_of(id, key, request, ended_in.as_ref()));
+            let groups = id
+                .key_names()
+                .zip(&ended_in)
+                .map(|(key, ended_in)| self.groups_of(id, key, request, ended_in.as_ref()));
             let groups = groups.collect::<Result<Vec<_>, _>>()?;
             let run = LeaseRun::start(id, request, |index| groups[index]);
             let mut verdict = run.verdict().await;
             // The nodes themselves reject an extension that their table does not allow.
-            let is_extended =
-                verdict.outcome == Outcome::Held && !request.ends_lease() && !matches!(request, LeaseRequest::Check);
+            let is_extended = verdict.outcome == Outcome::Held
+                && !request.ends_lease()
+                && !matches!(request, LeaseRequest::Check);
             if verdict.depends_on_commit() {
                 // An extension has just set both copies to the full TTL, so the ballot adds nothing.
-                verdict = verdict.with_commit_in(if is_extended { 0 } else { self.earliest_commit_ms().await });
+                verdict = verdict.with_commit_in(if is_extended {
+                    0
+                } else {
+                    self.earliest_commit_ms().await
+                });
             }
-            let is_outdated = self.routing.changes() != changes && !is_extended && !mutant!("outdated-verdict-is-final");
-            let is_rejected = self.routing.disturbances() != disturbances && matches!(verdict.outcome, Outcome::Undecided(_));
+            let is_outdated = self.routing.changes() != changes
+                && !is_extended
+                && !mutant!("outdated-verdict-is-final");
+            let is_rejected = self.routing.disturbances() != disturbances
+                && matches!(verdict.outcome, Outcome::Undecided(_));
             if is_outdated || (is_rejected && self.now() < until) {
                 outdated = Some((run, verdict));
                 self.wait_for_routing_change(changes, until).await;
-            } else if !matches!(verdict.outcome, Outcome::NotHeld(_)) || mutant!("second-look-denies") {
+            } else if !matches!(verdict.outcome, Outcome::NotHeld(_))
+                || mutant!("second-look-denies")
+            {
                 return Ok((run, verdict));
             } else if ended_in.iter().all(Option::is_some) {
                 return Ok((run, Verdict { outcome: Outcome::Held, ..verdict }));
@@ -208,7 +267,9 @@ impl NodeGroupRouter {
     fn has_lagging_nodes(&self, key: &LockName) -> bool {
         let routes = self.routing.current();
         routes.entry(key.as_str()).is_some()
-            && self.group_for(key).is_ok_and(|group| group.nodes_with_table(&routes) < group.quorum().listed())
+            && self
+                .group_for(key)
+                .is_ok_and(|group| group.nodes_with_table(&routes) < group.quorum().listed())
     }
 }
 

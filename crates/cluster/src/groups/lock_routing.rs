@@ -12,7 +12,9 @@ use tokio::time::Instant;
 
 use super::{NodeGroupRouter, REROUTE_TIMEOUT, dual_write, routing_error};
 use crate::coordinator::acquire::grant::Grant;
-use crate::coordinator::acquire::request::{AcquireFailure, AcquireOptions, AcquireSpec, KeyRequest};
+use crate::coordinator::acquire::request::{
+    AcquireFailure, AcquireOptions, AcquireSpec, KeyRequest,
+};
 use crate::coordinator::hierarchical_locks::RelatedPathLocks;
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::holder_queries::{HolderInfo, LockStatus};
@@ -40,7 +42,11 @@ impl LockLocation<'_> {
 
 impl NodeGroupRouter {
     /// Returns the groups that serve `key`, each with the worker thread that handles `name`.
-    pub(super) fn locate(&self, key: &LockName, name: &LockName) -> Result<LockLocation<'_>, NoQuorum> {
+    pub(super) fn locate(
+        &self,
+        key: &LockName,
+        name: &LockName,
+    ) -> Result<LockLocation<'_>, NoQuorum> {
         let routes = self.routing.current();
         let shard_of = |group: &str| self.group_named(group).map(|group| group.shard_for(name));
         let Some((prefix, place)) = routes.entry(key.as_str()) else {
@@ -53,18 +59,25 @@ impl NodeGroupRouter {
                  leases have expired",
                 place.group()
             ))),
-            Some(phase) => {
-                Ok(LockLocation::Moving { from: shard_of(place.group())?, to: shard_of(place.destination())?, phase })
-            }
+            Some(phase) => Ok(LockLocation::Moving {
+                from: shard_of(place.group())?,
+                to: shard_of(place.destination())?,
+                phase,
+            }),
         }
     }
 
     /// Returns two lock names that are not served by the same groups of nodes, if `names` contains
     /// such a pair.
-    pub fn find_split_names<'a>(&self, mut names: impl Iterator<Item = &'a LockName>) -> Option<(&'a LockName, &'a LockName)> {
+    pub fn find_split_names<'a>(
+        &self,
+        mut names: impl Iterator<Item = &'a LockName>,
+    ) -> Option<(&'a LockName, &'a LockName)> {
         let routes = self.routing.current();
         let first = names.next()?;
-        names.find(|name| routes.place(name.as_str()) != routes.place(first.as_str())).map(|other| (first, other))
+        names
+            .find(|name| routes.place(name.as_str()) != routes.place(first.as_str()))
+            .map(|other| (first, other))
     }
 
     /// Returns whether the default group is the only one and serves every name.
@@ -78,9 +91,16 @@ impl NodeGroupRouter {
     }
 
     /// Acquires a lock like [`Self::acquire`], optionally with a long hold.
-    pub async fn acquire_with_options(&self, spec: AcquireSpec, options: AcquireOptions) -> Result<Grant, AcquireFailure> {
+    pub async fn acquire_with_options(
+        &self,
+        spec: AcquireSpec,
+        options: AcquireOptions,
+    ) -> Result<Grant, AcquireFailure> {
         if self.is_single_group() && options.hold_for.is_none() {
-            return self.all[0].shard_for(&spec.name).acquire_key(KeyRequest::new(spec, options)).await;
+            return self.all[0]
+                .shard_for(&spec.name)
+                .acquire_key(KeyRequest::new(spec, options))
+                .await;
         }
         // Box rarely used paths: they would otherwise enlarge every request's future, which is
         // copied.
@@ -89,7 +109,11 @@ impl NodeGroupRouter {
 
     /// Acquires a lock and sends the result to `answer`. The future must be polled to completion.
     /// To cancel the attempt, drop the receiver of `answer`.
-    pub async fn acquire_with_reply(&self, spec: AcquireSpec, answer: oneshot::Sender<Result<Grant, AcquireFailure>>) {
+    pub async fn acquire_with_reply(
+        &self,
+        spec: AcquireSpec,
+        answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+    ) {
         self.acquire_and_send(spec, AcquireOptions::default(), answer).await;
     }
 
@@ -101,7 +125,12 @@ impl NodeGroupRouter {
         mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
     ) {
         if self.is_single_group() && options.hold_for.is_none() {
-            return acquire::run(self.all[0].shard_for(&spec.name).clone(), KeyRequest::new(spec, options), answer).await;
+            return acquire::run(
+                self.all[0].shard_for(&spec.name).clone(),
+                KeyRequest::new(spec, options),
+                answer,
+            )
+            .await;
         }
         tokio::select! {
             biased;
@@ -112,8 +141,15 @@ impl NodeGroupRouter {
         }
     }
 
-    async fn acquire_routed(&self, spec: AcquireSpec, options: AcquireOptions) -> Result<Grant, AcquireFailure> {
-        if let Some(why) = spec.names().find_map(|name| self.routing_mismatch(self.configured.entry(name.as_str())?)) {
+    async fn acquire_routed(
+        &self,
+        spec: AcquireSpec,
+        options: AcquireOptions,
+    ) -> Result<Grant, AcquireFailure> {
+        if let Some(why) = spec
+            .names()
+            .find_map(|name| self.routing_mismatch(self.configured.entry(name.as_str())?))
+        {
             return Err(AcquireFailure::NoQuorum(routing_error(why)));
         }
         let wait_ends = spec.wait_ends(self.drift());
@@ -127,22 +163,35 @@ impl NodeGroupRouter {
                 )));
             }
             let location = self.locate(&spec.name, &spec.name);
-            let is_migrating = matches!(place, Some(PrefixPlacement::Both { .. } | PrefixPlacement::Leaving { .. }));
+            let is_migrating = matches!(
+                place,
+                Some(PrefixPlacement::Both { .. } | PrefixPlacement::Leaving { .. })
+            );
             let mut outcome = match location.clone() {
-                Ok(LockLocation::In(coordinator)) => coordinator.acquire_key(KeyRequest::new(spec.clone(), options)).await,
-                Ok(LockLocation::Moving { from, to, phase: phase @ (MigrationPhase::Copying | MigrationPhase::DualWrite) }) => {
-                    dual_write::acquire(from, to, phase, &spec, options).await
+                Ok(LockLocation::In(coordinator)) => {
+                    coordinator.acquire_key(KeyRequest::new(spec.clone(), options)).await
                 }
+                Ok(LockLocation::Moving {
+                    from,
+                    to,
+                    phase: phase @ (MigrationPhase::Copying | MigrationPhase::DualWrite),
+                }) => dual_write::acquire(from, to, phase, &spec, options).await,
                 Ok(LockLocation::Moving { .. }) => Err(migration_in_progress()),
                 Err(unknown) => Err(AcquireFailure::NoQuorum(unknown)),
             };
             let is_extending = outcome.is_ok() && options.hold_for.is_some();
             if let (Some(hold_for), Ok(location)) = (options.hold_for, location) {
-                outcome = async { long_hold::extend(outcome?, location.groups(), hold_for, &spec).await }.await;
+                outcome =
+                    async { long_hold::extend(outcome?, location.groups(), hold_for, &spec).await }
+                        .await;
             }
             // If the phase changed, the token may be one that the destination's counter was not
             // raised above. Dropping the grant releases it.
-            let has_stayed = if is_migrating { self.routing.changes() == changes } else { self.placement(&spec.name) == place };
+            let has_stayed = if is_migrating {
+                self.routing.changes() == changes
+            } else {
+                self.placement(&spec.name) == place
+            };
             let has_stayed = has_stayed || mutant!("any-table-is-accepted");
             let failure = match outcome {
                 Ok(grant) if has_stayed || mutant!("grant-ignores-the-freeze") => {
@@ -152,17 +201,27 @@ impl NodeGroupRouter {
                 Err(failure) => failure,
             };
             let ends = match failure {
-                AcquireFailure::NoQuorum(_) if is_migrating || self.routing.disturbances() != disturbances => until,
+                AcquireFailure::NoQuorum(_)
+                    if is_migrating || self.routing.disturbances() != disturbances =>
+                {
+                    until
+                }
                 _ if is_extending => wait_ends,
                 // The source group has already waited, but the copy can fail too.
-                AcquireFailure::TooLate { .. } | AcquireFailure::NoToken(_) if is_migrating => wait_ends,
+                AcquireFailure::TooLate { .. } | AcquireFailure::NoToken(_) if is_migrating => {
+                    wait_ends
+                }
                 _ => return Err(failure),
             };
             if self.now() >= ends {
                 return Err(failure);
             }
             failures += 1;
-            self.wait_for_routing_change(changes, ends.min(self.now() + RETRY.delay(failures, self.env().random()))).await;
+            self.wait_for_routing_change(
+                changes,
+                ends.min(self.now() + RETRY.delay(failures, self.env().random())),
+            )
+            .await;
             if spec.deadline.is_some_and(|deadline| self.now() >= deadline) {
                 return Err(AcquireFailure::Deadline);
             }
@@ -195,7 +254,11 @@ impl NodeGroupRouter {
     }
 
     /// Returns the index and holder of each occupied slot of a semaphore.
-    pub async fn holders(&self, semaphore: &LockName, slots: u32) -> Result<Vec<(u32, HolderInfo)>, NoQuorum> {
+    pub async fn holders(
+        &self,
+        semaphore: &LockName,
+        slots: u32,
+    ) -> Result<Vec<(u32, HolderInfo)>, NoQuorum> {
         self.read(semaphore, |group| group.holders(semaphore, slots)).await
     }
 
@@ -216,19 +279,32 @@ impl NodeGroupRouter {
     }
 
     /// Passes a lease event to `observer` and records it in the history.
-    pub fn record_event(&self, id: &LockId, event: LeaseEvent<'_>, at: Instant, observer: &dyn LeaseObserver) {
-        self.coordinator_for(&id.name).unwrap_or(self.default_coordinator()).record_event(id, event, at, observer);
+    pub fn record_event(
+        &self,
+        id: &LockId,
+        event: LeaseEvent<'_>,
+        at: Instant,
+        observer: &dyn LeaseObserver,
+    ) {
+        self.coordinator_for(&id.name)
+            .unwrap_or(self.default_coordinator())
+            .record_event(id, event, at, observer);
     }
 
     /// Records a revocation in the history. `why` states who revoked the lease and why.
     pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        self.coordinator_for(name).unwrap_or(self.default_coordinator()).record_revocation(name, lease, left, why);
+        self.coordinator_for(name)
+            .unwrap_or(self.default_coordinator())
+            .record_revocation(name, lease, left, why);
     }
 
     /// Returns the name of the group that serves `name`, or a description of both groups during a
     /// migration.
     pub fn group_of(&self, name: &LockName) -> String {
-        self.routing.current().place(name.as_str()).map_or_else(|| DEFAULT_GROUP.to_owned(), ToString::to_string)
+        self.routing
+            .current()
+            .place(name.as_str())
+            .map_or_else(|| DEFAULT_GROUP.to_owned(), ToString::to_string)
     }
 }
 

@@ -8,7 +8,9 @@ use redlockd_engine::lease::{LeaseId, LockName, LockValue};
 use redlockd_engine::lease_metadata::LeaseMetadata;
 use redlockd_engine::mutant;
 use redlockd_engine::reply::NodeErrorKind;
-use redlockd_engine::routing_table::{DEFAULT_GROUP, MigrationPhase, PrefixPlacement, RoutingTable};
+use redlockd_engine::routing_table::{
+    DEFAULT_GROUP, MigrationPhase, PrefixPlacement, RoutingTable,
+};
 use redlockd_engine::validity::ceil_millis;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
@@ -46,7 +48,8 @@ impl NodeGroupRouter {
     async fn repair_holds_of(&self, group: &NodeGroup) {
         let coordinator = group.first();
         let settle_delay = (SETTLE_PROBES * coordinator.probe_interval()).min(REPAIR_INTERVAL);
-        let activity = || group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add);
+        let activity =
+            || group.coordinators().map(|shard| shard.hold_activity()).fold(0, u32::wrapping_add);
         let (mut seen, mut seen_activity, mut has_holds) = (None, activity(), false);
         let (mut due, mut pause) = (self.now() + settle_delay, RETRY_DELAY);
         loop {
@@ -58,23 +61,44 @@ impl NodeGroupRouter {
             if std::mem::replace(&mut seen_activity, activity()) != seen_activity {
                 due = due.min(self.now() + if is_urgent { pause } else { settle_delay });
             }
-            if self.now() >= due && quorum.reached(voters.count()) && !mutant!("holds-are-not-repaired") {
+            if self.now() >= due
+                && quorum.reached(voters.count())
+                && !mutant!("holds-are-not-repaired")
+            {
                 let (started, changes, mut nodes_read) = (self.now(), self.routing.changes(), 0);
                 let repair = async {
                     let store = coordinator.hold_store(coordinator.key_prefix()).await?;
-                    (has_holds, nodes_read) = (store.names().next().is_some(), store.nodes().count());
+                    (has_holds, nodes_read) =
+                        (store.names().next().is_some(), store.nodes().count());
                     let is_current = || self.routing.changes() == changes;
-                    store.repair(|name| if is_current() { self.part_of(group, name) } else { GroupPart::Receives }).await
+                    store
+                        .repair(|name| {
+                            if is_current() {
+                                self.part_of(group, name)
+                            } else {
+                                GroupPart::Receives
+                            }
+                        })
+                        .await
                 };
                 let outcome = repair.await;
                 match &outcome {
                     Ok(CopyTotals { writes: 0, .. }) => {}
-                    Ok(CopyTotals { writes, .. }) => info!(group = %group.name, writes, "repaired the copies of long holds"),
-                    Err(why) => debug!(group = %group.name, %why, "cannot repair the copies of long holds; retrying"),
+                    Ok(CopyTotals { writes, .. }) => {
+                        info!(group = %group.name, writes, "repaired the copies of long holds")
+                    }
+                    Err(why) => {
+                        debug!(group = %group.name, %why, "cannot repair the copies of long holds; retrying")
+                    }
                 }
                 // A hold that ends while a node is missing needs its tombstone before that node returns.
-                let is_done = outcome == Ok(CopyTotals::default()) && (!has_holds || nodes_read == quorum.listed());
-                pause = RETRY_DELAY.max(if outcome.is_ok() { PAUSE_FACTOR * (self.now() - started) } else { Duration::ZERO });
+                let is_done = outcome == Ok(CopyTotals::default())
+                    && (!has_holds || nodes_read == quorum.listed());
+                pause = RETRY_DELAY.max(if outcome.is_ok() {
+                    PAUSE_FACTOR * (self.now() - started)
+                } else {
+                    Duration::ZERO
+                });
                 due = self.now() + if is_done { REPAIR_INTERVAL } else { pause };
             }
             self.env().sleep_until(self.now() + POLL_INTERVAL).await;
@@ -86,8 +110,12 @@ impl NodeGroupRouter {
         match routes.entry(name).map(|(_, place)| place) {
             None if *group.name == *DEFAULT_GROUP => GroupPart::Serves,
             Some(PrefixPlacement::In(owner)) if *owner == group.name => GroupPart::Serves,
-            Some(PrefixPlacement::In(_)) if !mutant!("old-group-keeps-its-holds") => GroupPart::Left(routes.version()),
-            Some(place) if *place.group() != group.name && *place.destination() == group.name => GroupPart::Receives,
+            Some(PrefixPlacement::In(_)) if !mutant!("old-group-keeps-its-holds") => {
+                GroupPart::Left(routes.version())
+            }
+            Some(place) if *place.group() != group.name && *place.destination() == group.name => {
+                GroupPart::Receives
+            }
             _ => GroupPart::Undecided,
         }
     }
@@ -97,13 +125,20 @@ impl NodeGroupRouter {
     /// While the source group alone decides, this also deletes the destination's holds that have
     /// ended since an earlier migration.
     pub(super) async fn migrate_holds(&self, routes: &RoutingTable) -> Result<(), NodeErrorKind> {
-        let Some((_, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else { return Ok(()) };
+        let Some((_, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else {
+            return Ok(());
+        };
         let source = self.group_named(place.group()).map_err(|_| NodeErrorKind::NotAwaited)?;
         let own = source.first().key_prefix();
         self.migrate_holds_under(routes, own).await?;
         // The routing table also applies to the other applications on these nodes.
-        let listed = source.shards[0].membership.iter().flat_map(|membership| membership.stored_key_prefixes());
-        for key_prefix in Vec::from_iter(listed.filter(|listed| !listed.is_empty() && **listed != *own)) {
+        let listed = source.shards[0]
+            .membership
+            .iter()
+            .flat_map(|membership| membership.stored_key_prefixes());
+        for key_prefix in
+            Vec::from_iter(listed.filter(|listed| !listed.is_empty() && **listed != *own))
+        {
             match self.migrate_holds_under(routes, &key_prefix).await {
                 Err(why) if is_denied(&why) => {
                     warn!(%why, "cannot migrate the long holds under the key prefix of another proxy")
@@ -114,27 +149,43 @@ impl NodeGroupRouter {
         Ok(())
     }
 
-    async fn migrate_holds_under(&self, routes: &RoutingTable, key_prefix: &str) -> Result<(), NodeErrorKind> {
+    async fn migrate_holds_under(
+        &self,
+        routes: &RoutingTable,
+        key_prefix: &str,
+    ) -> Result<(), NodeErrorKind> {
         let Some((prefix, place)) = routes.moving() else { return Ok(()) };
-        let [Ok(from), Ok(to)] = [place.group(), place.destination()].map(|name| self.group_named(name)) else {
+        let [Ok(from), Ok(to)] =
+            [place.group(), place.destination()].map(|name| self.group_named(name))
+        else {
             return Err(NodeErrorKind::NotAwaited);
         };
         let voters = to.first().voters();
-        let (destination, source) = (to.first().hold_store(key_prefix).await?, from.first().hold_store(key_prefix).await?);
-        let is_moving = |name: &&str| routes.entry(name).is_some_and(|(longest, _)| longest == prefix);
-        let names: BTreeSet<&str> = source.names().chain(destination.names()).filter(is_moving).collect();
+        let (destination, source) =
+            (to.first().hold_store(key_prefix).await?, from.first().hold_store(key_prefix).await?);
+        let is_moving =
+            |name: &&str| routes.entry(name).is_some_and(|(longest, _)| longest == prefix);
+        let names: BTreeSet<&str> =
+            source.names().chain(destination.names()).filter(is_moving).collect();
         for names in Vec::from_iter(names).chunks(HOLD_BATCH_SIZE) {
             let (source_keys, keys) = (source.keys(names), destination.keys(names));
-            let (readings, sources) = (destination.read(&keys).await?, source.read(&source_keys).await?);
+            let (readings, sources) =
+                (destination.read(&keys).await?, source.read(&source_keys).await?);
             // The replies carry the nodes' routing table, and a source that has lost data has no vote.
-            if *self.routes() != *routes || !sources.iter().all(|reading| reading.is_from_voters()) {
+            if *self.routes() != *routes || !sources.iter().all(|reading| reading.is_from_voters())
+            {
                 return Err(NodeErrorKind::NotAwaited);
             }
             // In a later phase, the destination may have granted holds of its own.
-            let source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying) && !mutant!("stale-holds-move-back");
+            let source_decides = routes.phase(prefix) == Some(MigrationPhase::Copying)
+                && !mutant!("stale-holds-move-back");
             let goals =
-                Vec::from_iter(sources.iter().map(|best| destination.goal(best.best_copy(), source_decides.then_some(best))));
-            destination.copy_to_quorum(&source, &keys, &readings, &goals, &CopyCondition::Migrating).await?;
+                Vec::from_iter(sources.iter().map(|best| {
+                    destination.goal(best.best_copy(), source_decides.then_some(best))
+                }));
+            destination
+                .copy_to_quorum(&source, &keys, &readings, &goals, &CopyCondition::Migrating)
+                .await?;
         }
         // A node that lost data meanwhile may have been resynced before the copies arrived.
         if to.first().voters() == voters { Ok(()) } else { Err(NodeErrorKind::NotAwaited) }
@@ -148,7 +199,8 @@ impl NodeGroupRouter {
     /// Returns the remaining time of a lock's long hold or minimum hold. Returns `None` if the lock
     /// is free or has a plain lease.
     pub fn hold_left(&self, name: &LockName, status: &LockStatus) -> Option<Duration> {
-        let (left, longest_lease) = (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
+        let (left, longest_lease) =
+            (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
         (left > longest_lease || status.is_released()).then_some(left)
     }
 
@@ -190,7 +242,13 @@ impl NodeGroupRouter {
 
     /// Records in the history that the hold with the stored `value` now ends in `hold_for`.
     #[doc(hidden)]
-    pub fn record_hold_change(&self, name: &LockName, value: &LockValue, hold_for: Duration, metadata: &LeaseMetadata) {
+    pub fn record_hold_change(
+        &self,
+        name: &LockName,
+        value: &LockValue,
+        hold_for: Duration,
+        metadata: &LeaseMetadata,
+    ) {
         if let Ok(group) = self.coordinator_for(name) {
             let terms = group.hold_terms(hold_for, &metadata.peer, &metadata.reason);
             group.record_hold_change(name, value, format!("changed {terms}"));
@@ -205,7 +263,8 @@ impl NodeGroupRouter {
     /// Returns whether a refusal of `name` with this retry time is worth a call of
     /// [`Self::blocking_hold`].
     pub fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
-        self.coordinator_for(name).is_ok_and(|coordinator| coordinator.may_be_hold(name, retry_after))
+        self.coordinator_for(name)
+            .is_ok_and(|coordinator| coordinator.may_be_hold(name, retry_after))
     }
 
     /// Returns the lease and the remaining time of the hold on `name`, or `None` if the nodes confirm

@@ -6,9 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join;
-use redlockd_engine::migration::{ABORT_TIMEOUT, Ballot, BallotReading, MigrationState, MigrationStep, next_step};
+use redlockd_engine::migration::{
+    ABORT_TIMEOUT, Ballot, BallotReading, MigrationState, MigrationStep, next_step,
+};
 use redlockd_engine::mutant;
-use redlockd_engine::routing_table::{MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable};
+use redlockd_engine::routing_table::{
+    MigrationPhase, MigrationTransition, PrefixPlacement, RoutingTable,
+};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -40,27 +44,40 @@ impl NodeGroupRouter {
     }
 
     async fn drive_migrations(&self) {
-        let mut timers = PhaseTimers { table: self.routes(), ready_since: None, blocked_for: Duration::ZERO };
+        let mut timers =
+            PhaseTimers { table: self.routes(), ready_since: None, blocked_for: Duration::ZERO };
         let mut restores_table = false;
         loop {
             self.table_age();
             let routes = self.routes();
             if timers.table != routes {
-                timers = PhaseTimers { table: routes, ready_since: None, blocked_for: Duration::ZERO };
+                timers =
+                    PhaseTimers { table: routes, ready_since: None, blocked_for: Duration::ZERO };
             }
             restores_table = self.prepare_table_restore(restores_table).await;
             let interval = self.poll_migration(&mut timers).await;
             let is_unchanged = self.routes() == timers.table;
-            self.env().sleep_until(self.now() + if is_unchanged { interval } else { PAUSED_POLL_INTERVAL }).await;
+            self.env()
+                .sleep_until(
+                    self.now() + if is_unchanged { interval } else { PAUSED_POLL_INTERVAL },
+                )
+                .await;
         }
     }
 
     /// Updates the timers and advances the migration. Returns the time until the next poll.
     async fn poll_migration(&self, timers: &mut PhaseTimers) -> Duration {
-        let Some((prefix, _, state)) = self.observe_migration(&timers.table) else { return POLL_INTERVAL };
+        let Some((prefix, _, state)) = self.observe_migration(&timers.table) else {
+            return POLL_INTERVAL;
+        };
         let is_paused = matches!(state.phase, MigrationPhase::Frozen | MigrationPhase::Paused);
-        let interval = if is_paused && timers.blocked_for < ABORT_TIMEOUT { PAUSED_POLL_INTERVAL } else { POLL_INTERVAL };
-        let is_ready = state.destination_is_ready && (state.source_is_ready || state.phase == MigrationPhase::Forced);
+        let interval = if is_paused && timers.blocked_for < ABORT_TIMEOUT {
+            PAUSED_POLL_INTERVAL
+        } else {
+            POLL_INTERVAL
+        };
+        let is_ready = state.destination_is_ready
+            && (state.source_is_ready || state.phase == MigrationPhase::Forced);
         if is_ready && timers.ready_since.is_none() && state.phase == MigrationPhase::Copying {
             // Holds from an earlier migration can block grants in the destination. A failure is
             // harmless, because the copy is repeated before the phase ends.
@@ -80,12 +97,20 @@ impl NodeGroupRouter {
     }
 
     /// Returns the migrating prefix in `routes`, and what this proxy's connections show about it.
-    fn observe_migration<'a>(&self, routes: &'a RoutingTable) -> Option<(&'a Arc<str>, &'a PrefixPlacement, MigrationState)> {
+    fn observe_migration<'a>(
+        &self,
+        routes: &'a RoutingTable,
+    ) -> Option<(&'a Arc<str>, &'a PrefixPlacement, MigrationState)> {
         let (prefix, place) = routes.moving()?;
-        let [from, to] = [place.group(), place.destination()].map(|name| self.group_named(name).ok());
+        let [from, to] =
+            [place.group(), place.destination()].map(|name| self.group_named(name).ok());
         // Nodes without this table may still grant locks under the previous one.
-        let is_ready = |group: &NodeGroup| group.quorum().reached(group.nodes_with_table(routes).min(group.voting()));
-        let has_counter = |group: &NodeGroup| group.first().counter_can_serve() || mutant!("commit-without-a-counter");
+        let is_ready = |group: &NodeGroup| {
+            group.quorum().reached(group.nodes_with_table(routes).min(group.voting()))
+        };
+        let has_counter = |group: &NodeGroup| {
+            group.first().counter_can_serve() || mutant!("commit-without-a-counter")
+        };
         let state = MigrationState {
             phase: routes.phase(prefix)?,
             source_is_ready: from.is_some_and(is_ready),
@@ -100,32 +125,56 @@ impl NodeGroupRouter {
     }
 
     /// Performs every step of the migration in `routes` that is possible now.
-    pub(super) async fn advance_migration(&self, routes: &RoutingTable, phase_age: Duration, wants_abort: bool) {
+    pub(super) async fn advance_migration(
+        &self,
+        routes: &RoutingTable,
+        phase_age: Duration,
+        wants_abort: bool,
+    ) {
         let Some((prefix, place, state)) = self.observe_migration(routes) else { return };
         let mut state = MigrationState { phase_age, wants_abort, ..state };
         loop {
             match next_step(&state) {
                 MigrationStep::Wait => return,
-                MigrationStep::Exchange(ballot) => state.ballot = Some(self.ballot(routes, BallotAction::Merge, ballot).await),
-                MigrationStep::RaiseCounter if self.raise_destination(place, state.phase).await.is_err() => return,
-                MigrationStep::RaiseCounter => state.counter_is_raised = true,
-                // Leases reach the destination through their renewals, but nothing renews a hold.
-                MigrationStep::Publish(MigrationTransition::Advance)
-                    if matches!(state.phase, MigrationPhase::Copying | MigrationPhase::DualWrite)
-                        && self.migrate_holds(routes).await.is_err() =>
+                MigrationStep::Exchange(ballot) => {
+                    state.ballot = Some(self.ballot(routes, BallotAction::Merge, ballot).await)
+                }
+                MigrationStep::RaiseCounter
+                    if self.raise_destination(place, state.phase).await.is_err() =>
                 {
                     return;
                 }
-                MigrationStep::Publish(transition) => return self.publish(routes, prefix, transition),
+                MigrationStep::RaiseCounter => state.counter_is_raised = true,
+                // Leases reach the destination through their renewals, but nothing renews a hold.
+                MigrationStep::Publish(MigrationTransition::Advance)
+                    if matches!(
+                        state.phase,
+                        MigrationPhase::Copying | MigrationPhase::DualWrite
+                    ) && self.migrate_holds(routes).await.is_err() =>
+                {
+                    return;
+                }
+                MigrationStep::Publish(transition) => {
+                    return self.publish(routes, prefix, transition);
+                }
             }
         }
     }
 
-    async fn raise_destination(&self, place: &PrefixPlacement, phase: MigrationPhase) -> Result<(), NoQuorum> {
+    async fn raise_destination(
+        &self,
+        place: &PrefixPlacement,
+        phase: MigrationPhase,
+    ) -> Result<(), NoQuorum> {
         let to = self.group_named(place.destination())?.first();
         match phase {
             MigrationPhase::Forced => to.raise_tokens_above_clock().await,
-            _ => to.raise_all_tokens(self.group_named(place.group())?.first().token_upper_bound().await?).await,
+            _ => {
+                to.raise_all_tokens(
+                    self.group_named(place.group())?.first().token_upper_bound().await?,
+                )
+                .await
+            }
         }
     }
 
@@ -133,19 +182,30 @@ impl NodeGroupRouter {
         let Some(next) = routes.after(prefix, transition) else { return };
         let group = next.placement_of_prefix(prefix).group().clone();
         match (transition, next.phase(prefix)) {
-            (MigrationTransition::Abort, _) => warn!(prefix, %group, "the migration of a lock prefix was aborted"),
-            (_, Some(phase)) => info!(prefix, ?phase, "the migration of a lock prefix advanced to its next phase"),
+            (MigrationTransition::Abort, _) => {
+                warn!(prefix, %group, "the migration of a lock prefix was aborted")
+            }
+            (_, Some(phase)) => {
+                info!(prefix, ?phase, "the migration of a lock prefix advanced to its next phase")
+            }
             (_, None) => info!(prefix, %group, "the migration of a lock prefix is complete"),
         }
         self.routing.learn(&Arc::new(next));
     }
 
     /// Sends a request for the ballot of the migration in `routes` to its source group.
-    async fn ballot(&self, routes: &RoutingTable, action: BallotAction<'_>, ballot: Ballot) -> BallotReading {
+    async fn ballot(
+        &self,
+        routes: &RoutingTable,
+        action: BallotAction<'_>,
+        ballot: Ballot,
+    ) -> BallotReading {
         let find = |(prefix, place): (&Arc<str>, &PrefixPlacement)| {
             routes.ballot_number(prefix).zip(self.group_named(place.group()).ok())
         };
-        let Some((number, source)) = routes.moving().and_then(find) else { return BallotReading::Unavailable };
+        let Some((number, source)) = routes.moving().and_then(find) else {
+            return BallotReading::Unavailable;
+        };
         source.first().exchange_ballot(action, number, ballot).await.reading()
     }
 
@@ -153,11 +213,18 @@ impl NodeGroupRouter {
     /// unknown. A commit needs a quorum whose nodes have all copied for the longest lease time.
     pub(super) async fn earliest_commit_ms(&self) -> u64 {
         let routes = self.routes();
-        let copying = routes.moving().filter(|(prefix, _)| routes.phase(prefix) == Some(MigrationPhase::Copying));
-        let Some(source) = copying.and_then(|(_, place)| self.group_named(place.group()).ok()?.membership()) else { return 0 };
+        let copying = routes
+            .moving()
+            .filter(|(prefix, _)| routes.phase(prefix) == Some(MigrationPhase::Copying));
+        let Some(source) =
+            copying.and_then(|(_, place)| self.group_named(place.group()).ok()?.membership())
+        else {
+            return 0;
+        };
         match self.ballot(&routes, BallotAction::Read, Ballot::default()).await {
             BallotReading::Read { longest_age, .. } => {
-                u64::try_from(source.stored_max_ttl().saturating_sub(longest_age).as_millis()).unwrap_or_default()
+                u64::try_from(source.stored_max_ttl().saturating_sub(longest_age).as_millis())
+                    .unwrap_or_default()
             }
             BallotReading::Lost | BallotReading::Unavailable => 0,
         }

@@ -71,7 +71,10 @@ impl NodeGroupRouter {
     /// Creates a router with a single default group that serves all names.
     pub fn one(coordinator: Arc<Coordinator>) -> Arc<Self> {
         Self::new(
-            vec![NodeGroup { name: DEFAULT_GROUP.into(), shards: vec![WorkerConnections { coordinator, membership: None }] }],
+            vec![NodeGroup {
+                name: DEFAULT_GROUP.into(),
+                shards: vec![WorkerConnections { coordinator, membership: None }],
+            }],
             RoutingTable::default(),
         )
     }
@@ -96,7 +99,12 @@ impl NodeGroupRouter {
         if self.routing.changes() == 0 {
             return Ok(&self.all[0]);
         }
-        self.group_named(self.routing.current().place(name.as_str()).map_or(DEFAULT_GROUP, |place| place.group()))
+        self.group_named(
+            self.routing
+                .current()
+                .place(name.as_str())
+                .map_or(DEFAULT_GROUP, |place| place.group()),
+        )
     }
 
     /// Returns whether `group` serves the lock `name`. Used to ignore keys that remain in a group
@@ -187,13 +195,19 @@ impl NodeGroupRouter {
 
     /// Returns the group that can lose the fewest nodes before it loses its quorum.
     pub fn weakest(&self) -> &NodeGroup {
-        self.all.iter().min_by_key(|group| group.voting() as i64 - group.quorum().size() as i64).unwrap_or(&self.all[0])
+        self.all
+            .iter()
+            .min_by_key(|group| group.voting() as i64 - group.quorum().size() as i64)
+            .unwrap_or(&self.all[0])
     }
 
     /// Returns the reasons why `group` cannot grant some or all of its locks. Empty if it is
     /// healthy.
     pub fn group_problems(&self, group: &NodeGroup) -> Vec<String> {
-        let mut reasons = group.coordinators().find_map(|coordinator| coordinator.ready().err()).unwrap_or_default();
+        let mut reasons = group
+            .coordinators()
+            .find_map(|coordinator| coordinator.ready().err())
+            .unwrap_or_default();
         let ours = self.configured.iter().filter(|(_, place)| place.involves(&group.name));
         reasons.extend(ours.filter_map(|entry| self.routing_mismatch(entry)));
         reasons
@@ -210,10 +224,13 @@ impl NodeGroupRouter {
 
     /// Updates the gauges for a metrics scrape.
     pub fn observe(&self) {
-        let margin =
-            |group: &NodeGroup| group.coordinators().map(|coordinator| coordinator.observe()).min().unwrap_or_default();
+        let margin = |group: &NodeGroup| {
+            group.coordinators().map(|coordinator| coordinator.observe()).min().unwrap_or_default()
+        };
         self.metrics().margins(self.all.iter().map(|group| (&*group.name, margin(group))));
-        self.all.iter().for_each(|group| self.metrics().group_nodes(&group.name, group.quorum().listed()));
+        self.all
+            .iter()
+            .for_each(|group| self.metrics().group_nodes(&group.name, group.quorum().listed()));
     }
 
     /// Runs periodic maintenance on every coordinator, such as evicting expired leases and dropping
@@ -271,7 +288,13 @@ impl NodeGroupRouter {
 fn unknown_group_error(group: &str) -> NoQuorum {
     let message = "the routing table assigns the lock to a group that is not configured on this proxy; add that group to the \
          proxy's configuration";
-    NoQuorum { needed: 0, nodes: vec![NodeDiagnostic { node: format!("group {group}").into(), said: message.to_owned() }] }
+    NoQuorum {
+        needed: 0,
+        nodes: vec![NodeDiagnostic {
+            node: format!("group {group}").into(),
+            said: message.to_owned(),
+        }],
+    }
 }
 
 /// Returns a `NoQuorum` error that is caused by routing and not by any node.

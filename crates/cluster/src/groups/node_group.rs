@@ -42,7 +42,10 @@ impl NodeGroup {
     pub(super) fn shard_for(&self, name: &LockName) -> &Arc<Coordinator> {
         match &self.shards[..] {
             [only] => &only.coordinator,
-            all => &all[crc32fast::hash(affinity_key(name.as_str()).as_bytes()) as usize % all.len()].coordinator,
+            all => {
+                &all[crc32fast::hash(affinity_key(name.as_str()).as_bytes()) as usize % all.len()]
+                    .coordinator
+            }
         }
     }
 
@@ -66,7 +69,9 @@ impl NodeGroup {
     pub fn nodes(&self) -> Vec<ServerStatusSnapshot> {
         let views = self.coordinators().map(|coordinator| coordinator.nodes());
         views
-            .reduce(|all, more| all.into_iter().zip(more).map(|(one, other)| merge_views(one, other)).collect())
+            .reduce(|all, more| {
+                all.into_iter().zip(more).map(|(one, other)| merge_views(one, other)).collect()
+            })
             .unwrap_or_default()
     }
 
@@ -80,7 +85,8 @@ impl NodeGroup {
 /// Merges the statuses that two worker threads report for one server. The server is up only if both
 /// report it as up, and their statistics are summed.
 fn merge_views(one: ServerStatusSnapshot, other: ServerStatusSnapshot) -> ServerStatusSnapshot {
-    let (mut worse, better) = if one.condition().0 == ServerHealth::Up { (other, one) } else { (one, other) };
+    let (mut worse, better) =
+        if one.condition().0 == ServerHealth::Up { (other, one) } else { (one, other) };
     worse.status.queued += better.status.queued;
     worse.status.in_flight += better.status.in_flight;
     worse.status.votes_lost += better.status.votes_lost;

@@ -45,7 +45,11 @@ impl NodeGroupRouter {
     ///
     /// The migration continues in the background for the longest possible lease duration. If the
     /// prefix is migrating away from `to`, aborts that migration instead.
-    pub async fn start_migration(&self, prefix: &str, to: &str) -> Result<Arc<RoutingTable>, MigrationStartError> {
+    pub async fn start_migration(
+        &self,
+        prefix: &str,
+        to: &str,
+    ) -> Result<Arc<RoutingTable>, MigrationStartError> {
         let until = self.now() + TABLE_SYNC_TIMEOUT;
         loop {
             let changes = self.routing.changes();
@@ -58,25 +62,44 @@ impl NodeGroupRouter {
         }
     }
 
-    async fn try_start_migration(&self, prefix: &str, to: &str) -> Result<Arc<RoutingTable>, MigrationStartError> {
-        let group = |name: &str| self.group_named(name).map_err(|_| MigrationStartError::Unknown(name.into()));
+    async fn try_start_migration(
+        &self,
+        prefix: &str,
+        to: &str,
+    ) -> Result<Arc<RoutingTable>, MigrationStartError> {
+        let group = |name: &str| {
+            self.group_named(name).map_err(|_| MigrationStartError::Unknown(name.into()))
+        };
         let (to, routes) = (group(to)?, self.routes());
-        if routes.ballot_number(prefix).is_some() && *routes.placement_of_prefix(prefix).group() == to.name {
+        if routes.ballot_number(prefix).is_some()
+            && *routes.placement_of_prefix(prefix).group() == to.name
+        {
             return self.abort_migration(&routes, to).await;
         }
-        let next = Arc::new(routes.start(prefix, &to.name, MigrationPhase::Copying).map_err(MigrationStartError::Not)?);
+        let next = Arc::new(
+            routes
+                .start(prefix, &to.name, MigrationPhase::Copying)
+                .map_err(MigrationStartError::Not)?,
+        );
         let from = group(routes.placement_of_prefix(prefix).group())?;
         let left = to.longest_lease().saturating_sub(self.table_age());
         if routes.may_have_moved(prefix) && !left.is_zero() && !mutant!("names-come-back-at-once") {
             return Err(MigrationStartError::TooSoon(left));
         }
         // Require every node: any one of them may later be the only node that still has the table.
-        if let Some(behind) = [from, to].into_iter().find(|group| group.nodes_with_table(&routes) < group.quorum().listed()) {
+        if let Some(behind) = [from, to]
+            .into_iter()
+            .find(|group| group.nodes_with_table(&routes) < group.quorum().listed())
+        {
             return Err(MigrationStartError::Missing(group_unavailable(behind)));
         }
         check_readiness(from, to).await.map_err(MigrationStartError::Missing)?;
         if let Some(number) = next.ballot_number(prefix)
-            && from.first().exchange_ballot(BallotAction::Create, number, Ballot::default()).await.stored_on()
+            && from
+                .first()
+                .exchange_ballot(BallotAction::Create, number, Ballot::default())
+                .await
+                .stored_on()
                 < from.quorum().listed()
         {
             return Err(MigrationStartError::Missing(group_unavailable(from)));
@@ -84,7 +107,12 @@ impl NodeGroupRouter {
         if !mutant!("moves-begin-anywhere") && !self.all[0].propose_table(&routes, &next).await {
             return Err(MigrationStartError::Missing(group_unavailable(&self.all[0])));
         }
-        info!(prefix, from = &*from.name, to = &*to.name, "started migrating a lock prefix to another group");
+        info!(
+            prefix,
+            from = &*from.name,
+            to = &*to.name,
+            "started migrating a lock prefix to another group"
+        );
         self.routing.learn(&next);
         Ok(next)
     }
@@ -98,7 +126,11 @@ impl NodeGroupRouter {
     ) -> Result<Arc<RoutingTable>, MigrationStartError> {
         self.advance_migration(routes, Duration::ZERO, true).await;
         let next = self.routes();
-        if next == *routes { Err(MigrationStartError::Missing(group_unavailable(source))) } else { Ok(next) }
+        if next == *routes {
+            Err(MigrationStartError::Missing(group_unavailable(source)))
+        } else {
+            Ok(next)
+        }
     }
 
     /// Moves all locks under `prefix` to the group `to` without the group that stores them, and
@@ -107,11 +139,17 @@ impl NodeGroupRouter {
     /// The caller must ensure that the other group's servers stay off. The prefix is unavailable
     /// for the longest possible lease duration. If that group can vote, the migration is a normal
     /// one.
-    pub async fn force_migration(&self, prefix: &str, to: &str) -> Result<Arc<RoutingTable>, MigrationStartError> {
+    pub async fn force_migration(
+        &self,
+        prefix: &str,
+        to: &str,
+    ) -> Result<Arc<RoutingTable>, MigrationStartError> {
         let target = self.group_named(to).map_err(|_| MigrationStartError::Unknown(to.into()))?;
         let routes = self.routes();
         let place = routes.placement_of_prefix(prefix);
-        let Some(lost) = &self.lost_group(&routes, prefix, to) else { return self.start_migration(prefix, to).await };
+        let Some(lost) = &self.lost_group(&routes, prefix, to) else {
+            return self.start_migration(prefix, to).await;
+        };
         match routes.moving() {
             // An abort costs no downtime, so try it first.
             Some((moving, _)) if **moving == *prefix && *place.group() == target.name => {
@@ -120,7 +158,11 @@ impl NodeGroupRouter {
                 }
             }
             Some((moving, _)) if **moving == *prefix && *place.destination() == target.name => {}
-            _ => drop(routes.start(prefix, to, MigrationPhase::Forced).map_err(MigrationStartError::Not)?),
+            _ => drop(
+                routes
+                    .start(prefix, to, MigrationPhase::Forced)
+                    .map_err(MigrationStartError::Not)?,
+            ),
         }
         if target.nodes_with_table(&routes) < target.quorum().listed() {
             return Err(MigrationStartError::Missing(group_unavailable(target)));
@@ -130,7 +172,12 @@ impl NodeGroupRouter {
         if !arbiter.propose_table(&routes, &next).await {
             return Err(MigrationStartError::Missing(group_unavailable(arbiter)));
         }
-        warn!(prefix, from = &**lost, to, "forcing a lock prefix out of a lost group; it is unavailable for max_ttl");
+        warn!(
+            prefix,
+            from = &**lost,
+            to,
+            "forcing a lock prefix out of a lost group; it is unavailable for max_ttl"
+        );
         self.routing.learn(&next);
         Ok(next)
     }
@@ -139,7 +186,8 @@ impl NodeGroupRouter {
     /// out. `None` means that forcing the migration would make no difference or would fail too.
     pub fn group_bypassed_by_force(&self, prefix: &str, to: &str) -> Option<Arc<str>> {
         let target = self.group_named(to).ok()?;
-        self.lost_group(&self.routes(), prefix, to).filter(|_| target.voting() == target.quorum().listed())
+        self.lost_group(&self.routes(), prefix, to)
+            .filter(|_| target.voting() == target.quorum().listed())
     }
 
     /// Returns the group other than `to` that stores `prefix`, if it has no quorum and no forced
@@ -147,7 +195,8 @@ impl NodeGroupRouter {
     fn lost_group(&self, routes: &RoutingTable, prefix: &str, to: &str) -> Option<Arc<str>> {
         let place = routes.placement_of_prefix(prefix);
         let other = if **place.group() == *to { place.destination() } else { place.group() };
-        let has_quorum = self.group_named(other).is_ok_and(|group| group.quorum().reached(group.voting()));
+        let has_quorum =
+            self.group_named(other).is_ok_and(|group| group.quorum().reached(group.voting()));
         (!has_quorum && routes.phase(prefix) != Some(MigrationPhase::Forced)).then(|| other.clone())
     }
 
@@ -180,7 +229,9 @@ impl NodeGroup {
     /// Proposes `next` as the routing table that replaces `present`, and returns whether it was
     /// accepted. A single node arbitrates between competing proposals.
     async fn propose_table(&self, present: &RoutingTable, next: &Arc<RoutingTable>) -> bool {
-        let Some((node, change)) = self.membership().and_then(|membership| membership.proposal(present, next)) else {
+        let Some((node, change)) =
+            self.membership().and_then(|membership| membership.proposal(present, next))
+        else {
             return false;
         };
         self.first().change_record(node, change).await
@@ -192,12 +243,18 @@ impl NodeGroup {
 ///
 /// Renewals need both groups during a migration, so starting it otherwise could end running leases.
 async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuorum> {
-    if let Some(group) = [from, to].into_iter().find(|group| group.voting() < group.quorum().listed()) {
+    if let Some(group) =
+        [from, to].into_iter().find(|group| group.voting() < group.quorum().listed())
+    {
         return Err(group_unavailable(group));
     }
     if let Some(group) = [from, to].into_iter().find(|group| group.is_reconfiguring()) {
-        let said = "the group's node list is changing; retry max_ttl after its last step".to_owned();
-        return Err(NoQuorum { needed: 0, nodes: vec![NodeDiagnostic { node: format!("group {}", group.name).into(), said }] });
+        let said =
+            "the group's node list is changing; retry max_ttl after its last step".to_owned();
+        return Err(NoQuorum {
+            needed: 0,
+            nodes: vec![NodeDiagnostic { node: format!("group {}", group.name).into(), said }],
+        });
     }
     // All groups have the same drift factor, so this compares the stored `max_ttl` values.
     let (needed, allowed) = (from.longest_lease(), to.longest_lease());
@@ -209,7 +266,10 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
         );
         return Err(NoQuorum {
             needed: 0,
-            nodes: vec![NodeDiagnostic { node: format!("group {}", to.name).into(), said: message }],
+            nodes: vec![NodeDiagnostic {
+                node: format!("group {}", to.name).into(),
+                said: message,
+            }],
         });
     }
     try_join(from.first().probe_writes(), to.first().probe_writes()).await?;
@@ -219,7 +279,10 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
 fn group_unavailable(group: &NodeGroup) -> NoQuorum {
     let diagnostic = |node: ServerStatusSnapshot| {
         let message = Some(node.condition().1).filter(|why| !why.is_empty());
-        NodeDiagnostic { node: node.address, said: message.unwrap_or_else(|| "the node is up".to_owned()) }
+        NodeDiagnostic {
+            node: node.address,
+            said: message.unwrap_or_else(|| "the node is up".to_owned()),
+        }
     };
     let nodes: Vec<NodeDiagnostic> = group.nodes().into_iter().map(diagnostic).collect();
     NoQuorum { needed: nodes.len(), nodes }

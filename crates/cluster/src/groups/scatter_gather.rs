@@ -28,7 +28,9 @@ struct GroupRows<'a, C> {
 
 impl<C: ScanConsumer> ScanConsumer for GroupRows<'_, C> {
     fn add_rows(&self, mut rows: Vec<ScannedLock>, asked_ms: u64, is_first_node: bool) {
-        rows.retain(|row| self.router.all.len() == 1 || self.router.group_serves(self.group, &row.name));
+        rows.retain(|row| {
+            self.router.all.len() == 1 || self.router.group_serves(self.group, &row.name)
+        });
         self.consumer.add_rows(rows, asked_ms, is_first_node);
     }
 
@@ -47,7 +49,10 @@ impl<C: ScanConsumer> ScanConsumer for GroupRows<'_, C> {
 
 impl NodeGroupRouter {
     /// Looks up the named groups, ignoring duplicates. Fails if a group is not configured.
-    pub(super) fn resolve_groups(&self, mut names: Vec<Arc<str>>) -> Result<Vec<&NodeGroup>, NoQuorum> {
+    pub(super) fn resolve_groups(
+        &self,
+        mut names: Vec<Arc<str>>,
+    ) -> Result<Vec<&NodeGroup>, NoQuorum> {
         names.sort();
         names.dedup();
         names.iter().map(|name| self.group_named(name)).collect()
@@ -59,7 +64,11 @@ impl NodeGroupRouter {
     }
 
     /// Returns one page of the locks that have a holder on `host`. `None` matches any host.
-    pub async fn list_on_host(&self, spec: &LockPageQuery, host: Option<&str>) -> Result<LockListPage, NoQuorum> {
+    pub async fn list_on_host(
+        &self,
+        spec: &LockPageQuery,
+        host: Option<&str>,
+    ) -> Result<LockListPage, NoQuorum> {
         loop {
             let changes = self.routing.changes();
             let page = self.list_once(spec, host).await;
@@ -70,22 +79,31 @@ impl NodeGroupRouter {
         }
     }
 
-    async fn list_once(&self, spec: &LockPageQuery, host: Option<&str>) -> Result<LockListPage, NoQuorum> {
-        let groups = self.resolve_groups(self.routing.current().groups_below(spec.prefix.as_str()))?;
-        let pages =
-            try_join_all(groups.iter().map(|group| group.first().list_on_host(spec, host, |name| group.shard_for(name))))
-                .await?;
+    async fn list_once(
+        &self,
+        spec: &LockPageQuery,
+        host: Option<&str>,
+    ) -> Result<LockListPage, NoQuorum> {
+        let groups =
+            self.resolve_groups(self.routing.current().groups_below(spec.prefix.as_str()))?;
+        let pages = try_join_all(
+            groups
+                .iter()
+                .map(|group| group.first().list_on_host(spec, host, |name| group.shard_for(name))),
+        )
+        .await?;
         // The merged page is complete only up to the earliest end among the groups' pages.
         let complete_to = pages.iter().filter_map(|page| page.next_after.clone()).min();
-        let names = groups
-            .iter()
-            .zip(pages)
-            .flat_map(|(group, page)| page.held.into_iter().filter(|held| self.group_serves(&group.name, &held.name)));
-        let mut held: Vec<ListedLock> = names.filter(|held| complete_to.as_ref().is_none_or(|end| held.name <= *end)).collect();
+        let names = groups.iter().zip(pages).flat_map(|(group, page)| {
+            page.held.into_iter().filter(|held| self.group_serves(&group.name, &held.name))
+        });
+        let mut held: Vec<ListedLock> =
+            names.filter(|held| complete_to.as_ref().is_none_or(|end| held.name <= *end)).collect();
         held.sort_by(|a, b| a.name.cmp(&b.name));
         let is_cut = held.len() > spec.size;
         held.truncate(spec.size);
-        let next_after = if is_cut { held.last().map(|last| last.name.clone()) } else { complete_to };
+        let next_after =
+            if is_cut { held.last().map(|last| last.name.clone()) } else { complete_to };
         Ok(LockListPage { held, next_after })
     }
 
@@ -106,8 +124,12 @@ impl NodeGroupRouter {
             position.routing_hash = routing_hash;
         }
         let group = groups[position.group];
-        let (listed, is_complete) = group.first().continue_listing(spec, host, &mut position.progress, started).await?;
-        let held = self.to_listed_locks(listed.iter().filter(|listed| self.group_serves(&group.name, &listed.name)), started);
+        let (listed, is_complete) =
+            group.first().continue_listing(spec, host, &mut position.progress, started).await?;
+        let held = self.to_listed_locks(
+            listed.iter().filter(|listed| self.group_serves(&group.name, &listed.name)),
+            started,
+        );
         if is_complete {
             (position.group, position.progress) = (position.group + 1, ListingProgress::default());
         }
@@ -134,7 +156,13 @@ impl NodeGroupRouter {
                 // Skip a group that is already reported as not ready. Failing the scan would leave
                 // the other groups' results stale for as long as that group is down.
                 Err(_) if self.ready().is_ok() && group.first().ready().is_err() => false,
-                Err(why) => return Err(if self.all.len() == 1 { why } else { format!("group {}: {why}", group.name) }),
+                Err(why) => {
+                    return Err(if self.all.len() == 1 {
+                        why
+                    } else {
+                        format!("group {}: {why}", group.name)
+                    });
+                }
             };
         }
         Ok(has_quorum)
@@ -143,9 +171,14 @@ impl NodeGroupRouter {
     /// Converts scanned locks to list entries that contain no secret lock values.
     ///
     /// `started` is the start time of the scan, from which the expiry times count.
-    pub fn to_listed_locks<'a>(&self, locks: impl Iterator<Item = &'a LockListingEntry>, started: Instant) -> Vec<ListedLock> {
+    pub fn to_listed_locks<'a>(
+        &self,
+        locks: impl Iterator<Item = &'a LockListingEntry>,
+        started: Instant,
+    ) -> Vec<ListedLock> {
         let held = |locked: &'a LockListingEntry| {
-            let coordinator = self.coordinator_for(&locked.name).unwrap_or(self.default_coordinator());
+            let coordinator =
+                self.coordinator_for(&locked.name).unwrap_or(self.default_coordinator());
             coordinator.to_listed_locks(std::iter::once(locked), started)
         };
         locks.flat_map(held).collect()
@@ -153,14 +186,22 @@ impl NodeGroupRouter {
 
     /// Returns each lease's stored metadata and how long it has been held, or `None` for a lease
     /// without metadata.
-    pub async fn lease_metadata(&self, leases: &[(LockName, LeaseId)]) -> Vec<Option<(LeaseMetadata, Duration)>> {
+    pub async fn lease_metadata(
+        &self,
+        leases: &[(LockName, LeaseId)],
+    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
         let mut all = vec![None; leases.len()];
         // Groups are assigned before the first read, so that a routing change cannot skip a lease.
-        let serving: Vec<_> = leases.iter().map(|(name, _)| self.group_for(name).ok().map(|group| &group.name)).collect();
+        let serving: Vec<_> = leases
+            .iter()
+            .map(|(name, _)| self.group_for(name).ok().map(|group| &group.name))
+            .collect();
         // A group that serves none of the leases gets no request, since it may be slow or distant.
         for group in &self.all {
-            let ours = leases.iter().enumerate().filter(|(at, _)| serving[*at] == Some(&group.name));
-            let (indexes, ids): (Vec<usize>, Vec<LeaseId>) = ours.map(|(at, (_, lease))| (at, *lease)).unzip();
+            let ours =
+                leases.iter().enumerate().filter(|(at, _)| serving[*at] == Some(&group.name));
+            let (indexes, ids): (Vec<usize>, Vec<LeaseId>) =
+                ours.map(|(at, (_, lease))| (at, *lease)).unzip();
             let metadata = group.first().lease_metadata(ids.into_iter()).await;
             indexes.into_iter().zip(metadata).for_each(|(at, metadata)| all[at] = metadata);
         }
@@ -169,8 +210,15 @@ impl NodeGroupRouter {
 
     /// Returns the time since each lease on the lock `name` was last renewed, or `None` if no
     /// renewal is recorded. `leases` has the remaining validity of each one.
-    pub async fn times_since_renewal(&self, name: &LockName, leases: &[(LeaseId, Duration)]) -> Vec<Option<Duration>> {
-        self.coordinator_for(name).unwrap_or(self.default_coordinator()).times_since_renewal(leases).await
+    pub async fn times_since_renewal(
+        &self,
+        name: &LockName,
+        leases: &[(LeaseId, Duration)],
+    ) -> Vec<Option<Duration>> {
+        self.coordinator_for(name)
+            .unwrap_or(self.default_coordinator())
+            .times_since_renewal(leases)
+            .await
     }
 
     /// Returns each proxy's report of its waiting callers, for all groups of nodes. Omits reports
@@ -191,8 +239,14 @@ impl NodeGroupRouter {
 
     /// Returns the latest `limit` events for the lock name or prefix in `scope`, across all groups
     /// of nodes. Omits locks that `rights` do not allow the caller to see.
-    pub fn query_history(&self, scope: &LockSelector, rights: Option<&PermissionSet>, limit: usize) -> HistoryQueryResult {
-        let results = self.coordinators().map(|coordinator| coordinator.query_history(scope, rights, limit));
+    pub fn query_history(
+        &self,
+        scope: &LockSelector,
+        rights: Option<&PermissionSet>,
+        limit: usize,
+    ) -> HistoryQueryResult {
+        let results =
+            self.coordinators().map(|coordinator| coordinator.query_history(scope, rights, limit));
         let merge = |mut all: HistoryQueryResult, more: HistoryQueryResult| {
             all.events.extend(more.events);
             HistoryQueryResult { reaches_back: all.reaches_back.min(more.reaches_back), ..all }
@@ -201,6 +255,9 @@ impl NodeGroupRouter {
         all.events.sort_by_key(|event| std::cmp::Reverse(event.ago));
         let cut = all.events.len().saturating_sub(limit);
         let cut = all.events.drain(..cut).map(|event| event.ago).min();
-        HistoryQueryResult { reaches_back: cut.map_or(all.reaches_back, |ago| ago.min(all.reaches_back)), ..all }
+        HistoryQueryResult {
+            reaches_back: cut.map_or(all.reaches_back, |ago| ago.min(all.reaches_back)),
+            ..all
+        }
     }
 }

@@ -37,7 +37,8 @@ impl NodeGroup {
     ///
     /// After [`SettingsError::NoQuorum`], the change may still take effect.
     pub async fn set_nodes(&self, target: &[Arc<str>]) -> Result<(), SettingsError> {
-        self.settings_state()?.update(|view| view.plan_nodes(target).map(|_| view.pin_nodes(target.to_vec())))?;
+        self.settings_state()?
+            .update(|view| view.plan_nodes(target).map(|_| view.pin_nodes(target.to_vec())))?;
         self.wait_until_pins_are_stored().await
     }
 
@@ -63,7 +64,10 @@ impl NodeGroup {
         self.wait_until(MembershipView::are_pins_stored).await
     }
 
-    async fn wait_until(&self, is_stored: impl Fn(&MembershipView) -> bool) -> Result<(), SettingsError> {
+    async fn wait_until(
+        &self,
+        is_stored: impl Fn(&MembershipView) -> bool,
+    ) -> Result<(), SettingsError> {
         let (state, env) = (self.settings_state()?, self.first().env());
         let deadline = env.now() + STORE_TIMEOUT;
         while !state.update(|view| is_stored(view)) {
@@ -77,7 +81,9 @@ impl NodeGroup {
 
     /// Returns whether this group's node list is changing, or leases of the previous list may be valid.
     pub(super) fn is_reconfiguring(&self) -> bool {
-        let is_pending = |settings: StoredSettings| settings.pinned_nodes.is_some() && settings.list_change.is_some();
+        let is_pending = |settings: StoredSettings| {
+            settings.pinned_nodes.is_some() && settings.list_change.is_some()
+        };
         self.first().previous_quorum().is_some() || self.stored_settings().is_some_and(is_pending)
     }
 }
@@ -85,7 +91,9 @@ impl NodeGroup {
 impl NodeGroupRouter {
     /// Checks that every group's stored settings may be changed now.
     pub fn check_can_change_settings(&self) -> Result<(), SettingsError> {
-        self.all.iter().try_for_each(|group| group.settings_state()?.update(|view| view.check_can_change()))
+        self.all
+            .iter()
+            .try_for_each(|group| group.settings_state()?.update(|view| view.check_can_change()))
     }
 
     /// Starts changing the stored `max_ttl` of every group.
@@ -104,7 +112,10 @@ impl NodeGroupRouter {
 
     /// Returns the `max_ttl` that an operator has set, or `None` if the configuration decides.
     fn ttl_limit(&self) -> Option<Ttl> {
-        let limits = self.all.iter().filter_map(|group| group.shards[0].membership.as_ref()?.pinned_max_ttl_ms());
+        let limits = self
+            .all
+            .iter()
+            .filter_map(|group| group.shards[0].membership.as_ref()?.pinned_max_ttl_ms());
         Ttl::from_millis(limits.min()?, Ttl::LONGEST)
     }
 

@@ -7,7 +7,8 @@ impl NodeGroupRouter {
     /// and informs its recovery. `was_allowed` is the result of the previous call.
     pub(super) async fn prepare_table_restore(&self, was_allowed: bool) -> bool {
         let (routes, others) = (self.routes(), &self.all[1..]);
-        let has_no_table = |group: &NodeGroup| group.nodes_with_table(&routes) == group.quorum().listed();
+        let has_no_table =
+            |group: &NodeGroup| group.nodes_with_table(&routes) == group.quorum().listed();
         let mut is_allowed = routes.is_empty()
             && !self.configured.is_empty()
             && self.all[0].membership().is_some_and(|membership| membership.has_lost_everything())
@@ -17,7 +18,8 @@ impl NodeGroupRouter {
             is_allowed = is_allowed && group.first().raise_tokens_above_clock().await.is_ok();
         }
         if is_allowed != was_allowed {
-            let memberships = self.all[0].shards.iter().filter_map(|shard| shard.membership.as_ref());
+            let memberships =
+                self.all[0].shards.iter().filter_map(|shard| shard.membership.as_ref());
             memberships.for_each(|membership| membership.on_other_groups(is_allowed));
         }
         is_allowed

@@ -36,8 +36,13 @@ impl NodeGroupRouter {
     /// Starts watching the lock name or name prefix in `scope`, in every group of nodes that serves
     /// a matching lock.
     pub fn watch(self: &Arc<Self>, scope: LockSelector) -> Result<MultiGroupWatch, NoQuorum> {
-        let mut watching =
-            MultiGroupWatch { groups: self.clone(), scope, changes: 0, group_names: Vec::new(), watches: Vec::new() };
+        let mut watching = MultiGroupWatch {
+            groups: self.clone(),
+            scope,
+            changes: 0,
+            group_names: Vec::new(),
+            watches: Vec::new(),
+        };
         watching.update_groups()?;
         Ok(watching)
     }
@@ -50,7 +55,9 @@ impl MultiGroupWatch {
         loop {
             let Some((at, event)) = self.next_group_event().await else {
                 if self.update_groups()? {
-                    return Ok(WatchEvent::Gap("the watched locks migrated to another group".to_owned()));
+                    return Ok(WatchEvent::Gap(
+                        "the watched locks migrated to another group".to_owned(),
+                    ));
                 }
                 continue;
             };
@@ -67,7 +74,9 @@ impl MultiGroupWatch {
                 WatchEvent::Granted(name, ..)
                 | WatchEvent::HandedOver(name, ..)
                 | WatchEvent::Released(name, _)
-                | WatchEvent::Expired(name, _) => self.groups.group_serves(&self.watches[at].group, name),
+                | WatchEvent::Expired(name, _) => {
+                    self.groups.group_serves(&self.watches[at].group, name)
+                }
             };
             if should_emit {
                 return Ok(event);
@@ -96,7 +105,11 @@ impl MultiGroupWatch {
         let routes = self.groups.routes();
         let group_names = match &self.scope {
             LockSelector::Name(name) => {
-                vec![routes.place(name.as_str()).map_or_else(|| DEFAULT_GROUP.into(), |place| place.group().clone())]
+                vec![
+                    routes
+                        .place(name.as_str())
+                        .map_or_else(|| DEFAULT_GROUP.into(), |place| place.group().clone()),
+                ]
             }
             LockSelector::Prefix(prefix) => routes.groups_below(prefix.as_str()),
         };
@@ -108,7 +121,8 @@ impl MultiGroupWatch {
             watch: group.first().watch(self.scope.clone()),
             is_complete: false,
         };
-        self.watches = self.groups.resolve_groups(group_names.clone())?.into_iter().map(part).collect();
+        self.watches =
+            self.groups.resolve_groups(group_names.clone())?.into_iter().map(part).collect();
         self.group_names = group_names;
         Ok(true)
     }

@@ -51,8 +51,16 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "Deadlock cycles currently detected. Only waiters that declare the locks they hold are considered.",
     ),
     ("redlock_watchers", MetricKind::Gauge, "Clients currently watching locks."),
-    ("redlock_sessions", MetricKind::Gauge, "Open sessions, including those waiting for their client to reconnect."),
-    ("redlock_session_leases", MetricKind::Gauge, "Leases that the proxy currently renews on behalf of sessions."),
+    (
+        "redlock_sessions",
+        MetricKind::Gauge,
+        "Open sessions, including those waiting for their client to reconnect.",
+    ),
+    (
+        "redlock_session_leases",
+        MetricKind::Gauge,
+        "Leases that the proxy currently renews on behalf of sessions.",
+    ),
     (
         "redlock_wait_duration_seconds",
         MetricKind::Seconds,
@@ -98,7 +106,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "1 while the access control file or the TLS files on disk are invalid, so that the proxy still uses \
          their previous version.",
     ),
-    ("redlock_audit_dropped_total", MetricKind::Counter, "Audit log entries dropped because the disk was full or too slow."),
+    (
+        "redlock_audit_dropped_total",
+        MetricKind::Counter,
+        "Audit log entries dropped because the disk was full or too slow.",
+    ),
     (
         "redlock_spans_dropped_total",
         MetricKind::Counter,
@@ -115,7 +127,11 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         MetricKind::Gauge,
         "Number of voting nodes minus the quorum size, for each group of Redis nodes.",
     ),
-    ("redlock_group_nodes", MetricKind::Gauge, "Number of lock nodes in the stored node list, for each group of Redis nodes."),
+    (
+        "redlock_group_nodes",
+        MetricKind::Gauge,
+        "Number of lock nodes in the stored node list, for each group of Redis nodes.",
+    ),
     (
         "redlock_tasks",
         MetricKind::Gauge,
@@ -123,8 +139,16 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     ),
     ("redlock_inflight_requests", MetricKind::Gauge, "Requests currently being served."),
     ("redlock_fencing_tokens_total", MetricKind::Counter, "Fencing tokens issued."),
-    ("redlock_fencing_last_token", MetricKind::Gauge, "Most recent fencing token issued by this proxy."),
-    ("redlock_fencing_batch_size", MetricKind::Size, "Number of fencing tokens fetched from Redis in one command."),
+    (
+        "redlock_fencing_last_token",
+        MetricKind::Gauge,
+        "Most recent fencing token issued by this proxy.",
+    ),
+    (
+        "redlock_fencing_batch_size",
+        MetricKind::Size,
+        "Number of fencing tokens fetched from Redis in one command.",
+    ),
     (
         "redlock_fencing_blocks_total",
         MetricKind::Counter,
@@ -142,8 +166,16 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         MetricKind::Seconds,
         "Time taken to run a batch of operations on a Redis node, or to connect to it.",
     ),
-    ("redlock_node_batch_size", MetricKind::Size, "Number of operations in each batch sent to a Redis node."),
-    ("redlock_node_errors_total", MetricKind::Counter, "Errors in communicating with a Redis node, by error kind."),
+    (
+        "redlock_node_batch_size",
+        MetricKind::Size,
+        "Number of operations in each batch sent to a Redis node.",
+    ),
+    (
+        "redlock_node_errors_total",
+        MetricKind::Counter,
+        "Errors in communicating with a Redis node, by error kind.",
+    ),
     (
         "redlock_node_up",
         MetricKind::Gauge,
@@ -183,8 +215,16 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
         "1 while the proxy is subscribed to this node's notifications of locks released through other proxies. The \
          proxy subscribes only while it has waiters.",
     ),
-    ("redlock_node_restarts_total", MetricKind::Counter, "Node restarts, detected by a changed run_id."),
-    ("redlock_build_info", MetricKind::Gauge, "Always 1. The `version` label holds the redlockd version."),
+    (
+        "redlock_node_restarts_total",
+        MetricKind::Counter,
+        "Node restarts, detected by a changed run_id.",
+    ),
+    (
+        "redlock_build_info",
+        MetricKind::Gauge,
+        "Always 1. The `version` label holds the redlockd version.",
+    ),
 ];
 
 /// The Prometheus type of a metric and, for a histogram, its unit.

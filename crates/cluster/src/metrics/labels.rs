@@ -101,7 +101,9 @@ label_enum!(
 ///
 /// Every RPC can also end with one of `FAILURES`.
 pub(super) fn outcomes(rpc: Rpc) -> &'static [RequestOutcome] {
-    use RequestOutcome::{Contended, Deadlock, Free, Granted, Held, Lost, NotHeld, Ok, Released, Renewed};
+    use RequestOutcome::{
+        Contended, Deadlock, Free, Granted, Held, Lost, NotHeld, Ok, Released, Renewed,
+    };
     match rpc {
         Rpc::Acquire => &[Granted, Contended, Deadlock],
         Rpc::Release => &[Released, NotHeld],

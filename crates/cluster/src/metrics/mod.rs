@@ -8,19 +8,26 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, Label, counter, gauge, histogram};
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder};
+use metrics_exporter_prometheus::{
+    BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
+};
 
 mod catalogue;
 mod labels;
 
 use catalogue::describe;
 pub use catalogue::{CATALOGUE, MetricKind};
-pub use labels::{AttemptOutcome, LossReason, RenewalOutcome, RequestOutcome, Rpc, TlsHandshakeOutcome, WakeCause};
+pub use labels::{
+    AttemptOutcome, LossReason, RenewalOutcome, RequestOutcome, Rpc, TlsHandshakeOutcome, WakeCause,
+};
 use labels::{FAILURES, outcomes};
 
-const SECONDS: [f64; 16] =
-    [0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
-const LONG_SECONDS: [f64; 12] = [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0];
+const SECONDS: [f64; 16] = [
+    0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.03, 0.05, 0.1, 0.25, 0.5, 1.0,
+    2.5, 10.0,
+];
+const LONG_SECONDS: [f64; 12] =
+    [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0];
 
 /// The longest hold time that is recorded.
 ///
@@ -74,7 +81,12 @@ impl Registry {
     ///
     /// `nodes` are the addresses of the group's lock nodes, and `fence` is the address of its
     /// dedicated fencing token server. `groups` names all groups of the proxy.
-    pub fn metrics_with_groups(&self, nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Metrics {
+    pub fn metrics_with_groups(
+        &self,
+        nodes: &[Arc<str>],
+        fence: Option<&Arc<str>>,
+        groups: &[Arc<str>],
+    ) -> Metrics {
         self.with_recorder(|| Metrics::new(nodes, fence, groups))
     }
 
@@ -154,8 +166,12 @@ pub struct Metrics {
 
 impl Metrics {
     fn new(nodes: &[Arc<str>], fence: Option<&Arc<str>>, groups: &[Arc<str>]) -> Self {
-        let margin = |group: &Arc<str>| (group.clone(), gauge!("redlock_group_quorum_margin", "group" => group.to_string()));
-        let size = |group: &Arc<str>| (group.clone(), gauge!("redlock_group_nodes", "group" => group.to_string()));
+        let margin = |group: &Arc<str>| {
+            (group.clone(), gauge!("redlock_group_quorum_margin", "group" => group.to_string()))
+        };
+        let size = |group: &Arc<str>| {
+            (group.clone(), gauge!("redlock_group_nodes", "group" => group.to_string()))
+        };
         gauge!("redlock_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
         let requests = Rpc::ALL
             .iter()
@@ -174,20 +190,32 @@ impl Metrics {
         Self {
             requests,
             acquire_seconds: RequestOutcome::ALL.iter().map(acquire_outcome).collect(),
-            attempts: per_label(AttemptOutcome::ALL, |label| counter!("redlock_attempts_total", "outcome" => label)),
+            attempts: per_label(
+                AttemptOutcome::ALL,
+                |label| counter!("redlock_attempts_total", "outcome" => label),
+            ),
             validity_left: histogram!("redlock_validity_left_ratio"),
             hold_seconds: histogram!("redlock_hold_duration_seconds"),
             wait_seconds: histogram!("redlock_wait_duration_seconds"),
             waiters: gauge!("redlock_waiters"),
             handovers: counter!("redlock_handovers_total"),
-            wakeups: per_label(WakeCause::ALL, |label| counter!("redlock_wakeups_total", "cause" => label)),
+            wakeups: per_label(
+                WakeCause::ALL,
+                |label| counter!("redlock_wakeups_total", "cause" => label),
+            ),
             hints: counter!("redlock_hints_total"),
             watchers: GaugeContribution::new(gauge!("redlock_watchers")),
             sessions: gauge!("redlock_sessions"),
             session_leases: gauge!("redlock_session_leases"),
             deadlocks: GaugeContribution::new(gauge!("redlock_deadlocks")),
-            renewals: per_label(RenewalOutcome::ALL, |label| counter!("redlock_renewals_total", "outcome" => label)),
-            leases_lost: per_label(LossReason::ALL, |label| counter!("redlock_leases_lost_total", "reason" => label)),
+            renewals: per_label(
+                RenewalOutcome::ALL,
+                |label| counter!("redlock_renewals_total", "outcome" => label),
+            ),
+            leases_lost: per_label(
+                LossReason::ALL,
+                |label| counter!("redlock_leases_lost_total", "reason" => label),
+            ),
             handshakes: per_label(
                 TlsHandshakeOutcome::ALL,
                 |label| counter!("redlock_tls_handshakes_total", "outcome" => label),
@@ -195,7 +223,8 @@ impl Metrics {
             access_refusals: ["false", "true"]
                 .map(|enforced| counter!("redlock_access_refusals_total", "enforced" => enforced)),
             access_version: gauge!("redlock_access_version"),
-            files_rejected: ["access", "tls"].map(|file| gauge!("redlock_file_rejected", "file" => file)),
+            files_rejected: ["access", "tls"]
+                .map(|file| gauge!("redlock_file_rejected", "file" => file)),
             audit_dropped: counter!("redlock_audit_dropped_total"),
             spans_dropped: counter!("redlock_spans_dropped_total"),
             certificate_expiry: gauge!("redlock_tls_certificate_end_seconds"),
@@ -332,12 +361,18 @@ impl Metrics {
 
     /// Sets whether the last reload rejected the access control file, and the TLS files.
     pub fn files_rejected(&self, access: bool, tls: bool) {
-        self.files_rejected.iter().zip([access, tls]).for_each(|(gauge, is_rejected)| gauge.set(u8::from(is_rejected)));
+        self.files_rejected
+            .iter()
+            .zip([access, tls])
+            .for_each(|(gauge, is_rejected)| gauge.set(u8::from(is_rejected)));
     }
 
     /// Sets the number of lock nodes in the node list of `group`.
     pub fn group_nodes(&self, group: &str, nodes: usize) {
-        self.group_nodes.iter().filter(|(name, _)| **name == *group).for_each(|(_, gauge)| gauge.set(nodes as f64));
+        self.group_nodes
+            .iter()
+            .filter(|(name, _)| **name == *group)
+            .for_each(|(_, gauge)| gauge.set(nodes as f64));
     }
 
     /// Increments the number of in-flight requests.
@@ -423,7 +458,8 @@ pub struct NodeMetrics {
 }
 
 /// The values of the `reason` label of `redlock_node_quarantined`.
-const NO_VOTE_REASONS: [&str; 7] = ["missing", "restarted", "clock", "suspect", "joining", "foreign", "out_named"];
+const NO_VOTE_REASONS: [&str; 7] =
+    ["missing", "restarted", "clock", "suspect", "joining", "foreign", "out_named"];
 
 /// The values of the `kind` label of `redlock_node_errors_total`.
 const NODE_ERRORS: [&str; 12] = [
@@ -445,13 +481,28 @@ impl NodeMetrics {
     fn new(address: &Arc<str>) -> Self {
         let label = || Label::new("node", address.to_string());
         let error = |kind: &'static str| {
-            (kind, counter!("redlock_node_errors_total", vec![label(), Label::from_static_parts("kind", kind)]))
+            (
+                kind,
+                counter!(
+                    "redlock_node_errors_total",
+                    vec![label(), Label::from_static_parts("kind", kind)]
+                ),
+            )
         };
         let seconds = |op: &'static str| {
-            histogram!("redlock_node_request_duration_seconds", vec![label(), Label::from_static_parts("op", op)])
+            histogram!(
+                "redlock_node_request_duration_seconds",
+                vec![label(), Label::from_static_parts("op", op)]
+            )
         };
         let quarantined = |reason: &'static str| {
-            (reason, gauge!("redlock_node_quarantined", vec![label(), Label::from_static_parts("reason", reason)]))
+            (
+                reason,
+                gauge!(
+                    "redlock_node_quarantined",
+                    vec![label(), Label::from_static_parts("reason", reason)]
+                ),
+            )
         };
         Self {
             address: address.clone(),
@@ -542,7 +593,11 @@ mod tests {
     #[test]
     fn every_metric_has_help_and_every_histogram_has_buckets() {
         let registry = Registry::new().unwrap();
-        let metrics = registry.metrics_with_groups(&["n1:1".into()], Some(&"f:1".into()), &["default".into()]);
+        let metrics = registry.metrics_with_groups(
+            &["n1:1".into()],
+            Some(&"f:1".into()),
+            &["default".into()],
+        );
         metrics.request(Rpc::Acquire, RequestOutcome::Granted, Duration::from_millis(2));
         metrics.granted(Duration::from_secs(9), Duration::from_secs(10));
         metrics.released(Duration::from_secs(1));
@@ -552,12 +607,18 @@ mod tests {
         metrics.node(0).call(3, Duration::from_micros(300));
         let text = registry.render();
         for (name, kind, help) in CATALOGUE {
-            assert!(text.contains(&format!("# HELP {name} {help}")), "{name} has no help text in\n{text}");
+            assert!(
+                text.contains(&format!("# HELP {name} {help}")),
+                "{name} has no help text in\n{text}"
+            );
             if matches!(kind, MetricKind::Seconds | MetricKind::Ratio | MetricKind::Size) {
                 assert!(text.contains(&format!("{name}_bucket")), "{name} is a summary");
             }
         }
-        assert!(text.contains("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"} 1"), "{text}");
+        assert!(
+            text.contains("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"} 1"),
+            "{text}"
+        );
         assert!(text.contains("process_resident_memory_bytes"));
     }
 

@@ -79,7 +79,11 @@ impl RedisAddress {
     /// Errors never quote the input, because any part of a malformed URL may belong to the
     /// password.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let read = if text.starts_with(UNIX_SCHEME) { Self::parse_socket(text) } else { Self::parse_tcp(text) };
+        let read = if text.starts_with(UNIX_SCHEME) {
+            Self::parse_socket(text)
+        } else {
+            Self::parse_tcp(text)
+        };
         let hint = if text.contains('@') {
             ". Special characters in the user name or password must be percent-encoded: write / ? # % @ as %2F \
              %3F %23 %25 %40"
@@ -90,10 +94,13 @@ impl RedisAddress {
     }
 
     fn parse_tcp(text: &str) -> Result<Self, String> {
-        let url =
-            Url::parse(text).map_err(|error| format!("the Redis address is not a valid URL ({error}); {EXPECTED_FORMS}"))?;
+        let url = Url::parse(text).map_err(|error| {
+            format!("the Redis address is not a valid URL ({error}); {EXPECTED_FORMS}")
+        })?;
         if !["redis", "rediss"].contains(&url.scheme()) {
-            return Err(format!("the Redis URL has a missing or unsupported scheme; {EXPECTED_FORMS}"));
+            return Err(format!(
+                "the Redis URL has a missing or unsupported scheme; {EXPECTED_FORMS}"
+            ));
         }
         if url.query().is_some() || url.fragment().is_some() {
             return Err("the Redis URL has an unsupported query (?) or fragment (#); select a database with the path, as in \
@@ -101,7 +108,11 @@ impl RedisAddress {
                 .into());
         }
         Ok(Self {
-            transport: Transport::Tcp { host: host(&url)?, port: url.port().unwrap_or(6379), tls: url.scheme() == "rediss" },
+            transport: Transport::Tcp {
+                host: host(&url)?,
+                port: url.port().unwrap_or(6379),
+                tls: url.scheme() == "rediss",
+            },
             database: database(url.path().trim_start_matches('/'))?,
             username: user(url.username())?,
             password: url.password().map(password).transpose()?,
@@ -112,28 +123,38 @@ impl RedisAddress {
     /// crate rejects credentials without a host.
     fn parse_socket(text: &str) -> Result<Self, String> {
         let rest = text.strip_prefix(UNIX_SCHEME).unwrap_or_default();
-        let (authority, _) =
-            rest.split_once('/').ok_or_else(|| format!("the redis+unix:// URL has no socket path; {EXPECTED_FORMS}"))?;
+        let (authority, _) = rest
+            .split_once('/')
+            .ok_or_else(|| format!("the redis+unix:// URL has no socket path; {EXPECTED_FORMS}"))?;
         let (credentials, host) = authority.rsplit_once('@').unwrap_or(("", authority));
         if !["", "localhost"].contains(&host) {
             return Err("a Unix socket URL must not have a host; start the socket path after three slashes, as in \
                  redis+unix:///run/redis.sock"
                 .to_owned());
         }
-        let url = Url::parse(&format!("{UNIX_SCHEME}{}", &rest[authority.len()..]))
-            .map_err(|error| format!("the Redis address is not a valid URL ({error}); {EXPECTED_FORMS}"))?;
+        let url =
+            Url::parse(&format!("{UNIX_SCHEME}{}", &rest[authority.len()..])).map_err(|error| {
+                format!("the Redis address is not a valid URL ({error}); {EXPECTED_FORMS}")
+            })?;
         let path = percent_decode(url.path())?;
         if path.len() < 2 {
             return Err(format!("the redis+unix:// URL has no socket path; {EXPECTED_FORMS}"));
         }
         let settings: Vec<(String, String)> = url.query_pairs().into_owned().collect();
-        let number = match settings.as_slice() {
-            [] => "",
-            [(key, number)] if key == "db" => number,
-            _ => return Err("the Redis URL has unsupported query parameters; only a single ?db= is allowed".to_owned()),
-        };
+        let number =
+            match settings.as_slice() {
+                [] => "",
+                [(key, number)] if key == "db" => number,
+                _ => return Err(
+                    "the Redis URL has unsupported query parameters; only a single ?db= is allowed"
+                        .to_owned(),
+                ),
+            };
         if url.fragment().is_some() {
-            return Err("the Redis URL has an unsupported fragment; remove the part that starts with #".to_owned());
+            return Err(
+                "the Redis URL has an unsupported fragment; remove the part that starts with #"
+                    .to_owned(),
+            );
         }
         let (name, secret) = match credentials.split_once(':') {
             Some((name, secret)) => (name, Some(secret)),
@@ -186,7 +207,8 @@ impl fmt::Display for RedisAddress {
 
 const UNIX_SCHEME: &str = "redis+unix://";
 
-const EXPECTED_FORMS: &str = "expected redis://host:6379, rediss://host:6379 or redis+unix:///path/to/socket";
+const EXPECTED_FORMS: &str =
+    "expected redis://host:6379, rediss://host:6379 or redis+unix:///path/to/socket";
 
 fn host(url: &Url) -> Result<String, String> {
     // For unknown schemes, `url` treats every host as a domain, except IPv6 addresses. Those are
@@ -202,7 +224,8 @@ fn database(text: &str) -> Result<u8, String> {
     if text.is_empty() {
         return Ok(0);
     }
-    text.parse().map_err(|_| "the Redis URL has an invalid database number; expected 0 to 255".to_owned())
+    text.parse()
+        .map_err(|_| "the Redis URL has an invalid database number; expected 0 to 255".to_owned())
 }
 
 fn user(text: &str) -> Result<Option<String>, String> {
@@ -224,10 +247,13 @@ fn percent_decode(text: &str) -> Result<String, String> {
         }
         let digits = tail.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
         let byte = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        bytes.push(byte.ok_or("the Redis URL has a `%` that is not followed by two hexadecimal digits")?);
+        bytes.push(
+            byte.ok_or("the Redis URL has a `%` that is not followed by two hexadecimal digits")?,
+        );
         rest = &tail[2..];
     }
-    String::from_utf8(bytes).map_err(|_| "the Redis URL is not valid UTF-8 after percent-decoding".to_owned())
+    String::from_utf8(bytes)
+        .map_err(|_| "the Redis URL is not valid UTF-8 after percent-decoding".to_owned())
 }
 
 #[cfg(test)]
@@ -237,7 +263,10 @@ mod tests {
     #[test]
     fn parses_tcp_and_unix_urls() {
         let full = RedisAddress::parse("rediss://ann:s%40cret@r1.example:7000/3").unwrap();
-        assert_eq!(full.transport, Transport::Tcp { host: "r1.example".into(), port: 7000, tls: true });
+        assert_eq!(
+            full.transport,
+            Transport::Tcp { host: "r1.example".into(), port: 7000, tls: true }
+        );
         assert_eq!((full.database, full.username.as_deref()), (3, Some("ann")));
         assert_eq!(full.password, Some(Password::Text("s@cret".into())));
         assert_eq!(full.to_string(), "rediss://ann:***@r1.example:7000/3");
@@ -250,12 +279,20 @@ mod tests {
         let socket = RedisAddress::parse("redis+unix:///run/redis%201.sock?db=2").unwrap();
         assert_eq!(socket.transport, Transport::Unix { path: "/run/redis 1.sock".into() });
         assert_eq!(socket.database, 2);
-        for (credentials, user, password) in
-            [("", None, None), ("ann@", Some("ann"), None), ("ann:s%2Fx@", Some("ann"), Some("s/x")), (":x@", None, Some("x"))]
-        {
-            let read = RedisAddress::parse(&format!("redis+unix://{credentials}/run/redis@1.sock")).unwrap();
+        for (credentials, user, password) in [
+            ("", None, None),
+            ("ann@", Some("ann"), None),
+            ("ann:s%2Fx@", Some("ann"), Some("s/x")),
+            (":x@", None, Some("x")),
+        ] {
+            let read = RedisAddress::parse(&format!("redis+unix://{credentials}/run/redis@1.sock"))
+                .unwrap();
             let password = password.map(|password| Password::Text(password.into()));
-            assert_eq!((read.username.as_deref(), read.password), (user, password), "{credentials}");
+            assert_eq!(
+                (read.username.as_deref(), read.password),
+                (user, password),
+                "{credentials}"
+            );
             assert_eq!(read.transport, Transport::Unix { path: "/run/redis@1.sock".into() });
         }
     }

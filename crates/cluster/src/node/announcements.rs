@@ -27,14 +27,28 @@ pub(super) struct Announcer(Mutex<Option<Instant>>);
 
 impl Announcer {
     /// Returns the writes that are due with a probe at `now`. `in_use` is called only if some are.
-    pub(super) fn due(&self, now: Instant, probe_interval: Duration, in_use: impl FnOnce() -> SettingFlags) -> Vec<Op> {
-        let (ttl, mut last) = (ANNOUNCEMENT_TTL.max(INTERVAL_DIVISOR * probe_interval), self.0.lock());
+    pub(super) fn due(
+        &self,
+        now: Instant,
+        probe_interval: Duration,
+        in_use: impl FnOnce() -> SettingFlags,
+    ) -> Vec<Op> {
+        let (ttl, mut last) =
+            (ANNOUNCEMENT_TTL.max(INTERVAL_DIVISOR * probe_interval), self.0.lock());
         if last.is_some_and(|last| now < last + ttl / INTERVAL_DIVISOR) {
             return Vec::new();
         }
         let SettingFlags { nodes, max_ttl } = in_use();
         *last = (nodes || max_ttl).then_some(now);
-        let keys = [nodes.then_some(NODES_IN_USE_KEY), max_ttl.then_some(MAX_TTL_IN_USE_KEY)].into_iter().flatten();
-        keys.map(|key| Op::Describe { key: key.into(), line: "1".into(), ms: ceil_millis(ttl), before: None }).collect()
+        let keys = [nodes.then_some(NODES_IN_USE_KEY), max_ttl.then_some(MAX_TTL_IN_USE_KEY)]
+            .into_iter()
+            .flatten();
+        keys.map(|key| Op::Describe {
+            key: key.into(),
+            line: "1".into(),
+            ms: ceil_millis(ttl),
+            before: None,
+        })
+        .collect()
     }
 }

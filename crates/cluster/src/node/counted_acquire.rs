@@ -42,7 +42,8 @@ impl NativeCounting {
     /// Returns whether an acquire that increments `bucket` may be sent in a transaction.
     pub(super) fn can_count(&self, bucket: u16) -> bool {
         let word = self.initialized.get(usize::from(bucket / 64));
-        self.support == TransactionSupport::Allowed && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
+        self.support == TransactionSupport::Allowed
+            && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
     }
 
     /// Records that `bucket` is above the base.
@@ -107,37 +108,58 @@ pub(super) fn decode(
     }
     let state = &mut *state.lock();
     let (error, result) = match (multi, exec) {
-        (Some(Ok(_)), Some(Ok(RespValue::List(results)))) if results.len() + 2 == command_count(acquires) => {
+        (Some(Ok(_)), Some(Ok(RespValue::List(results))))
+            if results.len() + 2 == command_count(acquires) =>
+        {
             state.support = TransactionSupport::Allowed;
             return Ok(decode_results(state, acquires, results));
         }
         // The commands ran one by one, so their numbers are not tied to their leases.
-        (Some(Err(error)), _) => (error.clone(), AcquireResult::Failed(error.trim_end().to_owned())),
-        (_, Some(Err(error))) if error.starts_with("EXECABORT") => (queue_error.unwrap_or(error), AcquireResult::NotSet),
+        (Some(Err(error)), _) => {
+            (error.clone(), AcquireResult::Failed(error.trim_end().to_owned()))
+        }
+        (_, Some(Err(error))) if error.starts_with("EXECABORT") => {
+            (queue_error.unwrap_or(error), AcquireResult::NotSet)
+        }
         (_, exec) => {
-            let why = format!("unexpected reply to EXEC: {exec:?}; allow both MULTI and EXEC on this server, or neither");
+            let why = format!(
+                "unexpected reply to EXEC: {exec:?}; allow both MULTI and EXEC on this server, or neither"
+            );
             return Err(ConnectionError::Closed(resp::format_error(&why)));
         }
     };
     // With acquires, the cause can be a single forbidden key.
-    let is_denied = acquires.is_empty() && (error.contains("NOPERM") || error.contains("unknown command"));
-    state.support = if is_denied { TransactionSupport::Denied } else { TransactionSupport::Unknown };
+    let is_denied =
+        acquires.is_empty() && (error.contains("NOPERM") || error.contains("unknown command"));
+    state.support =
+        if is_denied { TransactionSupport::Denied } else { TransactionSupport::Unknown };
     Ok(vec![result; acquires.len()])
 }
 
-fn decode_results(state: &mut NativeCounting, acquires: &[&Op], mut results: Vec<RespValue>) -> Vec<AcquireResult> {
+fn decode_results(
+    state: &mut NativeCounting,
+    acquires: &[&Op],
+    mut results: Vec<RespValue>,
+) -> Vec<AcquireResult> {
     let base = match results.pop() {
-        Some(RespValue::Bytes(text)) => str::from_utf8(&text).ok().and_then(|text| text.parse::<u64>().ok()),
+        Some(RespValue::Bytes(text)) => {
+            str::from_utf8(&text).ok().and_then(|text| text.parse::<u64>().ok())
+        }
         _ => None,
     };
     let mut results = results.into_iter();
-    let decode_one = |op: &&Op| match (results.next(), bucket_of(op).map(|_| results.next()), base) {
+    let decode_one = |op: &&Op| match (results.next(), bucket_of(op).map(|_| results.next()), base)
+    {
         (Some(RespValue::Nil), ..) => AcquireResult::NotSet,
         (Some(RespValue::Done), None, _) => AcquireResult::Set,
-        (Some(RespValue::Done), Some(Some(RespValue::Integer(number))), Some(base)) => match u64::try_from(number) {
-            Ok(number) if number > base || mutant!("native-count-ignores-the-base") => AcquireResult::Counted(number),
-            _ => AcquireResult::BelowBase(base.saturating_add(1)),
-        },
+        (Some(RespValue::Done), Some(Some(RespValue::Integer(number))), Some(base)) => {
+            match u64::try_from(number) {
+                Ok(number) if number > base || mutant!("native-count-ignores-the-base") => {
+                    AcquireResult::Counted(number)
+                }
+                _ => AcquireResult::BelowBase(base.saturating_add(1)),
+            }
+        }
         (Some(RespValue::Done), Some(Some(RespValue::Integer(_))), None) => {
             AcquireResult::Failed("NOCOUNTERS this node has no fencing counters yet".to_owned())
         }
@@ -145,11 +167,16 @@ fn decode_results(state: &mut NativeCounting, acquires: &[&Op], mut results: Vec
         (Some(RespValue::Bytes(error)), ..) | (_, Some(Some(RespValue::Bytes(error))), _) => {
             AcquireResult::Failed(String::from_utf8_lossy(&error).into_owned())
         }
-        (set, number, _) => AcquireResult::Failed(format!("unexpected replies to SET and HINCRBY: {set:?}, {number:?}")),
+        (set, number, _) => AcquireResult::Failed(format!(
+            "unexpected replies to SET and HINCRBY: {set:?}, {number:?}"
+        )),
     };
     let decoded: Vec<AcquireResult> = acquires.iter().map(decode_one).collect();
     // The base has been raised or lost, which affects the other buckets too.
-    if decoded.iter().any(|result| matches!(result, AcquireResult::BelowBase(_) | AcquireResult::Failed(_))) {
+    if decoded
+        .iter()
+        .any(|result| matches!(result, AcquireResult::BelowBase(_) | AcquireResult::Failed(_)))
+    {
         state.initialized.clear();
     }
     decoded

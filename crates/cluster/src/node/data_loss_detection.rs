@@ -102,7 +102,10 @@ impl DataLossDetector {
 
     fn note_replication(&self, replication: &ReplicationInfo, suspects_replica: bool) {
         let may_fail_over = replication.has_others || replication.was_replica || suspects_replica;
-        if may_fail_over && !self.endpoint.may_fail_over.swap(true, Ordering::Relaxed) && replication.replid.is_empty() {
+        if may_fail_over
+            && !self.endpoint.may_fail_over.swap(true, Ordering::Relaxed)
+            && replication.replid.is_empty()
+        {
             warn!(
                 node = self.endpoint.label,
                 "the Redis server reports no replication ID (master_replid), so a failover may go undetected"
@@ -121,8 +124,10 @@ impl DataLossDetector {
     /// Returns the `INFO` sections to request after a round trip in order to detect a failover or
     /// evicted keys.
     pub(super) fn sections(&self, is_check_requested: bool) -> &'static [&'static str] {
-        let may_fail_over = is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
-        let may_evict = (is_check_requested && self.endpoint.checks_eviction) || self.may_evict.load(Ordering::Relaxed);
+        let may_fail_over =
+            is_check_requested || self.endpoint.may_fail_over.load(Ordering::Relaxed);
+        let may_evict = (is_check_requested && self.endpoint.checks_eviction)
+            || self.may_evict.load(Ordering::Relaxed);
         match (may_fail_over && !mutant!("no-batch-replication-check"), may_evict) {
             (false, false) => &[],
             (true, false) => &["replication"],
@@ -137,7 +142,9 @@ impl DataLossDetector {
     pub(super) fn on_section(&self, answer: RespReply) -> Result<(), ConnectionError> {
         match answer {
             Ok(RespValue::Bytes(info)) => self.on_info(&String::from_utf8_lossy(&info)),
-            Ok(_) => Err(ConnectionError::Server("the Redis server's reply to INFO is not a string".into())),
+            Ok(_) => Err(ConnectionError::Server(
+                "the Redis server's reply to INFO is not a string".into(),
+            )),
             Err(error) => Err(ConnectionError::Server(resp::format_error(&error))),
         }
     }
@@ -147,18 +154,24 @@ impl DataLossDetector {
     pub(super) fn on_info(&self, info: &str) -> Result<(), ConnectionError> {
         if let Some(role) = field(info, "role") {
             if role != "master" {
-                return Err(ConnectionError::Closed("the Redis server has become a replica".into()));
+                return Err(ConnectionError::Closed(
+                    "the Redis server has become a replica".into(),
+                ));
             }
             let replication = parse_replication(info);
             // A server keeps its backlog for a while after its last replica has disconnected.
             self.note_replication(&replication, field(info, "repl_backlog_active") == Some("1"));
             if *self.replid.get_or_init(|| replication.replid.clone()) != replication.replid {
                 return Err(ConnectionError::Closed(
-                    "the Redis server's replication ID has changed, for example in a failover".into(),
+                    "the Redis server's replication ID has changed, for example in a failover"
+                        .into(),
                 ));
             }
         }
-        if field(info, "run_id").zip(self.run_id.get()).is_some_and(|(now, probed)| *text::visible(now) != **probed) {
+        if field(info, "run_id")
+            .zip(self.run_id.get())
+            .is_some_and(|(now, probed)| *text::visible(now) != **probed)
+        {
             return Err(ConnectionError::Closed(
                 "the server's run_id has changed, so the connection now reaches a different Redis process".into(),
             ));
@@ -170,15 +183,21 @@ impl DataLossDetector {
     }
 
     fn note_evictions(&self, info: &str) {
-        let Some(count) = field(info, "evicted_keys").and_then(|count| count.parse().ok()) else { return };
+        let Some(count) = field(info, "evicted_keys").and_then(|count| count.parse().ok()) else {
+            return;
+        };
         let mut evictions = self.evictions();
         evictions.latest = Some(count);
-        let commands = field(info, "total_commands_processed").and_then(|count| count.parse().ok()).unwrap_or_default();
+        let commands = field(info, "total_commands_processed")
+            .and_then(|count| count.parse().ok())
+            .unwrap_or_default();
         evictions.has_baseline &= commands >= std::mem::replace(&mut evictions.commands, commands);
         let has_evicted = count > *evictions.accounted.get_or_insert(count);
         let policy = field(info, "maxmemory_policy");
-        let can_evict = policy.is_some_and(|policy| policy != "noeviction") && field(info, "maxmemory") != Some("0");
-        evictions.may_lose_baseline |= can_evict && policy.is_some_and(|policy| policy.starts_with("allkeys"));
+        let can_evict = policy.is_some_and(|policy| policy != "noeviction")
+            && field(info, "maxmemory") != Some("0");
+        evictions.may_lose_baseline |=
+            can_evict && policy.is_some_and(|policy| policy.starts_with("allkeys"));
         if (can_evict || has_evicted) && !self.may_evict.swap(true, Ordering::Relaxed) {
             warn!(
                 node = self.endpoint.label,
@@ -206,19 +225,39 @@ impl DataLossDetector {
 
     pub(super) fn write_eviction_check(&self, out: &mut Vec<u8>) {
         let evictions = self.evictions();
-        let assumed = evictions.accounted.filter(|_| !evictions.may_lose_baseline).unwrap_or(0).to_string();
+        let assumed =
+            evictions.accounted.filter(|_| !evictions.may_lose_baseline).unwrap_or(0).to_string();
         let run_id = self.run_id.get().map_or("", |run_id| run_id);
-        resp::write_command(out, &["EVAL", EVICTION_SCRIPT, "3", RECORD_KEY, BASELINE_KEY, STATISTICS_KEY, run_id, &assumed]);
+        resp::write_command(
+            out,
+            &[
+                "EVAL",
+                EVICTION_SCRIPT,
+                "3",
+                RECORD_KEY,
+                BASELINE_KEY,
+                STATISTICS_KEY,
+                run_id,
+                &assumed,
+            ],
+        );
     }
 
     /// Processes the reply of the Lua script that checks for evicted keys.
     pub(super) fn on_eviction_check(&self, answer: RespReply) -> Result<(), ConnectionError> {
-        let malformed =
-            || ConnectionError::Server("the Lua script that checks for evicted keys returned a malformed reply".into());
-        let RespValue::List(reply) = answer.map_err(|error| ConnectionError::Server(resp::format_error(&error)))? else {
+        let malformed = || {
+            ConnectionError::Server(
+                "the Lua script that checks for evicted keys returned a malformed reply".into(),
+            )
+        };
+        let RespValue::List(reply) =
+            answer.map_err(|error| ConnectionError::Server(resp::format_error(&error)))?
+        else {
             return Err(malformed());
         };
-        let [RespValue::Integer(count @ 0..), RespValue::Integer(invalidated)] = reply[..] else { return Err(malformed()) };
+        let [RespValue::Integer(count @ 0..), RespValue::Integer(invalidated)] = reply[..] else {
+            return Err(malformed());
+        };
         if invalidated == 1 {
             warn!(
                 node = self.endpoint.label,

@@ -148,11 +148,20 @@ impl Op {
     /// Runs the commands of `write_probe.lua` on the unused key `key_prefix` + `key`.
     pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
         let text = [key_prefix, key].concat().into();
-        Self::Note { key: key.into(), text, ms: has_quorum_counter.into(), list: WRITE_PROBE.into() }
+        Self::Note {
+            key: key.into(),
+            text,
+            ms: has_quorum_counter.into(),
+            list: WRITE_PROBE.into(),
+        }
     }
 
     fn hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
-        Self::Teach { key, mark: format!("{HOLD_ACTION}{action}").into(), lesson: ResyncOp::Hold(value, ms) }
+        Self::Teach {
+            key,
+            mark: format!("{HOLD_ACTION}{action}").into(),
+            lesson: ResyncOp::Hold(value, ms),
+        }
     }
 
     /// Makes the key of a granted lease last for `ms`, and lists it in the hold index.
@@ -163,11 +172,17 @@ impl Op {
     /// Writes a copy of a long hold.
     pub(crate) fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyCondition) -> Self {
         let condition = match condition {
-            CopyCondition::Always => if write.may_be_released { "copy" } else { "restore" }.to_owned(),
+            CopyCondition::Always => {
+                if write.may_be_released { "copy" } else { "restore" }.to_owned()
+            }
             CopyCondition::Migrating => "migrate".to_owned(),
             CopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
         };
-        let action = format!("{condition} {} {}", write.max_ms.unwrap_or(0), write.replaces.as_deref().unwrap_or_default());
+        let action = format!(
+            "{condition} {} {}",
+            write.max_ms.unwrap_or(0),
+            write.replaces.as_deref().unwrap_or_default()
+        );
         Self::hold(key, &action, write.value.as_str().into(), write.min_ms)
     }
 
@@ -188,7 +203,10 @@ impl Op {
 
     /// Stores members of the hold index, each for its number of milliseconds. Zero removes a member.
     pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
-        let words: Vec<Arc<str>> = members.iter().flat_map(|(member, ms)| [member.clone(), ms.to_string().into()]).collect();
+        let words: Vec<Arc<str>> = members
+            .iter()
+            .flat_map(|(member, ms)| [member.clone(), ms.to_string().into()])
+            .collect();
         Self::Look { key: HOLD_INDEX_KEY.into(), keys: pack(&words) }
     }
 
@@ -216,7 +234,11 @@ impl Op {
 
     /// Reads one page of the holders of the shared lock `key`. `None` is the first page.
     pub(crate) fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
-        Self::Scan { key, from: from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into()), all: true }
+        Self::Scan {
+            key,
+            from: from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into()),
+            all: true,
+        }
     }
 }
 
@@ -250,7 +272,9 @@ pub const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
 
 /// Returns the `KEYS` for the Lua script that runs a batch of operations.
 pub fn keys<'a>(requests: &'a [LuaScriptOperation<'a>]) -> impl Iterator<Item = &'a str> + Clone {
-    HEAD_KEYS.into_iter().chain(requests.iter().flat_map(|requests| requests.op().keys()).map(|key| &**key))
+    HEAD_KEYS
+        .into_iter()
+        .chain(requests.iter().flat_map(|requests| requests.op().keys()).map(|key| &**key))
 }
 
 /// The maximum number of operations in one call to a node.
@@ -272,7 +296,11 @@ pub enum ScriptArg<'a> {
 ///
 /// The arguments are the probed `run_id` and a flag for lock nodes. Each run of operations of one
 /// type then adds its letter, its length, and the arguments of each operation.
-pub fn encode<'a>(run_id: &'a str, is_lock_node: bool, requests: &[LuaScriptOperation<'a>]) -> Vec<ScriptArg<'a>> {
+pub fn encode<'a>(
+    run_id: &'a str,
+    is_lock_node: bool,
+    requests: &[LuaScriptOperation<'a>],
+) -> Vec<ScriptArg<'a>> {
     let mut args = Vec::with_capacity(6 + 3 * requests.len());
     args.extend([ScriptArg::Text(run_id), ScriptArg::Number(u64::from(is_lock_node))]);
     for run in requests.chunk_by(|a, b| a.opcode() == b.opcode()) {
@@ -356,16 +384,25 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
             args.extend([Text(value.as_str()), Number(ttl.as_millis())]);
         }
         Op::Acquire { value, ttl, bucket: Some(bucket), .. } => {
-            args.extend([Text(value.as_str()), Number(ttl.as_millis()), Number(u64::from(*bucket))]);
+            args.extend([
+                Text(value.as_str()),
+                Number(ttl.as_millis()),
+                Number(u64::from(*bucket)),
+            ]);
         }
         Op::Adopt { old, new, ttl, .. } => {
             args.extend([Text(new.as_str()), Number(ttl.as_millis()), Text(old.as_str())]);
         }
         Op::Half { value, before, ttl, bucket, .. } => {
             args.extend([Text(value.as_str()), Number(ttl.as_millis())]);
-            args.extend([bucket.map_or(Text(""), |bucket| Number(u64::from(bucket))), Text(before.as_str())]);
+            args.extend([
+                bucket.map_or(Text(""), |bucket| Number(u64::from(bucket))),
+                Text(before.as_str()),
+            ]);
         }
-        Op::Keep { value, keeper, ms, .. } => args.extend([Text(value.as_str()), Text(keeper.as_str()), Number(*ms)]),
+        Op::Keep { value, keeper, ms, .. } => {
+            args.extend([Text(value.as_str()), Text(keeper.as_str()), Number(*ms)])
+        }
         Op::Revoke { old, new, .. } => args.extend([Text(new.as_str()), Text(old.as_str())]),
         Op::HandOver { old, new, ttl, bucket, .. } => {
             args.extend([Text(new.as_str()), Number(ttl.as_millis())]);
@@ -380,13 +417,24 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
             args.push(bucket.map_or(Text(""), |bucket| Number(u64::from(bucket))));
         }
         Op::Leave { value, wake, .. } => {
-            args.extend([Text(value.as_str()), Text(wake.as_ref().map_or("", |wake| &wake.sender))]);
+            args.extend([
+                Text(value.as_str()),
+                Text(wake.as_ref().map_or("", |wake| &wake.sender)),
+            ]);
         }
-        Op::Prolong { value, ttl, .. } => args.extend([Text(value.as_str()), Number(ttl.map_or(0, Ttl::as_millis))]),
+        Op::Prolong { value, ttl, .. } => {
+            args.extend([Text(value.as_str()), Number(ttl.map_or(0, Ttl::as_millis))])
+        }
         Op::Swap { old, new, ttl, .. } => {
-            args.extend([Text(new.as_str()), Number(ttl.map_or(0, Ttl::as_millis)), Text(old.as_str())]);
+            args.extend([
+                Text(new.as_str()),
+                Number(ttl.map_or(0, Ttl::as_millis)),
+                Text(old.as_str()),
+            ]);
         }
-        Op::GoFirst { who, waited_ms, ms, .. } => args.extend([Text(who), Number(*waited_ms), Number(*ms)]),
+        Op::GoFirst { who, waited_ms, ms, .. } => {
+            args.extend([Text(who), Number(*waited_ms), Number(*ms)])
+        }
         Op::TellCounters { from, .. } => args.push(Text(from)),
         Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => args.push(Text(from)),
         Op::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
@@ -397,9 +445,17 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
             args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
         }
         Op::Slots { slots, request, .. } => args.extend([Number(u64::from(*slots)), Text(request)]),
-        Op::LiftCounters { mark, base, numbers, .. } => args.extend([Text(mark), Number(*base), Text(numbers)]),
-        Op::Teach { mark, lesson: ResyncOp::Hold(text, ms) | ResyncOp::Share(text, ms), .. } => {
-            args.extend([Text(mark.strip_prefix(HOLD_ACTION).unwrap_or(mark)), Text(text), Number(*ms)]);
+        Op::LiftCounters { mark, base, numbers, .. } => {
+            args.extend([Text(mark), Number(*base), Text(numbers)])
+        }
+        Op::Teach {
+            mark, lesson: ResyncOp::Hold(text, ms) | ResyncOp::Share(text, ms), ..
+        } => {
+            args.extend([
+                Text(mark.strip_prefix(HOLD_ACTION).unwrap_or(mark)),
+                Text(text),
+                Number(*ms),
+            ]);
         }
         Op::Teach { mark, lesson: ResyncOp::Drop(text) | ResyncOp::Unshare(text), .. } => {
             args.extend([Text(mark), Text(text), Number(0)]);
@@ -409,7 +465,9 @@ fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
             args.extend([Text(value.as_str()), Number(ends_at.as_millis())])
         }
         Op::Tokens { count, .. } => args.push(Number(*count as u64)),
-        Op::GiveBlock { count, end, replid, .. } => args.extend([Number(*count as u64), Number(*end), Text(replid)]),
+        Op::GiveBlock { count, end, replid, .. } => {
+            args.extend([Number(*count as u64), Number(*end), Text(replid)])
+        }
         Op::RaiseBlock { end, owner, .. } => args.extend([Number(*end), Text(owner)]),
         Op::Record { change: MembershipRecordChange { expected, new, lift }, .. } => {
             args.extend([Text(expected), Text(new), Text(lift.as_deref().unwrap_or_default())]);
@@ -490,7 +548,13 @@ impl<'a> LockEvent<'a> {
             "left" => LockEventKind::Left,
             _ => return None,
         };
-        Some(Self { what, lease: lines.next()?, ms: lines.next()?.parse().ok()?, owner: lines.next()?, key: lines.next()? })
+        Some(Self {
+            what,
+            lease: lines.next()?,
+            ms: lines.next()?.parse().ok()?,
+            owner: lines.next()?,
+            key: lines.next()?,
+        })
     }
 }
 
@@ -527,7 +591,9 @@ pub fn encode_releases<'a>(releases: &[&'a Op], channels: bool) -> Vec<ScriptArg
         }
     }
     if channels {
-        args.extend(releases[silent..].iter().map(|op| ScriptArg::Channel(channel_number("", op.key()))));
+        args.extend(
+            releases[silent..].iter().map(|op| ScriptArg::Channel(channel_number("", op.key()))),
+        );
     }
     args
 }

@@ -12,8 +12,8 @@ use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::clock_step::ClockSample;
 use redlockd_engine::fencing::TokenBlockEnd;
 use redlockd_engine::membership::{
-    ClusterConfig, FencingCounterHandoff, MembershipProof, MembershipRecordChange, MembershipView, RecoveringNode,
-    ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
+    ClusterConfig, FencingCounterHandoff, MembershipProof, MembershipRecordChange, MembershipView,
+    RecoveringNode, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
 };
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
@@ -100,7 +100,8 @@ impl SharedMembershipState {
     fn publish(&self, members: &mut MembershipView) {
         self.suspend_count.store(members.suspend_count(), Ordering::Relaxed);
         self.quorum.store(members.quorum().to_bits(), Ordering::Relaxed);
-        self.pinned_max_ttl_ms.store(members.pinned_max_ttl_ms().unwrap_or_default(), Ordering::Relaxed);
+        self.pinned_max_ttl_ms
+            .store(members.pinned_max_ttl_ms().unwrap_or_default(), Ordering::Relaxed);
         if members.take_needs_broadcast() {
             self.call_all();
         }
@@ -108,7 +109,8 @@ impl SharedMembershipState {
 
     /// See [`MembershipView::quorum`].
     pub(crate) fn quorum(&self) -> Quorum {
-        Quorum::from_bits(self.quorum.load(Ordering::Relaxed)).expect("the bits of a quorum are never zero")
+        Quorum::from_bits(self.quorum.load(Ordering::Relaxed))
+            .expect("the bits of a quorum are never zero")
     }
 
     /// See [`MembershipView::set_failover_margin`].
@@ -219,7 +221,12 @@ impl SharedMembershipState {
     /// Returns the membership update that lets a recovered node vote again.
     ///
     /// Returns `None` if the node's recovery ID is no longer `mark`.
-    pub fn admission(&self, node: NodeIndex, mark: &str, lift: Option<Arc<str>>) -> Option<MembershipRecordChange> {
+    pub fn admission(
+        &self,
+        node: NodeIndex,
+        mark: &str,
+        lift: Option<Arc<str>>,
+    ) -> Option<MembershipRecordChange> {
         self.members().admission_change(node, mark, lift)
     }
 
@@ -244,7 +251,8 @@ impl SharedMembershipState {
     fn identify(&self, node: NodeIndex, address: &Arc<str>, run_id: &Arc<str>) -> Option<Arc<str>> {
         let mut known = self.identities.lock();
         known.remove(&node);
-        let duplicate = known.values().find(|known| known.run_id == *run_id).map(|known| known.address.clone());
+        let duplicate =
+            known.values().find(|known| known.run_id == *run_id).map(|known| known.address.clone());
         if duplicate.is_none() {
             known.insert(node, ServerIdentity { address: address.clone(), run_id: run_id.clone() });
         }
@@ -270,7 +278,11 @@ impl SharedMembershipState {
     /// Builds a compare-and-swap that replaces the routing table `present` with `next`.
     ///
     /// Also returns the node that must run it first. See [`MembershipView::propose_routes`].
-    pub fn proposal(&self, present: &RoutingTable, next: &Arc<RoutingTable>) -> Option<(NodeIndex, MembershipRecordChange)> {
+    pub fn proposal(
+        &self,
+        present: &RoutingTable,
+        next: &Arc<RoutingTable>,
+    ) -> Option<(NodeIndex, MembershipRecordChange)> {
         self.members().propose_routes(present, next)
     }
 
@@ -334,7 +346,13 @@ impl VoteEligibility {
     pub fn for_counter_server(replies: &BatchReplies) -> Self {
         let block_end = TokenBlockEnd::parse(&replies.block).map_or(0, |end| end.number);
         let vote = Ok(MembershipProof { block_end, ..MembershipProof::default() });
-        Self { vote, longest_ms: u64::MAX, is_unsettled: false, must_reconnect: false, serves: None }
+        Self {
+            vote,
+            longest_ms: u64::MAX,
+            is_unsettled: false,
+            must_reconnect: false,
+            serves: None,
+        }
     }
 
     /// Returns why the node's reply to `op` does not count as a vote, or `None` if it counts.
@@ -343,7 +361,8 @@ impl VoteEligibility {
     /// also grant it.
     pub fn rejection(&self, op: &Op, is_migrating: bool) -> Option<&VoteStatus> {
         match &self.vote {
-            Err(status) => Some(status).filter(|_| op.granted_ttl().is_some() || matches!(op, Op::RaiseBucket { .. })),
+            Err(status) => Some(status)
+                .filter(|_| op.granted_ttl().is_some() || matches!(op, Op::RaiseBucket { .. })),
             Ok(_) if op.granted_ttl()?.as_millis() > self.longest_ms => Some(&VoteStatus::Raising),
             Ok(_) => self
                 .serves
@@ -369,11 +388,21 @@ impl MembershipHandle {
 
     /// Records a new connection to the node. If the same Redis server is configured twice, returns
     /// its other address.
-    pub fn on_connected(&self, address: &Arc<str>, probe: &ServerInfo, now: Instant) -> Option<Arc<str>> {
+    pub fn on_connected(
+        &self,
+        address: &Arc<str>,
+        probe: &ServerInfo,
+        now: Instant,
+    ) -> Option<Arc<str>> {
         let duplicate = self.membership.identify(self.node, address, &probe.run_id);
         if duplicate.is_none() {
             let now = self.membership.since_epoch(now);
-            self.membership.members().on_connected(self.node, probe.run_id.clone(), probe.replication.clone(), now);
+            self.membership.members().on_connected(
+                self.node,
+                probe.run_id.clone(),
+                probe.replication.clone(),
+                now,
+            );
         }
         duplicate
     }
@@ -393,7 +422,12 @@ impl MembershipHandle {
 
     /// Updates the node's membership and clock state from its replies to one batch. Returns whether
     /// those replies count as votes.
-    pub fn on_batch(&self, replies: &BatchReplies, sent: Instant, received: Instant) -> VoteEligibility {
+    pub fn on_batch(
+        &self,
+        replies: &BatchReplies,
+        sent: Instant,
+        received: Instant,
+    ) -> VoteEligibility {
         let membership = &*self.membership;
         let (sent, received) = (membership.since_epoch(sent), membership.since_epoch(received));
         let mut members = membership.members();
@@ -458,12 +492,17 @@ impl MembershipHandle {
     /// Records whether the node is unused, meaning that it stores no fencing token counters from an
     /// earlier cluster.
     pub fn on_untouched(&self, untouched: bool) {
-        self.membership.update_bootstrap_state(|members| members.on_node_counters(self.node, untouched));
+        self.membership
+            .update_bootstrap_state(|members| members.on_node_counters(self.node, untouched));
     }
 
     /// Returns the next update to the cluster membership data stored on the node, if one is due.
     /// `fresh` generates random bits for new IDs.
-    pub fn due_change(&self, now: Instant, fresh: impl FnOnce() -> u128) -> Option<MembershipRecordChange> {
+    pub fn due_change(
+        &self,
+        now: Instant,
+        fresh: impl FnOnce() -> u128,
+    ) -> Option<MembershipRecordChange> {
         let mut members = self.membership.members();
         let change = members.due_change(self.node, self.membership.since_epoch(now), fresh)?;
         members.on_change(self.node, &change);
@@ -518,6 +557,9 @@ impl MembershipHandle {
         let clock = members.clock(self.node);
         let epoch_us = i128::try_from(wall_us).unwrap_or(i128::MAX)
             - i128::try_from(self.membership.since_epoch(now).as_micros()).unwrap_or_default();
-        ClockEstimate { offset: clock.offset_us().map(|us| (us - epoch_us) as f64 / 1e6), rate: clock.rate() }
+        ClockEstimate {
+            offset: clock.offset_us().map(|us| (us - epoch_us) as f64 / 1e6),
+            rate: clock.rate(),
+        }
     }
 }

@@ -116,10 +116,16 @@ pub trait PubSubConnection: Send + Sync {
     /// until the subscription or the connection ends.
     ///
     /// Subscribing again serves as a liveness check.
-    fn subscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>>;
+    fn subscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>>;
 
     /// Unsubscribes from `channels`.
-    fn unsubscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>>;
+    fn unsubscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>>;
 
     /// Receives the next message. Cancel safe.
     ///
@@ -163,7 +169,10 @@ const WAITERS: &str = "redlockd:waiters";
 /// Hashes a lock key to one of 256 pub/sub channels. The result must be identical in all proxy
 /// versions and in `events.lua`.
 pub fn channel_number(prefix: &str, name: &str) -> u8 {
-    prefix.bytes().chain(name.bytes()).fold(0, |sum: u8, byte| sum.wrapping_mul(31).wrapping_add(byte))
+    prefix
+        .bytes()
+        .chain(name.bytes())
+        .fold(0, |sum: u8, byte| sum.wrapping_mul(31).wrapping_add(byte))
 }
 
 /// A timestamp from a Redis node's wall clock.
@@ -267,7 +276,10 @@ impl ServerInfo {
                     .to_owned(),
             );
         }
-        self.loading.then(|| "the server is still loading its data from disk; retrying until it has finished".to_owned())
+        self.loading.then(|| {
+            "the server is still loading its data from disk; retrying until it has finished"
+                .to_owned()
+        })
     }
 }
 

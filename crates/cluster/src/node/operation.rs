@@ -394,7 +394,12 @@ pub enum Op {
 
 impl Op {
     /// Builds the operation that releases an exclusive or shared lease.
-    pub fn release(mode: HoldMode, key: Key, value: LockValue, wake: Option<ReleaseNotification>) -> Self {
+    pub fn release(
+        mode: HoldMode,
+        key: Key,
+        value: LockValue,
+        wake: Option<ReleaseNotification>,
+    ) -> Self {
         match mode {
             HoldMode::Alone => Self::Release { key, value, wake },
             HoldMode::Shared => Self::Leave { key, value, wake },
@@ -514,9 +519,11 @@ impl Op {
         match self {
             // Resending `Keep` is safe, because it never holds the lock beyond the lease's expiry.
             Self::Release { .. } | Self::Leave { .. } | Self::Keep { .. } => Some(self.clone()),
-            Self::HandOver { key, old, wake, .. } => {
-                Some(Self::Release { key: key.clone(), value: old.clone(), wake: Some(wake.clone()) })
-            }
+            Self::HandOver { key, old, wake, .. } => Some(Self::Release {
+                key: key.clone(),
+                value: old.clone(),
+                wake: Some(wake.clone()),
+            }),
             _ => None,
         }
     }

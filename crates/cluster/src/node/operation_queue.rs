@@ -145,7 +145,8 @@ impl QueuedOp {
         }
         if !self.op.is_release() {
             self.op = self.op.release_of()?.into();
-            self.reply_to = self.reply_to.for_release().unwrap_or_else(|| Arc::new(DiscardReplyHandler));
+            self.reply_to =
+                self.reply_to.for_release().unwrap_or_else(|| Arc::new(DiscardReplyHandler));
         }
         Some(self)
     }
@@ -180,7 +181,12 @@ impl OperationQueue {
         let reach = Reachability::Down("not connected yet".into());
         Self {
             node,
-            state: Mutex::new(OperationQueueState { queue: VecDeque::new(), reach, wake_at: None, flush_requested: false }),
+            state: Mutex::new(OperationQueueState {
+                queue: VecDeque::new(),
+                reach,
+                wake_at: None,
+                flush_requested: false,
+            }),
             arrived: Notify::new(),
             permits_in_use: Arc::default(),
             capacity,
@@ -197,7 +203,8 @@ impl OperationQueue {
     ///
     /// The check is not atomic, so the limit can be exceeded by up to one permit per thread.
     fn try_reserve(&self, capacity: usize) -> Option<QueuePermit> {
-        (self.permits_in_use() < capacity).then(|| QueuePermit { _taken: self.permits_in_use.clone() })
+        (self.permits_in_use() < capacity)
+            .then(|| QueuePermit { _taken: self.permits_in_use.clone() })
     }
 
     fn permits_in_use(&self) -> usize {
@@ -226,9 +233,16 @@ impl OperationQueue {
     /// later. Returns `None` if the queue is full.
     ///
     /// Pass the returned permit to [`OperationQueue::post_reserved`].
-    pub fn post_acquire(&self, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) -> Option<QueuePermit> {
+    pub fn post_acquire(
+        &self,
+        op: impl Into<Arc<Op>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) -> Option<QueuePermit> {
         let op = op.into();
-        let (Some(permit), Some(reserved)) = (self.try_reserve(self.capacity), self.try_reserve(self.capacity)) else {
+        let (Some(permit), Some(reserved)) =
+            (self.try_reserve(self.capacity), self.try_reserve(self.capacity))
+        else {
             self.refuse(&*reply_to, NodeErrorKind::MailboxFull);
             // A handover must still release the old lease when there is no room for the new one.
             if let (Some(release), Some(to)) = (op.release_of(), reply_to.for_release()) {
@@ -241,7 +255,13 @@ impl OperationQueue {
     }
 
     /// Queues an operation with a reserved permit, so it cannot fail for lack of capacity.
-    pub fn post_reserved(&self, permit: QueuePermit, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
+    pub fn post_reserved(
+        &self,
+        permit: QueuePermit,
+        op: impl Into<Arc<Op>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) {
         self.enqueue(op.into(), reply_to, permit, now, usize::MAX);
     }
 
@@ -249,7 +269,14 @@ impl OperationQueue {
     ///
     /// In that case, a lock release within the operation is still queued, provided that the queue
     /// is shorter than `keep`.
-    fn enqueue(&self, op: Arc<Op>, reply_to: Arc<dyn ReplyHandler>, permit: QueuePermit, now: Instant, keep: usize) {
+    fn enqueue(
+        &self,
+        op: Arc<Op>,
+        reply_to: Arc<dyn ReplyHandler>,
+        permit: QueuePermit,
+        now: Instant,
+        keep: usize,
+    ) {
         let mut state = self.state();
         let Some(error_kind) = state.reach.error_kind() else {
             state.queue.push_back(QueuedOp { op, reply_to, posted_at: now, _permit: permit });
@@ -262,9 +289,14 @@ impl OperationQueue {
             }
             return;
         };
-        let keep = if state.reach == Reachability::Silent { keep.max(MAX_RELEASES_WHILE_SILENT) } else { keep };
+        let keep = if state.reach == Reachability::Silent {
+            keep.max(MAX_RELEASES_WHILE_SILENT)
+        } else {
+            keep
+        };
         if state.queue.len() < keep {
-            let entry = QueuedOp { op, reply_to: reply_to.clone(), posted_at: now, _permit: permit };
+            let entry =
+                QueuedOp { op, reply_to: reply_to.clone(), posted_at: now, _permit: permit };
             state.queue.extend(entry.into_release());
         }
         drop(state);
@@ -272,7 +304,11 @@ impl OperationQueue {
     }
 
     fn refuse(&self, reply_to: &dyn ReplyHandler, kind: NodeErrorKind) {
-        reply_to.on_reply(self.node, Reply::Unknown(NodeError { kind, may_have_landed: false }), None);
+        reply_to.on_reply(
+            self.node,
+            Reply::Unknown(NodeError { kind, may_have_landed: false }),
+            None,
+        );
     }
 
     /// Updates the node's reachability. If the node is not up, all queued operations fail, and only
@@ -289,19 +325,24 @@ impl OperationQueue {
                 let queue = std::mem::take(&mut state.queue);
                 // Entries that were queued while the node was unreachable already have their reply.
                 let answered = before.error_kind().is_some();
-                let left_waiting = |entry: &QueuedOp| mutant!("queued-release-is-not-answered") && entry.op.is_release();
+                let left_waiting = |entry: &QueuedOp| {
+                    mutant!("queued-release-is-not-answered") && entry.op.is_release()
+                };
                 let waits = queue.iter().filter(|entry| !answered && !left_waiting(entry));
                 let unanswered = waits.map(|entry| entry.reply_to.clone()).collect();
-                let (kept, dropped): (VecDeque<QueuedOp>, _) = queue
-                    .into_iter()
-                    .partition(|entry| entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl);
+                let (kept, dropped): (VecDeque<QueuedOp>, _) =
+                    queue.into_iter().partition(|entry| {
+                        entry.op.release_of().is_some() && now - entry.posted_at < self.release_ttl
+                    });
                 state.queue = kept.into_iter().filter_map(QueuedOp::into_release).collect();
                 (unanswered, dropped)
             }
         };
         match error_kind {
             None => self.arrived.notify_one(),
-            Some(kind) => unanswered.iter().for_each(|reply_to| self.refuse(&**reply_to, kind.clone())),
+            Some(kind) => {
+                unanswered.iter().for_each(|reply_to| self.refuse(&**reply_to, kind.clone()))
+            }
         }
     }
 
@@ -369,9 +410,14 @@ impl OperationQueue {
 
     /// Returns the next batch of up to `max` operations, provided that the node is up and that
     /// `allows` accepts all of them.
-    pub(super) fn take_if_all(&self, max: usize, allows: impl Fn(&Op) -> bool) -> Option<Vec<QueuedOp>> {
+    pub(super) fn take_if_all(
+        &self,
+        max: usize,
+        allows: impl Fn(&Op) -> bool,
+    ) -> Option<Vec<QueuedOp>> {
         let state = self.state();
-        let may_send = state.reach == Reachability::Up && state.queue.iter().take(max).all(|entry| allows(&entry.op));
+        let may_send = state.reach == Reachability::Up
+            && state.queue.iter().take(max).all(|entry| allows(&entry.op));
         may_send.then(|| self.drain(state, max))
     }
 
@@ -427,7 +473,8 @@ fn reorder_batch(batch: Vec<QueuedOp>) -> Vec<QueuedOp> {
         return batch;
     }
     let mut orders = orders(&batch).into_iter();
-    let (mut first, mut second, mut rest) = (Vec::with_capacity(batch.len()), Vec::with_capacity(sets), Vec::new());
+    let (mut first, mut second, mut rest) =
+        (Vec::with_capacity(batch.len()), Vec::with_capacity(sets), Vec::new());
     for entry in batch {
         match orders.next() {
             Some(SendPriority::First) => first.push(entry),
@@ -452,11 +499,14 @@ enum SendPriority {
 /// Lease values are compared by their short tags. A collision only keeps a release from moving to
 /// the front.
 fn orders(batch: &[QueuedOp]) -> Vec<SendPriority> {
-    let mut in_use: FxHashSet<u64> = FxHashSet::with_capacity_and_hasher(batch.len(), FxBuildHasher);
+    let mut in_use: FxHashSet<u64> =
+        FxHashSet::with_capacity_and_hasher(batch.len(), FxBuildHasher);
     in_use.extend(batch.iter().flat_map(|entry| entry.op.ordered_values()).map(LockValue::tag));
     let overtakes = mutant!("release-overtakes-its-set");
     let order = |entry: &QueuedOp| match &*entry.op {
-        Op::Release { value, .. } if overtakes || !in_use.contains(&value.tag()) => SendPriority::First,
+        Op::Release { value, .. } if overtakes || !in_use.contains(&value.tag()) => {
+            SendPriority::First
+        }
         op if is_plain_set(op) => SendPriority::Second,
         _ => SendPriority::Last,
     };
@@ -465,7 +515,8 @@ fn orders(batch: &[QueuedOp]) -> Vec<SendPriority> {
         return orders;
     }
     let last = batch.iter().zip(&orders).filter(|(_, order)| **order == SendPriority::Last);
-    let in_last: FxHashSet<&str> = last.flat_map(|(entry, _)| entry.op.keys()).map(|key| &**key).collect();
+    let in_last: FxHashSet<&str> =
+        last.flat_map(|(entry, _)| entry.op.keys()).map(|key| &**key).collect();
     for (entry, order) in batch.iter().zip(&mut orders) {
         if *order == SendPriority::Second && in_last.contains(&**entry.op.key()) {
             *order = SendPriority::Last;
@@ -538,7 +589,10 @@ mod tests {
         assert_eq!(mailbox.len(), 3);
         let in_flight = mailbox.take(9);
         drop(second);
-        assert!(mailbox.is_empty() && !mailbox.is_idle(), "in-flight operations keep their permits");
+        assert!(
+            mailbox.is_empty() && !mailbox.is_idle(),
+            "in-flight operations keep their permits"
+        );
         drop(in_flight);
         assert!(mailbox.is_idle(), "every permit is returned");
     }
@@ -553,7 +607,10 @@ mod tests {
         for op in posted {
             mailbox.post(op, log.clone(), now);
         }
-        assert_eq!(ops(&mailbox.take(9)), [release(3), renewal(1), check(2), release(1), release(2)]);
+        assert_eq!(
+            ops(&mailbox.take(9)),
+            [release(3), renewal(1), check(2), release(1), release(2)]
+        );
         let adoption = Op::Adopt { key: "k".into(), old: value(4), new: value(5), ttl };
         for op in [adoption.clone(), release(4), release(5), release(3)] {
             mailbox.post(op, log.clone(), now);
@@ -565,7 +622,9 @@ mod tests {
     #[test]
     fn a_release_does_not_overtake_another_set_of_its_request() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
-        let of = |try_number| LockValue::new(3, Some(AcquireAttemptId { request: 5, attempt: 1, try_number }), None);
+        let of = |try_number| {
+            LockValue::new(3, Some(AcquireAttemptId { request: 5, attempt: 1, try_number }), None)
+        };
         let ttl = Ttl::from_millis(1000, Ttl::LONGEST).unwrap();
         let set = Op::Acquire { key: "k".into(), value: of(2), ttl, bucket: None };
         let earlier = Op::Release { key: "k".into(), value: of(1), wake: None };
@@ -612,19 +671,32 @@ mod tests {
     fn sets_follow_releases_unless_their_key_has_other_operations() {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
         let at = |key: &str, op: Op| match op {
-            Op::Acquire { value, ttl, bucket, .. } => Op::Acquire { key: key.into(), value, ttl, bucket },
+            Op::Acquire { value, ttl, bucket, .. } => {
+                Op::Acquire { key: key.into(), value, ttl, bucket }
+            }
             Op::Release { value, wake, .. } => Op::Release { key: key.into(), value, wake },
             other => other,
         };
         let inspect = |key: &str| Op::Inspect { key: key.into() };
-        let [one, two, three] = [("a", 1), ("b", 2), ("c", 3)].map(|(key, nonce)| at(key, acquire(nonce)));
-        let counted = Op::Acquire { key: "d".into(), value: value(4), ttl: Ttl::LONGEST, bucket: Some(7) };
+        let [one, two, three] =
+            [("a", 1), ("b", 2), ("c", 3)].map(|(key, nonce)| at(key, acquire(nonce)));
+        let counted =
+            Op::Acquire { key: "d".into(), value: value(4), ttl: Ttl::LONGEST, bucket: Some(7) };
         // a is inspected first, b is released afterwards, c is plain, d uses the quorum counter.
-        let posted = [inspect("a"), counted.clone(), one.clone(), two.clone(), at("b", release(2)), three.clone(), release(9)];
+        let posted = [
+            inspect("a"),
+            counted.clone(),
+            one.clone(),
+            two.clone(),
+            at("b", release(2)),
+            three.clone(),
+            release(9),
+        ];
         for op in posted {
             mailbox.post(op, log.clone(), now);
         }
-        let order = [release(9), counted, three.clone(), inspect("a"), one, two, at("b", release(2))];
+        let order =
+            [release(9), counted, three.clone(), inspect("a"), one, two, at("b", release(2))];
         assert_eq!(ops(&mailbox.take(9)), order);
         for op in [three.clone(), release(9)] {
             mailbox.post(op, log.clone(), now);
@@ -649,7 +721,14 @@ mod tests {
 
     fn hand_over(old: u128, new: u128) -> Op {
         let ttl = Ttl::from_millis(1000, Ttl::LONGEST).unwrap();
-        Op::HandOver { key: "k".into(), old: value(old), new: value(new), ttl, bucket: None, wake: wake() }
+        Op::HandOver {
+            key: "k".into(),
+            old: value(old),
+            new: value(new),
+            ttl,
+            bucket: None,
+            wake: wake(),
+        }
     }
 
     #[test]
@@ -658,9 +737,11 @@ mod tests {
         let _set = mailbox.post_acquire(acquire(1), log.clone(), now).unwrap();
         mailbox.post(release(5), log.clone(), now);
         assert!(log.replies.lock().is_empty(), "not refused");
-        let heir = Arc::new(HandoverHandler { waits: ReplyLog::default(), releases: Arc::default() });
+        let heir =
+            Arc::new(HandoverHandler { waits: ReplyLog::default(), releases: Arc::default() });
         assert!(mailbox.post_acquire(hand_over(6, 7), heir.clone(), now).is_none());
-        let full = Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
+        let full =
+            Reply::Unknown(NodeError { kind: NodeErrorKind::MailboxFull, may_have_landed: false });
         assert_eq!(*heir.waits.replies.lock(), [full]);
         let of_the_handover = hand_over(6, 7).release_of().unwrap();
         assert_eq!(ops(&mailbox.take(9)), [release(5), of_the_handover, acquire(1)]);
@@ -699,7 +780,8 @@ mod tests {
         let (mailbox, log, now) = (up(99), Arc::new(ReplyLog::default()), Instant::now());
         mailbox.post(acquire(1), log.clone(), now);
         mailbox.post(release(2), log.clone(), now);
-        let answered = || log.replies.lock().iter().filter(|reply| matches!(reply, Reply::Unknown(_))).count();
+        let answered =
+            || log.replies.lock().iter().filter(|reply| matches!(reply, Reply::Unknown(_))).count();
         mailbox.set_reach(Reachability::Silent, now);
         assert_eq!(answered(), 2, "both operations fail without waiting for the node");
         mailbox.post(acquire(3), log.clone(), now);

@@ -11,7 +11,8 @@ use fred::clients::Client;
 use fred::error::{Error, ErrorKind};
 use fred::interfaces::{ClientLike, EventInterface, PubsubInterface};
 use fred::types::config::{
-    Config, ConnectionConfig, PerformanceConfig, Server, ServerConfig, TlsConnector, UnresponsiveConfig,
+    Config, ConnectionConfig, PerformanceConfig, Server, ServerConfig, TlsConnector,
+    UnresponsiveConfig,
 };
 use fred::types::{Builder, ConnectHandle, Message, RespVersion, Value};
 /// Computes a SHA-1 hex digest. Used for Redis script hashes and public lease IDs.
@@ -61,16 +62,32 @@ impl RedisNode {
     ///
     /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the dedicated
     /// fencing token server.
-    pub fn new(address: &RedisAddress, tls: Option<Arc<NodeTls>>, connect_timeout: Duration, is_lock_node: bool) -> Self {
+    pub fn new(
+        address: &RedisAddress,
+        tls: Option<Arc<NodeTls>>,
+        connect_timeout: Duration,
+        is_lock_node: bool,
+    ) -> Self {
         let scripts = Arc::new(Scripts::with_hasher(sha1));
         // An evicted counter only costs a block of tokens.
         let endpoint = SharedDetectionState::new(address.label().to_string(), is_lock_node);
-        Self { endpoint, address: address.clone(), tls, connect_timeout, scripts, is_lock_node, message_buffer: MESSAGE_BUFFER }
+        Self {
+            endpoint,
+            address: address.clone(),
+            tls,
+            connect_timeout,
+            scripts,
+            is_lock_node,
+            message_buffer: MESSAGE_BUFFER,
+        }
     }
 
     /// Disables the detection of evicted keys, for callers that must not write to the Redis server.
     pub fn ignoring_eviction(self) -> Self {
-        Self { endpoint: SharedDetectionState::new(self.address.label().to_string(), false), ..self }
+        Self {
+            endpoint: SharedDetectionState::new(self.address.label().to_string(), false),
+            ..self
+        }
     }
 
     /// Uses a smaller pub/sub message buffer, which is enough for a short-lived subscriber.
@@ -91,14 +108,21 @@ impl RedisNode {
         let (server, encrypted) = match &self.address.transport {
             Transport::Tcp { host, port, tls } => {
                 // Resolve here, because fred would spend the whole timeout on the first address.
-                let address = tcp_connect::resolve_reachable(host, *port).await.map_err(|error| broken(error.to_string()))?;
+                let address = tcp_connect::resolve_reachable(host, *port)
+                    .await
+                    .map_err(|error| broken(error.to_string()))?;
                 let name = tls.then(|| host.as_str().into());
-                let server = Server { host: address.ip().to_string().into(), port: address.port(), tls_server_name: name };
+                let server = Server {
+                    host: address.ip().to_string().into(),
+                    port: address.port(),
+                    tls_server_name: name,
+                };
                 (ServerConfig::Centralized { server }, *tls)
             }
             Transport::Unix { path } => (ServerConfig::Unix { path: path.clone() }, false),
         };
-        let password = self.address.password.as_ref().map(Password::read).transpose().map_err(broken)?;
+        let password =
+            self.address.password.as_ref().map(Password::read).transpose().map_err(broken)?;
         let password = password.or_else(|| self.address.username.is_some().then(Arc::default));
         Ok(Config {
             version: RespVersion::RESP3,
@@ -107,7 +131,11 @@ impl RedisNode {
             username: self.address.username.clone(),
             password: password.map(|password| password.as_ref().to_owned()),
             database: Some(self.address.database).filter(|number| *number > 0),
-            tls: self.tls.as_ref().filter(|_| encrypted).map(|tls| TlsConnector::from(tls.config()).into()),
+            tls: self
+                .tls
+                .as_ref()
+                .filter(|_| encrypted)
+                .map(|tls| TlsConnector::from(tls.config()).into()),
             ..Config::default()
         })
     }
@@ -197,20 +225,30 @@ fn channel_names(channels: &[PubSubChannel]) -> Vec<String> {
 }
 
 impl PubSubConnection for RedisPubSubConnection {
-    fn subscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>> {
+    fn subscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
         Box::pin(async {
             // fred does not wait for the subscription to be confirmed. The reply to a PING right
             // behind it confirms it, or carries its error.
-            let (sent, answered) =
-                tokio::join!(self.client.subscribe(channel_names(channels)), self.client.ping::<Value>(None));
+            let (sent, answered) = tokio::join!(
+                self.client.subscribe(channel_names(channels)),
+                self.client.ping::<Value>(None)
+            );
             sent.and(answered.map(drop)).map_err(|error| classify_error(&error))
         })
     }
 
-    fn unsubscribe<'a>(&'a self, channels: &'a [PubSubChannel]) -> BoxFuture<'a, Result<(), ConnectionError>> {
+    fn unsubscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
         Box::pin(async {
-            let (sent, answered) =
-                tokio::join!(self.client.unsubscribe(channel_names(channels)), self.client.ping::<Value>(None));
+            let (sent, answered) = tokio::join!(
+                self.client.unsubscribe(channel_names(channels)),
+                self.client.ping::<Value>(None)
+            );
             sent.and(answered.map(drop)).map_err(|error| classify_error(&error))
         })
     }
@@ -234,9 +272,12 @@ impl PubSubConnection for RedisPubSubConnection {
 /// connection is still usable.
 fn classify_error(error: &Error) -> ConnectionError {
     match error.kind() {
-        ErrorKind::IO | ErrorKind::Canceled | ErrorKind::Timeout | ErrorKind::Protocol | ErrorKind::Tls | ErrorKind::Parse => {
-            closed(error)
-        }
+        ErrorKind::IO
+        | ErrorKind::Canceled
+        | ErrorKind::Timeout
+        | ErrorKind::Protocol
+        | ErrorKind::Tls
+        | ErrorKind::Parse => closed(error),
         _ => ConnectionError::Server(error_message(error)),
     }
 }

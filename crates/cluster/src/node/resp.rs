@@ -68,7 +68,9 @@ pub fn read(bytes: &[u8]) -> Result<Option<(RespReply, usize)>, Arc<str>> {
     match reader.answer() {
         Ok(answer) => Ok(Some((answer, reader.at))),
         Err(ParseError::Incomplete) => Ok(None),
-        Err(ParseError::Malformed(what)) => Err(format!("the server violated the RESP2 protocol: {what}").into()),
+        Err(ParseError::Malformed(what)) => {
+            Err(format!("the server violated the RESP2 protocol: {what}").into())
+        }
     }
 }
 
@@ -107,7 +109,9 @@ impl<'a> RespParser<'a> {
             },
             b'*' => match self.length()? {
                 None => Ok(RespValue::Nil),
-                Some(_) if depth == 0 => Err(ParseError::Malformed("the Redis reply has arrays that are nested too deeply")),
+                Some(_) if depth == 0 => Err(ParseError::Malformed(
+                    "the Redis reply has arrays that are nested too deeply",
+                )),
                 Some(length) => self.list(length, depth - 1),
             },
             _ => Err(ParseError::Malformed("the Redis reply has an unknown type marker")),
@@ -127,9 +131,13 @@ impl<'a> RespParser<'a> {
     fn text(&mut self, length: usize) -> Result<&'a [u8], ParseError> {
         let end = self.at + length;
         let (text, line_end) = (self.bytes.get(self.at..end), self.bytes.get(end..end + 2));
-        let (Some(text), Some(line_end)) = (text, line_end) else { return Err(ParseError::Incomplete) };
+        let (Some(text), Some(line_end)) = (text, line_end) else {
+            return Err(ParseError::Incomplete);
+        };
         if line_end != b"\r\n" {
-            return Err(ParseError::Malformed("the Redis reply has a bulk string that is longer than its declared length"));
+            return Err(ParseError::Malformed(
+                "the Redis reply has a bulk string that is longer than its declared length",
+            ));
         }
         self.at = end + 2;
         Ok(text)
@@ -141,7 +149,9 @@ impl<'a> RespParser<'a> {
             -1 => Ok(None),
             number => match usize::try_from(number) {
                 Ok(length) if length <= MAX_LENGTH => Ok(Some(length)),
-                _ => Err(ParseError::Malformed("the Redis reply has a string or array length that is out of range")),
+                _ => Err(ParseError::Malformed(
+                    "the Redis reply has a string or array length that is out of range",
+                )),
             },
         }
     }
@@ -170,7 +180,9 @@ impl<'a> RespParser<'a> {
                 self.at += length + 2;
                 Ok(&rest[..length])
             }
-            Some(_) => Err(ParseError::Malformed("the Redis reply has a line that does not end with CRLF")),
+            Some(_) => {
+                Err(ParseError::Malformed("the Redis reply has a line that does not end with CRLF"))
+            }
         }
     }
 }
@@ -196,7 +208,10 @@ mod tests {
         write_command(&mut out, &["CONFIG", "GET", ""]);
         write_array_header(&mut out, 1);
         write_number(&mut out, u64::MAX);
-        assert_eq!(out, b"*3\r\n$6\r\nCONFIG\r\n$3\r\nGET\r\n$0\r\n\r\n*1\r\n$20\r\n18446744073709551615\r\n");
+        assert_eq!(
+            out,
+            b"*3\r\n$6\r\nCONFIG\r\n$3\r\nGET\r\n$0\r\n\r\n*1\r\n$20\r\n18446744073709551615\r\n"
+        );
     }
 
     #[test]
@@ -239,9 +254,17 @@ mod tests {
     }
 
     fn any_value() -> impl Strategy<Value = RespValue> {
-        let text = prop::collection::vec(any::<u8>(), 0..40).prop_map(|text| RespValue::Bytes(text.into()));
-        let leaf = prop_oneof![any::<i64>().prop_map(RespValue::Integer), text, Just(RespValue::Nil), Just(RespValue::Done)];
-        leaf.prop_recursive(4, 64, 8, |inner| prop::collection::vec(inner, 0..8).prop_map(RespValue::List))
+        let text = prop::collection::vec(any::<u8>(), 0..40)
+            .prop_map(|text| RespValue::Bytes(text.into()));
+        let leaf = prop_oneof![
+            any::<i64>().prop_map(RespValue::Integer),
+            text,
+            Just(RespValue::Nil),
+            Just(RespValue::Done)
+        ];
+        leaf.prop_recursive(4, 64, 8, |inner| {
+            prop::collection::vec(inner, 0..8).prop_map(RespValue::List)
+        })
     }
 
     fn encode_value(value: &RespValue, out: &mut Vec<u8>) {

@@ -12,20 +12,39 @@ use super::{BatchReplies, NodeTimestamp, Op};
 
 /// Decodes the reply of the Lua script that runs a batch of operations into one reply per
 /// operation. Fails if the reply is malformed.
-pub fn decode(asked: &[LuaScriptOperation<'_>], reply: Vec<RespValue>) -> Result<BatchReplies, Arc<str>> {
+pub fn decode(
+    asked: &[LuaScriptOperation<'_>],
+    reply: Vec<RespValue>,
+) -> Result<BatchReplies, Arc<str>> {
     let mut entries = reply.into_iter();
     let Some(time) = time(&mut entries) else {
         return Err("the reply from the Lua batch script does not start with a timestamp".into());
     };
-    let (Some(RespValue::Bytes(record)), Some(RespValue::Bytes(block))) = (entries.next(), entries.next()) else {
-        return Err("the reply from the Lua batch script is missing the node's cluster membership data".into());
+    let (Some(RespValue::Bytes(record)), Some(RespValue::Bytes(block))) =
+        (entries.next(), entries.next())
+    else {
+        return Err(
+            "the reply from the Lua batch script is missing the node's cluster membership data"
+                .into(),
+        );
     };
     if entries.len() != asked.len() {
-        return Err(format!("the Lua batch script returned {} replies for {} operations", entries.len(), asked.len()).into());
+        return Err(format!(
+            "the Lua batch script returned {} replies for {} operations",
+            entries.len(),
+            asked.len()
+        )
+        .into());
     }
     let replies = asked.iter().zip(entries).map(|(asked, raw)| entry(asked.op(), raw)).collect();
     let text = |bytes: &[u8]| Arc::from(String::from_utf8_lossy(bytes));
-    Ok(BatchReplies { time, earlier: Vec::new(), record: text(&record), block: text(&block), replies })
+    Ok(BatchReplies {
+        time,
+        earlier: Vec::new(),
+        record: text(&record),
+        block: text(&block),
+        replies,
+    })
 }
 
 /// Decodes the seconds and microseconds of a `TIME` reply. Returns `None` if they are malformed.
@@ -41,7 +60,9 @@ pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc
         (-2, _) => guard_reply(),
         (_, None) => Reply::Yes,
         // The script returns -1 if it may not publish, which becomes `None`.
-        (number, Some(_)) => Reply::Released { heard: u32::try_from(number.saturating_sub(1)).ok() },
+        (number, Some(_)) => {
+            Reply::Released { heard: u32::try_from(number.saturating_sub(1)).ok() }
+        }
     };
     let all = |numbers: Vec<i64>| Ok(releases.iter().zip(numbers).map(one).collect());
     match reply {
@@ -49,11 +70,17 @@ pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc
         RespValue::List(entries) if entries.len() == releases.len() => {
             let numbers = entries.into_iter().map(|entry| match entry {
                 RespValue::Integer(number) => Ok(number),
-                other => Err(format!("unexpected reply from Redis to a lock release: {other:?}").into()),
+                other => {
+                    Err(format!("unexpected reply from Redis to a lock release: {other:?}").into())
+                }
             });
             numbers.collect::<Result<_, Arc<str>>>().and_then(all)
         }
-        other => Err(format!("unexpected reply from Redis to a batch of {} lock releases: {other:?}", releases.len()).into()),
+        other => Err(format!(
+            "unexpected reply from Redis to a batch of {} lock releases: {other:?}",
+            releases.len()
+        )
+        .into()),
     }
 }
 
@@ -62,7 +89,10 @@ pub fn decode_free(releases: &[&Op], reply: RespValue) -> Result<Vec<Reply>, Arc
 ///
 /// Placeholders block keys while a node recovers. Their exact value and TTL are not needed here.
 fn guard_reply() -> Reply {
-    Reply::Other(StoredLock { value: Some(resync_guard::PREFIX.as_bytes().into()), ..StoredLock::default() })
+    Reply::Other(StoredLock {
+        value: Some(resync_guard::PREFIX.as_bytes().into()),
+        ..StoredLock::default()
+    })
 }
 
 fn number(raw: RespValue) -> Option<u64> {
@@ -77,13 +107,21 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
     match (op, raw) {
         (Op::Tokens { .. } | Op::GiveBlock { .. }, RespValue::List(list)) => decode_tokens(&list),
         (
-            Op::Acquire { bucket: Some(_), .. } | Op::Join { bucket: Some(_), .. } | Op::Half { bucket: Some(_), .. },
+            Op::Acquire { bucket: Some(_), .. }
+            | Op::Join { bucket: Some(_), .. }
+            | Op::Half { bucket: Some(_), .. },
             RespValue::List(list),
         ) if matches!(list[..], [RespValue::Integer(_)]) => match list[..] {
-            [RespValue::Integer(number)] if number > 0 => Reply::Counted { number: number.unsigned_abs() },
-            _ => server_error(format!("the node returned an invalid fencing token counter value: {list:?}")),
+            [RespValue::Integer(number)] if number > 0 => {
+                Reply::Counted { number: number.unsigned_abs() }
+            }
+            _ => server_error(format!(
+                "the node returned an invalid fencing token counter value: {list:?}"
+            )),
         },
-        (Op::HandOver { .. }, RespValue::List(list)) if matches!(list[..], [RespValue::Integer(_), ..]) => {
+        (Op::HandOver { .. }, RespValue::List(list))
+            if matches!(list[..], [RespValue::Integer(_), ..]) =>
+        {
             decode_handover(&list)
         }
         (Op::TellCounters { .. }, RespValue::List(list)) => decode_buckets(&list),
@@ -94,26 +132,45 @@ fn entry(op: &Op, raw: RespValue) -> Reply {
             _ => server_error(format!("unexpected reply from Redis to a lock release: {list:?}")),
         },
         (Op::Keep { .. }, RespValue::List(list)) if matches!(list[..], [RespValue::Integer(_)]) => {
-            Reply::Released { heard: list.into_iter().next().and_then(number).and_then(|heard| heard.try_into().ok()) }
+            Reply::Released {
+                heard: list
+                    .into_iter()
+                    .next()
+                    .and_then(number)
+                    .and_then(|heard| heard.try_into().ok()),
+            }
         }
         (Op::Slots { .. }, RespValue::List(list)) => match list.as_slice() {
             [RespValue::Bytes(taken), RespValue::Integer(left)] => {
                 Reply::Slots { taken: taken.clone(), full_for_ms: time_left(*left) }
             }
-            _ => server_error("unexpected reply from Redis when reading which semaphore slots are taken".to_owned()),
+            _ => server_error(
+                "unexpected reply from Redis when reading which semaphore slots are taken"
+                    .to_owned(),
+            ),
         },
         (Op::ReadNotes { .. }, RespValue::List(list)) => notes(&list),
-        (Op::Scan { .. } | Op::Look { .. } | Op::Lengthen { .. }, RespValue::List(list)) => decode_scan(&list),
+        (Op::Scan { .. } | Op::Look { .. } | Op::Lengthen { .. }, RespValue::List(list)) => {
+            decode_scan(&list)
+        }
         (_, RespValue::Integer(1)) => Reply::Yes,
         (_, RespValue::Integer(0)) => Reply::Absent,
         // Redis 6.2 appends a newline to some errors.
-        (_, RespValue::Bytes(error)) => server_error(String::from_utf8_lossy(&error).trim_end().to_owned()),
+        (_, RespValue::Bytes(error)) => {
+            server_error(String::from_utf8_lossy(&error).trim_end().to_owned())
+        }
         (_, RespValue::List(list)) => match list.as_slice() {
-            [RespValue::Integer(left)] => Reply::Held { left_ms: time_left(*left).unwrap_or(Ttl::LONGEST.as_millis()) },
-            [value @ (RespValue::Bytes(_) | RespValue::Nil), RespValue::Integer(left)] => found(value, time_left(*left), 0),
-            [value @ RespValue::Bytes(_), RespValue::Integer(left), RespValue::Integer(sharers)] => {
-                found(value, time_left(*left), u32::try_from(*sharers).unwrap_or(u32::MAX))
+            [RespValue::Integer(left)] => {
+                Reply::Held { left_ms: time_left(*left).unwrap_or(Ttl::LONGEST.as_millis()) }
             }
+            [value @ (RespValue::Bytes(_) | RespValue::Nil), RespValue::Integer(left)] => {
+                found(value, time_left(*left), 0)
+            }
+            [
+                value @ RespValue::Bytes(_),
+                RespValue::Integer(left),
+                RespValue::Integer(sharers),
+            ] => found(value, time_left(*left), u32::try_from(*sharers).unwrap_or(u32::MAX)),
             _ => server_error("the Lua batch script returned a malformed list".to_owned()),
         },
         (_, raw) => server_error(format!("unexpected reply from the Lua batch script: {raw:?}")),
@@ -125,12 +182,20 @@ fn decode_handover(list: &[RespValue]) -> Reply {
     let of = |released, number, no_vote| Reply::HandedOver { released, number, no_vote };
     match list {
         [RespValue::Integer(found @ (1 | 2))] => of(*found == 1, None, None),
-        [RespValue::Integer(found @ (1 | 2)), RespValue::Integer(number)] => of(*found == 1, (*number).try_into().ok(), None),
+        [RespValue::Integer(found @ (1 | 2)), RespValue::Integer(number)] => {
+            of(*found == 1, (*number).try_into().ok(), None)
+        }
         [RespValue::Integer(found @ (3 | 4)), RespValue::Bytes(error)] => {
             let error = String::from_utf8_lossy(error);
-            of(*found == 3, None, Some(NodeErrorKind::ServerError(text::visible(error.trim_end()).into())))
+            of(
+                *found == 3,
+                None,
+                Some(NodeErrorKind::ServerError(text::visible(error.trim_end()).into())),
+            )
         }
-        _ => server_error(format!("unexpected reply from Redis when passing a released lock to the next waiter: {list:?}")),
+        _ => server_error(format!(
+            "unexpected reply from Redis when passing a released lock to the next waiter: {list:?}"
+        )),
     }
 }
 
@@ -141,15 +206,26 @@ fn decode_buckets(list: &[RespValue]) -> Reply {
         Some((bucket.parse().ok()?, number.parse().ok()?))
     };
     let parse = |base: i64, next: &[u8], numbers: &[u8]| -> Option<Reply> {
-        let numbers = std::str::from_utf8(numbers).ok()?.split(',').filter(|text| !text.is_empty()).map(pair);
+        let numbers =
+            std::str::from_utf8(numbers).ok()?.split(',').filter(|text| !text.is_empty()).map(pair);
         let next = std::str::from_utf8(next).ok()?.into();
-        Some(Reply::Counters { base: base.try_into().ok()?, next, numbers: numbers.collect::<Option<_>>()? })
+        Some(Reply::Counters {
+            base: base.try_into().ok()?,
+            next,
+            numbers: numbers.collect::<Option<_>>()?,
+        })
     };
     match list {
-        [RespValue::Integer(base), RespValue::Bytes(next), RespValue::Bytes(numbers)] => parse(*base, next, numbers),
+        [RespValue::Integer(base), RespValue::Bytes(next), RespValue::Bytes(numbers)] => {
+            parse(*base, next, numbers)
+        }
         _ => None,
     }
-    .unwrap_or_else(|| server_error("unexpected reply from Redis when reading the node's fencing token counters".to_owned()))
+    .unwrap_or_else(|| {
+        server_error(
+            "unexpected reply from Redis when reading the node's fencing token counters".to_owned(),
+        )
+    })
 }
 
 /// Decodes a reply that lists diagnostic reports about waiters and leases. Each entry is a text and
@@ -181,13 +257,21 @@ fn decode_scan(list: &[RespValue]) -> Reply {
             RespValue::Integer(left @ -1..),
             RespValue::Integer(sharers),
         ] => {
-            let value = if let RespValue::Bytes(value) = value { Some(value.clone()) } else { None };
-            let stored = StoredLock { value, left_ms: time_left(*left), sharers: u32::try_from(*sharers).unwrap_or(u32::MAX) };
+            let value =
+                if let RespValue::Bytes(value) = value { Some(value.clone()) } else { None };
+            let stored = StoredLock {
+                value,
+                left_ms: time_left(*left),
+                sharers: u32::try_from(*sharers).unwrap_or(u32::MAX),
+            };
             Some((std::str::from_utf8(key).ok()?.into(), stored))
         }
         _ => None,
     };
-    Reply::Scanned { next: String::from_utf8_lossy(next).into(), locks: locks.chunks(4).filter_map(lock).collect() }
+    Reply::Scanned {
+        next: String::from_utf8_lossy(next).into(),
+        locks: locks.chunks(4).filter_map(lock).collect(),
+    }
 }
 
 /// Decodes the reply of the dedicated fencing token server to a request for tokens.
@@ -196,7 +280,9 @@ fn decode_tokens(list: &[RespValue]) -> Reply {
     match list {
         [RespValue::Integer(last), RespValue::Integer(end), RespValue::Bytes(run_id)] => {
             match ((*last).try_into(), (*end).try_into()) {
-                (Ok(last), Ok(block_end)) => Reply::Tokens { last, block_end, run_id: text(run_id) },
+                (Ok(last), Ok(block_end)) => {
+                    Reply::Tokens { last, block_end, run_id: text(run_id) }
+                }
                 _ => server_error(format!(
                     "the fencing token server returned a negative number (last token: {last}, end of the \
                          reserved token block: {end})"
@@ -222,7 +308,10 @@ fn time_left(pttl: i64) -> Option<u64> {
 
 /// Builds the reply for an operation that failed on the server and may still have taken effect.
 pub fn server_error(what: String) -> Reply {
-    Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(text::visible(&what).into()), may_have_landed: true })
+    Reply::Unknown(NodeError {
+        kind: NodeErrorKind::ServerError(text::visible(&what).into()),
+        may_have_landed: true,
+    })
 }
 
 #[cfg(test)]
@@ -238,14 +327,16 @@ mod tests {
     }
 
     fn reply(entries: Vec<RespValue>) -> Vec<RespValue> {
-        let head = ["1700000000", "42", "a record", "a block"].map(|text| RespValue::Bytes(text.as_bytes().into()));
+        let head = ["1700000000", "42", "a record", "a block"]
+            .map(|text| RespValue::Bytes(text.as_bytes().into()));
         head.into_iter().chain(entries).collect()
     }
 
     #[test]
     fn a_negative_subscriber_count_is_unknown() {
         let wake = Some(ReleaseNotification { sender: "proxy".into() });
-        let release = Op::Release { key: "lock:x".into(), value: LockValue::new(1, None, None), wake };
+        let release =
+            Op::Release { key: "lock:x".into(), value: LockValue::new(1, None, None), wake };
         let replies = decode_free(&[&release], RespValue::List(vec![RespValue::Integer(i64::MIN)]));
         assert_eq!(replies, Ok(vec![Reply::Released { heard: None }]));
     }
@@ -256,19 +347,32 @@ mod tests {
         let tokens = Op::Tokens { key: "c".into(), count: 1 };
         let inspect = inspect();
         let batch = [&inspect, &inspect, &inspect, &tokens].map(LuaScriptOperation::Run);
-        let numbers =
-            RespValue::List(vec![RespValue::Integer(7), RespValue::Integer(100), RespValue::Bytes(b"run".as_slice().into())]);
+        let numbers = RespValue::List(vec![
+            RespValue::Integer(7),
+            RespValue::Integer(100),
+            RespValue::Bytes(b"run".as_slice().into()),
+        ]);
         let error = RespValue::Bytes(b"-OOM command not allowed\r\n".as_slice().into());
-        let raw = vec![RespValue::Integer(0), error, RespValue::List(vec![RespValue::Nil, RespValue::Integer(-1)]), numbers];
+        let raw = vec![
+            RespValue::Integer(0),
+            error,
+            RespValue::List(vec![RespValue::Nil, RespValue::Integer(-1)]),
+            numbers,
+        ];
         let decoded = decode(&batch, reply(raw)).unwrap();
         assert_eq!(decoded.time, NodeTimestamp { micros: 1_700_000_000_000_042 });
         assert_eq!((&*decoded.record, &*decoded.block), ("a record", "a block"));
         assert_eq!(decoded.replies[0], Reply::Absent);
-        let Reply::Unknown(why) = &decoded.replies[1] else { panic!("an error must not be decoded as a refusal") };
+        let Reply::Unknown(why) = &decoded.replies[1] else {
+            panic!("an error must not be decoded as a refusal")
+        };
         assert_eq!(why.kind, NodeErrorKind::ServerError("-OOM command not allowed".into()));
         assert!(why.may_have_landed);
         assert_eq!(decoded.replies[2], Reply::Other(StoredLock::default()));
-        assert_eq!(decoded.replies[3], Reply::Tokens { last: 7, block_end: 100, run_id: "run".into() });
+        assert_eq!(
+            decoded.replies[3],
+            Reply::Tokens { last: 7, block_end: 100, run_id: "run".into() }
+        );
     }
 
     #[test]
@@ -285,7 +389,10 @@ mod tests {
         let value = || ScriptArg::Text(value.as_str());
         let channel = ScriptArg::Channel(channel_number("", "a"));
         assert_eq!(args, [ScriptArg::Text("me"), ScriptArg::Number(1), value(), value(), channel]);
-        assert_eq!(encode_releases(&[&silent], false), [ScriptArg::Text(""), ScriptArg::Number(1), value()]);
+        assert_eq!(
+            encode_releases(&[&silent], false),
+            [ScriptArg::Text(""), ScriptArg::Number(1), value()]
+        );
         let heard = |heard| Reply::Released { heard };
         let list = |of: [i64; 2]| RespValue::List(of.map(RespValue::Integer).to_vec());
         let decoded = |raw| decode_free(&releases, raw).unwrap();
@@ -305,11 +412,22 @@ mod tests {
     #[test]
     fn scan_omits_expired_and_non_utf8_keys() {
         let bytes = |bytes: &[u8]| RespValue::Bytes(bytes.into());
-        let lock = |key: &[u8], left| [bytes(key), bytes(b"v"), RespValue::Integer(left), RespValue::Integer(0)];
-        let locks = [lock(b"lock:a", 5), lock(b"lock:gone", -2), lock(b"lock:\xff", 5), lock(b"lock:b", -1)].concat();
+        let lock = |key: &[u8], left| {
+            [bytes(key), bytes(b"v"), RespValue::Integer(left), RespValue::Integer(0)]
+        };
+        let locks = [
+            lock(b"lock:a", 5),
+            lock(b"lock:gone", -2),
+            lock(b"lock:\xff", 5),
+            lock(b"lock:b", -1),
+        ]
+        .concat();
         let scan = Op::Scan { key: "lock:".into(), from: "0".into(), all: false };
-        let decode_one = |raw| decode(&[LuaScriptOperation::Run(&scan)], reply(vec![raw])).unwrap().replies.remove(0);
-        let stored = |left_ms| StoredLock { value: Some(b"v".as_slice().into()), left_ms, sharers: 0 };
+        let decode_one = |raw| {
+            decode(&[LuaScriptOperation::Run(&scan)], reply(vec![raw])).unwrap().replies.remove(0)
+        };
+        let stored =
+            |left_ms| StoredLock { value: Some(b"v".as_slice().into()), left_ms, sharers: 0 };
         let expected = vec![("lock:a".into(), stored(Some(5))), ("lock:b".into(), stored(None))];
         let decoded = decode_one(RespValue::List(vec![bytes(b"17"), RespValue::List(locks)]));
         assert_eq!(decoded, Reply::Scanned { next: "17".into(), locks: expected });

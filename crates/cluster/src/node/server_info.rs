@@ -10,8 +10,13 @@ use super::resp::RespReply;
 use super::{ConnectionError, ServerInfo, ServerSettings};
 
 /// The Redis settings that the proxy reads with `CONFIG GET` when it connects to a server.
-pub(super) const SETTINGS: [&str; 5] =
-    ["maxmemory-policy", "appendonly", "appendfsync", "no-appendfsync-on-rewrite", "repl-backlog-ttl"];
+pub(super) const SETTINGS: [&str; 5] = [
+    "maxmemory-policy",
+    "appendonly",
+    "appendfsync",
+    "no-appendfsync-on-rewrite",
+    "repl-backlog-ttl",
+];
 
 /// Returns the value of a field in a reply to `INFO`.
 pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
@@ -20,11 +25,17 @@ pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
 
 /// Parses an `INFO` reply into the server's identity, role and settings. Fails if a required field
 /// is missing.
-pub(super) fn parse_info(info: &str, settings: ServerSettings) -> Result<ServerInfo, ConnectionError> {
+pub(super) fn parse_info(
+    info: &str,
+    settings: ServerSettings,
+) -> Result<ServerInfo, ConnectionError> {
     let field = |name: &str| field(info, name);
     let required = |name: &str| {
         field(name).ok_or_else(|| {
-            ConnectionError::Closed(format!("the INFO reply has no `{name}` field; check that this is a Redis server").into())
+            ConnectionError::Closed(
+                format!("the INFO reply has no `{name}` field; check that this is a Redis server")
+                    .into(),
+            )
         })
     };
     let version = match field("valkey_version") {
@@ -39,7 +50,10 @@ pub(super) fn parse_info(info: &str, settings: ServerSettings) -> Result<ServerI
         cluster: field("cluster_enabled") == Some("1"),
         loading: field("loading") == Some("1"),
         replication: parse_replication(info),
-        settings: ServerSettings { eviction: field("maxmemory_policy").map(Arc::from).or(settings.eviction), ..settings },
+        settings: ServerSettings {
+            eviction: field("maxmemory_policy").map(Arc::from).or(settings.eviction),
+            ..settings
+        },
     })
 }
 
@@ -57,7 +71,9 @@ pub(super) fn parse_replication(info: &str) -> ReplicationInfo {
 
 /// Parses the `CONFIG GET` replies for `SETTINGS`, and returns `repl-backlog-ttl` separately. A
 /// refused or missing setting becomes `None`.
-pub(super) fn settings(answers: impl Iterator<Item = RespReply>) -> (ServerSettings, Option<Duration>) {
+pub(super) fn settings(
+    answers: impl Iterator<Item = RespReply>,
+) -> (ServerSettings, Option<Duration>) {
     let mut values = answers.map(|answer| match answer {
         Ok(RespValue::List(pair)) => match pair.as_slice() {
             [_, RespValue::Bytes(value)] => Some(Arc::from(String::from_utf8_lossy(value))),
@@ -67,6 +83,11 @@ pub(super) fn settings(answers: impl Iterator<Item = RespReply>) -> (ServerSetti
     });
     let mut next = || values.next().flatten();
     // In the order of `SETTINGS`.
-    let settings = ServerSettings { eviction: next(), append_only: next(), fsync: next(), no_fsync_on_rewrite: next() };
+    let settings = ServerSettings {
+        eviction: next(),
+        append_only: next(),
+        fsync: next(),
+        no_fsync_on_rewrite: next(),
+    };
     (settings, next().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs))
 }

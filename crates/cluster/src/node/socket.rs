@@ -87,7 +87,9 @@ impl RedisConnection {
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
-        let socket = connect_stream(&address.transport, tls, tcp_user_timeout).await.map_err(|error| closed(&error))?;
+        let socket = connect_stream(&address.transport, tls, tcp_user_timeout)
+            .await
+            .map_err(|error| closed(&error))?;
         let state = SocketState {
             socket,
             outgoing: Vec::new(),
@@ -99,7 +101,12 @@ impl RedisConnection {
             close_waker: None,
         };
         let (state, calls) = (Arc::new(Mutex::new(state)), tokio::sync::Mutex::new(()));
-        let socket = Self { state, calls, planner: PipelinePlanner::new(scripts, is_lock_node), backlog_ttl: Mutex::default() };
+        let socket = Self {
+            state,
+            calls,
+            planner: PipelinePlanner::new(scripts, is_lock_node),
+            backlog_ttl: Mutex::default(),
+        };
         socket.log_in(address).await?;
         Ok(socket)
     }
@@ -117,23 +124,35 @@ impl RedisConnection {
 
     /// Sends `AUTH` and `SELECT`, if the address requires them.
     async fn log_in(&self, address: &RedisAddress) -> Result<(), ConnectionError> {
-        let password =
-            address.password.as_ref().map(Password::read).transpose().map_err(|why| ConnectionError::Closed(why.into()))?;
+        let password = address
+            .password
+            .as_ref()
+            .map(Password::read)
+            .transpose()
+            .map_err(|why| ConnectionError::Closed(why.into()))?;
         let database = address.database.to_string();
         let mut commands: Vec<Vec<&str>> = Vec::new();
         // A named user must authenticate even without a password.
         if address.username.is_some() || password.is_some() {
             let user = address.username.iter().map(String::as_str);
-            commands.push(std::iter::once("AUTH").chain(user).chain([password.as_deref().unwrap_or_default()]).collect());
+            commands.push(
+                std::iter::once("AUTH")
+                    .chain(user)
+                    .chain([password.as_deref().unwrap_or_default()])
+                    .collect(),
+            );
         }
         if address.database > 0 {
             commands.push(vec!["SELECT", &database]);
         }
-        let write = |out: &mut Vec<u8>| commands.iter().for_each(|words| resp::write_command(out, words));
+        let write =
+            |out: &mut Vec<u8>| commands.iter().for_each(|words| resp::write_command(out, words));
         let answers = self.exchange(commands.len(), write).await?;
         match answers.into_iter().find_map(Result::err) {
             // Some servers echo the arguments, which include the password.
-            Some(error) => Err(ConnectionError::Closed(format_error(error.split(", with args").next().unwrap_or_default()))),
+            Some(error) => Err(ConnectionError::Closed(format_error(
+                error.split(", with args").next().unwrap_or_default(),
+            ))),
             None => Ok(()),
         }
     }
@@ -142,13 +161,17 @@ impl RedisConnection {
         let _call = self.calls.lock().await;
         let answers = self.exchange(1 + SETTINGS.len(), |out| {
             resp::write_command(out, &["INFO"]);
-            SETTINGS.iter().for_each(|setting| resp::write_command(out, &["CONFIG", "GET", setting]));
+            SETTINGS
+                .iter()
+                .for_each(|setting| resp::write_command(out, &["CONFIG", "GET", setting]));
         });
         let mut answers = answers.await?.into_iter();
         let info = match answers.next() {
             Some(Ok(RespValue::Bytes(info))) => {
                 let info = String::from_utf8_lossy(&info);
-                info.lines().map(|state| text::visible(state).into_owned() + "\n").collect::<String>()
+                info.lines()
+                    .map(|state| text::visible(state).into_owned() + "\n")
+                    .collect::<String>()
             }
             Some(Err(error)) => return Err(ConnectionError::Server(format_error(&error))),
             _ => {
@@ -181,7 +204,9 @@ impl CommandTransport for RedisConnection {
         let sequence = self.state().begin(write).map_err(ConnectionError::Closed)?;
         let mut cancel_guard = CloseOnCancel { state: &self.state, finished: false };
         let mut answers = Vec::with_capacity(commands);
-        let outcome = poll_fn(|context| self.state().poll_answers(context, sequence, commands, &mut answers)).await;
+        let outcome =
+            poll_fn(|context| self.state().poll_answers(context, sequence, commands, &mut answers))
+                .await;
         cancel_guard.finished = true;
         match outcome {
             Ok(()) => Ok(answers),
@@ -305,7 +330,9 @@ impl SocketState {
             next.wake();
         }
         // The calling task needs no wake-up, because it polls for a close after its reply.
-        if let Some(close_waker) = self.close_waker.take_if(|close_waker| !close_waker.will_wake(context.waker())) {
+        if let Some(close_waker) =
+            self.close_waker.take_if(|close_waker| !close_waker.will_wake(context.waker()))
+        {
             close_waker.wake();
         }
         Poll::Ready(outcome)
@@ -327,18 +354,26 @@ impl SocketState {
                 }
                 None => match (self.poll_receive(context), &sent) {
                     (Poll::Ready(received), _) => received?,
-                    (Poll::Pending, Poll::Ready(Err(error))) => return Poll::Ready(Err(error.to_string().into())),
+                    (Poll::Pending, Poll::Ready(Err(error))) => {
+                        return Poll::Ready(Err(error.to_string().into()));
+                    }
                     (Poll::Pending, _) => return Poll::Pending,
                 },
             }
         }
         // The unsent bytes belong to later round trips, if there are any.
-        if self.in_flight.len() > 1 { Poll::Ready(Ok(())) } else { sent.map_err(|error| error.to_string().into()) }
+        if self.in_flight.len() > 1 {
+            Poll::Ready(Ok(()))
+        } else {
+            sent.map_err(|error| error.to_string().into())
+        }
     }
 
     fn poll_send(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.outgoing.len() {
-            match ready!(Pin::new(&mut self.socket).poll_write(context, &self.outgoing[self.sent..]))? {
+            match ready!(
+                Pin::new(&mut self.socket).poll_write(context, &self.outgoing[self.sent..])
+            )? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 written => self.sent += written,
             }
@@ -363,7 +398,11 @@ impl SocketState {
         if let Some(why) = &self.close_reason {
             return Poll::Ready(why.clone());
         }
-        if !self.close_waker.as_ref().is_some_and(|close_waker| close_waker.will_wake(context.waker())) {
+        if !self
+            .close_waker
+            .as_ref()
+            .is_some_and(|close_waker| close_waker.will_wake(context.waker()))
+        {
             self.close_waker = Some(context.waker().clone());
         }
         if !self.in_flight.is_empty() {
@@ -379,12 +418,20 @@ impl SocketState {
 
     fn unexpected_data_error(&self) -> Arc<str> {
         let data = &self.incoming[..self.incoming.len().min(MAX_QUOTED_BYTES)];
-        format!("the Redis server sent unexpected data: {}", String::from_utf8_lossy(data).trim_end().escape_debug()).into()
+        format!(
+            "the Redis server sent unexpected data: {}",
+            String::from_utf8_lossy(data).trim_end().escape_debug()
+        )
+        .into()
     }
 
     fn close(&mut self, why: Arc<str>) {
         self.close_reason.get_or_insert(why);
-        self.in_flight.iter_mut().chain([&mut self.close_waker]).filter_map(Option::take).for_each(Waker::wake);
+        self.in_flight
+            .iter_mut()
+            .chain([&mut self.close_waker])
+            .filter_map(Option::take)
+            .for_each(Waker::wake);
     }
 }
 
@@ -401,7 +448,9 @@ async fn connect_stream(
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_user_timeout(Some(tcp_user_timeout))?;
     match tls.filter(|_| encrypted) {
-        None if encrypted => Err(io::Error::other("the address uses rediss://, but TLS is not configured")),
+        None if encrypted => {
+            Err(io::Error::other("the address uses rediss://, but TLS is not configured"))
+        }
         None => Ok(Box::new(stream)),
         Some(config) => {
             let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
@@ -428,9 +477,12 @@ mod tests {
     /// Returns a connection and the server's end of it.
     async fn connected() -> (RedisConnection, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = RedisAddress::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
-        let (connection, accepted) =
-            tokio::join!(RedisConnection::open(&address, None, Duration::from_secs(60), scripts(), true), listener.accept());
+        let address =
+            RedisAddress::parse(&format!("redis://{}", listener.local_addr().unwrap())).unwrap();
+        let (connection, accepted) = tokio::join!(
+            RedisConnection::open(&address, None, Duration::from_secs(60), scripts(), true),
+            listener.accept()
+        );
         (connection.unwrap(), accepted.unwrap().0)
     }
 
@@ -451,7 +503,8 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        let (replies, ()) = tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
+        let (replies, ()) =
+            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
         assert_eq!(replies.unwrap().time.micros, 7_000_008);
     }
 
@@ -461,14 +514,18 @@ mod tests {
         let closed = connection.closed();
         drop(peer);
         assert!(!closed.await.is_empty());
-        assert!(matches!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip).await, Err(ConnectionError::Closed(_))));
+        assert!(matches!(
+            connection.call(&[], BatchRoundTripLimit::OneRoundTrip).await,
+            Err(ConnectionError::Closed(_))
+        ));
 
         let (connection, mut peer) = connected().await;
         let hanging_up = async {
             read_request(&mut peer).await;
             drop(peer);
         };
-        let (replies, ()) = tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), hanging_up);
+        let (replies, ()) =
+            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), hanging_up);
         assert!(matches!(replies, Err(ConnectionError::Closed(_))), "{replies:?}");
     }
 
@@ -486,7 +543,8 @@ mod tests {
             read_request(&mut peer).await;
             peer.write_all(&[EMPTY, EMPTY].concat()).await.unwrap();
         };
-        let (replies, ()) = tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
+        let (replies, ()) =
+            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
         assert!(replies.is_ok() || matches!(replies, Err(ConnectionError::Closed(_))));
         let mut next = connection.call(&[], BatchRoundTripLimit::OneRoundTrip);
         tokio::select! {
@@ -505,22 +563,35 @@ mod tests {
             drop(peer);
         };
         let (probe, ()) = tokio::join!(connection.probe(), refusing);
-        assert!(matches!(&probe, Err(ConnectionError::Closed(why)) if why.contains("protected mode")), "{probe:?}");
+        assert!(
+            matches!(&probe, Err(ConnectionError::Closed(why)) if why.contains("protected mode")),
+            "{probe:?}"
+        );
     }
 
     #[tokio::test]
     async fn auth_error_omits_the_password() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = RedisAddress::parse(&format!("redis://user:secret@{}", listener.local_addr().unwrap())).unwrap();
+        let address =
+            RedisAddress::parse(&format!("redis://user:secret@{}", listener.local_addr().unwrap()))
+                .unwrap();
         let refusing = async {
             let mut peer = listener.accept().await.unwrap().0;
             read_request(&mut peer).await;
-            peer.write_all(b"-ERR unknown command `AUTH`, with args beginning with: `user`, `secret`, \r\n").await.unwrap();
+            peer.write_all(
+                b"-ERR unknown command `AUTH`, with args beginning with: `user`, `secret`, \r\n",
+            )
+            .await
+            .unwrap();
             peer
         };
-        let (opened, _peer) =
-            tokio::join!(RedisConnection::open(&address, None, Duration::from_secs(60), scripts(), true), refusing);
-        let Err(ConnectionError::Closed(why)) = opened else { panic!("authentication should have failed") };
+        let (opened, _peer) = tokio::join!(
+            RedisConnection::open(&address, None, Duration::from_secs(60), scripts(), true),
+            refusing
+        );
+        let Err(ConnectionError::Closed(why)) = opened else {
+            panic!("authentication should have failed")
+        };
         assert!(why.contains("unknown command") && !why.contains("secret"), "{why}");
     }
 
@@ -531,8 +602,12 @@ mod tests {
             read_request(&mut peer).await;
             peer.write_all(b"HTTP/1.1 400 Bad Request\r\n").await.unwrap();
         };
-        let (replies, ()) = tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
-        assert!(matches!(&replies, Err(ConnectionError::Closed(why)) if why.contains("RESP2")), "{replies:?}");
+        let (replies, ()) =
+            tokio::join!(connection.call(&[], BatchRoundTripLimit::OneRoundTrip), answering);
+        assert!(
+            matches!(&replies, Err(ConnectionError::Closed(why)) if why.contains("RESP2")),
+            "{replies:?}"
+        );
     }
 
     /// Otherwise the next call would read the cancelled call's reply.
@@ -546,7 +621,10 @@ mod tests {
         }
         peer.write_all(EMPTY).await.unwrap();
         let next = connection.call(&[], BatchRoundTripLimit::OneRoundTrip).await;
-        assert!(matches!(&next, Err(ConnectionError::Closed(why)) if why.contains("cancelled")), "{next:?}");
+        assert!(
+            matches!(&next, Err(ConnectionError::Closed(why)) if why.contains("cancelled")),
+            "{next:?}"
+        );
         assert!(connection.closed().await.contains("cancelled"));
     }
 }

@@ -63,13 +63,17 @@ mod tests {
         let refuses = closed.local_addr().unwrap();
         drop(closed);
         // A listener with a full accept queue, so further connection attempts hang.
-        let silent = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
+        let silent =
+            socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None).unwrap();
         silent.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
         silent.listen(0).unwrap();
         let waits = silent.local_addr().unwrap().as_socket().unwrap();
         let _queue = [TcpStream::connect(waits).await.unwrap()];
         let last = good.local_addr().unwrap();
-        assert_eq!(connect_any(vec![refuses, waits, last]).await.unwrap().peer_addr().unwrap(), last);
+        assert_eq!(
+            connect_any(vec![refuses, waits, last]).await.unwrap().peer_addr().unwrap(),
+            last
+        );
         assert!(connect_any(vec![refuses, refuses]).await.is_err());
         assert!(connect_any(Vec::new()).await.unwrap_err().to_string().contains("no address"));
     }

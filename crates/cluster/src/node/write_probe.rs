@@ -46,7 +46,8 @@ impl WriteProbe {
 
     /// Makes the test writes use the commands and the key prefix of an acquire.
     pub(super) fn test_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
-        self.state().acquire_test = Some(Op::probe_writes(key_prefix, PROBE_KEY, has_quorum_counter));
+        self.state().acquire_test =
+            Some(Op::probe_writes(key_prefix, PROBE_KEY, has_quorum_counter));
     }
 
     /// Returns whether [`Self::test_acquires`] has been called.
@@ -94,7 +95,9 @@ impl ReplyHandler for WriteProbe {
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {
         match reply {
             Reply::Yes | Reply::Absent => self.state().refused = None,
-            Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(why), .. }) => self.state().refused = Some(why),
+            Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(why), .. }) => {
+                self.state().refused = Some(why)
+            }
             // A timeout or a lost connection does not show whether the server accepts writes.
             _ => {}
         }
@@ -109,14 +112,22 @@ mod tests {
     fn failing_server_is_probed_often_until_a_write_succeeds() {
         let (writes, begin) = (WriteProbe::default(), Instant::now());
         let due = |ms| writes.due(begin + Duration::from_millis(ms), true, || 7).is_some();
-        assert!(due(0) && !due(9_999) && due(10_000), "a healthy server is probed at once and every 10 s");
+        assert!(
+            due(0) && !due(9_999) && due(10_000),
+            "a healthy server is probed at once and every 10 s"
+        );
         writes.suspect();
-        assert!(due(10_300) && !due(10_400) && writes.refused().is_none(), "one error may be specific to its key");
-        let full = NodeError { kind: NodeErrorKind::ServerError("OOM".into()), may_have_landed: true };
+        assert!(
+            due(10_300) && !due(10_400) && writes.refused().is_none(),
+            "one error may be specific to its key"
+        );
+        let full =
+            NodeError { kind: NodeErrorKind::ServerError("OOM".into()), may_have_landed: true };
         writes.on_reply(0, Reply::Unknown(full), None);
         assert_eq!(writes.refused().as_deref(), Some("OOM"));
         assert!(due(10_500) && !due(10_600) && due(10_700));
-        let silence = NodeError { kind: NodeErrorKind::Timeout(RETRY_INTERVAL), may_have_landed: true };
+        let silence =
+            NodeError { kind: NodeErrorKind::Timeout(RETRY_INTERVAL), may_have_landed: true };
         writes.on_reply(0, Reply::Unknown(silence), None);
         assert!(writes.refused().is_some());
         writes.on_reply(0, Reply::Yes, None);

@@ -59,11 +59,14 @@ fn expiry(certificate: &CertificateDer<'_>) -> Option<Duration> {
     // contains it, because the validity period is checked first.
     let far = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
     match certificate.verify_for_usage(&[], &[], &[], far, KeyUsage::server_auth(), None, None) {
-        Err(webpki::Error::CertExpired { not_after, .. }) => Some(Duration::from_secs(not_after.as_secs())),
+        Err(webpki::Error::CertExpired { not_after, .. }) => {
+            Some(Duration::from_secs(not_after.as_secs()))
+        }
         _ => None,
     }
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(file).map_err(|error| file_error(file, format!("cannot read a PEM private key: {error}")))
+    PrivateKeyDer::from_pem_file(file)
+        .map_err(|error| file_error(file, format!("cannot read a PEM private key: {error}")))
 }

@@ -15,7 +15,9 @@ use sha2::{Digest, Sha256};
 use tracing::{info, warn};
 use webpki::EndEntityCert;
 
-use super::{TlsError, add_ca_certificates, certificates, earliest_expiry, file_error, private_key};
+use super::{
+    TlsError, add_ca_certificates, certificates, earliest_expiry, file_error, private_key,
+};
 
 /// The paths of the PEM files for the proxy's TLS listeners.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,7 +134,10 @@ impl ServerTlsFiles {
         [hash(&self.cert), hash(&self.key), self.client_ca.as_deref().and_then(hash)]
     }
 
-    fn read(&self, protocols: AlpnProtocols) -> Result<(Arc<ServerConfig>, Option<Duration>), TlsError> {
+    fn read(
+        &self,
+        protocols: AlpnProtocols,
+    ) -> Result<(Arc<ServerConfig>, Option<Duration>), TlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let builder = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
@@ -144,8 +149,11 @@ impl ServerTlsFiles {
                 add_ca_certificates(&mut roots, file)?;
                 // A client certificate is optional, so that a client without one gets a clear error
                 // response instead of a failed handshake.
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider).allow_unauthenticated();
-                builder.with_client_cert_verifier(verifier.build().map_err(|error| file_error(file, error))?)
+                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
+                    .allow_unauthenticated();
+                builder.with_client_cert_verifier(
+                    verifier.build().map_err(|error| file_error(file, error))?,
+                )
             }
         };
         let (chain, key) = (certificates(&self.cert)?, private_key(&self.key)?);
@@ -153,7 +161,10 @@ impl ServerTlsFiles {
         let mut config = builder.with_single_cert(chain, key).map_err(|error| {
             file_error(
                 &self.cert,
-                format!("the certificate cannot be used with the private key in {}: {error}", self.key.display()),
+                format!(
+                    "the certificate cannot be used with the private key in {}: {error}",
+                    self.key.display()
+                ),
             )
         })?;
         config.alpn_protocols = match protocols {
@@ -173,7 +184,10 @@ mod tests {
     use super::*;
 
     fn write(files: &ServerTlsFiles, cert_of: &KeyPair, key: &KeyPair) {
-        let cert = CertificateParams::new(vec!["localhost".to_owned()]).unwrap().self_signed(cert_of).unwrap();
+        let cert = CertificateParams::new(vec!["localhost".to_owned()])
+            .unwrap()
+            .self_signed(cert_of)
+            .unwrap();
         fs::write(&files.cert, cert.pem()).unwrap();
         fs::write(&files.key, key.serialize_pem()).unwrap();
     }
@@ -181,7 +195,11 @@ mod tests {
     #[test]
     fn expiry_is_the_earliest_in_the_chain() {
         let folder = tempfile::tempdir().unwrap();
-        let files = ServerTlsFiles { cert: folder.path().join("cert"), key: folder.path().join("key"), client_ca: None };
+        let files = ServerTlsFiles {
+            cert: folder.path().join("cert"),
+            key: folder.path().join("key"),
+            client_ca: None,
+        };
         let key = KeyPair::generate().unwrap();
         let until = |year| {
             let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
@@ -201,9 +219,12 @@ mod tests {
         let files = ServerTlsFiles { cert: file("cert"), key: file("key"), client_ca: None };
         let (one, other) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
         write(&files, &one, &other);
-        let invalid = ServerTls::open(files.clone(), AlpnProtocols::Both).err().unwrap().to_string();
+        let invalid =
+            ServerTls::open(files.clone(), AlpnProtocols::Both).err().unwrap().to_string();
         assert!(
-            invalid.contains("cert") && invalid.contains("cannot be used with the private key") && invalid.contains("key"),
+            invalid.contains("cert")
+                && invalid.contains("cannot be used with the private key")
+                && invalid.contains("key"),
             "{invalid}"
         );
 

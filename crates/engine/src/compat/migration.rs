@@ -1,6 +1,8 @@
 //! The routing table methods of the migration protocol that could not be aborted.
 
-use crate::routing_table::{MigrationPhase, MigrationTransition, PrefixMigrationError, RoutingTable};
+use crate::routing_table::{
+    MigrationPhase, MigrationTransition, PrefixMigrationError, RoutingTable,
+};
 
 impl RoutingTable {
     #[doc(hidden)]

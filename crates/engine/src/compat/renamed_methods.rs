@@ -217,7 +217,11 @@ impl MembershipView {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `propose_routes`"]
-    pub fn proposal(&self, present: &RoutingTable, next: &Arc<RoutingTable>) -> Option<(NodeIndex, MembershipRecordChange)> {
+    pub fn proposal(
+        &self,
+        present: &RoutingTable,
+        next: &Arc<RoutingTable>,
+    ) -> Option<(NodeIndex, MembershipRecordChange)> {
         self.propose_routes(present, next)
     }
 
@@ -259,7 +263,12 @@ impl MembershipView {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `admission_change`"]
-    pub fn admission(&self, node: NodeIndex, recovery_id: &str, block_end: Option<Arc<str>>) -> Option<MembershipRecordChange> {
+    pub fn admission(
+        &self,
+        node: NodeIndex,
+        recovery_id: &str,
+        block_end: Option<Arc<str>>,
+    ) -> Option<MembershipRecordChange> {
         self.admission_change(node, recovery_id, block_end)
     }
 
@@ -341,7 +350,12 @@ impl RenewalSchedule {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `request_renewal`"]
-    pub fn asked(&mut self, ttl: Option<Ttl>, now: Duration, last_message: Duration) -> Result<Ttl, RenewalBlocker> {
+    pub fn asked(
+        &mut self,
+        ttl: Option<Ttl>,
+        now: Duration,
+        last_message: Duration,
+    ) -> Result<Ttl, RenewalBlocker> {
         self.request_renewal(ttl, now, last_message)
     }
 }
@@ -361,7 +375,11 @@ impl ResyncState {
 
     #[doc(hidden)]
     #[deprecated = "renamed to `next_writes`"]
-    pub fn next(&self, held: &SourceNodeLocks, random_suffix: impl FnMut() -> Arc<str>) -> Vec<(Arc<str>, ResyncOp)> {
+    pub fn next(
+        &self,
+        held: &SourceNodeLocks,
+        random_suffix: impl FnMut() -> Arc<str>,
+    ) -> Vec<(Arc<str>, ResyncOp)> {
         self.next_writes(held, random_suffix)
     }
 }

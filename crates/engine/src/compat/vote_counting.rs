@@ -8,7 +8,8 @@ use crate::node_incarnation::IncarnationView;
 use crate::quorum::NodeIndex;
 use crate::reply::Reply;
 use crate::round::{
-    AcquireRound, AcquireStep, LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy, SharedHolder, SharedHolderQuery,
+    AcquireRound, AcquireStep, LeaseRound, LeaseVerdict, LockHolderQuery, LockOccupancy,
+    SharedHolder, SharedHolderQuery,
 };
 use crate::semaphore::{SemaphoreSlotQuery, SlotAvailability};
 use crate::vote_tally::{VoteTally, VoterEligibility};
@@ -31,7 +32,12 @@ fn announced<T: Clone>(tally: &VoteTally<T>, node: NodeIndex) -> Option<Membersh
 
 impl AcquireRound {
     #[doc(hidden)]
-    pub fn on_reply(&mut self, node: NodeIndex, reply: Reply, counts: MembershipProof) -> AcquireStep {
+    pub fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        counts: MembershipProof,
+    ) -> AcquireStep {
         self.record(node, reply, Some(counts))
     }
 }

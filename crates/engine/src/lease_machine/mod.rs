@@ -83,7 +83,9 @@ impl KeyMachine {
             votes: LeaseVotes::new(entry.serving, operation.ends_lease()),
             later_votes: None,
             step: Some(Step::Primary),
-            verdict: Verdict::held(entry.mode == HoldMode::Shared || matches!(operation, LeaseOperation::Downgrade(_))),
+            verdict: Verdict::held(
+                entry.mode == HoldMode::Shared || matches!(operation, LeaseOperation::Downgrade(_)),
+            ),
             is_applied: false,
             used_fallback: false,
             missing: Vec::new(),
@@ -99,7 +101,10 @@ impl KeyMachine {
     pub fn start(&self, actions: &mut Vec<Action>) -> NodeRequest {
         if self.operation == LeaseOperation::Delete {
             // The lease is already revoked on a quorum, so no vote has to precede its tombstone.
-            actions.push(Action::Notify(GroupRole::Serving, NodeRequest::Tombstone(TombstoneKind::Deleted)));
+            actions.push(Action::Notify(
+                GroupRole::Serving,
+                NodeRequest::Tombstone(TombstoneKind::Deleted),
+            ));
         }
         self.operation.primary_request(self.entry.mode)
     }
@@ -150,7 +155,10 @@ impl KeyMachine {
     }
 
     fn deciding_votes(&self) -> &LeaseVotes {
-        self.later_votes.as_deref().filter(|_| matches!(self.verdict.outcome, Outcome::Undecided(_))).unwrap_or(&self.votes)
+        self.later_votes
+            .as_deref()
+            .filter(|_| matches!(self.verdict.outcome, Outcome::Undecided(_)))
+            .unwrap_or(&self.votes)
     }
 
     /// Records a node's reply to `step`, and appends the resulting work to `actions`.
@@ -158,23 +166,37 @@ impl KeyMachine {
     pub fn record(&mut self, step: Step, response: NodeResponse, actions: &mut Vec<Action>) {
         match step {
             Step::Primary | Step::Fallback => self.record_in_serving_group(step, response, actions),
-            Step::Tombstone | Step::Destination if self.step == Some(step) => self.record_later_step(step, response, actions),
+            Step::Tombstone | Step::Destination if self.step == Some(step) => {
+                self.record_later_step(step, response, actions)
+            }
             Step::Tombstone | Step::Destination => {}
         }
     }
 
-    fn record_in_serving_group(&mut self, step: Step, response: NodeResponse, actions: &mut Vec<Action>) {
+    fn record_in_serving_group(
+        &mut self,
+        step: Step,
+        response: NodeResponse,
+        actions: &mut Vec<Action>,
+    ) {
         let NodeResponse { node, mut reply, proof, node_us } = response;
         // The fallback also finds the forms that the primary request could not.
         let is_superseded = self.used_fallback && step == Step::Primary;
-        if is_superseded && (!self.operation.ends_lease() || matches!(reply, Reply::Absent | Reply::Other(_))) {
+        if is_superseded
+            && (!self.operation.ends_lease() || matches!(reply, Reply::Absent | Reply::Other(_)))
+        {
             return;
         }
         if let (Some(ttl), Step::Primary) = (self.operation.ttl(), step) {
             match &reply {
-                Reply::Absent if mutant!("renewal-counts-healed-nodes") => reply = Reply::Held { left_ms: ttl.as_millis() },
+                Reply::Absent if mutant!("renewal-counts-healed-nodes") => {
+                    reply = Reply::Held { left_ms: ttl.as_millis() }
+                }
                 Reply::Absent => self.missing.extend(node_us.map(|node_us| (node, node_us))),
-                Reply::Other(stored) if stored.sharers > 0 && stored.is(self.operation.new_value(&self.entry.value)) => {
+                Reply::Other(stored)
+                    if stored.sharers > 0
+                        && stored.is(self.operation.new_value(&self.entry.value)) =>
+                {
                     // The node stores the lease as downgraded, and has extended it.
                     self.verdict.is_shared = true;
                     reply = Reply::Held { left_ms: stored.left_ms.unwrap_or_default() };
@@ -202,7 +224,9 @@ impl KeyMachine {
         let fallback = match decision {
             Decision::Held => None,
             Decision::Unknown if !self.operation.ends_lease() || !self.votes.has_mismatch() => None,
-            Decision::NotHeld(_) | Decision::Unknown => self.operation.fallback_request(self.entry.mode),
+            Decision::NotHeld(_) | Decision::Unknown => {
+                self.operation.fallback_request(self.entry.mode)
+            }
         };
         let Some(request) = fallback else { return self.conclude_serving_group(decision, actions) };
         if self.operation.ttl().is_some() && mutant!("renewal-deletes-when-lost") {
@@ -218,7 +242,9 @@ impl KeyMachine {
         match self.votes.decide(&self.entry.value, is_read) {
             None => {}
             // The lease is stored, but the failed request has not extended it.
-            Some(Decision::Held) if is_read => self.conclude_serving_group(Decision::Unknown, actions),
+            Some(Decision::Held) if is_read => {
+                self.conclude_serving_group(Decision::Unknown, actions)
+            }
             Some(decision) => self.conclude_serving_group(decision, actions),
         }
     }
@@ -229,7 +255,8 @@ impl KeyMachine {
             Decision::Held => {
                 self.is_applied = true;
                 let at_least_ms = self.operation.ttl().map_or(0, |ttl| ttl.as_millis());
-                self.verdict.left_ms = reports_time.then(|| self.votes.held_ms(at_least_ms)).flatten();
+                self.verdict.left_ms =
+                    reports_time.then(|| self.votes.held_ms(at_least_ms)).flatten();
             }
             Decision::NotHeld(loss) => {
                 self.verdict.outcome = Outcome::NotHeld(loss);
@@ -250,18 +277,31 @@ impl KeyMachine {
     }
 
     fn tombstone_after_quorum(&self) -> Option<TombstoneKind> {
-        self.operation.tombstone().filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"))
+        self.operation
+            .tombstone()
+            .filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"))
     }
 
     /// Ends the tombstone step if no node has a copy left, or sends the tombstone once one may.
     fn make_final(&mut self, actions: &mut Vec<Action>) {
-        let Some(kind) = self.tombstone_after_quorum().filter(|_| self.step == Some(Step::Tombstone)) else { return };
+        let Some(kind) =
+            self.tombstone_after_quorum().filter(|_| self.step == Some(Step::Tombstone))
+        else {
+            return;
+        };
         let is_required = self.entry.may_receive_copies || self.operation == LeaseOperation::Revoke;
         // A missing key does not count as ended, because a repair can be on its way to that node.
         if !is_required && self.votes.is_unanimous() {
             self.start_destination_step(actions);
-        } else if self.later_votes.is_none() && (is_required || self.is_overdue || !self.votes.may_be_unanimous()) {
-            self.start_later_step(Step::Tombstone, self.entry.serving, NodeRequest::Tombstone(kind), actions);
+        } else if self.later_votes.is_none()
+            && (is_required || self.is_overdue || !self.votes.may_be_unanimous())
+        {
+            self.start_later_step(
+                Step::Tombstone,
+                self.entry.serving,
+                NodeRequest::Tombstone(kind),
+                actions,
+            );
         }
     }
 
@@ -279,7 +319,8 @@ impl KeyMachine {
         }
         self.make_final(actions);
         // The caller wakes the next waiter itself when it starts a plain exclusive release.
-        let is_plain = !self.used_fallback && self.operation.primary_request(self.entry.mode) == NodeRequest::Release;
+        let is_plain = !self.used_fallback
+            && self.operation.primary_request(self.entry.mode) == NodeRequest::Release;
         if self.needs_wake_up && !is_plain && self.votes.is_freed() {
             self.needs_wake_up = false;
             actions.push(Action::WakeWaiters);
@@ -293,14 +334,23 @@ impl KeyMachine {
             match self.operation.ttl().filter(|_| self.is_applied) {
                 Some(_) if mutant!("moving-lease-stays-behind") => return,
                 Some(ttl) => NodeRequest::Copy(self.verdict.mode(), ttl),
-                None if self.verdict.left_ms.is_none() || mutant!("checked-lease-stays-behind") => return,
+                None if self.verdict.left_ms.is_none() || mutant!("checked-lease-stays-behind") => {
+                    return;
+                }
                 None => NodeRequest::Check,
             }
         } else if self.is_applied || self.is_gone_from_source() {
             // The tombstone goes first, so that a delayed copy cannot arrive between the two.
-            let kind = self.operation.tombstone().filter(|_| !mutant!("destination-gets-no-tombstone"));
-            let kind = kind.map(|kind| if kind == TombstoneKind::Released { TombstoneKind::ReleasedInSource } else { kind });
-            actions.extend(kind.map(|kind| Action::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind))));
+            let kind =
+                self.operation.tombstone().filter(|_| !mutant!("destination-gets-no-tombstone"));
+            let kind = kind.map(|kind| {
+                if kind == TombstoneKind::Released { TombstoneKind::ReleasedInSource } else { kind }
+            });
+            actions.extend(
+                kind.map(|kind| {
+                    Action::Notify(GroupRole::Destination, NodeRequest::Tombstone(kind))
+                }),
+            );
             self.operation.request_for_any_mode()
         } else {
             return;
@@ -314,18 +364,28 @@ impl KeyMachine {
     /// Returns whether the holder is releasing a lease of which the source group has no copy.
     /// An earlier release may have reached only that group.
     fn is_gone_from_source(&self) -> bool {
-        self.operation == LeaseOperation::Release(ReleasedBy::Holder) && !self.votes.has_copy(&self.entry.value)
+        self.operation == LeaseOperation::Release(ReleasedBy::Holder)
+            && !self.votes.has_copy(&self.entry.value)
     }
 
-    fn start_later_step(&mut self, step: Step, quorum: Quorum, request: NodeRequest, actions: &mut Vec<Action>) {
-        (self.step, self.later_votes) = (Some(step), Some(Box::new(LeaseVotes::new(quorum, false))));
+    fn start_later_step(
+        &mut self,
+        step: Step,
+        quorum: Quorum,
+        request: NodeRequest,
+        actions: &mut Vec<Action>,
+    ) {
+        (self.step, self.later_votes) =
+            (Some(step), Some(Box::new(LeaseVotes::new(quorum, false))));
         actions.push(Action::Send(step, request));
     }
 
     fn record_later_step(&mut self, step: Step, response: NodeResponse, actions: &mut Vec<Action>) {
         let Some(votes) = &mut self.later_votes else { return };
         // A node that was resynced since it ended the lease may have received it again.
-        let proof = response.proof.filter(|proof| step != Step::Tombstone || self.votes.confirmers_kept_data(proof));
+        let proof = response
+            .proof
+            .filter(|proof| step != Step::Tombstone || self.votes.confirmers_kept_data(proof));
         votes.record(response.node, response.reply, proof);
         let is_copy = self.is_applied && self.operation.ttl().is_some();
         if !self.operation.ends_lease() && !is_copy {
@@ -335,7 +395,8 @@ impl KeyMachine {
             }
             return;
         }
-        let decision = if is_copy { votes.decide(&self.entry.value, false) } else { votes.decide_reached() };
+        let decision =
+            if is_copy { votes.decide(&self.entry.value, false) } else { votes.decide_reached() };
         match decision {
             None => {}
             Some(Decision::Held) if step == Step::Tombstone => self.start_destination_step(actions),
@@ -345,13 +406,19 @@ impl KeyMachine {
                 let value = &self.entry.value;
                 let is_final = match self.operation {
                     LeaseOperation::Release(ReleasedBy::Holder) => !votes.has_copy(value),
-                    LeaseOperation::Release(ReleasedBy::Session) => votes.decide(value, false) == Some(Decision::Held),
+                    LeaseOperation::Release(ReleasedBy::Session) => {
+                        votes.decide(value, false) == Some(Decision::Held)
+                    }
                     _ => false,
                 };
                 if is_final && !mutant!("destination-gets-no-tombstone") {
-                    actions.push(Action::Notify(GroupRole::Destination, NodeRequest::Tombstone(TombstoneKind::Released)));
+                    actions.push(Action::Notify(
+                        GroupRole::Destination,
+                        NodeRequest::Tombstone(TombstoneKind::Released),
+                    ));
                 }
-                (self.verdict.destination_ms, self.step) = (self.operation.ttl().map(|ttl| ttl.as_millis()), None);
+                (self.verdict.destination_ms, self.step) =
+                    (self.operation.ttl().map(|ttl| ttl.as_millis()), None);
             }
             Some(Decision::NotHeld(_) | Decision::Unknown) => {
                 (self.verdict.outcome, self.step) = (Outcome::Undecided(step.group()), None);
@@ -363,7 +430,9 @@ impl KeyMachine {
     /// revoked form. Returns the entry's value if the operation does not replace it.
     pub fn new_value(&self) -> LockValue {
         match self.operation {
-            LeaseOperation::Revoke | LeaseOperation::Delete => self.entry.value.in_form(LeaseForm::Revoked),
+            LeaseOperation::Revoke | LeaseOperation::Delete => {
+                self.entry.value.in_form(LeaseForm::Revoked)
+            }
             LeaseOperation::MinimumHold(_) => self.entry.value.in_form(LeaseForm::MinimumHold),
             _ => self.operation.new_value(&self.entry.value).clone(),
         }

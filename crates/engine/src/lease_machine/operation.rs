@@ -135,7 +135,9 @@ impl LeaseOperation {
 
     pub(super) fn tombstone(&self) -> Option<TombstoneKind> {
         match self {
-            Self::Release(ReleasedBy::Holder | ReleasedBy::Session) => Some(TombstoneKind::Released),
+            Self::Release(ReleasedBy::Holder | ReleasedBy::Session) => {
+                Some(TombstoneKind::Released)
+            }
             Self::Revoke | Self::MinimumHold(_) => Some(TombstoneKind::Closed),
             Self::Delete => Some(TombstoneKind::Deleted),
             _ => None,
@@ -176,7 +178,8 @@ impl LeaseOperation {
         match self {
             Self::Renew(_) | Self::Downgrade(_) | Self::Adopt(..) => Some(NodeRequest::Check),
             Self::Release(ReleasedBy::Holder | ReleasedBy::Session) => {
-                Some(self.request_for_any_mode()).filter(|request| *request != self.primary_request(mode))
+                Some(self.request_for_any_mode())
+                    .filter(|request| *request != self.primary_request(mode))
             }
             _ => None,
         }

@@ -5,8 +5,10 @@ use crate::reply::{NodeError, NodeErrorKind, StoredLock};
 
 const HELD: Reply = Reply::Held { left_ms: 900 };
 const RELEASED: Reply = Reply::Released { heard: Some(0) };
-const DOWN: Reply = Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed: false });
-const LOST_REPLY: Reply = Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed: true });
+const DOWN: Reply =
+    Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed: false });
+const LOST_REPLY: Reply =
+    Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed: true });
 const UNDECIDED: Outcome = Outcome::Undecided(GroupRole::Serving);
 
 fn ttl() -> Ttl {
@@ -22,7 +24,11 @@ fn adopted() -> LockValue {
 }
 
 fn other(value: &LockValue, sharers: u32) -> Reply {
-    Reply::Other(StoredLock { value: Some(value.as_str().as_bytes().into()), left_ms: Some(500), sharers })
+    Reply::Other(StoredLock {
+        value: Some(value.as_str().as_bytes().into()),
+        left_ms: Some(500),
+        sharers,
+    })
 }
 
 /// An operation on an exclusive lease in groups of three nodes.
@@ -32,20 +38,31 @@ impl Run {
     fn new(operation: LeaseOperation, is_migrating: bool) -> Self {
         let serving = Quorum::of(3).unwrap();
         let destination = is_migrating.then_some(serving);
-        let entry = LeaseEntry { value: value(), mode: HoldMode::Alone, serving, destination, may_receive_copies: false };
+        let entry = LeaseEntry {
+            value: value(),
+            mode: HoldMode::Alone,
+            serving,
+            destination,
+            may_receive_copies: false,
+        };
         Self(KeyMachine::new(operation, entry))
     }
 
     fn reply(&mut self, step: Step, node: NodeIndex, reply: Reply) -> Vec<Action> {
         let (mut actions, has_replied) = (Vec::new(), !matches!(reply, Reply::Unknown(_)));
-        let (proof, node_us) = (has_replied.then(MembershipProof::default), has_replied.then_some(5));
+        let (proof, node_us) =
+            (has_replied.then(MembershipProof::default), has_replied.then_some(5));
         self.0.record(step, NodeResponse { node, reply, proof, node_us }, &mut actions);
         actions
     }
 
     /// Delivers one reply per node, in node order.
     fn replies<const N: usize>(&mut self, step: Step, replies: [Reply; N]) -> Vec<Action> {
-        replies.into_iter().enumerate().flat_map(|(node, reply)| self.reply(step, node, reply)).collect()
+        replies
+            .into_iter()
+            .enumerate()
+            .flat_map(|(node, reply)| self.reply(step, node, reply))
+            .collect()
     }
 
     fn verdict(&self) -> Verdict {
@@ -61,13 +78,17 @@ fn tombstone(role: GroupRole, kind: TombstoneKind) -> Action {
     Action::Notify(role, NodeRequest::Tombstone(kind))
 }
 
-const STORE_TOMBSTONE: Action = Action::Send(Step::Tombstone, NodeRequest::Tombstone(TombstoneKind::Released));
+const STORE_TOMBSTONE: Action =
+    Action::Send(Step::Tombstone, NodeRequest::Tombstone(TombstoneKind::Released));
 
 #[test]
 fn a_release_that_reaches_every_node_needs_no_tombstone() {
     let mut run = Run::new(release(), false);
     assert_eq!((run.replies(Step::Primary, [RELEASED, RELEASED]), run.0.verdict()), (vec![], None));
-    assert_eq!((run.reply(Step::Primary, 2, RELEASED), run.verdict().outcome), (vec![], Outcome::Held));
+    assert_eq!(
+        (run.reply(Step::Primary, 2, RELEASED), run.verdict().outcome),
+        (vec![], Outcome::Held)
+    );
 }
 
 #[test]
@@ -75,7 +96,10 @@ fn a_release_that_misses_a_node_succeeds_only_with_its_tombstone_on_a_quorum() {
     for last in [Reply::Absent, DOWN] {
         for (second, outcome) in [(Reply::Yes, Outcome::Held), (DOWN, UNDECIDED)] {
             let mut run = Run::new(release(), false);
-            assert_eq!(run.replies(Step::Primary, [RELEASED, RELEASED, last.clone()]), [STORE_TOMBSTONE]);
+            assert_eq!(
+                run.replies(Step::Primary, [RELEASED, RELEASED, last.clone()]),
+                [STORE_TOMBSTONE]
+            );
             assert_eq!(run.0.verdict(), None);
             run.replies(Step::Tombstone, [Reply::Yes, second, DOWN]);
             assert_eq!(run.verdict().outcome, outcome);
@@ -89,7 +113,10 @@ fn a_slow_node_is_skipped_only_after_the_quorum_and_can_still_complete_the_relea
     run.0.skip_slow_nodes(&mut actions);
     assert_eq!(actions, []);
     assert_eq!(run.replies(Step::Primary, [RELEASED, RELEASED]), [STORE_TOMBSTONE]);
-    assert_eq!((run.reply(Step::Primary, 2, RELEASED), run.verdict().outcome), (vec![], Outcome::Held));
+    assert_eq!(
+        (run.reply(Step::Primary, 2, RELEASED), run.verdict().outcome),
+        (vec![], Outcome::Held)
+    );
 }
 
 #[test]
@@ -98,7 +125,11 @@ fn a_tombstone_does_not_count_after_a_releasing_node_has_lost_its_data() {
     run.replies(Step::Primary, [RELEASED, RELEASED, DOWN]);
     let proof = Some(MembershipProof { names: IncarnationView::new([1, 0, 0]), block_end: 0 });
     for node in 0..3 {
-        run.0.record(Step::Tombstone, NodeResponse { node, reply: Reply::Yes, proof, node_us: Some(5) }, &mut Vec::new());
+        run.0.record(
+            Step::Tombstone,
+            NodeResponse { node, reply: Reply::Yes, proof, node_us: Some(5) },
+            &mut Vec::new(),
+        );
     }
     assert_eq!(run.verdict().outcome, UNDECIDED);
 }
@@ -125,7 +156,10 @@ fn a_partly_downgraded_lease_is_released_in_two_steps() {
 fn a_release_whose_reply_was_lost_is_not_denied_by_its_fallback() {
     let mut run = Run::new(release(), false);
     run.replies(Step::Primary, [RELEASED, LOST_REPLY, Reply::Absent]);
-    run.replies(Step::Fallback, [Reply::Absent, other(&LockValue::with_head(9 << 32, None, None), 0), Reply::Absent]);
+    run.replies(
+        Step::Fallback,
+        [Reply::Absent, other(&LockValue::with_head(9 << 32, None, None), 0), Reply::Absent],
+    );
     assert_eq!(run.verdict().outcome, UNDECIDED);
 }
 
@@ -137,15 +171,24 @@ fn a_later_version_denies_only_with_a_quorum() {
         run.verdict().outcome
     };
     assert_eq!(check([other(&adopted(), 0), HELD, Reply::Absent]), UNDECIDED);
-    assert_eq!(check([other(&adopted(), 0), HELD, other(&adopted(), 1)]), Outcome::NotHeld(Loss::Adopted));
-    assert_eq!(check([other(&adopted(), 0), Reply::Absent, Reply::Absent]), Outcome::NotHeld(Loss::Missing));
+    assert_eq!(
+        check([other(&adopted(), 0), HELD, other(&adopted(), 1)]),
+        Outcome::NotHeld(Loss::Adopted)
+    );
+    assert_eq!(
+        check([other(&adopted(), 0), Reply::Absent, Reply::Absent]),
+        Outcome::NotHeld(Loss::Missing)
+    );
 }
 
 #[test]
 fn a_renewal_counts_both_modes_and_repairs_as_shared() {
     let mut run = Run::new(LeaseOperation::Renew(ttl()), false);
     let actions = run.replies(Step::Primary, [Reply::Absent, HELD, other(&value(), 1)]);
-    assert_eq!(actions, [Action::Repair { node: 0, mode: HoldMode::Shared, ends_at_us: 1_000_005 }]);
+    assert_eq!(
+        actions,
+        [Action::Repair { node: 0, mode: HoldMode::Shared, ends_at_us: 1_000_005 }]
+    );
     assert_eq!(run.verdict(), Verdict { left_ms: Some(1_000), ..Verdict::held(true) });
 }
 
@@ -153,26 +196,40 @@ fn a_renewal_counts_both_modes_and_repairs_as_shared() {
 fn a_revoked_lease_gets_only_the_time_that_both_groups_guarantee() {
     let revoked = || other(&value().in_form(LeaseForm::Revoked), 0);
     let mut run = Run::new(LeaseOperation::Renew(ttl()), true);
-    assert_eq!(run.replies(Step::Primary, [revoked(), revoked()]), [Action::Send(Step::Fallback, NodeRequest::Check)]);
+    assert_eq!(
+        run.replies(Step::Primary, [revoked(), revoked()]),
+        [Action::Send(Step::Fallback, NodeRequest::Check)]
+    );
     let actions = run.replies(Step::Fallback, [revoked(), Reply::Absent, HELD]);
     assert_eq!(actions, [Action::Send(Step::Destination, NodeRequest::Check)]);
     run.replies(Step::Destination, [DOWN, Reply::Absent]);
     let verdict = run.verdict();
     assert!(verdict.outcome == Outcome::NotHeld(Loss::Revoked) && verdict.depends_on_commit());
-    assert_eq!([0, 200, 9_000].map(|ms| verdict.with_commit_in(ms).left_ms), [Some(0), Some(200), Some(500)]);
+    assert_eq!(
+        [0, 200, 9_000].map(|ms| verdict.with_commit_in(ms).left_ms),
+        [Some(0), Some(200), Some(500)]
+    );
 }
 
 #[test]
 fn a_revocation_awaits_its_tombstone_and_the_destination() {
     let mut run = Run::new(LeaseOperation::Revoke, true);
     let actions = run.replies(Step::Primary, [HELD, HELD, HELD]);
-    assert_eq!(actions, [Action::Send(Step::Tombstone, NodeRequest::Tombstone(TombstoneKind::Closed))]);
+    assert_eq!(
+        actions,
+        [Action::Send(Step::Tombstone, NodeRequest::Tombstone(TombstoneKind::Closed))]
+    );
     let actions = run.replies(Step::Tombstone, [Reply::Yes, Reply::Yes]);
-    let expected =
-        [tombstone(GroupRole::Destination, TombstoneKind::Closed), Action::Send(Step::Destination, NodeRequest::Revoke)];
+    let expected = [
+        tombstone(GroupRole::Destination, TombstoneKind::Closed),
+        Action::Send(Step::Destination, NodeRequest::Revoke),
+    ];
     assert_eq!((actions, run.0.verdict()), (expected.to_vec(), None));
     run.replies(Step::Destination, [Reply::Absent, DOWN, DOWN]);
-    assert_eq!((run.verdict().outcome, run.0.is_applied()), (Outcome::Undecided(GroupRole::Destination), true));
+    assert_eq!(
+        (run.verdict().outcome, run.0.is_applied()),
+        (Outcome::Undecided(GroupRole::Destination), true)
+    );
 }
 
 #[test]
@@ -188,7 +245,8 @@ fn a_stale_release_leaves_the_destination_alone() {
 #[test]
 fn keys_combine_to_the_worst_outcome_and_the_shortest_time() {
     let of = |outcome, left_ms| Verdict { outcome, left_ms: Some(left_ms), ..Verdict::held(false) };
-    let (held, revoked, unknown) = (of(Outcome::Held, 900), of(Outcome::NotHeld(Loss::Revoked), 500), of(UNDECIDED, 900));
+    let (held, revoked, unknown) =
+        (of(Outcome::Held, 900), of(Outcome::NotHeld(Loss::Revoked), 500), of(UNDECIDED, 900));
     for (one, other, ends_lease, outcome, left_ms) in [
         (held, revoked, false, revoked.outcome, Some(500)),
         (held, unknown, false, UNDECIDED, None),

@@ -73,10 +73,16 @@ impl Verdict {
         let outcome = match (self.outcome, other.outcome) {
             (Outcome::NotHeld(one), Outcome::NotHeld(other)) => Outcome::NotHeld(one.max(other)),
             (Outcome::Held, outcome) | (outcome, Outcome::Held) => outcome,
-            (undecided @ Outcome::Undecided(_), _) | (_, undecided @ Outcome::Undecided(_)) if ends_lease => undecided,
+            (undecided @ Outcome::Undecided(_), _) | (_, undecided @ Outcome::Undecided(_))
+                if ends_lease =>
+            {
+                undecided
+            }
             (lost @ Outcome::NotHeld(_), _) | (_, lost) => lost,
         };
-        let known_ms = |verdict: Self| verdict.left_ms.filter(|_| !matches!(verdict.outcome, Outcome::Undecided(_)));
+        let known_ms = |verdict: Self| {
+            verdict.left_ms.filter(|_| !matches!(verdict.outcome, Outcome::Undecided(_)))
+        };
         Self {
             outcome,
             left_ms: known_ms(self).min(known_ms(other)),

@@ -33,7 +33,8 @@ fn other_copy(reply: &Reply, value: &LockValue) -> Option<LeaseIdentity> {
 }
 
 fn is_adopted(reply: &Reply, value: &LockValue) -> bool {
-    other_copy(reply, value).is_some_and(|copy| copy.form == LeaseForm::Active && copy.is_later_than(&value.identity()))
+    other_copy(reply, value)
+        .is_some_and(|copy| copy.form == LeaseForm::Active && copy.is_later_than(&value.identity()))
 }
 
 /// Returns the remaining time of the node's copy of the lease, in any version and form.
@@ -56,7 +57,10 @@ impl LeaseVotes {
         let confirms = holds(&reply) && self.tally()[node].is_none();
         self.round.store(node, reply, proof);
         let confirms = confirms && matches!(self.tally().proof(node), VoterEligibility::Voter(_));
-        self.confirmations = self.confirmations.filter(|_| confirms && self.tally().views_agree()).map(|count| count + 1);
+        self.confirmations = self
+            .confirmations
+            .filter(|_| confirms && self.tally().views_agree())
+            .map(|count| count + 1);
     }
 
     fn tally(&self) -> &VoteTally<Option<Reply>> {
@@ -91,7 +95,9 @@ impl LeaseVotes {
     pub(super) fn reopen(&mut self) {
         self.confirmations = None;
         for node in 0..self.tally().quorum().nodes() {
-            let is_kept = |reply: &Reply| self.ends_lease && (holds(reply) || matches!(reply, Reply::Unknown(_)));
+            let is_kept = |reply: &Reply| {
+                self.ends_lease && (holds(reply) || matches!(reply, Reply::Unknown(_)))
+            };
             if !self.tally()[node].as_ref().is_some_and(is_kept) {
                 self.round.replies.record(node, None, None);
             }
@@ -113,23 +119,29 @@ impl LeaseVotes {
             return Some(Decision::Held);
         }
         let adopted = self.count(|reply| is_adopted(reply, value));
-        let denied = self.count(|reply| denies(reply) && (!is_adopted(reply, value) || mutant!("later-version-denies")));
+        let denied = self.count(|reply| {
+            denies(reply) && (!is_adopted(reply, value) || mutant!("later-version-denies"))
+        });
         if quorum.reached(adopted) {
             return Some(Decision::NotHeld(Loss::Adopted));
         }
         if !quorum.reached(denied) {
-            return (!quorum.reached(held.max(denied).max(adopted) + pending)).then_some(Decision::Unknown);
+            return (!quorum.reached(held.max(denied).max(adopted) + pending))
+                .then_some(Decision::Unknown);
         }
-        let is_revoked = |reply| other_copy(reply, value).is_some_and(|copy| copy.form == LeaseForm::Revoked);
+        let is_revoked =
+            |reply| other_copy(reply, value).is_some_and(|copy| copy.form == LeaseForm::Revoked);
         if !self.replies().any(is_revoked) {
             return Some(Decision::NotHeld(Loss::Missing));
         }
-        (!needs_time || self.decide_blocked_ms(value).is_some()).then_some(Decision::NotHeld(Loss::Revoked))
+        (!needs_time || self.decide_blocked_ms(value).is_some())
+            .then_some(Decision::NotHeld(Loss::Revoked))
     }
 
     /// Decides whether a quorum has executed the request, whatever each node found.
     pub(super) fn decide_reached(&self) -> Option<Decision> {
-        let (quorum, reached) = (self.tally().quorum(), self.count(|reply| !matches!(reply, Reply::Unknown(_))));
+        let (quorum, reached) =
+            (self.tally().quorum(), self.count(|reply| !matches!(reply, Reply::Unknown(_))));
         if quorum.reached(reached) {
             return Some(Decision::Held);
         }
@@ -182,6 +194,8 @@ impl LeaseVotes {
 
     /// Returns whether a quorum has reported that the key has no holder left.
     pub(super) fn is_freed(&self) -> bool {
-        self.tally().quorum().reached(self.replies().filter(|reply| matches!(reply, Reply::Released { .. })).count())
+        self.tally()
+            .quorum()
+            .reached(self.replies().filter(|reply| matches!(reply, Reply::Released { .. })).count())
     }
 }

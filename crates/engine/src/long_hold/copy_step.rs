@@ -49,8 +49,10 @@ pub enum CopyStep {
 impl KeyReading<'_> {
     /// Returns the write that makes `node` equal to `goal`.
     pub fn step(&self, node: NodeIndex, goal: &CopyGoal<'_>) -> CopyStep {
-        let stored = self.nodes[node].as_ref().and_then(Option::as_ref).filter(|stored| stored.sharers == 0);
-        let Some((stored, text)) = stored.and_then(|stored| Some((stored, text_of(stored)?))) else {
+        let stored =
+            self.nodes[node].as_ref().and_then(Option::as_ref).filter(|stored| stored.sharers == 0);
+        let Some((stored, text)) = stored.and_then(|stored| Some((stored, text_of(stored)?)))
+        else {
             return goal.hold.as_ref().map_or(CopyStep::Keep, |hold| goal.store(hold, None));
         };
         let lease = lease_of(stored).filter(|lease| self.is_indexed(lease));
@@ -58,14 +60,18 @@ impl KeyReading<'_> {
             Some(lease) => witness.has_ended(lease),
             None => stored.is_guard() && self.is_guard_unused(node),
         });
-        let Some(hold) = &goal.hold else { return if has_ended { CopyStep::Delete(text.into()) } else { CopyStep::Keep } };
+        let Some(hold) = &goal.hold else {
+            return if has_ended { CopyStep::Delete(text.into()) } else { CopyStep::Keep };
+        };
         if let Some(copy) = lease_of(stored).filter(|copy| copy.key == hold.value.identity().key) {
             return self.correct_copy(node, (stored, text, copy), hold, goal);
         }
         let is_overruled = match hold.evidence {
             Evidence::Possible => false,
             Evidence::Confirmed => stored.is_guard(),
-            Evidence::Surviving => stored.is_guard() || LockValue::parse(text).is_some_and(|value| !value.is_bare()),
+            Evidence::Surviving => {
+                stored.is_guard() || LockValue::parse(text).is_some_and(|value| !value.is_bare())
+            }
         };
         if has_ended || is_overruled || lease.is_some_and(|lease| self.has_ended(&lease)) {
             return goal.store(hold, Some(text));
@@ -88,10 +94,13 @@ impl KeyReading<'_> {
     ) -> CopyStep {
         // The best copy of a migration's source can be older than a copy in the destination.
         let best = hold.value.identity();
-        let is_newer = copy.form > best.form || (copy.form == best.form && is_later_version(copy.version, best.version));
+        let is_newer = copy.form > best.form
+            || (copy.form == best.form && is_later_version(copy.version, best.version));
         let value = LockValue::parse(text).filter(|_| is_newer || mutant!("stale-copies-stay"));
         let hold = Hold { value: value.unwrap_or_else(|| hold.value.clone()), ..hold.clone() };
-        let is_too_long = goal.max_ms(&hold).is_some_and(|max_ms| stored.left_ms.is_none_or(|ms| ms > max_ms + READ_SKEW_MS));
+        let is_too_long = goal
+            .max_ms(&hold)
+            .is_some_and(|max_ms| stored.left_ms.is_none_or(|ms| ms > max_ms + READ_SKEW_MS));
         let is_equal = hold.value.as_str() == text && lasts(stored, &hold) && !is_too_long;
         if (is_equal || (is_newer && copy.form == LeaseForm::MinimumHold))
             && self.index.nodes_listing(self.key, &copy).has(node)

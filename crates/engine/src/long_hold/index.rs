@@ -63,7 +63,8 @@ impl HoldIndex {
     }
 
     pub(super) fn nodes_listing(&self, key: &str, lease: &LeaseIdentity) -> NodeSet {
-        let member = self.entries.get(key).and_then(|leases| leases.get(&lease_hash(key, lease.key)));
+        let member =
+            self.entries.get(key).and_then(|leases| leases.get(&lease_hash(key, lease.key)));
         member.map(|member| member.nodes).unwrap_or_default()
     }
 }

@@ -80,7 +80,8 @@ impl Hold {
     /// Returns the TTL in milliseconds to give this hold's metadata, or `None` if `stored_ms` is enough.
     pub fn metadata_renewal(&self, stored_ms: u64) -> Option<u64> {
         let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
-        let (due_ms, ttl_ms) = if self.is_released() { (u64::MAX, u64::MAX) } else { (active_ms * 2 / 3, active_ms) };
+        let (due_ms, ttl_ms) =
+            if self.is_released() { (u64::MAX, u64::MAX) } else { (active_ms * 2 / 3, active_ms) };
         (stored_ms + READ_SKEW_MS < due_ms.min(self.left_ms)).then_some(ttl_ms.min(self.left_ms))
     }
 }

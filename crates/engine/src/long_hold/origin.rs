@@ -20,7 +20,11 @@ impl HoldOrigin {
     /// Returns the text to store in place of the client address `peer`.
     pub fn append_to(&self, peer: &str) -> String {
         let by = if self.identity.is_empty() { "" } else { " by " };
-        format!("{peer}{START}{} ms{by}{})", self.length.as_millis(), self.identity.replace(char::is_control, " "))
+        format!(
+            "{peer}{START}{} ms{by}{})",
+            self.length.as_millis(),
+            self.identity.replace(char::is_control, " ")
+        )
     }
 
     /// Splits stored text into the client address and the origin of its hold, if it has one.

@@ -42,12 +42,20 @@ impl<'a> KeyReading<'a> {
     }
 
     /// Records what a node stores. `vote` is the node's proof of membership, if it can vote.
-    pub fn record(&mut self, node: NodeIndex, stored: Option<StoredLock>, vote: Option<MembershipProof>) {
+    pub fn record(
+        &mut self,
+        node: NodeIndex,
+        stored: Option<StoredLock>,
+        vote: Option<MembershipProof>,
+    ) {
         self.nodes.record(node, Some(stored), vote);
     }
 
     fn contents(&self) -> impl Iterator<Item = (NodeIndex, Option<&StoredLock>)> + Clone {
-        self.nodes.replies().enumerate().filter_map(|(node, read)| Some((node, read.as_ref()?.as_ref())))
+        self.nodes
+            .replies()
+            .enumerate()
+            .filter_map(|(node, read)| Some((node, read.as_ref()?.as_ref())))
     }
 
     fn stored(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock)> + Clone {
@@ -60,14 +68,17 @@ impl<'a> KeyReading<'a> {
 
     /// Returns whether the nodes that were read are a quorum, and all have votes that count together.
     pub fn is_from_voters(&self) -> bool {
-        self.has_voting_quorum(|_| true) && self.nodes.voters(Option::is_some).count() == self.contents().count()
+        self.has_voting_quorum(|_| true)
+            && self.nodes.voters(Option::is_some).count() == self.contents().count()
     }
 
     /// Returns whether a node's content shows that the node lacks the lease with this hash. A guard
     /// may stand for it, and a shared lock may have it as a holder that the reply does not name.
     fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
         let is_it = |lease: LeaseIdentity| lease_hash(self.key, lease.key) == hash;
-        content.is_none_or(|stored| !stored.is_guard() && stored.sharers == 0 && !lease_of(stored).is_some_and(is_it))
+        content.is_none_or(|stored| {
+            !stored.is_guard() && stored.sharers == 0 && !lease_of(stored).is_some_and(is_it)
+        })
     }
 
     /// Returns whether any node lists `lease` as a hold.
@@ -86,19 +97,25 @@ impl<'a> KeyReading<'a> {
     /// a quorum lacks the lease therefore cannot be that of an acquire in progress.
     pub(super) fn has_ended(&self, copy: &LeaseIdentity) -> bool {
         let hash = lease_hash(self.key, copy.key);
-        self.index.tombstones.form_of(self.key, copy).is_none() || self.has_voting_quorum(|content| self.lacks(content, hash))
+        self.index.tombstones.form_of(self.key, copy).is_none()
+            || self.has_voting_quorum(|content| self.lacks(content, hash))
     }
 
     /// Returns whether the guard on `node` stands for no lease. It would be a lease from before that
     /// node rejoined, which agreeing voters know of.
     pub(super) fn is_guard_unused(&self, node: NodeIndex) -> bool {
         let voters = self.nodes.voters(|_| true);
-        voters.has(node) && self.nodes.quorum().reached(voters.iter().filter(|node| self.nodes[*node] == Some(None)).count())
+        voters.has(node)
+            && self
+                .nodes
+                .quorum()
+                .reached(voters.iter().filter(|node| self.nodes[*node] == Some(None)).count())
     }
 
     /// Returns the exclusive leases that have an index entry, each with the node that stores it.
     fn indexed(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock, LeaseIdentity)> + Clone {
-        let leases = self.stored().filter_map(|(node, stored)| Some((node, stored, lease_of(stored)?)));
+        let leases =
+            self.stored().filter_map(|(node, stored)| Some((node, stored, lease_of(stored)?)));
         leases.filter(|(_, stored, lease)| stored.sharers == 0 && self.is_indexed(lease))
     }
 
@@ -110,21 +127,27 @@ impl<'a> KeyReading<'a> {
             return None;
         }
         let form_of = |copy: &LeaseIdentity| self.index.tombstones.form_of(self.key, copy);
-        let live = self.indexed().filter(|(.., copy)| copy.key == lease.key && form_of(copy).is_some());
+        let live =
+            self.indexed().filter(|(.., copy)| copy.key == lease.key && form_of(copy).is_some());
         let form = live.clone().filter_map(|(.., copy)| form_of(&copy)).max()?;
-        let (_, latest, identity) =
-            live.clone().reduce(|one, other| if other.2.is_later_than(&one.2) { other } else { one })?;
+        let (_, latest, identity) = live
+            .clone()
+            .reduce(|one, other| if other.2.is_later_than(&one.2) { other } else { one })?;
         // A release or a change sets the time, but never lengthens a key that missed the extension.
         let listing = self.index.nodes_listing(self.key, lease);
-        let released = live.clone().filter(|(node, _, copy)| copy.form == LeaseForm::MinimumHold && listing.has(*node));
+        let released = live
+            .clone()
+            .filter(|(node, _, copy)| copy.form == LeaseForm::MinimumHold && listing.has(*node));
         let version = released
             .clone()
             .map(|(.., copy)| copy.version)
             .reduce(|one, other| if is_later_version(other, one) { other } else { one });
         let mut times = match version {
-            Some(version) => {
-                Vec::from_iter(released.filter(|(.., copy)| copy.version == version).map(|(_, stored, _)| stored.left_ms))
-            }
+            Some(version) => Vec::from_iter(
+                released
+                    .filter(|(.., copy)| copy.version == version)
+                    .map(|(_, stored, _)| stored.left_ms),
+            ),
             None => Vec::from_iter(live.map(|(_, stored, _)| stored.left_ms)),
         };
         times.retain(Option::is_some);
@@ -133,12 +156,19 @@ impl<'a> KeyReading<'a> {
         Some(Hold {
             value: if identity.form == form { value } else { value.in_form(form) },
             left_ms: times.get(copies - 1).or(times.first())?.filter(|ms| *ms > 0)?,
-            evidence: if self.is_confirmed(lease) { Evidence::Confirmed } else { Evidence::Possible },
+            evidence: if self.is_confirmed(lease) {
+                Evidence::Confirmed
+            } else {
+                Evidence::Possible
+            },
         })
     }
 
     fn leases(&self) -> impl Iterator<Item = LeaseIdentity> {
-        self.indexed().map(|(.., lease)| (lease.key, lease)).collect::<BTreeMap<_, _>>().into_values()
+        self.indexed()
+            .map(|(.., lease)| (lease.key, lease))
+            .collect::<BTreeMap<_, _>>()
+            .into_values()
     }
 
     /// Returns the hold that may be in force, or the longest if there are several. A quorum of nodes
@@ -149,17 +179,26 @@ impl<'a> KeyReading<'a> {
     pub fn best_copy(&self) -> Option<Hold> {
         let quorum = self.nodes.quorum();
         let copies = threshold(self.contents().count(), quorum);
-        let copies = copies.saturating_sub(self.stored().filter(|(_, stored)| stored.is_guard()).count()).max(1);
+        let copies = copies
+            .saturating_sub(self.stored().filter(|(_, stored)| stored.is_guard()).count())
+            .max(1);
         let is_possible = |lease: &LeaseIdentity| {
             let hash = lease_hash(self.key, lease.key);
-            !quorum.reached(self.contents().filter(|(_, content)| self.lacks(*content, hash)).count())
+            !quorum
+                .reached(self.contents().filter(|(_, content)| self.lacks(*content, hash)).count())
         };
-        self.leases().filter(is_possible).filter_map(|lease| self.merge(&lease, copies)).max_by_key(|hold| hold.left_ms)
+        self.leases()
+            .filter(is_possible)
+            .filter_map(|lease| self.merge(&lease, copies))
+            .max_by_key(|hold| hold.left_ms)
     }
 
     /// Returns the hold that a quarantined node must store: the longest one that any node has.
     pub fn surviving_copy(&self) -> Option<Hold> {
-        let hold = self.leases().filter_map(|lease| self.merge(&lease, 1)).max_by_key(|hold| hold.left_ms)?;
+        let hold = self
+            .leases()
+            .filter_map(|lease| self.merge(&lease, 1))
+            .max_by_key(|hold| hold.left_ms)?;
         Some(Hold { evidence: Evidence::Surviving, ..hold })
     }
 
@@ -169,11 +208,16 @@ impl<'a> KeyReading<'a> {
     /// A hold leaves nothing once every listed node votes and lacks it. Until then it gets a tombstone,
     /// because a later quorum may consist of nodes that still store it and nodes that lost their data.
     pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {
-        let is_complete = self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();
+        let is_complete =
+            self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();
         let mut updates = Vec::new();
         for (hash, entry) in self.index.entries(self.key) {
             let tombstone = Arc::<str>::from(deletion_member(hash));
-            let nodes = self.index.endings(hash).find(|(text, _)| **text == tombstone).map(|(_, member)| member.nodes);
+            let nodes = self
+                .index
+                .endings(hash)
+                .find(|(text, _)| **text == tombstone)
+                .map(|(_, member)| member.nodes);
             if is_complete && self.contents().all(|(_, content)| self.lacks(content, hash)) {
                 updates.extend(self.index.endings(hash).map(|(text, _)| (text.clone(), 0)));
                 updates.push((entry_text(self.key, hash), 0));

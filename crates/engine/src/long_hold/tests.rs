@@ -30,9 +30,15 @@ fn index() -> HoldIndex {
 /// `k` released, and a capital letter is the next version.
 fn value(word: &str) -> String {
     let Ok(number) = word[..1].parse() else { return GUARD.to_owned() };
-    let form = if word[1..2].eq_ignore_ascii_case("k") { LeaseForm::MinimumHold } else { LeaseForm::Active };
+    let form = if word[1..2].eq_ignore_ascii_case("k") {
+        LeaseForm::MinimumHold
+    } else {
+        LeaseForm::Active
+    };
     let value = lease(number).in_form(form);
-    if word.as_bytes()[1].is_ascii_uppercase() { value.next_version() } else { value }.as_str().to_owned()
+    if word.as_bytes()[1].is_ascii_uppercase() { value.next_version() } else { value }
+        .as_str()
+        .to_owned()
 }
 
 /// Reads one word per node: `?` is unread and `-` is empty. Other words are a [`value`], then seconds.
@@ -44,7 +50,11 @@ fn read<'a>(index: &'a HoldIndex, nodes: &str) -> KeyReading<'a> {
             left_ms: Some(word.get(2..).map_or(90, |seconds| seconds.parse().unwrap()) * 1_000),
             sharers: word.contains('s').into(),
         });
-        reading.record(node, stored, Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }));
+        reading.record(
+            node,
+            stored,
+            Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }),
+        );
     }
     reading
 }
@@ -55,11 +65,19 @@ fn apply(index: &HoldIndex, nodes: &str, goal: &CopyGoal<'_>) -> String {
     let after = nodes.split(' ').enumerate().map(|(node, word)| match reading.step(node, goal) {
         _ if word == "?" => word.to_owned(),
         CopyStep::Delete(stored) if *stored == *value(word) => "-".to_owned(),
-        CopyStep::Store(write) if write.replaces.as_deref() == (word != "-").then(|| value(word)).as_deref() => {
-            let name =
-                ["1a", "1A", "1k", "1K", "2a", "2k"].into_iter().find(|name| value(name) == write.value.as_str()).unwrap();
-            let own_ms = if word[..1] == name[..1] { word[2..].parse::<u64>().unwrap() * 1_000 } else { 0 };
-            format!("{name}{}", own_ms.max(write.min_ms).min(write.max_ms.unwrap_or(u64::MAX)) / 1_000)
+        CopyStep::Store(write)
+            if write.replaces.as_deref() == (word != "-").then(|| value(word)).as_deref() =>
+        {
+            let name = ["1a", "1A", "1k", "1K", "2a", "2k"]
+                .into_iter()
+                .find(|name| value(name) == write.value.as_str())
+                .unwrap();
+            let own_ms =
+                if word[..1] == name[..1] { word[2..].parse::<u64>().unwrap() * 1_000 } else { 0 };
+            format!(
+                "{name}{}",
+                own_ms.max(write.min_ms).min(write.max_ms.unwrap_or(u64::MAX)) / 1_000
+            )
         }
         _ => word.to_owned(),
     });
@@ -134,7 +152,11 @@ fn a_migration_replaces_whatever_the_source_proves_stale() {
     }
     let source = read(&index, "2k90 2k90 2k90");
     let undecided = CopyGoal { witness: None, ..goal(&source) };
-    assert_eq!(apply(&index, "1k50 1k50 -", &undecided), "1k50 1k50 2k90", "the destination may have granted the other hold");
+    assert_eq!(
+        apply(&index, "1k50 1k50 -", &undecided),
+        "1k50 1k50 2k90",
+        "the destination may have granted the other hold"
+    );
 }
 
 #[test]
@@ -161,7 +183,8 @@ fn a_tombstone_ends_a_hold_on_any_number_of_nodes() {
 fn one_copy_survives_a_quarantine() {
     let (index, nodes) = (index(), "1a90 2a30 - g ?");
     let source = read(&index, nodes);
-    let after = |hold| apply(&index, nodes, &CopyGoal { hold, witness: None, longest_lease_ms: 10_000 });
+    let after =
+        |hold| apply(&index, nodes, &CopyGoal { hold, witness: None, longest_lease_ms: 10_000 });
     assert_eq!(after(source.surviving_copy()), "1a90 1a90 1a90 1a90 ?");
     assert_eq!(after(source.surviving_copy().map(Hold::without_lease)), "1k90 1k90 1k90 1k90 ?");
 }
@@ -180,7 +203,8 @@ fn an_ended_hold_has_a_tombstone_until_no_node_can_store_it() {
     let mut index = index();
     let updates = |index: &HoldIndex, nodes| {
         let updates = read(index, nodes).index_updates();
-        Vec::from_iter(updates.iter().map(|(member, ms)| format!("{}{}", &member[..1], ms / 1_000))).join(" ")
+        Vec::from_iter(updates.iter().map(|(member, ms)| format!("{}{}", &member[..1], ms / 1_000)))
+            .join(" ")
     };
     assert_eq!(updates(&index, "- - -"), "h0 h0");
     assert_eq!(updates(&index, "1a9 1a9 3a9"), "h0");
@@ -194,7 +218,12 @@ fn an_ended_hold_has_a_tombstone_until_no_node_can_store_it() {
 #[test]
 fn only_a_released_hold_has_metadata_for_its_whole_time() {
     let index = index();
-    let renewal = |nodes, stored_s: u64| read(&index, nodes).best_copy().unwrap().metadata_renewal(stored_s * 1_000);
-    assert_eq!([renewal("1a9000", 1_500), renewal("1a9000", 1_100), renewal("1a90", 90)], [None, Some(1_800_000), None]);
+    let renewal = |nodes, stored_s: u64| {
+        read(&index, nodes).best_copy().unwrap().metadata_renewal(stored_s * 1_000)
+    };
+    assert_eq!(
+        [renewal("1a9000", 1_500), renewal("1a9000", 1_100), renewal("1a90", 90)],
+        [None, Some(1_800_000), None]
+    );
     assert_eq!([renewal("1k9000", 1_800), renewal("1k9000", 9_000)], [Some(9_000_000), None]);
 }

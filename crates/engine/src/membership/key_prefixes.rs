@@ -33,7 +33,10 @@ impl KeyPrefixes {
     pub(super) fn parse(record: &str) -> Self {
         let entry = |entry: &str| {
             let (prefix, used) = entry.rsplit_once('@')?;
-            Some((prefix.replace("%20", " ").replace("%2C", ",").replace("%25", "%").into(), used.parse().ok()?))
+            Some((
+                prefix.replace("%20", " ").replace("%2C", ",").replace("%25", "%").into(),
+                used.parse().ok()?,
+            ))
         };
         Self(split_field(record).1.split(',').filter_map(entry).collect())
     }
@@ -43,7 +46,11 @@ impl KeyPrefixes {
         let entry = |(prefix, used): (&Arc<str>, &u64)| {
             format!("{}@{used}", prefix.replace('%', "%25").replace(',', "%2C").replace(' ', "%20"))
         };
-        if self.0.is_empty() { String::new() } else { FIELD.to_owned() + &Vec::from_iter(self.0.iter().map(entry)).join(",") }
+        if self.0.is_empty() {
+            String::new()
+        } else {
+            FIELD.to_owned() + &Vec::from_iter(self.0.iter().map(entry)).join(",")
+        }
     }
 
     /// Adds the entries of `other`, and keeps the later time of each.
@@ -83,7 +90,9 @@ impl MembershipView {
     /// Returns the key prefixes that the nodes' records list, in order.
     #[doc(hidden)]
     pub fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
-        let is_stored = |prefix: &&Arc<str>| self.nodes.iter().any(|known| known.prefixes.0.contains_key(*prefix));
+        let is_stored = |prefix: &&Arc<str>| {
+            self.nodes.iter().any(|known| known.prefixes.0.contains_key(*prefix))
+        };
         self.prefixes.0.keys().filter(is_stored).cloned().collect()
     }
 
@@ -93,7 +102,8 @@ impl MembershipView {
     pub fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         let others = self.prefixes.0.keys().filter(|_| !mutant!("recovery-covers-one-prefix"));
         // A node that serves an empty prefix is never scanned, but waits for its leases to expire.
-        let mut prefixes: Vec<Arc<str>> = others.chain([own]).filter(|prefix| !prefix.is_empty()).cloned().collect();
+        let mut prefixes: Vec<Arc<str>> =
+            others.chain([own]).filter(|prefix| !prefix.is_empty()).cloned().collect();
         prefixes.sort();
         prefixes.dedup_by(|longer, shorter| longer.starts_with(&**shorter));
         prefixes
@@ -107,16 +117,22 @@ impl MembershipView {
 
     /// Returns this proxy's prefix, or `None` if its configuration omits it.
     fn own_prefix(&self) -> Option<&Arc<str>> {
-        Some(&self.cluster.group.key_prefix).filter(|prefix| !prefix.is_empty() || !self.cluster.teaches)
+        Some(&self.cluster.group.key_prefix)
+            .filter(|prefix| !prefix.is_empty() || !self.cluster.teaches)
     }
 
     /// Renews the entry of this proxy's prefix, and drops the entries that are no longer in use.
     pub(super) fn review_prefixes(&mut self) {
         let sampled = self.members().filter(|node| self.clocks.sampled(*node).is_some());
         let times_ms = sampled.map(|node| self.now_ms(node, self.last_reply()));
-        let (Some(earliest_ms), Some(latest_ms)) = (times_ms.clone().min(), times_ms.max()) else { return };
+        let (Some(earliest_ms), Some(latest_ms)) = (times_ms.clone().min(), times_ms.max()) else {
+            return;
+        };
         self.prefixes.0.retain(|_, used| (earliest_ms / 1_000).saturating_sub(*used) < MAX_AGE);
-        if let Some(own) = self.own_prefix().filter(|own| !self.prefixes.was_used_within(own, RENEWAL_AGE, latest_ms)) {
+        if let Some(own) = self
+            .own_prefix()
+            .filter(|own| !self.prefixes.was_used_within(own, RENEWAL_AGE, latest_ms))
+        {
             self.prefixes.0.insert(own.clone(), latest_ms / 1_000);
         }
     }
@@ -126,7 +142,9 @@ impl MembershipView {
     pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
         known.prefixes.0.is_empty()
-            || self.own_prefix().is_none_or(|own| known.prefixes.was_used_within(own, MAX_VOTING_AGE, known.node_ms))
+            || self.own_prefix().is_none_or(|own| {
+                known.prefixes.was_used_within(own, MAX_VOTING_AGE, known.node_ms)
+            })
     }
 
     /// Returns whether it is necessary to replace the node's record with the text `new`.
@@ -135,7 +153,8 @@ impl MembershipView {
     /// field from the record of any other node, and the two versions would keep overwriting it.
     pub(super) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
         let known = &self.nodes[node];
-        let [stored, new] = [&*known.text, new].map(split_field).map(|(before, _, after)| [before, after].concat());
+        let [stored, new] =
+            [&*known.text, new].map(split_field).map(|(before, _, after)| [before, after].concat());
         stored != new || (self.is_intact(node) && !known.prefixes.covers(&self.prefixes))
     }
 }

@@ -32,7 +32,8 @@ impl MembershipView {
     /// Returns whether this proxy's configured list should replace `stored` once no other proxy
     /// uses that list.
     pub(super) fn wants_configured_list(&self, stored: &[Arc<str>]) -> bool {
-        self.pins.nodes.is_none() && reconfiguration::difference(&self.cluster.nodes, stored).len() == 1
+        self.pins.nodes.is_none()
+            && reconfiguration::difference(&self.cluster.nodes, stored).len() == 1
     }
 
     pub(super) fn index_of(&self, name: &str) -> Option<NodeIndex> {
@@ -46,35 +47,48 @@ impl MembershipView {
     /// Returns whether the node has joined the cluster and has lost no data since.
     pub(super) fn is_intact(&self, node: NodeIndex) -> bool {
         self.record(node).is_some_and(|record| {
-            record.joining.is_none() && record.id >= self.latest[node] && !self.may_have_lost_data(node, record)
+            record.joining.is_none()
+                && record.id >= self.latest[node]
+                && !self.may_have_lost_data(node, record)
         })
     }
 
     /// Returns the list that should replace `stored` now, which differs from it in one node.
-    pub(super) fn due_list_change(&self, stored: &[Arc<str>]) -> Result<Vec<Arc<str>>, ListChangeBlocker> {
+    pub(super) fn due_list_change(
+        &self,
+        stored: &[Arc<str>],
+    ) -> Result<Vec<Arc<str>>, ListChangeBlocker> {
         let target = match &self.pins.nodes {
             Some(pin) => &pin.value,
             None if !self.wants_configured_list(stored) => return Err(ListChangeBlocker::NoTarget),
-            None if self.unused.nodes || mutant!("stray-proxy-changes-the-list") => &self.cluster.nodes,
+            None if self.unused.nodes || mutant!("stray-proxy-changes-the-list") => {
+                &self.cluster.nodes
+            }
             None => return Err(ListChangeBlocker::InUse),
         };
-        let next =
-            reconfiguration::next_list(stored, target, |name| self.is_reachable(name)).ok_or(ListChangeBlocker::NoTarget)?;
+        let next = reconfiguration::next_list(stored, target, |name| self.is_reachable(name))
+            .ok_or(ListChangeBlocker::NoTarget)?;
         if self.routes.moving().is_some() {
             return Err(ListChangeBlocker::Migration);
         }
         let (mut voters, mut remaining_voters, mut left_ms) = (0, 0, 0);
-        for (name, node) in
-            stored.iter().filter(|name| self.is_reachable(name)).filter_map(|name| Some((name, self.index_of(name)?)))
+        for (name, node) in stored
+            .iter()
+            .filter(|name| self.is_reachable(name))
+            .filter_map(|name| Some((name, self.index_of(name)?)))
         {
             let known = &self.nodes[node];
-            let is_current =
-                self.is_intact(node) && !self.clocks.is_untrusted(node) && known.pins == self.pins && !known.is_uncommitted;
+            let is_current = self.is_intact(node)
+                && !self.clocks.is_untrusted(node)
+                && known.pins == self.pins
+                && !known.is_uncommitted;
             match self.record(node).filter(|record| is_current && is_same(stored, &record.nodes)) {
                 Some(record) => {
                     let age_ms = self.nodes[node].node_ms.saturating_sub(record.listed_ms);
-                    left_ms = left_ms.max(self.longest_ms().saturating_mul(2).saturating_sub(age_ms));
-                    (voters, remaining_voters) = (voters + 1, remaining_voters + usize::from(next.contains(name)));
+                    left_ms =
+                        left_ms.max(self.longest_ms().saturating_mul(2).saturating_sub(age_ms));
+                    (voters, remaining_voters) =
+                        (voters + 1, remaining_voters + usize::from(next.contains(name)));
                 }
                 None if next.contains(name) => return Err(ListChangeBlocker::Node(name.clone())),
                 None => {}
@@ -83,17 +97,23 @@ impl MembershipView {
         if left_ms > 0 {
             return Err(ListChangeBlocker::Interval(Duration::from_millis(left_ms)));
         }
-        if let Some(added) = next.iter().find(|name| !stored.contains(name) && !self.can_be_added(name, stored)) {
+        if let Some(added) =
+            next.iter().find(|name| !stored.contains(name) && !self.can_be_added(name, stored))
+        {
             return Err(ListChangeBlocker::Node(added.clone()));
         }
-        let is_quorum = |list: &[Arc<str>], count| Quorum::of(list.len()).is_some_and(|quorum| quorum.reached(count));
+        let is_quorum = |list: &[Arc<str>], count| {
+            Quorum::of(list.len()).is_some_and(|quorum| quorum.reached(count))
+        };
         // A second node is resynced from the first one alone.
-        let can_serve = is_quorum(stored, voters) && (stored.len() == 1 || is_quorum(&next, remaining_voters));
+        let can_serve =
+            is_quorum(stored, voters) && (stored.len() == 1 || is_quorum(&next, remaining_voters));
         if can_serve { Ok(next) } else { Err(ListChangeBlocker::TooFewVoters) }
     }
 
     /// Returns whether the named node responds and belongs to no other cluster than that of `stored`.
     pub(super) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
-        self.index_of(name).is_some_and(|node| self.nodes[node].reachable && self.is_unclaimed(node, stored))
+        self.index_of(name)
+            .is_some_and(|node| self.nodes[node].reachable && self.is_unclaimed(node, stored))
     }
 }

@@ -59,7 +59,8 @@ pub use crate::vote_tally::MembershipProof;
 /// The initial and maximum delay before a replaced Redis server may rejoin the cluster.
 ///
 /// It rejoins only if the node's hostname still resolves to it.
-const SUPERSEDED_REJOIN_DELAY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+const SUPERSEDED_REJOIN_DELAY: (Duration, Duration) =
+    (Duration::from_secs(5), Duration::from_secs(300));
 
 /// The cluster settings of a proxy. All proxies of a cluster must use compatible settings.
 #[derive(Clone, Debug)]
@@ -137,7 +138,10 @@ pub enum RecoveryAction {
 
 /// The result of the last read of a node's membership record.
 #[derive(Clone, Debug)]
-#[expect(clippy::large_enum_variant, reason = "there are at most nine nodes, and nearly all have a record")]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "there are at most nine nodes, and nearly all have a record"
+)]
 enum MembershipRecordState {
     Unread,
     Absent,
@@ -315,7 +319,8 @@ impl MembershipView {
             block_end: 0,
             has_no_counters: None,
         };
-        let bootstrap = if cluster.bootstrap { BootstrapState::Requested } else { BootstrapState::NotNew };
+        let bootstrap =
+            if cluster.bootstrap { BootstrapState::Requested } else { BootstrapState::NotNew };
         Self {
             clocks: ClusterClocks::new(cluster.drift, quorum),
             lists: NodeLists::new(&cluster.nodes, quorum),
@@ -345,13 +350,24 @@ impl MembershipView {
 
     /// Registers a new connection to a node. The node cannot vote until its membership record has
     /// been read again.
-    pub fn on_connected(&mut self, node: NodeIndex, run_id: Arc<str>, replication: ReplicationInfo, now: Duration) {
+    pub fn on_connected(
+        &mut self,
+        node: NodeIndex,
+        run_id: Arc<str>,
+        replication: ReplicationInfo,
+        now: Duration,
+    ) {
         self.began.get_or_insert(now);
         let known = &mut self.nodes[node];
         if known.run_id != run_id {
-            (known.superseded_since, known.has_no_counters, known.last_full_record, known.owned_recovery) =
-                (None, None, None, None);
-            (known.block_text, known.block_end, known.replication) = ("".into(), 0, ReplicationHistory::default());
+            (
+                known.superseded_since,
+                known.has_no_counters,
+                known.last_full_record,
+                known.owned_recovery,
+            ) = (None, None, None, None);
+            (known.block_text, known.block_end, known.replication) =
+                ("".into(), 0, ReplicationHistory::default());
             self.clocks.on_new_process(node);
         }
         let known = &mut self.nodes[node];
@@ -365,7 +381,8 @@ impl MembershipView {
     /// changed.
     pub fn on_replication(&mut self, node: NodeIndex, replication: ReplicationInfo) {
         let known = &mut self.nodes[node];
-        let has_changed = known.replication.awaits_probe || known.replication.current != replication;
+        let has_changed =
+            known.replication.awaits_probe || known.replication.current != replication;
         known.replication.on_probe(replication, known.last_reply_at, known.max_probe_gap);
         if has_changed {
             self.review();
@@ -389,7 +406,13 @@ impl MembershipView {
     ///
     /// The state consists of the node's membership record, the end of its latest token block and a
     /// clock sample.
-    pub fn on_batch(&mut self, node: NodeIndex, record: &str, block: &str, sample: ClockSample) -> Option<MembershipProof> {
+    pub fn on_batch(
+        &mut self,
+        node: NodeIndex,
+        record: &str,
+        block: &str,
+        sample: ClockSample,
+    ) -> Option<MembershipProof> {
         self.clocks.add_sample(node, sample);
         let known = &mut self.nodes[node];
         (known.node_ms, known.last_reply_at) = (sample.node_us / 1_000, sample.received);
@@ -410,14 +433,21 @@ impl MembershipView {
     /// node cannot vote now.
     pub fn vote(&self, node: NodeIndex) -> Option<MembershipProof> {
         let known = &self.nodes[node];
-        let names = if mutant!("quarantine-ignored") { Some(self.view_of(&self.latest)) } else { known.incarnations };
+        let names = if mutant!("quarantine-ignored") {
+            Some(self.view_of(&self.latest))
+        } else {
+            known.incarnations
+        };
         let block_end = known.block_end;
-        names.filter(|_| !self.clocks.is_untrusted(node)).map(|names| MembershipProof { names, block_end })
+        names
+            .filter(|_| !self.clocks.is_untrusted(node))
+            .map(|names| MembershipProof { names, block_end })
     }
 
     fn on_record(&mut self, node: NodeIndex, text: &str, now: Duration) {
         let known = &mut self.nodes[node];
-        (known.text, known.pins, known.prefixes) = (text.into(), PinnedSettings::parse(text), KeyPrefixes::parse(text));
+        (known.text, known.pins, known.prefixes) =
+            (text.into(), PinnedSettings::parse(text), KeyPrefixes::parse(text));
         known.is_uncommitted = stored_list::is_marked_uncommitted(text);
         let record = MembershipRecord::parse(text);
         if let (MembershipRecordState::Record(old), Some(new)) = (&known.record_state, &record)
@@ -459,7 +489,11 @@ impl MembershipView {
         let is_compatible = self.is_of_our_group(record)
             && self.has_enough_addresses()
             && (!matches!(self.match_node_list(node, record), NodeListMatch::Not(_))
-                || self.lists.previous.as_ref().is_some_and(|list| reconfiguration::is_same(&list.names, &record.nodes)))
+                || self
+                    .lists
+                    .previous
+                    .as_ref()
+                    .is_some_and(|list| reconfiguration::is_same(&list.names, &record.nodes)))
             && record.counter == self.cluster.counter;
         let known = &mut self.nodes[node];
         known.had_our_list |= reconfiguration::is_same(&self.lists.current.names, &record.nodes);
@@ -514,9 +548,20 @@ impl MembershipView {
         self.review_prefixes();
         for node in 0..self.nodes.len() {
             let status = self.status_by_record(node);
-            let previous = self.lists.previous.as_ref().filter(|list| self.status_in(list, node) == VoteStatus::Votes);
-            let lists = [(status == VoteStatus::Votes).then(|| self.list_quorum()), previous.map(|list| list.quorum)];
-            let names = if lists == [None; 2] { None } else { self.recorded_view(node).map(|view| view.for_lists(lists)) };
+            let previous = self
+                .lists
+                .previous
+                .as_ref()
+                .filter(|list| self.status_in(list, node) == VoteStatus::Votes);
+            let lists = [
+                (status == VoteStatus::Votes).then(|| self.list_quorum()),
+                previous.map(|list| list.quorum),
+            ];
+            let names = if lists == [None; 2] {
+                None
+            } else {
+                self.recorded_view(node).map(|view| view.for_lists(lists))
+            };
             let known = &mut self.nodes[node];
             known.incarnations = names;
             known.superseded_since = match status {
@@ -532,9 +577,12 @@ impl MembershipView {
                     && known.is_uncommitted == self.needs_mark(node, &new)
             };
             self.nodes[node].settled = match self.record(node) {
-                _ if !self.list_quorum().includes(node) => self.non_member_record(node).is_none_or(is_stored),
+                _ if !self.list_quorum().includes(node) => {
+                    self.non_member_record(node).is_none_or(is_stored)
+                }
                 Some(record) if status == VoteStatus::Votes => {
-                    is_stored(self.updated_record(node, record)) && self.nodes[node].prefixes.covers(&self.prefixes)
+                    is_stored(self.updated_record(node, record))
+                        && self.nodes[node].prefixes.covers(&self.prefixes)
                 }
                 _ => false,
             };
@@ -550,14 +598,22 @@ impl MembershipView {
     /// Returns the data losses of all nodes as `node` has recorded them, or `None` if it has no
     /// membership record.
     fn recorded_view(&mut self, node: NodeIndex) -> Option<IncarnationView> {
-        let MembershipRecordState::Record(record) = &self.nodes[node].record_state else { return None };
-        let ids: Vec<_> = self.cluster.nodes.iter().map(|name| record.incarnation_of(name)).collect();
-        Some(IncarnationView::new(ids.into_iter().enumerate().map(|(index, id)| self.number(index, id))))
+        let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
+            return None;
+        };
+        let ids: Vec<_> =
+            self.cluster.nodes.iter().map(|name| record.incarnation_of(name)).collect();
+        Some(IncarnationView::new(
+            ids.into_iter().enumerate().map(|(index, id)| self.number(index, id)),
+        ))
     }
 
     fn view_of(&self, ids: &[IncarnationId]) -> IncarnationView {
         let number = |(index, id): (NodeIndex, &IncarnationId)| {
-            self.numbers[index].iter().position(|known| known == id).map_or(IncarnationView::NONE, |at| at as u32)
+            self.numbers[index]
+                .iter()
+                .position(|known| known == id)
+                .map_or(IncarnationView::NONE, |at| at as u32)
         };
         IncarnationView::new(ids.iter().enumerate().map(number))
     }
@@ -580,13 +636,15 @@ impl MembershipView {
 
     fn now_ms(&self, node: NodeIndex, now: Duration) -> u64 {
         let known = &self.nodes[node];
-        known.node_ms + u64::try_from(now.saturating_sub(known.last_reply_at).as_millis()).unwrap_or_default()
+        known.node_ms
+            + u64::try_from(now.saturating_sub(known.last_reply_at).as_millis()).unwrap_or_default()
     }
     /// Returns whether the node has restarted, failed over or evicted keys since `record` was
     /// written.
     fn may_have_lost_data(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let known = &self.nodes[node];
-        record.run_id != known.run_id || !(known.replication.includes(&record.replid) || mutant!("replicas-are-trusted"))
+        record.run_id != known.run_id
+            || !(known.replication.includes(&record.replid) || mutant!("replicas-are-trusted"))
     }
 
     /// Returns how long a node that lost data must not vote if its locks cannot be restored from
@@ -601,9 +659,11 @@ impl MembershipView {
     /// Returns whether any reachable node cannot vote or has an outdated membership record. Such
     /// nodes should be polled more often.
     pub fn has_unsettled_nodes(&self) -> bool {
-        self.nodes
-            .iter()
-            .any(|known| known.reachable && !known.settled && !matches!(known.record_state, MembershipRecordState::Unread))
+        self.nodes.iter().any(|known| {
+            known.reachable
+                && !known.settled
+                && !matches!(known.record_state, MembershipRecordState::Unread)
+        })
     }
 
     /// Returns whether the node had replicas, or was one, at its last probe.

@@ -41,7 +41,14 @@ impl ServedLockNames {
             _ if mutant!("any-table-is-accepted") => true,
             None => self.group.is_empty(),
             Some(PrefixPlacement::In(group)) => *group == self.group,
-            Some(place) => is_migration_copy && place.involves(if self.group.is_empty() { DEFAULT_GROUP } else { &self.group }),
+            Some(place) => {
+                is_migration_copy
+                    && place.involves(if self.group.is_empty() {
+                        DEFAULT_GROUP
+                    } else {
+                        &self.group
+                    })
+            }
         }
     }
 }
@@ -64,17 +71,25 @@ impl MembershipView {
     /// Returns the lock names that the node may vote on. Returns `None` if there is no restriction,
     /// or the node has no membership record.
     pub fn served_names(&self, node: NodeIndex) -> Option<ServedLockNames> {
-        let MembershipRecordState::Record(MembershipRecord { routes, .. }) = &self.nodes[node].record_state else {
+        let MembershipRecordState::Record(MembershipRecord { routes, .. }) =
+            &self.nodes[node].record_state
+        else {
             return None;
         };
         let NodeGroupConfig { name, key_prefix, .. } = &self.cluster.group;
         let is_all = routes.is_empty() && name.is_empty();
-        (!is_all).then(|| ServedLockNames { routes: routes.clone(), group: name.clone(), key_prefix: key_prefix.clone() })
+        (!is_all).then(|| ServedLockNames {
+            routes: routes.clone(),
+            group: name.clone(),
+            key_prefix: key_prefix.clone(),
+        })
     }
 
     /// Returns the number of reachable nodes that currently store this routing table.
     pub fn count_nodes_with_routes(&self, routes: &RoutingTable) -> usize {
-        let has = |record: &MembershipRecord, run_id: &str| *record.run_id == *run_id && *record.routes == *routes;
+        let has = |record: &MembershipRecord, run_id: &str| {
+            *record.run_id == *run_id && *record.routes == *routes
+        };
         let nodes = self.members().map(|node| &self.nodes[node]).filter(|known| known.reachable);
         nodes
             .filter(|known| matches!(&known.record_state, MembershipRecordState::Record(record) if has(record, &known.run_id)))
@@ -84,7 +99,8 @@ impl MembershipView {
     /// Returns whether every node responds and is still waiting to rejoin without a routing table.
     pub fn has_lost_everything(&self) -> bool {
         self.routes.is_empty()
-            && self.members().filter_map(|node| self.recovery_age_ms(node)).count() == self.list_quorum().listed()
+            && self.members().filter_map(|node| self.recovery_age_ms(node)).count()
+                == self.list_quorum().listed()
     }
 
     /// Records whether no other group stores a routing table, and all their future tokens exceed
@@ -96,19 +112,23 @@ impl MembershipView {
     /// Returns whether this is the default group of a cluster that has lost every routing table.
     /// The first node to rejoin then stores the configured table.
     pub(super) fn must_restore_table(&self) -> bool {
-        self.others_have_no_table && self.has_lost_everything() && !mutant!("lost-table-is-not-restored")
+        self.others_have_no_table
+            && self.has_lost_everything()
+            && !mutant!("lost-table-is-not-restored")
     }
 
     /// Returns whether a quorum has been recovering for so long that no lease in this group is
     /// valid. Only then can a restored table assign its names to other groups.
     pub(super) fn has_no_leases(&self) -> bool {
-        self.list_quorum().reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())
+        self.list_quorum()
+            .reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())
     }
 
     /// Returns whether a reachable node has been recovering for so long that every lease that it may
     /// have lost has expired.
     pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
-        let has_lost_data_again = self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
+        let has_lost_data_again =
+            self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
         self.recovery_age_ms(node).is_some_and(|ms| ms >= self.longest_ms())
             && !has_lost_data_again
             && !self.clocks.is_untrusted(node)
@@ -118,7 +138,10 @@ impl MembershipView {
     fn recovery_age_ms(&self, node: NodeIndex) -> Option<u64> {
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
-        let joining = record.joining.as_ref().filter(|joining| joining.ahead_ms.is_none() && known.reachable)?;
+        let joining = record
+            .joining
+            .as_ref()
+            .filter(|joining| joining.ahead_ms.is_none() && known.reachable)?;
         Some(known.node_ms.saturating_sub(joining.since_ms))
     }
 
@@ -136,9 +159,12 @@ impl MembershipView {
         let node = self.index_of(self.lists.current.names.iter().min()?)?;
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
-        let new = self.record_text(node, &MembershipRecord { routes: next.clone(), ..record.clone() });
+        let new =
+            self.record_text(node, &MembershipRecord { routes: next.clone(), ..record.clone() });
         let can_decide = known.reachable && self.vote(node).is_some() && *record.routes == *present;
-        can_decide.then(|| (node, MembershipRecordChange { expected: known.text.clone(), new, lift: None }))
+        can_decide.then(|| {
+            (node, MembershipRecordChange { expected: known.text.clone(), new, lift: None })
+        })
     }
 
     pub(super) fn is_of_our_group(&self, record: &MembershipRecord) -> bool {
@@ -146,7 +172,9 @@ impl MembershipView {
     }
 
     pub(super) fn wrong_group_message(&self, record: &MembershipRecord) -> String {
-        let display_name = |name: &Arc<str>| if name.is_empty() { DEFAULT_GROUP.to_owned() } else { name.to_string() };
+        let display_name = |name: &Arc<str>| {
+            if name.is_empty() { DEFAULT_GROUP.to_owned() } else { name.to_string() }
+        };
         format!(
             "unfit: the node belongs to the group {}, but this proxy's configuration lists it in the group {}",
             display_name(&record.group),

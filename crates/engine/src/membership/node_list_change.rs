@@ -46,23 +46,34 @@ impl MembershipView {
     /// The previous change must be old enough on a quorum. One node is then written first, so that
     /// competing changes meet in its compare-and-swap.
     pub(super) fn may_replace_list(&self, node: NodeIndex, present: &MembershipRecord) -> bool {
-        let Some(quorum) = Quorum::of(present.nodes.len()).filter(|_| self.list_awaiting_handoff().is_none()) else {
+        let Some(quorum) =
+            Quorum::of(present.nodes.len()).filter(|_| self.list_awaiting_handoff().is_none())
+        else {
             return false;
         };
         let matching = |wanted: NodeListMatch| {
-            let listed = self.records().filter(|(other, _)| present.nodes.contains(&self.cluster.nodes[*other]));
-            listed.filter(move |(other, record)| self.match_node_list(*other, record) == wanted).map(|(other, _)| other)
+            let listed = self
+                .records()
+                .filter(|(other, _)| present.nodes.contains(&self.cluster.nodes[*other]));
+            listed
+                .filter(move |(other, record)| self.match_node_list(*other, record) == wanted)
+                .map(|(other, _)| other)
         };
         let changed = matching(NodeListMatch::Same).count();
         // A removed node's record has no incarnation ID of its own, so its votes from before and
         // after a resync would add up. It is written only when no such resync is possible any more.
         // With two nodes that does not matter, because the remaining one is in every quorum.
-        let is_due =
-            |node: NodeIndex| self.list_quorum().includes(node) || quorum.reached(changed + 1) || present.nodes.len() == 2;
+        let is_due = |node: NodeIndex| {
+            self.list_quorum().includes(node)
+                || quorum.reached(changed + 1)
+                || present.nodes.len() == 2
+        };
         if changed > 0 || !self.lists.is_proposal {
-            return is_due(node) && (changed > 0 || self.is_stored_on_quorum(&self.lists.current.names));
+            return is_due(node)
+                && (changed > 0 || self.is_stored_on_quorum(&self.lists.current.names));
         }
-        let candidates = matching(NodeListMatch::Follows).filter(|other| self.nodes[*other].reachable && is_due(*other));
+        let candidates = matching(NodeListMatch::Follows)
+            .filter(|other| self.nodes[*other].reachable && is_due(*other));
         quorum.reached(matching(NodeListMatch::Follows).count())
             && candidates.min_by_key(|other| &self.cluster.nodes[*other]) == Some(node)
     }
@@ -85,10 +96,13 @@ impl MembershipView {
                 .filter(|record| reconfiguration::is_same(&self.lists.current.names, &record.nodes))
         };
         // The proxy that began the change has done the handoff.
-        let has_begun = changed().any(|record| reconfiguration::is_same(&record.before, &stored.nodes))
+        let has_begun = changed()
+            .any(|record| reconfiguration::is_same(&record.before, &stored.nodes))
             || self.is_stored_on_quorum(&self.lists.current.names);
         // An older handoff may predate two further changes that led back to the same list.
-        let is_done = self.handed_off.is_some_and(|began| self.last_reply() < began + HANDOFF_LIFETIME + 2 * self.quarantine());
+        let is_done = self.handed_off.is_some_and(|began| {
+            self.last_reply() < began + HANDOFF_LIFETIME + 2 * self.quarantine()
+        });
         (!has_begun && !is_done && !mutant!("no-counter-handoff")).then_some(stored)
     }
 
@@ -100,20 +114,37 @@ impl MembershipView {
     /// their records serve as proof of membership.
     pub fn begin_handoff(&mut self) -> Option<FencingCounterHandoff> {
         let stored = self.list_awaiting_handoff()?;
-        let quorum = Quorum::over(0, stored.nodes.len(), self.cluster.nodes.iter().map(|name| stored.nodes.contains(name)))?;
+        let quorum = Quorum::over(
+            0,
+            stored.nodes.len(),
+            self.cluster.nodes.iter().map(|name| stored.nodes.contains(name)),
+        )?;
         let is_intact = |(node, record): &(NodeIndex, &MembershipRecord)| {
             self.nodes[*node].reachable
                 && stored.nodes.contains(&self.cluster.nodes[*node])
-                && matches!(self.match_node_list(*node, record), NodeListMatch::Follows | NodeListMatch::Same)
+                && matches!(
+                    self.match_node_list(*node, record),
+                    NodeListMatch::Follows | NodeListMatch::Same
+                )
                 && self.is_intact(*node)
         };
-        let intact: Vec<NodeIndex> = self.records().filter(is_intact).map(|(node, _)| node).collect();
+        let intact: Vec<NodeIndex> =
+            self.records().filter(is_intact).map(|(node, _)| node).collect();
         let mut incarnations = VoteTally::new(Quorum::of(self.nodes.len())?, ());
         for node in intact {
-            incarnations.record(node, (), self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 }));
+            incarnations.record(
+                node,
+                (),
+                self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 }),
+            );
         }
         let nodes = incarnations.voters(|()| true);
-        quorum.reached(nodes.count()).then(|| FencingCounterHandoff { nodes, incarnations, began: self.last_reply(), quorum })
+        quorum.reached(nodes.count()).then(|| FencingCounterHandoff {
+            nodes,
+            incarnations,
+            began: self.last_reply(),
+            quorum,
+        })
     }
 
     /// Records that the fencing counters have been copied to a quorum, so that the node list may
@@ -121,8 +152,10 @@ impl MembershipView {
     pub fn complete_handoff(&mut self, handoff: &FencingCounterHandoff) {
         let Some(now) = self.begin_handoff() else { return };
         let is_unchanged = |node: NodeIndex| {
-            let vote = self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 });
-            now.nodes.has(node) && vote.is_some_and(|vote| handoff.incarnations.is_same_incarnation(node, &vote))
+            let vote =
+                self.recorded_view(node).map(|names| MembershipProof { names, block_end: 0 });
+            now.nodes.has(node)
+                && vote.is_some_and(|vote| handoff.incarnations.is_same_incarnation(node, &vote))
         };
         if handoff.nodes.iter().all(is_unchanged) {
             self.handed_off = Some(handoff.began);
@@ -139,10 +172,15 @@ impl MembershipView {
     pub(super) fn latest_list_change_ms(&self, node: NodeIndex) -> u64 {
         let now = self.last_reply();
         let changes = self.records().filter(|(other, record)| {
-            *other != node && record.listed_ms != 0 && reconfiguration::is_same(&self.lists.current.names, &record.nodes)
+            *other != node
+                && record.listed_ms != 0
+                && reconfiguration::is_same(&self.lists.current.names, &record.nodes)
         });
         let on_own_clock = |(other, record): (NodeIndex, &MembershipRecord)| {
-            record.listed_ms.saturating_add(self.now_ms(node, now)).saturating_sub(self.now_ms(other, now))
+            record
+                .listed_ms
+                .saturating_add(self.now_ms(node, now))
+                .saturating_sub(self.now_ms(other, now))
         };
         changes.map(on_own_clock).max().unwrap_or_default()
     }

@@ -6,9 +6,13 @@ use std::time::Duration;
 
 use super::stored_list::NodeList;
 use super::vote_status::VoteStatus;
-use super::{MembershipRecordChange, MembershipRecordState, MembershipView, SUPERSEDED_REJOIN_DELAY};
+use super::{
+    MembershipRecordChange, MembershipRecordState, MembershipView, SUPERSEDED_REJOIN_DELAY,
+};
 use crate::cluster_clocks::{ALL_NODES_TIMEOUT, ClockStep};
-use crate::membership_record::{EVICTED, IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason, STANDBY};
+use crate::membership_record::{
+    EVICTED, IncarnationId, MembershipRecord, RecordedRecovery, RecoveryReason, STANDBY,
+};
 use crate::node_incarnation::NodeSet;
 use crate::quorum::NodeIndex;
 use crate::reconfiguration::{self, NodeListMatch};
@@ -22,21 +26,38 @@ const EVICTION_RETRY_INTERVAL_MS: u64 = 1_000;
 
 impl MembershipView {
     /// Compares the current node list with the one in the node's record.
-    pub(super) fn match_node_list(&self, node: NodeIndex, record: &MembershipRecord) -> NodeListMatch {
+    pub(super) fn match_node_list(
+        &self,
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> NodeListMatch {
         self.match_list(&self.lists.current.names, node, record)
     }
 
-    pub(super) fn match_list(&self, names: &[Arc<str>], node: NodeIndex, record: &MembershipRecord) -> NodeListMatch {
+    pub(super) fn match_list(
+        &self,
+        names: &[Arc<str>],
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> NodeListMatch {
         let known = &self.nodes[node];
         let age_ms = known.node_ms.saturating_sub(record.listed_ms);
-        reconfiguration::match_node_list(names, record, age_ms, self.longest_ms(), known.had_our_list)
+        reconfiguration::match_node_list(
+            names,
+            record,
+            age_ms,
+            self.longest_ms(),
+            known.had_our_list,
+        )
     }
 
     /// Returns whether the node's record lets it vote for the current list.
     pub(super) fn status_by_record(&self, node: NodeIndex) -> VoteStatus {
         match self.status_in(&self.lists.current, node) {
             VoteStatus::Unread => VoteStatus::Unread,
-            _ if !self.has_enough_addresses() => VoteStatus::Foreign(self.missing_addresses_message().into()),
+            _ if !self.has_enough_addresses() => {
+                VoteStatus::Foreign(self.missing_addresses_message().into())
+            }
             VoteStatus::Votes if !self.is_list_committed() => VoteStatus::Listing,
             status => status,
         }
@@ -65,7 +86,9 @@ impl MembershipView {
             );
         }
         // One node of another cluster must not decide before the other configured nodes are read.
-        if 2 * list.quorum.members().count() <= self.nodes.len() && !self.has_read_all(self.last_reply()) {
+        if 2 * list.quorum.members().count() <= self.nodes.len()
+            && !self.has_read_all(self.last_reply())
+        {
             return VoteStatus::Unread;
         }
         let known = &self.nodes[node];
@@ -80,7 +103,9 @@ impl MembershipView {
                         .into(),
                 );
             }
-            MembershipRecordState::Record(record) if *record.run_id == *STANDBY => return quarantined(RecoveryReason::Missing),
+            MembershipRecordState::Record(record) if *record.run_id == *STANDBY => {
+                return quarantined(RecoveryReason::Missing);
+            }
             MembershipRecordState::Record(record) => record,
         };
         if !self.is_of_our_group(record) {
@@ -109,8 +134,12 @@ impl MembershipView {
             _ if known.replication.awaits_probe => VoteStatus::Unread,
             _ if self.may_have_lost_data(node, record) => quarantined(RecoveryReason::Restarted),
             // A proxy of format 1 has dropped the incarnation ID. The next update restores it.
-            None if record.id == IncarnationId::NONE && known.last_full_record.is_some() => VoteStatus::Unread,
-            _ if record.id < self.latest[node] && !mutant!("earlier-members-vote") => VoteStatus::OutNamed,
+            None if record.id == IncarnationId::NONE && known.last_full_record.is_some() => {
+                VoteStatus::Unread
+            }
+            _ if record.id < self.latest[node] && !mutant!("earlier-members-vote") => {
+                VoteStatus::OutNamed
+            }
             Some(joining) => quarantined(joining.because),
             None if !self.lists_own_prefix(node) => VoteStatus::Unread,
             None => VoteStatus::Votes,
@@ -126,21 +155,35 @@ impl MembershipView {
 
     /// Returns the update that the node's membership record needs now, if any. `random` is called
     /// if the update needs a new random ID.
-    pub fn due_change(&self, node: NodeIndex, now: Duration, random: impl FnOnce() -> u128) -> Option<MembershipRecordChange> {
+    pub fn due_change(
+        &self,
+        node: NodeIndex,
+        now: Duration,
+        random: impl FnOnce() -> u128,
+    ) -> Option<MembershipRecordChange> {
         let known = &self.nodes[node];
         if !self.is_unsettled(node) {
             return None;
         }
-        if self.clocks.has_unconfirmed_step(node) || known.replication.awaits_probe || !self.may_write(now) {
+        if self.clocks.has_unconfirmed_step(node)
+            || known.replication.awaits_probe
+            || !self.may_write(now)
+        {
             return None;
         }
         let new = self.record_text(node, &self.desired_record(node, now, random)?);
-        self.needs_write(node, &new).then(|| MembershipRecordChange { expected: known.text.clone(), new, lift: None })
+        self.needs_write(node, &new).then(|| MembershipRecordChange {
+            expected: known.text.clone(),
+            new,
+            lift: None,
+        })
     }
 
     /// Notes that this proxy has sent an update of the node's membership record.
     pub fn on_change(&mut self, node: NodeIndex, change: &MembershipRecordChange) {
-        let joining = |text: &str| MembershipRecord::parse(text)?.joining.map(|joining| (joining.mark, joining.seen_ms));
+        let joining = |text: &str| {
+            MembershipRecord::parse(text)?.joining.map(|joining| (joining.mark, joining.seen_ms))
+        };
         // An update that only adds incarnation IDs does not make this proxy the owner of a
         // recovery.
         let known = &mut self.nodes[node];
@@ -156,11 +199,18 @@ impl MembershipView {
     /// records of all reachable nodes.
     fn may_write(&self, now: Duration) -> bool {
         let records = self.members().filter_map(|node| Some((node, self.record(node)?)));
-        let lists = records
-            .filter(|(node, record)| !self.must_join(*node, record))
-            .map(|(node, record)| !matches!(self.match_node_list(node, record), NodeListMatch::Not(_) | NodeListMatch::Before));
+        let lists = records.filter(|(node, record)| !self.must_join(*node, record)).map(
+            |(node, record)| {
+                !matches!(
+                    self.match_node_list(node, record),
+                    NodeListMatch::Not(_) | NodeListMatch::Before
+                )
+            },
+        );
         let (fit, all) = lists.fold((0, 0), |(fit, all), fits| (fit + usize::from(fits), all + 1));
-        self.has_read_all(now) && self.has_enough_addresses() && (fit == all || self.list_quorum().reached(fit))
+        self.has_read_all(now)
+            && self.has_enough_addresses()
+            && (fit == all || self.list_quorum().reached(fit))
     }
 
     /// Returns whether every configured node's record has been read, or the wait for that is over.
@@ -169,7 +219,12 @@ impl MembershipView {
             || self.began.is_some_and(|began| now.saturating_sub(began) >= ALL_NODES_TIMEOUT)
     }
 
-    fn desired_record(&self, node: NodeIndex, now: Duration, random: impl FnOnce() -> u128) -> Option<MembershipRecord> {
+    fn desired_record(
+        &self,
+        node: NodeIndex,
+        now: Duration,
+        random: impl FnOnce() -> u128,
+    ) -> Option<MembershipRecord> {
         let known = &self.nodes[node];
         let record = match &known.record_state {
             _ if !self.list_quorum().includes(node) => return self.non_member_record(node),
@@ -181,18 +236,25 @@ impl MembershipView {
         };
         if !self.is_of_our_group(record)
             || record.counter != self.cluster.counter
-            || matches!(self.match_node_list(node, record), NodeListMatch::Before | NodeListMatch::Not(_))
+            || matches!(
+                self.match_node_list(node, record),
+                NodeListMatch::Before | NodeListMatch::Not(_)
+            )
         {
             return None;
         }
         if self.lists.is_proposal && !self.is_intact(node) {
             return None;
         }
-        let is_recent = |joining: &RecordedRecovery| known.node_ms.abs_diff(joining.seen_ms) < EVICTION_RETRY_INTERVAL_MS;
+        let is_recent = |joining: &RecordedRecovery| {
+            known.node_ms.abs_diff(joining.seen_ms) < EVICTION_RETRY_INTERVAL_MS
+        };
         if *record.run_id == *EVICTED && record.joining.as_ref().is_some_and(is_recent) {
             return None;
         }
-        let should_rejoin = known.superseded_since.is_some_and(|since| now.saturating_sub(since) >= self.rejoin_delay(node));
+        let should_rejoin = known
+            .superseded_since
+            .is_some_and(|since| now.saturating_sub(since) >= self.rejoin_delay(node));
         if self.may_have_lost_data(node, record) || should_rejoin {
             return Some(self.recovery_record(node, RecoveryReason::Restarted, random));
         }
@@ -205,7 +267,10 @@ impl MembershipView {
             let is_ours = known.owned_recovery.as_ref() == Some(&joining.mark);
             let is_abandoned = unseen_ms >= 2_000 + self.jitter_of(node) % 3_000;
             // A proxy of format 1 starts a recovery without an incarnation ID, so start it again.
-            if is_abandoned && joining.because != RecoveryReason::Clock && record.id == IncarnationId::NONE {
+            if is_abandoned
+                && joining.because != RecoveryReason::Clock
+                && record.id == IncarnationId::NONE
+            {
                 return Some(self.recovery_record(node, joining.because, random));
             }
             joining.since_ms = self.due_quarantine_start_ms(node, record.id, joining);
@@ -239,7 +304,11 @@ impl MembershipView {
     /// the cluster.
     ///
     /// This covers the node list, incarnation IDs, routing table, replication ID and maximum TTL.
-    pub(super) fn updated_record(&self, node: NodeIndex, record: &MembershipRecord) -> MembershipRecord {
+    pub(super) fn updated_record(
+        &self,
+        node: NodeIndex,
+        record: &MembershipRecord,
+    ) -> MembershipRecord {
         let known = &self.nodes[node];
         let mut new = match &known.last_full_record {
             Some(full) if record.id == IncarnationId::NONE && record.joining.is_none() => {
@@ -248,7 +317,11 @@ impl MembershipView {
                 let is_same_list = reconfiguration::is_same(&full.nodes, &record.nodes);
                 MembershipRecord {
                     id: full.id,
-                    seats: record.nodes.iter().map(|name| full.incarnation_of(name).unwrap_or_default()).collect(),
+                    seats: record
+                        .nodes
+                        .iter()
+                        .map(|name| full.incarnation_of(name).unwrap_or_default())
+                        .collect(),
                     replid: full.replid.clone(),
                     before: if is_same_list { full.before.clone() } else { Vec::new() },
                     ..record.clone()
@@ -256,13 +329,23 @@ impl MembershipView {
             }
             _ => record.clone(),
         };
-        if self.match_node_list(node, record) == NodeListMatch::Follows && self.may_replace_list(node, record) {
+        if self.match_node_list(node, record) == NodeListMatch::Follows
+            && self.may_replace_list(node, record)
+        {
             // Add a second for the time that may have passed since the node's clock was read.
             (new.before, new.listed_ms) = (record.nodes.clone(), known.node_ms + 1_000);
             new.nodes.clone_from(&self.lists.current.names);
-            new.seats = new.nodes.iter().map(|name| record.incarnation_of(name).unwrap_or_default()).collect();
+            new.seats = new
+                .nodes
+                .iter()
+                .map(|name| record.incarnation_of(name).unwrap_or_default())
+                .collect();
         }
-        self.cluster.nodes.iter().zip(&self.latest).for_each(|(name, id)| new.update_incarnation(name, *id));
+        self.cluster
+            .nodes
+            .iter()
+            .zip(&self.latest)
+            .for_each(|(name, id)| new.update_incarnation(name, *id));
         if self.routes.is_later_than(&new.routes) {
             new.routes.clone_from(&self.routes);
         }
@@ -282,7 +365,13 @@ impl MembershipView {
         let known = &self.nodes[node];
         let id = IncarnationId::after(self.latest[node], known.node_ms * 1_000, random() as u32);
         let (since_ms, seen_ms) = (self.first_quarantine_start_ms(node, id), known.node_ms);
-        let joining = Some(RecordedRecovery { mark: id.to_string().into(), because, since_ms, seen_ms, ahead_ms: None });
+        let joining = Some(RecordedRecovery {
+            mark: id.to_string().into(),
+            because,
+            since_ms,
+            seen_ms,
+            ahead_ms: None,
+        });
         let latest_id = |name: &Arc<str>| match self.index_of(name) {
             Some(index) => {
                 if index == node {
@@ -291,7 +380,11 @@ impl MembershipView {
                     self.latest[index]
                 }
             }
-            None => self.records().filter_map(|(_, record)| record.incarnation_of(name)).max().unwrap_or_default(),
+            None => self
+                .records()
+                .filter_map(|(_, record)| record.incarnation_of(name))
+                .max()
+                .unwrap_or_default(),
         };
         let seats = self.lists.current.names.iter().map(latest_id).collect();
         MembershipRecord {
@@ -330,12 +423,15 @@ impl MembershipView {
             // The node is already recovering. Restart the resync, and shift the start of its
             // quarantine by the step.
             let mut new = self.recovery_record(node, *because, random);
-            if let Some(joining) = new.joining.as_mut().filter(|joining| !joining.awaits_old_server()) {
+            if let Some(joining) =
+                new.joining.as_mut().filter(|joining| !joining.awaits_old_server())
+            {
                 joining.since_ms = since_ms.saturating_add(step_ms).min(self.latest_start_ms(node));
             }
             return new;
         }
-        let earlier_ms = record.joining.as_ref().and_then(|joining| joining.ahead_ms).unwrap_or_default();
+        let earlier_ms =
+            record.joining.as_ref().and_then(|joining| joining.ahead_ms).unwrap_or_default();
         let ms = step_ms.saturating_add(earlier_ms);
         let quarantine_ms = self.longest_ms();
         let ahead_ms = if self.can_scan_locks() {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{
-    BootstrapState, MembershipProof, MembershipRecordChange, MembershipRecordState, MembershipView, NodeMembership,
-    RecoveringNode, RecoveryAction, SUPERSEDED_REJOIN_DELAY,
+    BootstrapState, MembershipProof, MembershipRecordChange, MembershipRecordState, MembershipView,
+    NodeMembership, RecoveringNode, RecoveryAction, SUPERSEDED_REJOIN_DELAY,
 };
 use crate::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReason};
 use crate::node_incarnation::{NodeSet, largest_agreeing_set};
@@ -27,8 +27,11 @@ impl MembershipView {
         let joining = record.joining.as_ref()?;
         let is_new = matches!(&self.bootstrap, BootstrapState::Confirmed(recovery_ids) if recovery_ids[node] == joining.mark);
         let is_owned = is_new || known.owned_recovery.as_ref() == Some(&joining.mark);
-        let is_ready = known.reachable && !self.clocks.is_untrusted(node) && !self.may_have_lost_data(node, record);
-        (is_owned && is_ready && record.id >= self.latest[node] && self.is_list_committed()).then_some((joining, is_new))
+        let is_ready = known.reachable
+            && !self.clocks.is_untrusted(node)
+            && !self.may_have_lost_data(node, record);
+        (is_owned && is_ready && record.id >= self.latest[node] && self.is_list_committed())
+            .then_some((joining, is_new))
     }
 
     /// Returns whether the cause of a recovery allows a resync.
@@ -39,8 +42,18 @@ impl MembershipView {
         self.can_scan_locks() && joining.because != RecoveryReason::Clock
     }
 
-    fn recovering_node(&self, node: NodeIndex, joining: &RecordedRecovery, care: RecoveryAction) -> RecoveringNode {
-        RecoveringNode { node, mark: joining.mark.clone(), number: self.view_of(&self.latest).get(node), care }
+    fn recovering_node(
+        &self,
+        node: NodeIndex,
+        joining: &RecordedRecovery,
+        care: RecoveryAction,
+    ) -> RecoveringNode {
+        RecoveringNode {
+            node,
+            mark: joining.mark.clone(),
+            number: self.view_of(&self.latest).get(node),
+            care,
+        }
     }
 
     /// Returns the nodes whose recovery this proxy runs and can advance now, each with its next
@@ -49,13 +62,16 @@ impl MembershipView {
         let recovering = |node: NodeIndex| {
             let (joining, is_new) = self.owned_recovery(node)?;
             let passed_ms = self.now_ms(node, now).saturating_sub(joining.since_ms);
-            let source_nodes = if self.allows_resync(joining) { self.source_nodes(node, now) } else { None };
+            let source_nodes =
+                if self.allows_resync(joining) { self.source_nodes(node, now) } else { None };
             let care = match (joining.ahead_ms, source_nodes) {
                 (Some(ms), _) => RecoveryAction::Lengthen { ms, over: passed_ms >= ms },
                 _ if is_new => RecoveryAction::Nothing,
                 (None, Some(source_nodes)) => RecoveryAction::Teach(source_nodes),
                 (None, None) if self.must_restore_table() && !self.has_no_leases() => return None,
-                (None, None) if passed_ms >= self.longest_ms() && self.has_read_quorum() => RecoveryAction::Counters,
+                (None, None) if passed_ms >= self.longest_ms() && self.has_read_quorum() => {
+                    RecoveryAction::Counters
+                }
                 _ => return None,
             };
             Some(self.recovering_node(node, joining, care))
@@ -67,8 +83,9 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
         let quarantined = |node: NodeIndex| {
-            let (joining, _) =
-                self.owned_recovery(node).filter(|(joining, _)| joining.ahead_ms.is_none() && !self.seems_new(node))?;
+            let (joining, _) = self
+                .owned_recovery(node)
+                .filter(|(joining, _)| joining.ahead_ms.is_none() && !self.seems_new(node))?;
             let voters = self.voters_in(self.list_quorum()).fold(NodeSet::default(), NodeSet::with);
             let can_resync = self.allows_resync(joining) && self.are_enough_sources(voters);
             (!can_resync).then(|| self.recovering_node(node, joining, RecoveryAction::Counters))
@@ -84,13 +101,21 @@ impl MembershipView {
     pub(super) fn source_nodes(&self, node: NodeIndex, now: Duration) -> Option<NodeSet> {
         let has_recorded_id = |known: &NodeMembership| {
             let (id, since) = known.recorded_ids[node];
-            mutant!("newcomers-are-not-named") || (id == self.latest[node] && now.saturating_sub(since) >= RESYNC_DELAY)
+            mutant!("newcomers-are-not-named")
+                || (id == self.latest[node] && now.saturating_sub(since) >= RESYNC_DELAY)
         };
-        let others = self.voters_in(self.list_quorum()).filter(|other| *other != node && has_recorded_id(&self.nodes[*other]));
-        let votes: Vec<(NodeIndex, MembershipProof)> = others.filter_map(|other| Some((other, self.vote(other)?))).collect();
-        let source_nodes = largest_agreeing_set(votes.iter().map(|(other, vote)| (*other, &vote.names)));
-        let enough =
-            if mutant!("one-teacher-is-enough") { source_nodes.count() > 0 } else { self.are_enough_sources(source_nodes) };
+        let others = self
+            .voters_in(self.list_quorum())
+            .filter(|other| *other != node && has_recorded_id(&self.nodes[*other]));
+        let votes: Vec<(NodeIndex, MembershipProof)> =
+            others.filter_map(|other| Some((other, self.vote(other)?))).collect();
+        let source_nodes =
+            largest_agreeing_set(votes.iter().map(|(other, vote)| (*other, &vote.names)));
+        let enough = if mutant!("one-teacher-is-enough") {
+            source_nodes.count() > 0
+        } else {
+            self.are_enough_sources(source_nodes)
+        };
         enough.then_some(source_nodes)
     }
 
@@ -100,26 +125,34 @@ impl MembershipView {
     /// enough, because it is in every quorum of both lists.
     pub(super) fn are_enough_sources(&self, sources: NodeSet) -> bool {
         let was_alone = |node: NodeIndex| {
-            self.record(node)
-                .is_some_and(|record| record.before == self.cluster.nodes[node..=node] || mutant!("half-of-two-is-enough"))
+            self.record(node).is_some_and(|record| {
+                record.before == self.cluster.nodes[node..=node] || mutant!("half-of-two-is-enough")
+            })
         };
-        self.list_quorum().reached(sources.count()) || (self.list_quorum().listed() == 2 && sources.iter().any(was_alone))
+        self.list_quorum().reached(sources.count())
+            || (self.list_quorum().listed() == 2 && sources.iter().any(was_alone))
     }
 
     /// Returns the rule of the node list for which `sources` can resync a node, or `None` if the list
     /// has changed so that they cannot.
     pub fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
-        Some(self.list_quorum())
-            .filter(|quorum| sources.iter().all(|node| quorum.includes(node)) && self.are_enough_sources(sources))
+        Some(self.list_quorum()).filter(|quorum| {
+            sources.iter().all(|node| quorum.includes(node)) && self.are_enough_sources(sources)
+        })
     }
 
     /// Returns whether a recovering node may have lost leases that are still valid. Returns `false`
     /// once the recovery `recovery_id` has ended or been replaced.
     pub fn may_lack_leases(&self, node: NodeIndex, recovery_id: &str, now: Duration) -> bool {
-        let MembershipRecordState::Record(record) = &self.nodes[node].record_state else { return true };
-        record.joining.as_ref().filter(|joining| *joining.mark == *recovery_id).is_some_and(|joining| {
-            self.clocks.is_untrusted(node) || self.now_ms(node, now).saturating_sub(joining.since_ms) < self.longest_ms()
-        })
+        let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
+            return true;
+        };
+        record.joining.as_ref().filter(|joining| *joining.mark == *recovery_id).is_some_and(
+            |joining| {
+                self.clocks.is_untrusted(node)
+                    || self.now_ms(node, now).saturating_sub(joining.since_ms) < self.longest_ms()
+            },
+        )
     }
 
     /// Returns whether a quorum of the nodes has replied to this proxy.
@@ -144,15 +177,17 @@ impl MembershipView {
     ) -> Option<MembershipRecordChange> {
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
-        record.joining.as_ref().filter(|joining| *joining.mark == *recovery_id && !self.may_have_lost_data(node, record))?;
+        record.joining.as_ref().filter(|joining| {
+            *joining.mark == *recovery_id && !self.may_have_lost_data(node, record)
+        })?;
         let mut new = MembershipRecord { joining: None, ..self.updated_record(node, record) };
         if new.before.is_empty() {
             new.listed_ms = new.listed_ms.max(self.latest_list_change_ms(node));
         }
         // Only a default group without leases may write the first routing table. Without a table
         // all names belong to it, and they may be held there even if another group is new.
-        let is_unused =
-            matches!(self.bootstrap, BootstrapState::Confirmed(_)) || (self.must_restore_table() && self.has_no_leases());
+        let is_unused = matches!(self.bootstrap, BootstrapState::Confirmed(_))
+            || (self.must_restore_table() && self.has_no_leases());
         if is_unused && self.cluster.group.name.is_empty() && new.routes.is_empty() {
             new.routes.clone_from(&self.cluster.group.first);
         }
@@ -240,7 +275,9 @@ impl MembershipView {
         let all_checked = self.nodes.iter().all(|known| known.has_no_counters.is_some());
         if self.counter_is_unused == Some(false) || self.nodes.iter().any(was_used) {
             self.bootstrap = BootstrapState::NotNew;
-        } else if let (Some(recovery_ids), Some(true), true) = (recovery_ids, self.counter_is_unused, all_checked) {
+        } else if let (Some(recovery_ids), Some(true), true) =
+            (recovery_ids, self.counter_is_unused, all_checked)
+        {
             self.bootstrap = BootstrapState::Confirmed(recovery_ids);
         }
     }

@@ -42,12 +42,19 @@ pub(super) struct ReplicationHistory {
 }
 
 impl ReplicationHistory {
-    pub(super) fn on_probe(&mut self, replication: ReplicationInfo, now: Duration, max_gap: Duration) {
+    pub(super) fn on_probe(
+        &mut self,
+        replication: ReplicationInfo,
+        now: Duration,
+        max_gap: Duration,
+    ) {
         if replication.replid != self.current.replid {
             let is_recent = self.probed.is_some_and(|probed| now.saturating_sub(probed) <= max_gap);
-            self.continues = (is_recent && !replication.was_replica).then(|| self.current.replid.clone());
+            self.continues =
+                (is_recent && !replication.was_replica).then(|| self.current.replid.clone());
         }
-        (self.current, self.probed, self.awaits_probe) = (replication, self.probed.max(Some(now)), false);
+        (self.current, self.probed, self.awaits_probe) =
+            (replication, self.probed.max(Some(now)), false);
     }
 
     /// Returns whether the server still has all the data that it had under the replication ID
@@ -55,7 +62,9 @@ impl ReplicationHistory {
     ///
     /// An empty ID, as in a membership record of format 1, always matches.
     pub(super) fn includes(&self, replid: &str) -> bool {
-        replid.is_empty() || *self.current.replid == *replid || self.continues.as_deref() == Some(replid)
+        replid.is_empty()
+            || *self.current.replid == *replid
+            || self.continues.as_deref() == Some(replid)
     }
 }
 
@@ -65,6 +74,7 @@ impl MembershipView {
     #[doc(hidden)]
     pub fn on_backlog_ttl(&mut self, node: NodeIndex, backlog_ttl: Option<Duration>) {
         let ttl = backlog_ttl.unwrap_or(ASSUMED_BACKLOG_TTL);
-        self.nodes[node].max_probe_gap = if ttl.is_zero() { MAX_PROBE_GAP } else { ttl.min(MAX_PROBE_GAP) };
+        self.nodes[node].max_probe_gap =
+            if ttl.is_zero() { MAX_PROBE_GAP } else { ttl.min(MAX_PROBE_GAP) };
     }
 }

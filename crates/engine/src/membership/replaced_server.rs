@@ -36,7 +36,8 @@ impl MembershipView {
     /// starts with the next update of the record. Has no effect on a later recovery.
     #[doc(hidden)]
     pub fn confirm_old_server_stopped(&mut self, node: NodeIndex) {
-        self.nodes[node].confirmed_recovery = self.recovery_of(node).map(|joining| joining.mark.clone());
+        self.nodes[node].confirmed_recovery =
+            self.recovery_of(node).map(|joining| joining.mark.clone());
         self.needs_broadcast = true;
     }
 
@@ -55,14 +56,23 @@ impl MembershipView {
     /// A recovery that replaces an unfinished one keeps that one's delay.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
         let earlier = self.recovery_of(node);
-        if self.may_replace_running_server(node) || earlier.is_some_and(RecordedRecovery::awaits_old_server) {
+        if self.may_replace_running_server(node)
+            || earlier.is_some_and(RecordedRecovery::awaits_old_server)
+        {
             return self.start_after_exclusion_ms(node, id);
         }
-        earlier.map_or(0, |joining| joining.since_ms).clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
+        earlier
+            .map_or(0, |joining| joining.since_ms)
+            .clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
     }
 
     /// Returns the `since_ms` that the running recovery `joining` should have now.
-    pub(super) fn due_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId, joining: &RecordedRecovery) -> u64 {
+    pub(super) fn due_quarantine_start_ms(
+        &self,
+        node: NodeIndex,
+        id: IncarnationId,
+        joining: &RecordedRecovery,
+    ) -> u64 {
         let known = &self.nodes[node];
         if known.confirmed_recovery.as_ref() == Some(&joining.mark) {
             joining.since_ms.min(known.node_ms)
@@ -75,13 +85,15 @@ impl MembershipView {
 
     /// Returns the node's time plus the failover margin.
     pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
-        let margin_ms = if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
+        let margin_ms =
+            if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
         self.nodes[node].node_ms.saturating_add(margin_ms)
     }
 
     fn start_after_exclusion_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
         let mut lists = [Some(self.list_quorum()), self.previous_quorum()].into_iter().flatten();
-        let is_excluded = lists.all(|list| self.excludes_old_server(list, node, id)) || mutant!("old-primary-is-not-excluded");
+        let is_excluded = lists.all(|list| self.excludes_old_server(list, node, id))
+            || mutant!("old-primary-is-not-excluded");
         if is_excluded { self.latest_start_ms(node) } else { NOT_STARTED_MS }
     }
 
@@ -92,9 +104,11 @@ impl MembershipView {
     fn may_replace_running_server(&self, node: NodeIndex) -> bool {
         let (known, record) = (&self.nodes[node], self.record(node));
         let current = &known.replication.current;
-        let was_promoted = current.was_replica && record.is_none_or(|record| record.replid != current.replid);
-        let may_have_failed_back =
-            record.is_some_and(|record| record.run_id == known.run_id && !known.replication.includes(&record.replid));
+        let was_promoted =
+            current.was_replica && record.is_none_or(|record| record.replid != current.replid);
+        let may_have_failed_back = record.is_some_and(|record| {
+            record.run_id == known.run_id && !known.replication.includes(&record.replid)
+        });
         was_promoted || may_have_failed_back || known.superseded_since.is_some()
     }
 
@@ -104,14 +118,18 @@ impl MembershipView {
     /// A node that has failed over too does not count, because its own old server lacks `id`. If such
     /// nodes are a quorum, as the only node of a list is, nothing but the margin protects them.
     fn excludes_old_server(&self, list: Quorum, node: NodeIndex, id: IncarnationId) -> bool {
-        let has_failed_over = |other: &NodeIndex| *other == node || self.is_quarantine_delayed(*other);
+        let has_failed_over =
+            |other: &NodeIndex| *other == node || self.is_quarantine_delayed(*other);
         let stores_id = |other: &NodeIndex| {
             let stored = self.record(*other).filter(|record| record.id >= self.latest[*other]);
             self.nodes[*other].reachable
-                && stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node])) == Some(id)
+                && stored.and_then(|record| record.incarnation_of(&self.cluster.nodes[node]))
+                    == Some(id)
         };
         !list.includes(node)
             || list.reached(list.members().filter(has_failed_over).count())
-            || list.impossible(list.members().filter(|other| !has_failed_over(other) && stores_id(other)).count())
+            || list.impossible(
+                list.members().filter(|other| !has_failed_over(other) && stores_id(other)).count(),
+            )
     }
 }

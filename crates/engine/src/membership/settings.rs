@@ -66,7 +66,9 @@ pub enum SettingsWait {
 impl fmt::Display for SettingsWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OtherProxies => f.write_str("waiting until no running proxy is configured with the stored value"),
+            Self::OtherProxies => {
+                f.write_str("waiting until no running proxy is configured with the stored value")
+            }
             Self::Migration => f.write_str("waiting for a prefix migration to end"),
             Self::Leases(_) => f.write_str("waiting for earlier leases to expire"),
             Self::Node(name) => write!(f, "waiting for node {name} to be reachable and up to date"),
@@ -155,15 +157,25 @@ impl MembershipView {
             if target[..index].contains(name) {
                 return Err(SettingsError::Duplicate(name.clone()));
             }
-            self.index_of(name).ok_or_else(|| SettingsError::NotConfigured(name.clone(), self.cluster.nodes.clone()))?;
+            self.index_of(name).ok_or_else(|| {
+                SettingsError::NotConfigured(name.clone(), self.cluster.nodes.clone())
+            })?;
         }
         self.check_can_change()?;
         let stored = self.stored_list().ok_or(SettingsError::NoQuorum)?;
-        if let Some(name) = target.iter().find(|name| !stored.contains(name) && !self.can_be_added(name, stored)) {
-            let error = if self.is_reachable(name) { SettingsError::Claimed } else { SettingsError::Unreachable };
+        if let Some(name) =
+            target.iter().find(|name| !stored.contains(name) && !self.can_be_added(name, stored))
+        {
+            let error = if self.is_reachable(name) {
+                SettingsError::Claimed
+            } else {
+                SettingsError::Unreachable
+            };
             return Err(error(name.clone()));
         }
-        let next = |list: &[Arc<str>]| reconfiguration::next_list(list, target, |name| self.is_reachable(name));
+        let next = |list: &[Arc<str>]| {
+            reconfiguration::next_list(list, target, |name| self.is_reachable(name))
+        };
         Ok(std::iter::successors(next(stored), |list| next(list)).collect())
     }
 
@@ -183,7 +195,11 @@ impl MembershipView {
 
     /// Makes `max_ttl` the value that all proxies store, regardless of their configuration.
     pub fn pin_max_ttl(&mut self, max_ttl: Ttl) {
-        self.pins.max_ttl_ms = Some(Pin::after(self.pins.max_ttl_ms.as_ref(), self.latest_node_ms(), max_ttl.as_millis()));
+        self.pins.max_ttl_ms = Some(Pin::after(
+            self.pins.max_ttl_ms.as_ref(),
+            self.latest_node_ms(),
+            max_ttl.as_millis(),
+        ));
         self.on_pins_changed();
     }
 
@@ -199,7 +215,9 @@ impl MembershipView {
     /// Returns whether a quorum stores the pinned settings, so that they outlive this proxy.
     pub fn are_pins_stored(&self) -> bool {
         let quorum = self.quorum();
-        quorum.reached(self.voters_in(quorum).filter(|node| self.nodes[*node].pins == self.pins).count())
+        quorum.reached(
+            self.voters_in(quorum).filter(|node| self.nodes[*node].pins == self.pins).count(),
+        )
     }
 
     /// Returns the stored settings, or `None` if no node has a record of this group.
@@ -225,9 +243,9 @@ impl MembershipView {
         };
         Some(match self.due_list_change(stored) {
             Ok(_) => SettingsWait::Nodes,
-            Err(ListChangeBlocker::NoTarget) => {
-                SettingsWait::Node(stored.iter().find(is_joining).filter(|_| self.lists.previous.is_some())?.clone())
-            }
+            Err(ListChangeBlocker::NoTarget) => SettingsWait::Node(
+                stored.iter().find(is_joining).filter(|_| self.lists.previous.is_some())?.clone(),
+            ),
             Err(ListChangeBlocker::InUse) => SettingsWait::OtherProxies,
             Err(ListChangeBlocker::Migration) => SettingsWait::Migration,
             Err(ListChangeBlocker::Interval(left)) => SettingsWait::Leases(left),
@@ -244,9 +262,11 @@ impl MembershipView {
                 Some(if self.unused.max_ttl { for_nodes() } else { SettingsWait::OtherProxies })
             }
             None => None,
-            Some(limit_ms) if limit_ms < self.stored_max_ttl_ms() => {
-                Some(self.lowering_left().filter(|left| !left.is_zero()).map_or_else(for_nodes, SettingsWait::Leases))
-            }
+            Some(limit_ms) if limit_ms < self.stored_max_ttl_ms() => Some(
+                self.lowering_left()
+                    .filter(|left| !left.is_zero())
+                    .map_or_else(for_nodes, SettingsWait::Leases),
+            ),
             Some(limit_ms) => (self.recorded_ms < limit_ms).then(for_nodes),
         }
     }

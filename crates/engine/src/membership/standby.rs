@@ -15,7 +15,9 @@ use crate::reconfiguration::{self, NodeListMatch, is_same};
 impl MembershipView {
     /// Returns whether a configured node is outside the stored list and belongs to no other cluster.
     pub fn is_standby(&self, node: NodeIndex) -> bool {
-        self.has_enough_addresses() && !self.list_quorum().includes(node) && self.is_unclaimed(node, &self.lists.current.names)
+        self.has_enough_addresses()
+            && !self.list_quorum().includes(node)
+            && self.is_unclaimed(node, &self.lists.current.names)
     }
 
     /// Returns whether the node is empty, on standby, or has a record of the cluster with `list`.
@@ -24,9 +26,14 @@ impl MembershipView {
             MembershipRecordState::Absent => true,
             MembershipRecordState::Unread | MembershipRecordState::Unreadable => false,
             MembershipRecordState::Record(record) => {
-                let shares_a_node = record.nodes.iter().any(|name| *name != self.cluster.nodes[node] && list.contains(name));
+                let shares_a_node = record
+                    .nodes
+                    .iter()
+                    .any(|name| *name != self.cluster.nodes[node] && list.contains(name));
                 *record.run_id == *STANDBY
-                    || (shares_a_node && self.is_of_our_group(record) && record.counter == self.cluster.counter)
+                    || (shares_a_node
+                        && self.is_of_our_group(record)
+                        && record.counter == self.cluster.counter)
             }
         }
     }
@@ -44,15 +51,20 @@ impl MembershipView {
     /// another list.
     pub(super) fn must_join(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let names = &self.lists.current.names;
-        let was_removed = || !record.nodes.contains(&self.cluster.nodes[node]) && self.is_unclaimed(node, names);
-        let has_missed_changes =
-            || reconfiguration::difference(names, &record.nodes).len() > 1 && self.is_outdated(node, record);
+        let was_removed =
+            || !record.nodes.contains(&self.cluster.nodes[node]) && self.is_unclaimed(node, names);
+        let has_missed_changes = || {
+            reconfiguration::difference(names, &record.nodes).len() > 1
+                && self.is_outdated(node, record)
+        };
         // A proxy that could reach no intact node has started this recovery with its configured list.
         let has_wrong_recovery = || {
             record.joining.is_some()
                 && self.match_node_list(node, record) == NodeListMatch::Follows
                 && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
-                && self.records().any(|(_, other)| other.joining.is_none() && is_same(names, &other.nodes))
+                && self
+                    .records()
+                    .any(|(_, other)| other.joining.is_none() && is_same(names, &other.nodes))
         };
         *record.run_id == *STANDBY || was_removed() || has_missed_changes() || has_wrong_recovery()
     }
@@ -61,9 +73,13 @@ impl MembershipView {
     pub(super) fn non_member_record(&self, node: NodeIndex) -> Option<MembershipRecord> {
         let names = &self.lists.current.names;
         let Some(record) = self.record(node).filter(|record| *record.run_id != *STANDBY) else {
-            let is_due = self.is_unclaimed(node, names) && self.is_stored_on_quorum(names) && !mutant!("no-standby-records");
+            let is_due = self.is_unclaimed(node, names)
+                && self.is_stored_on_quorum(names)
+                && !mutant!("no-standby-records");
             // Leave the standby record of another cluster alone, or the two would take turns.
-            let is_ours = self.record(node).is_none_or(|record| record.nodes.iter().any(|name| names.contains(name)));
+            let is_ours = self
+                .record(node)
+                .is_none_or(|record| record.nodes.iter().any(|name| names.contains(name)));
             return (is_due && is_ours).then(|| self.standby_record(node));
         };
         match &self.lists.previous {
@@ -82,7 +98,8 @@ impl MembershipView {
     }
 
     fn standby_record(&self, node: NodeIndex) -> MembershipRecord {
-        let stored = self.record(node).filter(|record| is_same(&self.lists.current.names, &record.nodes));
+        let stored =
+            self.record(node).filter(|record| is_same(&self.lists.current.names, &record.nodes));
         let new = self.recovery_record(node, RecoveryReason::Missing, || 0);
         MembershipRecord {
             run_id: STANDBY.into(),

@@ -51,18 +51,32 @@ pub(super) struct NodeLists {
 impl NodeLists {
     pub(super) fn new(configured: &[Arc<str>], quorum: Quorum) -> Self {
         let current = NodeList { names: configured.to_vec(), quorum };
-        Self { current, previous: None, is_proposal: false, is_committed: false, known: vec![configured.to_vec()] }
+        Self {
+            current,
+            previous: None,
+            is_proposal: false,
+            is_committed: false,
+            known: vec![configured.to_vec()],
+        }
     }
 
     /// Returns the list with these names. `None` if no cluster can have such a list.
     fn resolve(&mut self, names: &[Arc<str>]) -> Option<NodeList> {
         Quorum::of(names.len())?;
-        let number = self.known.iter().position(|known| is_same(known, names)).unwrap_or_else(|| {
-            self.known.push(names.to_vec());
-            self.known.len() - 1
-        });
+        let number =
+            self.known.iter().position(|known| is_same(known, names)).unwrap_or_else(|| {
+                self.known.push(names.to_vec());
+                self.known.len() - 1
+            });
         let (configured, names) = (&self.known[0], self.known[number].clone());
-        Some(NodeList { quorum: Quorum::over(number, names.len(), configured.iter().map(|name| names.contains(name)))?, names })
+        Some(NodeList {
+            quorum: Quorum::over(
+                number,
+                names.len(),
+                configured.iter().map(|name| names.contains(name)),
+            )?,
+            names,
+        })
     }
 }
 
@@ -76,8 +90,9 @@ impl MembershipView {
         let has_voters = |quorum: Quorum| quorum.reached(self.voters_in(quorum).count());
         let missing = |quorum: Quorum| quorum.listed() - quorum.members().count();
         let current = self.list_quorum();
-        let is_better =
-            |previous: &Quorum| has_voters(*previous) && (!has_voters(current) || missing(current) > missing(*previous));
+        let is_better = |previous: &Quorum| {
+            has_voters(*previous) && (!has_voters(current) || missing(current) > missing(*previous))
+        };
         self.previous_quorum().filter(is_better).unwrap_or(current)
     }
 
@@ -97,7 +112,9 @@ impl MembershipView {
 
     /// Returns the reachable nodes that vote for the list of `quorum`.
     pub(super) fn voters_in(&self, quorum: Quorum) -> impl Iterator<Item = NodeIndex> {
-        quorum.members().filter(move |node| self.nodes[*node].reachable && self.votes_in(*node, quorum))
+        quorum
+            .members()
+            .filter(move |node| self.nodes[*node].reachable && self.votes_in(*node, quorum))
     }
 
     /// Returns whether the node's replies count for the list of `quorum`.
@@ -115,7 +132,9 @@ impl MembershipView {
     /// Returns the records of this proxy's group and counter kind, including those of standby nodes.
     fn compatible_records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
         let records = (0..self.nodes.len()).filter_map(|node| Some((node, self.record(node)?)));
-        records.filter(|(_, record)| self.is_of_our_group(record) && record.counter == self.cluster.counter)
+        records.filter(|(_, record)| {
+            self.is_of_our_group(record) && record.counter == self.cluster.counter
+        })
     }
 
     /// Returns the compatible records of the nodes that are, or recently were, in a node list.
@@ -150,7 +169,8 @@ impl MembershipView {
                 && names.contains(&self.cluster.nodes[*node])
                 && is_same(names, &record.nodes)
         };
-        Quorum::of(names.len()).is_some_and(|quorum| quorum.reached(self.records().filter(has_joined).count()))
+        Quorum::of(names.len())
+            .is_some_and(|quorum| quorum.reached(self.records().filter(has_joined).count()))
     }
 
     /// Returns the latest node list according to the records, or `None` if no node has one.
@@ -159,7 +179,8 @@ impl MembershipView {
     /// change has begun. Without such a list, the most recent change decides.
     pub(super) fn stored_list(&self) -> Option<&[Arc<str>]> {
         let rank = |names: &&[Arc<str>]| {
-            let same = self.compatible_records().filter(|(_, record)| is_same(names, &record.nodes));
+            let same =
+                self.compatible_records().filter(|(_, record)| is_same(names, &record.nodes));
             let (has_quorum, count) = (self.is_stored_on_quorum(names), same.clone().count());
             let has_joined = same.clone().any(|(_, record)| record.joining.is_none());
             // Two lists can both have a quorum only if the configuration mixes two clusters.
@@ -173,7 +194,8 @@ impl MembershipView {
                 is_same(names, &self.lists.current.names),
             )
         };
-        let best = self.compatible_records().map(|(_, record)| &record.nodes[..]).max_by_key(rank)?;
+        let best =
+            self.compatible_records().map(|(_, record)| &record.nodes[..]).max_by_key(rank)?;
         let age_ms = self.youngest_age_ms(best);
         let successors = self.records().filter(|(node, record)| {
             best.contains(&self.cluster.nodes[*node])
@@ -185,14 +207,19 @@ impl MembershipView {
 
     /// Returns the list that `names` replaced, according to the latest record that has one.
     fn list_before(&self, names: &[Arc<str>]) -> Option<&[Arc<str>]> {
-        let changed = self.records().filter(|(_, record)| is_same(names, &record.nodes) && !record.before.is_empty());
-        changed.min_by_key(|(node, record)| self.list_age_ms(*node, record)).map(|(_, record)| &record.before[..])
+        let changed = self
+            .records()
+            .filter(|(_, record)| is_same(names, &record.nodes) && !record.before.is_empty());
+        changed
+            .min_by_key(|(node, record)| self.list_age_ms(*node, record))
+            .map(|(_, record)| &record.before[..])
     }
 
     /// Updates the current and the previous list from the records. Returns whether the current list
     /// has changed.
     pub(super) fn choose_lists(&mut self) -> bool {
-        let is_ignored = [mutant!("configured-list-decides"), mutant!("any-list-is-accepted")].contains(&true);
+        let is_ignored =
+            [mutant!("configured-list-decides"), mutant!("any-list-is-accepted")].contains(&true);
         let stored = self.stored_list().filter(|_| !is_ignored).map(<[_]>::to_vec);
         let proposal = stored.as_ref().and_then(|stored| self.due_list_change(stored).ok());
         self.lists.is_proposal = proposal.is_some();
@@ -212,7 +239,8 @@ impl MembershipView {
             (self.handed_off, self.limit_stored_since, self.needs_broadcast) = (None, None, true);
         }
         let previous = previous.and_then(|names| self.lists.resolve(&names));
-        self.lists.previous = previous.filter(|list| self.accepts_votes(list) && !mutant!("previous-list-is-not-counted"));
+        self.lists.previous = previous
+            .filter(|list| self.accepts_votes(list) && !mutant!("previous-list-is-not-counted"));
         self.lists.is_committed |= self.has_commit_quorum();
         has_changed
     }
@@ -221,7 +249,10 @@ impl MembershipView {
     fn accepts_votes(&self, list: &NodeList) -> bool {
         let accepts = |(node, record): &(NodeIndex, &MembershipRecord)| {
             list.quorum.includes(*node)
-                && matches!(self.match_list(&list.names, *node, record), NodeListMatch::Same | NodeListMatch::Before)
+                && matches!(
+                    self.match_list(&list.names, *node, record),
+                    NodeListMatch::Same | NodeListMatch::Before
+                )
         };
         list.quorum.reached(self.records().filter(accepts).count())
     }
@@ -241,39 +272,60 @@ impl MembershipView {
         });
         // The other half of the previous list may store a competing change. Only the half with the
         // first node by name can therefore be the first to commit.
-        let has_first_node = before.iter().min().and_then(|first| self.record(self.index_of(first)?));
-        let has_first_node = has_first_node.is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
+        let has_first_node =
+            before.iter().min().and_then(|first| self.record(self.index_of(first)?));
+        let has_first_node = has_first_node
+            .is_some_and(|record| record.joining.is_none() && is_same(names, &record.nodes));
         let is_decided = has_first_node || self.shows_commit(names);
-        let half_counts = has_first_node || ((is_decided || mutant!("either-half-commits")) && !has_rival);
+        let half_counts =
+            has_first_node || ((is_decided || mutant!("either-half-commits")) && !has_rival);
         // A recovering node may have been in that half, so it counts only when its quarantine has
         // outlasted the other list's leases. An unreachable node may have joined that half since it
         // was read.
         let counts = |node: NodeIndex, record: &MembershipRecord| {
-            let is_quarantined =
-                is_recovering(record) && (!self.has_served_quarantine(node) || mutant!("commit-awaits-recovery"));
-            is_decided || (self.nodes[node].reachable && !is_quarantined) || mutant!("recovering-node-commits")
+            let is_quarantined = is_recovering(record)
+                && (!self.has_served_quarantine(node) || mutant!("commit-awaits-recovery"));
+            is_decided
+                || (self.nodes[node].reachable && !is_quarantined)
+                || mutant!("recovering-node-commits")
         };
-        let on_previous = changed.filter(|(node, record)| before.contains(&self.cluster.nodes[*node]) && counts(*node, record));
-        let ages: Vec<u64> =
-            on_previous.map(|(node, record)| self.nodes[node].node_ms.saturating_sub(record.listed_ms)).collect();
-        reconfiguration::is_committed(before, &ages, if half_counts { self.longest_ms() } else { u64::MAX })
+        let on_previous = changed.filter(|(node, record)| {
+            before.contains(&self.cluster.nodes[*node]) && counts(*node, record)
+        });
+        let ages: Vec<u64> = on_previous
+            .map(|(node, record)| self.nodes[node].node_ms.saturating_sub(record.listed_ms))
+            .collect();
+        reconfiguration::is_committed(
+            before,
+            &ages,
+            if half_counts { self.longest_ms() } else { u64::MAX },
+        )
     }
 
     /// Returns whether a record shows that some proxy has seen the list `names` committed. Older
     /// proxies do not mark uncommitted lists, so their records always do.
     fn shows_commit(&self, names: &[Arc<str>]) -> bool {
-        self.records()
-            .any(|(node, record)| is_same(names, &record.nodes) && !self.nodes[node].is_uncommitted && !is_recovering(record))
+        self.records().any(|(node, record)| {
+            is_same(names, &record.nodes)
+                && !self.nodes[node].is_uncommitted
+                && !is_recovering(record)
+        })
     }
 
     /// Returns whether `new`, the next record of `node`, must be marked as uncommitted.
     pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
         let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
-        let is_committed = self.lists.is_committed && is_same(&self.lists.current.names, &new.nodes);
+        let is_committed =
+            self.lists.is_committed && is_same(&self.lists.current.names, &new.nodes);
         // The record of a recovered node has no previous list.
-        let before = if new.before.is_empty() { self.list_before(&new.nodes) } else { Some(&new.before[..]) };
+        let before = if new.before.is_empty() {
+            self.list_before(&new.nodes)
+        } else {
+            Some(&new.before[..])
+        };
         // Only an even-sized list has two halves.
-        let can_split = before.is_some_and(|before| before.len().is_multiple_of(2)) && *new.run_id != *STANDBY;
+        let can_split =
+            before.is_some_and(|before| before.len().is_multiple_of(2)) && *new.run_id != *STANDBY;
         can_split && !is_committed && (is_changed || self.nodes[node].is_uncommitted)
     }
 
@@ -281,12 +333,16 @@ impl MembershipView {
     /// key prefixes.
     pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
         let mark = if self.needs_mark(node, new) { UNCOMMITTED_FIELD } else { "" };
-        self.pins.write_into(new).replacen(" nodes=", &format!("{mark}{} nodes=", self.prefixes.to_field()), 1).into()
+        self.pins
+            .write_into(new)
+            .replacen(" nodes=", &format!("{mark}{} nodes=", self.prefixes.to_field()), 1)
+            .into()
     }
 
     /// Returns whether the current list may get votes.
     pub(super) fn is_list_committed(&self) -> bool {
-        let is_first_list = || !self.lists.is_proposal && self.list_before(&self.lists.current.names).is_none();
+        let is_first_list =
+            || !self.lists.is_proposal && self.list_before(&self.lists.current.names).is_none();
         self.lists.is_committed || is_first_list() || mutant!("any-list-is-accepted")
     }
 

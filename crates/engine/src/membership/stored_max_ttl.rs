@@ -26,14 +26,16 @@ impl MembershipView {
     /// Returns whether this proxy's configured `max_ttl` should replace the stored one once no other
     /// proxy uses that value.
     pub(super) fn wants_configured_max_ttl(&self) -> bool {
-        self.pins.max_ttl_ms.is_none() && self.cluster.max_ttl.as_millis() > self.stored_max_ttl_ms()
+        self.pins.max_ttl_ms.is_none()
+            && self.cluster.max_ttl.as_millis() > self.stored_max_ttl_ms()
     }
 
     /// Returns the records of the nodes that can vote for the current or the previous list.
     fn listed_records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> {
         self.records().filter(|(node, record)| {
             self.previous_quorum().is_some_and(|previous| previous.includes(*node))
-                || (self.list_quorum().includes(*node) && !matches!(self.match_node_list(*node, record), NodeListMatch::Not(_)))
+                || (self.list_quorum().includes(*node)
+                    && !matches!(self.match_node_list(*node, record), NodeListMatch::Not(_)))
         })
     }
 
@@ -41,43 +43,66 @@ impl MembershipView {
     ///
     /// The configured value counts only while too few nodes have kept their data to rule it out.
     pub(super) fn stored_max_ttl_ms(&self) -> u64 {
-        if self.has_intact_quorum { self.largest_ms } else { self.largest_ms.max(self.cluster.max_ttl.as_millis()) }
+        if self.has_intact_quorum {
+            self.largest_ms
+        } else {
+            self.largest_ms.max(self.cluster.max_ttl.as_millis())
+        }
     }
 
     /// Recomputes the stored `max_ttl`, the grant limit and the progress of a lowering.
     pub(super) fn review_max_ttl(&mut self) {
         let intact = |quorum: Quorum| quorum.members().filter(|node| self.is_intact(*node)).count();
         let (list, previous) = (self.list_quorum(), self.previous_quorum());
-        let has_intact_quorum = [Some(list), previous].into_iter().flatten().any(|quorum| quorum.reached(intact(quorum)));
+        let has_intact_quorum = [Some(list), previous]
+            .into_iter()
+            .flatten()
+            .any(|quorum| quorum.reached(intact(quorum)));
         if intact(list) == list.listed() && !mutant!("longest-ttl-is-not-read") {
             // No node has lost a higher value, so one that this proxy remembers has been lowered.
-            self.largest_ms = self.listed_records().map(|(_, record)| record.max_ttl_ms).max().unwrap_or(self.largest_ms);
+            self.largest_ms = self
+                .listed_records()
+                .map(|(_, record)| record.max_ttl_ms)
+                .max()
+                .unwrap_or(self.largest_ms);
         }
         self.has_intact_quorum = has_intact_quorum && !mutant!("longest-ttl-is-not-read");
 
         // A node's own limit counts, because a proxy that has yet to learn of a higher one can still
         // lower that node's `max_ttl`.
-        let limits =
-            self.listed_records().flat_map(|(node, record)| [Some(record.max_ttl_ms), self.nodes[node].pins.ttl_limit_ms()]);
-        let least = limits.flatten().min().unwrap_or_default().min(self.pins.ttl_limit_ms().unwrap_or(u64::MAX));
+        let limits = self.listed_records().flat_map(|(node, record)| {
+            [Some(record.max_ttl_ms), self.nodes[node].pins.ttl_limit_ms()]
+        });
+        let least = limits
+            .flatten()
+            .min()
+            .unwrap_or_default()
+            .min(self.pins.ttl_limit_ms().unwrap_or(u64::MAX));
         self.recorded_ms = if mutant!("longest-ttl-is-not-read") { u64::MAX } else { least };
 
-        let has_limit = |node: &NodeIndex| self.is_intact(*node) && self.nodes[*node].pins.max_ttl_ms == self.pins.max_ttl_ms;
-        let is_everywhere = self.pins.max_ttl_ms.is_some() && self.members().filter(has_limit).count() == list.listed();
-        self.limit_stored_since = self.limit_stored_since.or(Some(self.last_reply())).filter(|_| is_everywhere);
+        let has_limit = |node: &NodeIndex| {
+            self.is_intact(*node) && self.nodes[*node].pins.max_ttl_ms == self.pins.max_ttl_ms
+        };
+        let is_everywhere = self.pins.max_ttl_ms.is_some()
+            && self.members().filter(has_limit).count() == list.listed();
+        self.limit_stored_since =
+            self.limit_stored_since.or(Some(self.last_reply())).filter(|_| is_everywhere);
     }
 
     /// Returns the time until every lease above the grant limit has expired. Returns `None` while
     /// some node does not store the limit.
     pub(super) fn lowering_left(&self) -> Option<Duration> {
-        let wait = if mutant!("max-ttl-is-lowered-at-once") { Duration::ZERO } else { self.quarantine() };
+        let wait =
+            if mutant!("max-ttl-is-lowered-at-once") { Duration::ZERO } else { self.quarantine() };
         Some(self.limit_stored_since?.saturating_add(wait).saturating_sub(self.last_reply()))
     }
 
     /// Returns the `max_ttl` that the node with `record` should store now, in milliseconds.
     pub(super) fn due_max_ttl_ms(&self, record: &MembershipRecord) -> u64 {
         let wanted_ms = match self.pins.ttl_limit_ms() {
-            _ if record.joining.is_some() => return record.max_ttl_ms.max(self.stored_max_ttl_ms()),
+            _ if record.joining.is_some() => {
+                return record.max_ttl_ms.max(self.stored_max_ttl_ms());
+            }
             _ if !self.all_can_record() => return record.max_ttl_ms,
             Some(limit_ms) if self.lowering_left() == Some(Duration::ZERO) => return limit_ms,
             Some(limit_ms) => limit_ms,

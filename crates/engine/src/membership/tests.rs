@@ -36,7 +36,9 @@ const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// Returns a record as written by a proxy of format 1.
 fn format_1_record(run_id: &str) -> String {
-    format!("redlockd/1 run_id={run_id} max_ttl_ms={TTL_MS} counter=designated listed_ms=0 nodes=a,b,c,d,e")
+    format!(
+        "redlockd/1 run_id={run_id} max_ttl_ms={TTL_MS} counter=designated listed_ms=0 nodes=a,b,c,d,e"
+    )
 }
 
 fn replication(replid: &str, was_replica: bool) -> ReplicationInfo {
@@ -49,7 +51,8 @@ impl TestCluster {
         let count = cluster.nodes.len();
         let now = Duration::from_secs(1);
         let mut members = MembershipView::new(cluster, Quorum::of(count).unwrap(), 0);
-        (0..count).for_each(|node| members.on_connected(node, RUN.into(), replication("r", false), now));
+        (0..count)
+            .for_each(|node| members.on_connected(node, RUN.into(), replication("r", false), now));
         let (texts, clocks_us) = (vec![text.to_owned(); count], vec![1_700_000_000_000_000; count]);
         Self { members, texts, clocks_us, now, next_random: 0, blocks: vec![String::new(); count] }
     }
@@ -60,14 +63,17 @@ impl TestCluster {
 
     fn advance(&mut self, span: Duration) {
         self.now += span;
-        self.clocks_us.iter_mut().for_each(|clock| *clock += u64::try_from(span.as_micros()).unwrap());
+        self.clocks_us
+            .iter_mut()
+            .for_each(|clock| *clock += u64::try_from(span.as_micros()).unwrap());
     }
 
     /// Runs one batch and applies the resulting record update. Returns whether the batch's votes
     /// count.
     fn batch(&mut self, node: NodeIndex) -> bool {
         self.advance(Duration::from_millis(1));
-        let sample = ClockSample { sent: self.now, received: self.now, node_us: self.clocks_us[node] };
+        let sample =
+            ClockSample { sent: self.now, received: self.now, node_us: self.clocks_us[node] };
         let vote = self.members.on_batch(node, &self.texts[node], &self.blocks[node], sample);
         self.next_random += 1;
         if let Some(change) = self.members.due_change(node, self.now, || self.next_random) {
@@ -80,7 +86,8 @@ impl TestCluster {
     fn write(&mut self, node: NodeIndex, change: &MembershipRecordChange) {
         if *self.texts[node] == *change.expected {
             self.texts[node] = change.new.to_string();
-            self.blocks[node] = change.lift.as_ref().map_or(self.blocks[node].clone(), ToString::to_string);
+            self.blocks[node] =
+                change.lift.as_ref().map_or(self.blocks[node].clone(), ToString::to_string);
         }
     }
 
@@ -99,7 +106,11 @@ impl TestCluster {
     }
 
     fn actions(&self) -> Vec<(NodeIndex, RecoveryAction)> {
-        self.members.recovering_nodes(self.now).into_iter().map(|recovering| (recovering.node, recovering.care)).collect()
+        self.members
+            .recovering_nodes(self.now)
+            .into_iter()
+            .map(|recovering| (recovering.node, recovering.care))
+            .collect()
     }
 
     /// Completes the node's recovery.
@@ -125,7 +136,10 @@ fn nodes_with_format_1_records_vote_immediately() {
     assert_eq!(world.all(), [true; 5]);
     assert_eq!(world.settle(), [true; 5]);
     let names = world.members.vote(0).unwrap().names;
-    assert!((1..5).all(|node| world.members.vote(node).unwrap().names == names), "zero IDs agree with each other");
+    assert!(
+        (1..5).all(|node| world.members.vote(node).unwrap().names == names),
+        "zero IDs agree with each other"
+    );
 }
 
 #[test]
@@ -141,10 +155,23 @@ fn a_node_that_lost_data_gets_a_new_id_and_votes_after_a_resync() {
     );
     assert_eq!(world.settle(), [false, true, true, true, true]);
     let joining = world.record(0);
-    assert_eq!(joining.joining.as_ref().map(|joining| joining.because), Some(RecoveryReason::Missing));
-    assert!((1..5).all(|node| world.record(node).seats[0] == joining.id), "all nodes record the new ID");
-    assert_ne!(world.members.vote(1).unwrap().names.get(0), before.get(0), "earlier votes do not add up with new ones");
-    assert_eq!(world.members.vote_status(0, world.now), VoteStatus::Seating { because: RecoveryReason::Missing, read: 0 });
+    assert_eq!(
+        joining.joining.as_ref().map(|joining| joining.because),
+        Some(RecoveryReason::Missing)
+    );
+    assert!(
+        (1..5).all(|node| world.record(node).seats[0] == joining.id),
+        "all nodes record the new ID"
+    );
+    assert_ne!(
+        world.members.vote(1).unwrap().names.get(0),
+        before.get(0),
+        "earlier votes do not add up with new ones"
+    );
+    assert_eq!(
+        world.members.vote_status(0, world.now),
+        VoteStatus::Seating { because: RecoveryReason::Missing, read: 0 }
+    );
     assert_eq!(world.actions(), [], "requests sent before the new ID may still be in flight");
     world.advance(RESYNC_DELAY);
     world.settle();
@@ -166,10 +193,16 @@ fn a_resync_needs_a_quorum_of_other_nodes() {
     (0..2).for_each(|node| world.members.on_lost(node, world.now));
     world.advance(RESYNC_DELAY);
     [2, 3, 4].into_iter().for_each(|node| assert!(world.batch(node) || node > 0));
-    assert_eq!(world.actions(), [], "a lock may have been only on the two unreachable nodes and the recovering one");
+    assert_eq!(
+        world.actions(),
+        [],
+        "a lock may have been only on the two unreachable nodes and the recovering one"
+    );
     world.members.on_reachable(1);
     world.batch(1);
-    assert!(matches!(world.actions()[..], [(2, RecoveryAction::Teach(sources))] if sources.count() == 3));
+    assert!(
+        matches!(world.actions()[..], [(2, RecoveryAction::Teach(sources))] if sources.count() == 3)
+    );
 }
 
 /// A new `run_id` counts as data loss, regardless of persistence settings and stored data.
@@ -218,7 +251,8 @@ fn quarantine_after_a_majority_lost_data_survives_a_change_of_proxy() {
 
 #[test]
 fn quarantine_uses_the_largest_recorded_max_ttl() {
-    let mut world = TestCluster::new(&format_1_record(RUN).replace("max_ttl_ms=10000", "max_ttl_ms=60000"));
+    let mut world =
+        TestCluster::new(&format_1_record(RUN).replace("max_ttl_ms=10000", "max_ttl_ms=60000"));
     world.settle();
     [0, 1, 2].into_iter().for_each(|node| world.texts[node] = String::new());
     world.settle();
@@ -241,9 +275,14 @@ fn a_corrupt_recovery_start_does_not_overflow_the_quarantine_end() {
 
 #[test]
 fn every_node_records_a_larger_max_ttl_before_it_is_used() {
-    let mut world = TestCluster::new(&format_1_record(RUN).replace("max_ttl_ms=10000", "max_ttl_ms=1000"));
+    let mut world =
+        TestCluster::new(&format_1_record(RUN).replace("max_ttl_ms=10000", "max_ttl_ms=1000"));
     world.settle();
-    assert_eq!((world.record(0).max_ttl_ms, world.members.wanted_changes().max_ttl), (1_000, true), "other proxies may use it");
+    assert_eq!(
+        (world.record(0).max_ttl_ms, world.members.wanted_changes().max_ttl),
+        (1_000, true),
+        "other proxies may use it"
+    );
     world.members.on_lost(4, world.now);
     world.members.on_unused_settings(SettingFlags { max_ttl: true, nodes: false });
     world.batch(4);
@@ -372,7 +411,12 @@ fn another_clock_step_restarts_the_recovery() {
     world.clocks_us[0] += 3_000_000;
     world.settle();
     let later = world.record(0).joining.unwrap();
-    assert!(later.mark != waits.mark && later.since_ms >= waits.since_ms + 2_990, "{} {}", waits.since_ms, later.since_ms);
+    assert!(
+        later.mark != waits.mark && later.since_ms >= waits.since_ms + 2_990,
+        "{} {}",
+        waits.since_ms,
+        later.since_ms
+    );
 }
 
 #[test]
@@ -411,7 +455,10 @@ fn an_unreachable_node_delays_step_confirmation_until_the_timeout() {
     world.members.on_lost(1, world.now);
     world.advance(ALL_NODES_TIMEOUT);
     (2..5).for_each(|node| assert!(world.batch(node) || node > 0));
-    assert!(matches!(world.members.vote_status(0, world.now), VoteStatus::Quarantined { because: RecoveryReason::Clock, .. }));
+    assert!(matches!(
+        world.members.vote_status(0, world.now),
+        VoteStatus::Quarantined { because: RecoveryReason::Clock, .. }
+    ));
 }
 
 #[test]
@@ -420,7 +467,10 @@ fn a_bootstrapped_empty_cluster_votes_immediately() {
     world.settle();
     assert_eq!(world.actions(), [], "the nodes have not been checked for counters");
     assert!(
-        (0..5).all(|node| matches!(world.members.vote_status(node, world.now), VoteStatus::New { .. })),
+        (0..5).all(|node| matches!(
+            world.members.vote_status(node, world.now),
+            VoteStatus::New { .. }
+        )),
         "the nodes are reported as new, not as quarantined"
     );
     (0..5).for_each(|node| world.members.on_node_counters(node, true));
@@ -449,13 +499,29 @@ fn bootstrap_rejects_a_cluster_with_any_sign_of_earlier_use() {
     let mut world = TestCluster::of(ClusterConfig { bootstrap: true, ..cluster(&NAMES) }, "");
     world.members.on_counter(false);
     world.settle();
-    let missing = |status| matches!(status, VoteStatus::Quarantined { because: RecoveryReason::Missing, .. });
-    assert!((0..5).all(|node| missing(world.members.vote_status(node, world.now))), "the quarantine is reported");
+    let missing =
+        |status| matches!(status, VoteStatus::Quarantined { because: RecoveryReason::Missing, .. });
+    assert!(
+        (0..5).all(|node| missing(world.members.vote_status(node, world.now))),
+        "the quarantine is reported"
+    );
     assert_eq!(trace(|_| {}).len(), 5);
     assert_eq!(trace(|world| world.members.on_counter(false)), [], "the counter has been used");
-    assert_eq!(trace(|world| world.texts[3] = format_1_record("run-0")), [], "a node has an old record");
-    assert_eq!(trace(|world| world.blocks[2] = "70 c".to_owned()), [], "a node stores a token block");
-    assert_eq!(trace(|world| world.members.on_node_counters(1, false)), [], "a node stores counter buckets");
+    assert_eq!(
+        trace(|world| world.texts[3] = format_1_record("run-0")),
+        [],
+        "a node has an old record"
+    );
+    assert_eq!(
+        trace(|world| world.blocks[2] = "70 c".to_owned()),
+        [],
+        "a node stores a token block"
+    );
+    assert_eq!(
+        trace(|world| world.members.on_node_counters(1, false)),
+        [],
+        "a node stores counter buckets"
+    );
 }
 
 #[test]
@@ -472,10 +538,18 @@ fn a_proxy_with_another_list_changes_no_record() {
 #[test]
 fn a_list_without_one_node_is_written_and_then_counts() {
     let mut world = TestCluster::of(cluster(&NAMES[..4]), &format_1_record(RUN));
-    assert_eq!((world.settle(), world.record(0).nodes.len()), (vec![true; 4], 5), "other proxies may use the stored list");
+    assert_eq!(
+        (world.settle(), world.record(0).nodes.len()),
+        (vec![true; 4], 5),
+        "other proxies may use the stored list"
+    );
     world.members.on_unused_settings(SettingFlags { nodes: true, max_ttl: false });
     world.batch(3);
-    assert_eq!(world.record(3).nodes.len(), 5, "the first node by name decides between competing changes");
+    assert_eq!(
+        world.record(3).nodes.len(),
+        5,
+        "the first node by name decides between competing changes"
+    );
     assert_eq!((world.all(), world.settle()), (vec![true; 4], vec![true; 4]));
     assert_eq!((world.record(0).nodes.len(), world.record(0).before.len()), (4, 5));
     // A proxy with the previous list completes the change.
@@ -501,7 +575,9 @@ fn removal_on_half(removed: &str, half: [&str; 2]) -> TestCluster {
     for round in 0..9 {
         half.iter().for_each(|node| _ = world.batch(*node));
         if round == 2 {
-            (0..3).filter(|node| !half.contains(node)).for_each(|node| world.members.on_lost(node, world.now));
+            (0..3)
+                .filter(|node| !half.contains(node))
+                .for_each(|node| world.members.on_lost(node, world.now));
         }
         world.advance(if round > 2 { quarantine() } else { Duration::ZERO });
         world.members.review();
@@ -518,7 +594,10 @@ fn has_quorum(world: &TestCluster) -> bool {
 #[test]
 fn only_one_of_two_competing_removals_commits_on_half_of_the_list() {
     assert!(has_quorum(&removal_on_half("b", ["a", "d"])), "this half has the first node");
-    assert!(!has_quorum(&removal_on_half("a", ["b", "c"])), "nodes a and d may grant under the other list");
+    assert!(
+        !has_quorum(&removal_on_half("a", ["b", "c"])),
+        "nodes a and d may grant under the other list"
+    );
 }
 
 #[test]
@@ -533,7 +612,11 @@ fn a_recovered_node_completes_a_commit_only_with_a_reachable_quorum() {
     for _ in 0..4 {
         world.advance(quarantine());
         world.members.review();
-        assert_eq!([world.batch(0), world.batch(2)], [false; 2], "node c may have joined the other list");
+        assert_eq!(
+            [world.batch(0), world.batch(2)],
+            [false; 2],
+            "node c may have joined the other list"
+        );
     }
     world.members.on_reachable(1);
     world.members.review();
@@ -581,7 +664,8 @@ fn fields_dropped_by_a_format_1_proxy_are_restored() {
 #[test]
 fn dropped_ids_are_restored_by_node_name_if_the_list_has_changed() {
     let ids = "id=1.00000001 seats=1.00000001,2.00000002,3.00000003,4.00000004";
-    let full = format_1_record(RUN).replace("nodes=a,b,c,d,e", &format!("{ids} before=a,b,c nodes=a,b,c,d"));
+    let full = format_1_record(RUN)
+        .replace("nodes=a,b,c,d,e", &format!("{ids} before=a,b,c nodes=a,b,c,d"));
     let mut world = TestCluster::new(&full);
     world.batch(0);
     world.texts.fill(format_1_record(RUN).replace("a,b,c,d,e", "e,d,c,b,a"));
@@ -590,7 +674,11 @@ fn dropped_ids_are_restored_by_node_name_if_the_list_has_changed() {
     let (full, restored) = (MembershipRecord::parse(&full).unwrap(), world.record(0));
     assert_eq!((restored.id, restored.before.len()), (full.id, 0));
     for name in NAMES {
-        assert_eq!(restored.incarnation_of(name), Some(full.incarnation_of(name).unwrap_or_default()), "{name}");
+        assert_eq!(
+            restored.incarnation_of(name),
+            Some(full.incarnation_of(name).unwrap_or_default()),
+            "{name}"
+        );
     }
 }
 
@@ -617,16 +705,21 @@ fn a_late_sample_of_a_host_suspend_is_not_a_clock_step() {
 
 #[test]
 fn a_step_of_a_single_node_is_not_a_host_suspend() {
-    let mut world = TestCluster::of(cluster(&NAMES[..1]), &format_1_record(RUN).replace("a,b,c,d,e", "a"));
+    let mut world =
+        TestCluster::of(cluster(&NAMES[..1]), &format_1_record(RUN).replace("a,b,c,d,e", "a"));
     assert!(world.batch(0));
     world.clocks_us[0] += 40_000_000;
     assert_eq!(world.settle(), [false]);
-    assert!(matches!(world.members.vote_status(0, world.now), VoteStatus::Quarantined { because: RecoveryReason::Clock, .. }));
+    assert!(matches!(
+        world.members.vote_status(0, world.now),
+        VoteStatus::Quarantined { because: RecoveryReason::Clock, .. }
+    ));
 }
 
 /// Returns the record of a node whose list shrank from five nodes to four `age_ms` ago.
 fn after_removal(age_ms: u64) -> String {
-    let changed = format!("listed_ms={} before=a,b,c,d,e nodes=a,b,c,d", 1_700_000_000_000 - age_ms);
+    let changed =
+        format!("listed_ms={} before=a,b,c,d,e nodes=a,b,c,d", 1_700_000_000_000 - age_ms);
     format_1_record(RUN).replace("listed_ms=0 nodes=a,b,c,d,e", &changed)
 }
 
@@ -638,7 +731,10 @@ fn a_recovered_node_takes_the_latest_change_and_never_votes_for_the_previous_lis
     world.texts[3] = after_removal(0);
     world.settle();
     world.admit(0);
-    assert_eq!((world.record(0).listed_ms, world.record(0).before), (world.record(3).listed_ms, vec![]));
+    assert_eq!(
+        (world.record(0).listed_ms, world.record(0).before),
+        (world.record(3).listed_ms, vec![])
+    );
 }
 
 #[test]

@@ -62,7 +62,9 @@ impl VoteStatus {
     /// vote. Returns `None` if no such wait is running.
     pub fn left(&self) -> Option<Duration> {
         match self {
-            Self::Quarantined { left, .. } | Self::New { left } => left.filter(|left| *left != INDEFINITE),
+            Self::Quarantined { left, .. } | Self::New { left } => {
+                left.filter(|left| *left != INDEFINITE)
+            }
             _ => None,
         }
     }
@@ -142,7 +144,9 @@ impl MembershipView {
     /// Returns whether the node may vote and, if not, why. Used for status output and metrics.
     pub fn vote_status(&self, node: NodeIndex, now: Duration) -> VoteStatus {
         match self.status_by_clock(node, now) {
-            status @ VoteStatus::Quarantined { because: RecoveryReason::Missing, .. } if self.seems_new(node) => {
+            status @ VoteStatus::Quarantined { because: RecoveryReason::Missing, .. }
+                if self.seems_new(node) =>
+            {
                 VoteStatus::New { left: status.left() }
             }
             status => status,
@@ -164,16 +168,24 @@ impl MembershipView {
             return VoteStatus::Quarantined { because: RecoveryReason::Clock, left: None };
         }
         let status = self.status_by_record(node);
-        let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) = (&status, &known.record_state)
+        let (VoteStatus::Quarantined { because, .. }, MembershipRecordState::Record(record)) =
+            (&status, &known.record_state)
         else {
             return status;
         };
-        let Some(joining) = record.joining.as_ref().filter(|_| record.run_id == known.run_id) else { return status };
+        let Some(joining) = record.joining.as_ref().filter(|_| record.run_id == known.run_id)
+        else {
+            return status;
+        };
         if joining.ahead_ms.is_none() && self.can_scan_locks() && self.has_other_voters(node) {
             return VoteStatus::Seating { because: *because, read: known.progress };
         }
-        let ends_ms = joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
+        let ends_ms =
+            joining.since_ms.saturating_add(joining.ahead_ms.unwrap_or_else(|| self.longest_ms()));
         let left = Duration::from_millis(ends_ms.saturating_sub(self.now_ms(node, now)));
-        VoteStatus::Quarantined { because: *because, left: Some(if joining.awaits_old_server() { INDEFINITE } else { left }) }
+        VoteStatus::Quarantined {
+            because: *because,
+            left: Some(if joining.awaits_old_server() { INDEFINITE } else { left }),
+        }
     }
 }

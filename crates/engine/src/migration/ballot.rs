@@ -28,7 +28,8 @@ impl Ballot {
         let (text, age_ms) = notes.first()?;
         let mut numbers = text.split(' ');
         let number = numbers.next()?.parse().ok()?;
-        let ballot = Self { commit: numbers.next()?.parse().ok()?, abort: numbers.next()?.parse().ok()? };
+        let ballot =
+            Self { commit: numbers.next()?.parse().ok()?, abort: numbers.next()?.parse().ok()? };
         Some((number, ballot, Duration::from_millis(*age_ms)))
     }
 
@@ -43,7 +44,11 @@ impl Ballot {
     /// To catch up, the other outcome must first be stored one round behind the winner, on a
     /// quorum. That quorum includes a node that already reports the winner's lead.
     pub(super) fn outcome(self) -> Option<MigrationTransition> {
-        let leader = if self.commit > self.abort { MigrationTransition::Commit } else { MigrationTransition::Abort };
+        let leader = if self.commit > self.abort {
+            MigrationTransition::Commit
+        } else {
+            MigrationTransition::Abort
+        };
         (self.commit.abs_diff(self.abort) >= 2).then_some(leader)
     }
 
@@ -129,11 +134,15 @@ impl BallotTally {
         match ages.get(self.replies.quorum().size() - 1) {
             Some(quorum_age) => BallotReading::Read {
                 written: self.written,
-                merged: self.stored().fold(self.written, |merged, (ballot, _)| merged.merge(ballot)),
+                merged: self
+                    .stored()
+                    .fold(self.written, |merged, (ballot, _)| merged.merge(ballot)),
                 quorum_age: *quorum_age,
                 longest_age: ages[0],
             },
-            None if self.replies.has_quorum(|reply| !matches!(reply, NodeBallot::NoReply)) => BallotReading::Lost,
+            None if self.replies.has_quorum(|reply| !matches!(reply, NodeBallot::NoReply)) => {
+                BallotReading::Lost
+            }
             None => BallotReading::Unavailable,
         }
     }

@@ -53,27 +53,44 @@ pub enum MigrationStep {
 
 /// Returns the next step. After `Exchange` and `RaiseCounter`, update `state` and call it again.
 pub fn next_step(state: &MigrationState) -> MigrationStep {
-    let (both_ready, has_aged) = (state.source_is_ready && state.destination_is_ready, state.phase_age >= state.longest_lease);
+    let (both_ready, has_aged) = (
+        state.source_is_ready && state.destination_is_ready,
+        state.phase_age >= state.longest_lease,
+    );
     let advance = MigrationStep::Publish(MigrationTransition::Advance);
     match state.phase {
-        MigrationPhase::Copying | MigrationPhase::Frozen if state.source_is_ready => next_ballot_step(state),
+        MigrationPhase::Copying | MigrationPhase::Frozen if state.source_is_ready => {
+            next_ballot_step(state)
+        }
         MigrationPhase::Paused if both_ready => after_raise(state, advance),
-        MigrationPhase::DualWrite if both_ready && (has_aged || mutant!("move-ends-early")) => advance,
-        MigrationPhase::Forced if state.destination_is_ready && has_aged => after_raise(state, advance),
+        MigrationPhase::DualWrite if both_ready && (has_aged || mutant!("move-ends-early")) => {
+            advance
+        }
+        MigrationPhase::Forced if state.destination_is_ready && has_aged => {
+            after_raise(state, advance)
+        }
         _ => MigrationStep::Wait,
     }
 }
 
 fn after_raise(state: &MigrationState, step: MigrationStep) -> MigrationStep {
-    if state.counter_is_raised || mutant!("moved-counter-is-not-raised") { step } else { MigrationStep::RaiseCounter }
+    if state.counter_is_raised || mutant!("moved-counter-is-not-raised") {
+        step
+    } else {
+        MigrationStep::RaiseCounter
+    }
 }
 
 fn next_ballot_step(state: &MigrationState) -> MigrationStep {
     let (written, ballot, quorum_age) = match state.ballot {
         None => return MigrationStep::Exchange(Ballot::default()),
-        Some(BallotReading::Read { written, merged, quorum_age, .. }) => (written, merged, quorum_age),
+        Some(BallotReading::Read { written, merged, quorum_age, .. }) => {
+            (written, merged, quorum_age)
+        }
         // Either outcome may have been published. The forward-only phases are safe after both.
-        Some(BallotReading::Lost) if state.destination_is_ready => return MigrationStep::Publish(MigrationTransition::Restart),
+        Some(BallotReading::Lost) if state.destination_is_ready => {
+            return MigrationStep::Publish(MigrationTransition::Restart);
+        }
         Some(BallotReading::Lost | BallotReading::Unavailable) => return MigrationStep::Wait,
     };
     if state.wants_abort && mutant!("abort-without-ballot") {
@@ -90,11 +107,15 @@ fn next_ballot_step(state: &MigrationState) -> MigrationStep {
         return MigrationStep::Exchange(ballot.next_round());
     }
     // Every lease that the destination lacks has expired once a quorum has copied for this long.
-    if !state.destination_is_ready || (quorum_age < state.longest_lease && !mutant!("move-ends-early")) {
+    if !state.destination_is_ready
+        || (quorum_age < state.longest_lease && !mutant!("move-ends-early"))
+    {
         return MigrationStep::Wait;
     }
     match state.phase {
-        MigrationPhase::Frozen => after_raise(state, MigrationStep::Exchange(Ballot { commit: 1, abort: 0 })),
+        MigrationPhase::Frozen => {
+            after_raise(state, MigrationStep::Exchange(Ballot { commit: 1, abort: 0 }))
+        }
         _ => MigrationStep::Publish(MigrationTransition::Advance),
     }
 }

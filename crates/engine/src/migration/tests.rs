@@ -23,7 +23,12 @@ fn ready(phase: MigrationPhase) -> MigrationState {
 }
 
 fn open(age: Duration) -> BallotReading {
-    BallotReading::Read { written: Ballot::default(), merged: Ballot::default(), quorum_age: age, longest_age: 2 * WINDOW }
+    BallotReading::Read {
+        written: Ballot::default(),
+        merged: Ballot::default(),
+        quorum_age: age,
+        longest_age: 2 * WINDOW,
+    }
 }
 
 fn stored(number: u64, Ballot { commit, abort }: Ballot, age: Duration) -> Reply {
@@ -39,23 +44,43 @@ fn a_commit_needs_the_full_age_both_groups_and_a_raised_counter() {
     let raised = MigrationState { counter_is_raised: true, ..frozen };
     assert_eq!(next_step(&raised), MigrationStep::Exchange(Ballot { commit: 1, abort: 0 }));
     for state in [ready(MigrationPhase::Copying), raised] {
-        assert_eq!(next_step(&MigrationState { ballot: Some(open(WINDOW / 2)), ..state }), MigrationStep::Wait);
-        assert_eq!(next_step(&MigrationState { source_is_ready: false, ..state }), MigrationStep::Wait);
-        assert_eq!(next_step(&MigrationState { destination_is_ready: false, ..state }), MigrationStep::Wait);
+        assert_eq!(
+            next_step(&MigrationState { ballot: Some(open(WINDOW / 2)), ..state }),
+            MigrationStep::Wait
+        );
+        assert_eq!(
+            next_step(&MigrationState { source_is_ready: false, ..state }),
+            MigrationStep::Wait
+        );
+        assert_eq!(
+            next_step(&MigrationState { destination_is_ready: false, ..state }),
+            MigrationStep::Wait
+        );
     }
 }
 
 #[test]
 fn an_abort_needs_nothing_from_the_destination() {
-    let state = MigrationState { destination_is_ready: false, wants_abort: true, ..ready(MigrationPhase::Copying) };
+    let state = MigrationState {
+        destination_is_ready: false,
+        wants_abort: true,
+        ..ready(MigrationPhase::Copying)
+    };
     assert_eq!(next_step(&state), MigrationStep::Exchange(Ballot { commit: 0, abort: 1 }));
 }
 
 #[test]
 fn a_lost_ballot_restarts_the_migration_only_with_the_destination() {
-    let state = MigrationState { ballot: Some(BallotReading::Lost), wants_abort: true, ..ready(MigrationPhase::Frozen) };
+    let state = MigrationState {
+        ballot: Some(BallotReading::Lost),
+        wants_abort: true,
+        ..ready(MigrationPhase::Frozen)
+    };
     assert_eq!(next_step(&state), MigrationStep::Publish(MigrationTransition::Restart));
-    assert_eq!(next_step(&MigrationState { destination_is_ready: false, ..state }), MigrationStep::Wait);
+    assert_eq!(
+        next_step(&MigrationState { destination_is_ready: false, ..state }),
+        MigrationStep::Wait
+    );
 }
 
 #[test]
@@ -70,7 +95,11 @@ fn only_voters_with_this_ballot_count() {
     let reading = |replies: [(u64, bool); 3]| {
         let mut tally = BallotTally::new(Quorum::of(3).unwrap(), 5, Ballot::default());
         for (node, (number, votes)) in replies.into_iter().enumerate() {
-            tally.record(node, &stored(number, Ballot::default(), WINDOW * node as u32), votes.then(MembershipProof::default));
+            tally.record(
+                node,
+                &stored(number, Ballot::default(), WINDOW * node as u32),
+                votes.then(MembershipProof::default),
+            );
         }
         tally.reading()
     };
@@ -91,7 +120,9 @@ impl Proposer {
         let quorum = Quorum::of(nodes.len()).unwrap();
         let Some((written, tally)) = &mut self.request else {
             match next_step(&self.state) {
-                MigrationStep::Exchange(ballot) => self.request = Some((ballot, BallotTally::new(quorum, 1, ballot))),
+                MigrationStep::Exchange(ballot) => {
+                    self.request = Some((ballot, BallotTally::new(quorum, 1, ballot)))
+                }
                 MigrationStep::Publish(outcome) => self.outcome = Some(outcome),
                 step => panic!("unexpected step {step:?}"),
             }

@@ -49,40 +49,63 @@ impl LockHolderQuery {
 
     /// Records a node's reply, which counts as a vote only if `vote` is `Some`. Returns the lock's
     /// state when the last node has replied or timed out.
-    pub fn record(&mut self, node: NodeIndex, reply: Reply, vote: Option<MembershipProof>) -> Option<LockOccupancy> {
+    pub fn record(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        vote: Option<MembershipProof>,
+    ) -> Option<LockOccupancy> {
         if self.decided {
             return None;
         }
-        let vote = if mutant!("who-forgot-calls-it-free") { Some(MembershipProof::default()) } else { vote };
+        let vote = if mutant!("who-forgot-calls-it-free") {
+            Some(MembershipProof::default())
+        } else {
+            vote
+        };
         self.replies.record(node, Some(reply), vote);
         self.decided = self.replies.replies().all(Option::is_some);
         self.decided.then(|| self.occupancy())
     }
 
     fn occupancy(&self) -> LockOccupancy {
-        let leases =
-            self.replies.replies().filter_map(|reply| stored(reply)?.value.as_deref()).map(PossibleCurrentHolder::Lease);
+        let leases = self
+            .replies
+            .replies()
+            .filter_map(|reply| stored(reply)?.value.as_deref())
+            .map(PossibleCurrentHolder::Lease);
         let candidates = std::iter::once(PossibleCurrentHolder::SharedHolders).chain(leases);
-        let best = candidates.clone().max_by_key(|candidate| self.replies.voters(|reply| candidate.is_in(reply)).count());
+        let best = candidates
+            .clone()
+            .max_by_key(|candidate| self.replies.voters(|reply| candidate.is_in(reply)).count());
         if let Some(held) = best.and_then(|candidate| self.held_by(candidate)) {
             return held;
         }
         let is_denied = |candidate: PossibleCurrentHolder<'_>| {
-            self.replies
-                .has_quorum(|reply| *reply == Some(Reply::Absent) || (stored(reply).is_some() && !candidate.is_in(reply)))
+            self.replies.has_quorum(|reply| {
+                *reply == Some(Reply::Absent)
+                    || (stored(reply).is_some() && !candidate.is_in(reply))
+            })
         };
-        if candidates.into_iter().all(is_denied) { LockOccupancy::Free } else { LockOccupancy::Unknown }
+        if candidates.into_iter().all(is_denied) {
+            LockOccupancy::Free
+        } else {
+            LockOccupancy::Unknown
+        }
     }
 
     /// Returns the details of the held lock if a quorum of the nodes reports `candidate` as its
     /// holder.
     fn held_by(&self, candidate: PossibleCurrentHolder<'_>) -> Option<LockOccupancy> {
         let on_quorum = |number: fn(&StoredLock) -> u64| {
-            self.replies.quorum_value(|reply| stored(reply).filter(|_| candidate.is_in(reply)).map(number))
+            self.replies
+                .quorum_value(|reply| stored(reply).filter(|_| candidate.is_in(reply)).map(number))
         };
-        let left_ms = Some(on_quorum(|stored| stored.left_ms.unwrap_or(u64::MAX))?).filter(|ms| *ms != u64::MAX);
+        let left_ms = Some(on_quorum(|stored| stored.left_ms.unwrap_or(u64::MAX))?)
+            .filter(|ms| *ms != u64::MAX);
         let sharers = u32::try_from(on_quorum(|stored| stored.sharers.into())?).unwrap_or(u32::MAX);
-        let by: Vec<NodeIndex> = self.replies.voters(|reply| candidate.is_in(reply)).iter().collect();
+        let by: Vec<NodeIndex> =
+            self.replies.voters(|reply| candidate.is_in(reply)).iter().collect();
         let values = by.iter().filter_map(|node| stored(&self.replies[*node])?.value.clone());
         let value = values.reduce(preferred_value)?;
         Some(LockOccupancy::Held { value, left_ms, by, sharers })
@@ -119,7 +142,9 @@ impl PossibleCurrentHolder<'_> {
     fn is_in(self, reply: &Option<Reply>) -> bool {
         stored(reply).is_some_and(|stored| match self {
             Self::SharedHolders => stored.sharers > 0,
-            Self::Lease(value) => stored.value.as_deref().is_some_and(|other| LockValue::is_same_lease(value, other)),
+            Self::Lease(value) => {
+                stored.value.as_deref().is_some_and(|other| LockValue::is_same_lease(value, other))
+            }
         })
     }
 }

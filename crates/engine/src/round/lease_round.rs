@@ -42,7 +42,12 @@ impl LeaseRound {
     /// Records a node's reply, which counts as a vote only if `vote` is `Some`. Returns the outcome
     /// as soon as it is certain, and only once.
     #[inline]
-    pub fn record(&mut self, node: NodeIndex, reply: Reply, vote: Option<MembershipProof>) -> Option<LeaseVerdict> {
+    pub fn record(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        vote: Option<MembershipProof>,
+    ) -> Option<LeaseVerdict> {
         self.store(node, reply, vote);
         if self.decided {
             return None;
@@ -52,7 +57,9 @@ impl LeaseRound {
         if self.replies.quorum().reached(pending) {
             return None;
         }
-        let count = |matches: fn(&Reply) -> bool| self.replies.voters(|reply| reply.as_ref().is_some_and(matches)).count();
+        let count = |matches: fn(&Reply) -> bool| {
+            self.replies.voters(|reply| reply.as_ref().is_some_and(matches)).count()
+        };
         let (quorum, held, against) = (self.replies.quorum(), count(holds), count(denies));
         let verdict = if quorum.reached(held) {
             LeaseVerdict::Held
@@ -70,7 +77,11 @@ impl LeaseRound {
     /// Records a node's reply without deciding the outcome.
     #[inline]
     pub(crate) fn store(&mut self, node: NodeIndex, reply: Reply, vote: Option<MembershipProof>) {
-        let vote = if mutant!("renewals-need-not-agree") { vote.map(|_| MembershipProof::default()) } else { vote };
+        let vote = if mutant!("renewals-need-not-agree") {
+            vote.map(|_| MembershipProof::default())
+        } else {
+            vote
+        };
         let (confirms, rejects) = (mutant!("non-voters-confirm"), mutant!("who-forgot-denies"));
         let skips_proof = if holds(&reply) { confirms } else { rejects };
         let vote = if skips_proof { Some(MembershipProof::default()) } else { vote };
@@ -79,7 +90,9 @@ impl LeaseRound {
             // The first request may have deleted the key, so `Absent` is not a denial. That also
             // holds if a retry fails in between.
             Some(Reply::Unknown(why)) => {
-                self.is_release && why.may_have_landed && matches!(reply, Reply::Absent | Reply::Other(_) | Reply::Unknown(_))
+                self.is_release
+                    && why.may_have_landed
+                    && matches!(reply, Reply::Absent | Reply::Other(_) | Reply::Unknown(_))
             }
             Some(_) => true,
         };
@@ -117,7 +130,9 @@ impl LeaseRound {
     /// The lock cannot be acquired during that time.
     pub fn other_value_left_ms(&self, matches: impl Fn(&[u8]) -> bool) -> Option<u64> {
         self.replies.quorum_value(|reply| match reply {
-            Some(Reply::Other(stored)) if stored.value.as_deref().is_some_and(&matches) => stored.left_ms,
+            Some(Reply::Other(stored)) if stored.value.as_deref().is_some_and(&matches) => {
+                stored.left_ms
+            }
             _ => None,
         })
     }
@@ -129,7 +144,13 @@ impl LeaseRound {
 }
 
 pub(crate) fn holds(reply: &Reply) -> bool {
-    matches!(reply, Reply::Yes | Reply::Held { .. } | Reply::Released { .. } | Reply::HandedOver { released: true, .. })
+    matches!(
+        reply,
+        Reply::Yes
+            | Reply::Held { .. }
+            | Reply::Released { .. }
+            | Reply::HandedOver { released: true, .. }
+    )
 }
 
 pub(crate) fn denies(reply: &Reply) -> bool {
@@ -146,7 +167,9 @@ pub(super) fn report(tally: &VoteTally<Option<Reply>>) -> Vec<String> {
             (Some(reply), VoterEligibility::Missing) if denies(reply) => {
                 ", but the node has no vote and may have lost the lease"
             }
-            (Some(reply), VoterEligibility::Missing) if holds(reply) => ", but the node has no vote and may have outdated data",
+            (Some(reply), VoterEligibility::Missing) if holds(reply) => {
+                ", but the node has no vote and may have outdated data"
+            }
             _ => "",
         };
         describe_reply(reply) + remark
@@ -159,9 +182,15 @@ fn describe_reply(reply: &Option<Reply>) -> String {
         None => NodeErrorKind::NotAwaited.to_string(),
         Some(Reply::Unknown(why)) => why.kind.to_string(),
         Some(Reply::Yes) => "yes".to_owned(),
-        Some(Reply::Held { left_ms }) => format!("the node holds the lease for another {left_ms} ms"),
-        Some(Reply::Released { .. } | Reply::HandedOver { released: true, .. }) => "the node has released the lease".to_owned(),
-        Some(Reply::Absent | Reply::HandedOver { released: false, .. }) => "the node does not hold the lease".to_owned(),
+        Some(Reply::Held { left_ms }) => {
+            format!("the node holds the lease for another {left_ms} ms")
+        }
+        Some(Reply::Released { .. } | Reply::HandedOver { released: true, .. }) => {
+            "the node has released the lease".to_owned()
+        }
+        Some(Reply::Absent | Reply::HandedOver { released: false, .. }) => {
+            "the node does not hold the lease".to_owned()
+        }
         Some(Reply::Other(stored)) => describe(stored),
         Some(_) => unexpected_reply().kind.to_string(),
     }

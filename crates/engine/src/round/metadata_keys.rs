@@ -33,12 +33,18 @@ impl MetadataKeyQuery {
     ///
     /// The result is returned only once. The value with the longest remaining time counts as the
     /// newest.
-    pub fn on_reply(&mut self, node: NodeIndex, reply: Reply) -> Option<Vec<Option<MetadataKeyValue>>> {
+    pub fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+    ) -> Option<Vec<Option<MetadataKeyValue>>> {
         let was_open = self.is_open();
         self.replies += 1;
         if let Reply::Notes(notes) = reply {
             self.successes += usize::from(self.quorum.includes(node));
-            for (newest, note) in self.newest.iter_mut().zip(notes).filter(|(_, note)| !note.0.is_empty()) {
+            for (newest, note) in
+                self.newest.iter_mut().zip(notes).filter(|(_, note)| !note.0.is_empty())
+            {
                 if newest.as_ref().is_none_or(|(_, left)| *left < note.1) {
                     *newest = Some(note);
                 }
@@ -59,7 +65,9 @@ mod tests {
     #[test]
     fn the_newest_values_are_returned_once_a_quorum_has_replied() {
         let mut survey = MetadataKeyQuery::new(Quorum::of(3).unwrap(), 2);
-        let notes = |one: (&str, u64), two: (&str, u64)| Reply::Notes(vec![(one.0.into(), one.1), (two.0.into(), two.1)]);
+        let notes = |one: (&str, u64), two: (&str, u64)| {
+            Reply::Notes(vec![(one.0.into(), one.1), (two.0.into(), two.1)])
+        };
         assert_eq!(survey.on_reply(0, notes(("old", 5), ("", 0))), None);
         let found = survey.on_reply(2, notes(("new", 9), ("other", 1)));
         assert_eq!(found, Some(vec![Some(("new".into(), 9)), Some(("other".into(), 1))]));
@@ -70,6 +78,9 @@ mod tests {
     fn the_survey_ends_with_the_last_reply_without_a_quorum() {
         let mut survey = MetadataKeyQuery::new(Quorum::of(3).unwrap(), 1);
         assert_eq!([0, 1].map(|node| survey.on_reply(node, Reply::Absent)), [None, None]);
-        assert_eq!(survey.on_reply(2, Reply::Notes(vec![("a".into(), 1)])), Some(vec![Some(("a".into(), 1))]));
+        assert_eq!(
+            survey.on_reply(2, Reply::Notes(vec![("a".into(), 1)])),
+            Some(vec![Some(("a".into(), 1))])
+        );
     }
 }

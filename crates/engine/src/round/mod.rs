@@ -117,7 +117,14 @@ impl AcquireRound {
     /// Starts an attempt that asks all nodes in parallel.
     pub fn new(quorum: Quorum) -> Self {
         let votes = VoteTally::new(quorum, VoteState::Queued);
-        Self { quorum, votes, decided: false, given_up: false, first: None, refused_by_first: false }
+        Self {
+            quorum,
+            votes,
+            decided: false,
+            given_up: false,
+            first: None,
+            refused_by_first: false,
+        }
     }
 
     /// Starts an attempt that asks the node `first` before the other nodes, so that competing
@@ -168,20 +175,33 @@ impl AcquireRound {
     /// Records a node's reply, which counts as a vote only if `proof` is `Some`. A late reply
     /// replaces the node's timeout.
     #[inline]
-    pub fn record(&mut self, node: NodeIndex, reply: Reply, proof: Option<MembershipProof>) -> AcquireStep {
+    pub fn record(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        proof: Option<MembershipProof>,
+    ) -> AcquireStep {
         let proof = if mutant!("error-is-yes") { Some(proof.unwrap_or_default()) } else { proof };
         let block_end = proof.map_or(0, |proof| proof.block_end);
         let vote = match reply {
-            Reply::Yes | Reply::Counted { .. } | Reply::HandedOver { no_vote: None, .. } => VoteState::Yes(block_end),
-            Reply::HandedOver { no_vote: Some(kind), .. } => VoteState::Unknown(NodeError { kind, may_have_landed: true }),
+            Reply::Yes | Reply::Counted { .. } | Reply::HandedOver { no_vote: None, .. } => {
+                VoteState::Yes(block_end)
+            }
+            Reply::HandedOver { no_vote: Some(kind), .. } => {
+                VoteState::Unknown(NodeError { kind, may_have_landed: true })
+            }
             Reply::Other(stored) => VoteState::No(stored),
-            Reply::Unknown(why) if mutant!("error-is-yes") && why.may_have_landed => VoteState::Yes(block_end),
+            Reply::Unknown(why) if mutant!("error-is-yes") && why.may_have_landed => {
+                VoteState::Yes(block_end)
+            }
             Reply::Unknown(why) => VoteState::Unknown(why),
             _ => VoteState::Unknown(unexpected_reply()),
         };
         match (&self.votes[node], &vote) {
             // A grant or refusal is final: no later reply belongs to this `SET`.
-            (VoteState::Yes(_) | VoteState::No(_) | VoteState::Dropped, _) => return AcquireStep::Wait,
+            (VoteState::Yes(_) | VoteState::No(_) | VoteState::Dropped, _) => {
+                return AcquireStep::Wait;
+            }
             _ => self.votes.record(node, vote, proof),
         }
         self.decide()
@@ -190,7 +210,10 @@ impl AcquireRound {
     /// Ends the wait for votes. Nodes that have not replied count as unknown.
     pub fn on_timeout(&mut self) -> AcquireStep {
         // Queued requests stay queued, so that `give_up` drops them.
-        let unknown = VoteState::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, may_have_landed: true });
+        let unknown = VoteState::Unknown(NodeError {
+            kind: NodeErrorKind::NotAwaited,
+            may_have_landed: true,
+        });
         self.replace_pending(|vote| matches!(vote, VoteState::Sent), &unknown);
         if self.decided {
             return AcquireStep::Wait;
@@ -243,7 +266,8 @@ impl AcquireRound {
     /// `silent` is the number of nodes that failed to reply. It is used only by a deliberate bug
     /// for mutation testing.
     fn is_quorum(&self, yes: usize, silent: usize) -> bool {
-        self.quorum.reached(yes) || (mutant!("quorum-of-the-reachable") && yes > (self.quorum.nodes() - silent) / 2)
+        self.quorum.reached(yes)
+            || (mutant!("quorum-of-the-reachable") && yes > (self.quorum.nodes() - silent) / 2)
     }
 
     fn decide_after_first(&mut self) -> AcquireStep {
@@ -262,7 +286,10 @@ impl AcquireRound {
     pub fn give_up(&mut self) -> Vec<NodeIndex> {
         self.decided = true;
         self.given_up = true;
-        self.replace_pending(|vote| matches!(vote, VoteState::NotAsked | VoteState::Queued), &VoteState::Dropped);
+        self.replace_pending(
+            |vote| matches!(vote, VoteState::NotAsked | VoteState::Queued),
+            &VoteState::Dropped,
+        );
         (0..self.quorum.nodes()).filter(|node| self.needs_release(*node)).collect()
     }
 
@@ -270,10 +297,14 @@ impl AcquireRound {
     /// that it does not.
     pub fn needs_release(&self, node: NodeIndex) -> bool {
         match &self.votes[node] {
-            VoteState::NotAsked | VoteState::Queued | VoteState::Dropped | VoteState::No(_) => false,
+            VoteState::NotAsked | VoteState::Queued | VoteState::Dropped | VoteState::No(_) => {
+                false
+            }
             VoteState::Yes(_) => true,
             VoteState::Sent => !mutant!("clean-up-only-where-granted"),
-            VoteState::Unknown(why) => why.may_have_landed && !mutant!("clean-up-only-where-granted"),
+            VoteState::Unknown(why) => {
+                why.may_have_landed && !mutant!("clean-up-only-where-granted")
+            }
         }
     }
 
@@ -298,14 +329,19 @@ impl AcquireRound {
     /// No voter may store a later block, and a quorum of voters must store this one. The next grant
     /// of the lock then includes a node that knows the block.
     pub fn check_token(&self, end: u64) -> FencingTokenVerdict {
-        if let Some((_, later)) = self.block_ends().find(|(_, stored)| *stored > end && !mutant!("later-blocks-are-not-seen")) {
+        if let Some((_, later)) = self
+            .block_ends()
+            .find(|(_, stored)| *stored > end && !mutant!("later-blocks-are-not-seen"))
+        {
             return FencingTokenVerdict::LeftBehind { later };
         }
         let knows = |vote: &VoteState| matches!(vote, VoteState::Yes(stored) if *stored >= end || mutant!("voters-need-not-know-the-block"));
         if self.is_quorum(self.votes.voters(knows).count(), self.progress().unknown) {
             return FencingTokenVerdict::Good;
         }
-        FencingTokenVerdict::Tell(self.block_ends().filter(|(_, stored)| *stored < end).map(|(node, _)| node).collect())
+        FencingTokenVerdict::Tell(
+            self.block_ends().filter(|(_, stored)| *stored < end).map(|(node, _)| node).collect(),
+        )
     }
 
     /// Records a node's reply to a request to store the reserved range (block) of fencing tokens
@@ -315,7 +351,12 @@ impl AcquireRound {
     ///
     /// The new proof replaces that of the vote: another voter may have restarted in between, and
     /// been resynced without this block.
-    pub fn on_block_stored(&mut self, node: NodeIndex, end: u64, new_proof: Option<MembershipProof>) {
+    pub fn on_block_stored(
+        &mut self,
+        node: NodeIndex,
+        end: u64,
+        new_proof: Option<MembershipProof>,
+    ) {
         let VoteState::Yes(stored) = self.votes[node] else { return };
         match new_proof.filter(|new_proof| self.votes.is_same_incarnation(node, new_proof)) {
             Some(mut new_proof) => {
@@ -324,12 +365,21 @@ impl AcquireRound {
                 {
                     new_proof.names = names;
                 }
-                self.votes.record(node, VoteState::Yes(stored.max(end).max(new_proof.block_end)), Some(new_proof));
+                self.votes.record(
+                    node,
+                    VoteState::Yes(stored.max(end).max(new_proof.block_end)),
+                    Some(new_proof),
+                );
             }
             None => {
-                let kind =
-                    NodeErrorKind::ServerError("the node failed to store the latest reserved range of fencing tokens".into());
-                self.votes.record(node, VoteState::Unknown(NodeError { kind, may_have_landed: true }), None);
+                let kind = NodeErrorKind::ServerError(
+                    "the node failed to store the latest reserved range of fencing tokens".into(),
+                );
+                self.votes.record(
+                    node,
+                    VoteState::Unknown(NodeError { kind, may_have_landed: true }),
+                    None,
+                );
             }
         }
     }
@@ -339,7 +389,10 @@ impl AcquireRound {
         let mut is_refused = false;
         for vote in self.votes.replies() {
             match vote {
-                VoteState::NotAsked => (progress.not_asked, progress.pending) = (progress.not_asked + 1, progress.pending + 1),
+                VoteState::NotAsked => {
+                    (progress.not_asked, progress.pending) =
+                        (progress.not_asked + 1, progress.pending + 1)
+                }
                 VoteState::Queued | VoteState::Sent => progress.pending += 1,
                 VoteState::No(_) => is_refused = true,
                 VoteState::Unknown(_) => progress.unknown += 1,
@@ -353,18 +406,23 @@ impl AcquireRound {
     /// Returns the owner label of the lock's likely holder, which is the one that the most refusing
     /// nodes reported.
     pub fn holder(&self) -> Option<OwnerLabel> {
-        let values: Vec<&StoredLock> = self.refusals().filter(|stored| stored.value.is_some()).collect();
+        let values: Vec<&StoredLock> =
+            self.refusals().filter(|stored| stored.value.is_some()).collect();
         values.iter().max_by_key(|a| values.iter().filter(|b| a.value == b.value).count())?.owner()
     }
 
     /// Returns whether a quorum refused the lock because it stores `value`.
     pub fn is_refused_for(&self, value: &[u8]) -> bool {
-        self.quorum.reached(self.refusals().filter(|stored| stored.value.as_deref() == Some(value)).count())
+        self.quorum.reached(
+            self.refusals().filter(|stored| stored.value.as_deref() == Some(value)).count(),
+        )
     }
 
     /// Returns whether any node refused the lock because a released lease keeps it unavailable.
     pub fn is_refused_by_minimum_hold(&self) -> bool {
-        self.refusals().any(|stored| stored.value.as_deref().is_some_and(crate::lease_identity::is_minimum_hold))
+        self.refusals().any(|stored| {
+            stored.value.as_deref().is_some_and(crate::lease_identity::is_minimum_hold)
+        })
     }
 
     /// Returns the highest number of shared holders that a refusing node reported. 0 if the lock is
@@ -380,7 +438,10 @@ impl AcquireRound {
     pub fn is_settled(&self) -> bool {
         let shared = self.refusals().filter(|stored| stored.sharers > 0).count();
         self.quorum.reached(shared)
-            || self.refusals().filter_map(|stored| stored.value.as_deref()).any(|value| self.is_refused_for(value))
+            || self
+                .refusals()
+                .filter_map(|stored| stored.value.as_deref())
+                .any(|value| self.is_refused_for(value))
     }
 
     /// Returns the milliseconds until the lock has expired on enough nodes for a new attempt to
@@ -392,7 +453,11 @@ impl AcquireRound {
         if self.refused_by_first {
             return self.refusals().find_map(|stored| stored.left_ms);
         }
-        let free_now = self.votes.replies().filter(|vote| !matches!(vote, VoteState::No(_) | VoteState::Unknown(_))).count();
+        let free_now = self
+            .votes
+            .replies()
+            .filter(|vote| !matches!(vote, VoteState::No(_) | VoteState::Unknown(_)))
+            .count();
         let missing = self.quorum.size().checked_sub(free_now)?;
         let mut ends: Vec<u64> = self.refusals().filter_map(|stored| stored.left_ms).collect();
         ends.sort_unstable();
@@ -405,9 +470,11 @@ impl AcquireRound {
     }
 
     fn refusals_by_node(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock)> {
-        self.votes.voters(|vote| matches!(vote, VoteState::No(_))).iter().filter_map(|node| match &self.votes[node] {
-            VoteState::No(stored) => Some((node, stored)),
-            _ => None,
+        self.votes.voters(|vote| matches!(vote, VoteState::No(_))).iter().filter_map(|node| {
+            match &self.votes[node] {
+                VoteState::No(stored) => Some((node, stored)),
+                _ => None,
+            }
         })
     }
 
@@ -421,7 +488,9 @@ impl AcquireRound {
                     NodeErrorKind::NotAwaited.to_string()
                 }
                 VoteState::Yes(_) => "yes".to_owned(),
-                VoteState::No(stored) if matches!(self.votes.proof(node), VoterEligibility::Missing) => {
+                VoteState::No(stored)
+                    if matches!(self.votes.proof(node), VoterEligibility::Missing) =>
+                {
                     describe(stored) + ", but the node has no vote, so its refusal does not count"
                 }
                 VoteState::No(stored) => describe(stored),
@@ -452,7 +521,9 @@ fn describe(stored: &StoredLock) -> String {
 
 fn unexpected_reply() -> NodeError {
     NodeError {
-        kind: NodeErrorKind::ServerError("the Redis node sent an unexpected reply type for this lock operation".into()),
+        kind: NodeErrorKind::ServerError(
+            "the Redis node sent an unexpected reply type for this lock operation".into(),
+        ),
         may_have_landed: true,
     }
 }

@@ -42,7 +42,9 @@ impl SharedHolderQuery {
     ) -> Option<Option<Vec<SharedHolder>>> {
         let was_open = self.replies.replies().any(Option::is_none);
         let holders = match reply {
-            Reply::Scanned { locks, .. } => Some(locks.into_iter().map(|(_, stored)| stored).collect()),
+            Reply::Scanned { locks, .. } => {
+                Some(locks.into_iter().map(|(_, stored)| stored).collect())
+            }
             _ => None,
         };
         self.replies.record(node, Some(holders), vote);
@@ -64,22 +66,29 @@ impl SharedHolderQuery {
 
     /// Returns whether a quorum stores any one of the holders.
     pub fn has_confirmed_holder(&self) -> bool {
-        self.possible_holders().into_iter().flatten().any(|holder| self.replies.quorum().reached(holder.lefts.len()))
+        self.possible_holders()
+            .into_iter()
+            .flatten()
+            .any(|holder| self.replies.quorum().reached(holder.lefts.len()))
     }
 
     /// Returns the shared leases that no quorum denies, or `None` if too few voters replied.
     fn possible_holders(&self) -> Option<impl Iterator<Item = HolderCopies>> {
-        let (quorum, voters) = (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));
+        let (quorum, voters) =
+            (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));
         if !quorum.reached(voters.count()) {
             return None;
         }
-        let (mut leases, mut guarded) = (BTreeMap::<LeaseKey, HolderCopies>::new(), NodeSet::default());
+        let (mut leases, mut guarded) =
+            (BTreeMap::<LeaseKey, HolderCopies>::new(), NodeSet::default());
         for node in voters.iter() {
             for stored in self.replies[node].iter().flatten().flatten() {
                 if stored.is_guard() {
                     guarded = guarded.with(node);
                 }
-                let (Some(value), Some(left_ms)) = (&stored.value, stored.left_ms) else { continue };
+                let (Some(value), Some(left_ms)) = (&stored.value, stored.left_ms) else {
+                    continue;
+                };
                 let Some(identity) = LeaseIdentity::of(value) else { continue };
                 let copies = leases.entry(identity.key).or_insert_with(|| HolderCopies::new(value));
                 copies.value = preferred_value(copies.value.clone(), value.clone());
@@ -91,9 +100,14 @@ impl SharedHolderQuery {
                 }
             }
         }
-        let denials =
-            move |copies: &HolderCopies| voters.iter().filter(|node| !copies.nodes.has(*node) && !guarded.has(*node)).count();
-        Some(leases.into_values().filter(move |copies| copies.is_shared && !quorum.reached(denials(copies))))
+        let denials = move |copies: &HolderCopies| {
+            voters.iter().filter(|node| !copies.nodes.has(*node) && !guarded.has(*node)).count()
+        };
+        Some(
+            leases
+                .into_values()
+                .filter(move |copies| copies.is_shared && !quorum.reached(denials(copies))),
+        )
     }
 }
 
@@ -108,16 +122,25 @@ struct HolderCopies {
 
 impl HolderCopies {
     fn new(value: &Arc<[u8]>) -> Self {
-        Self { value: value.clone(), nodes: NodeSet::default(), lefts: Vec::new(), is_shared: false }
+        Self {
+            value: value.clone(),
+            nodes: NodeSet::default(),
+            lefts: Vec::new(),
+            is_shared: false,
+        }
     }
 }
 
 /// Chooses which of two values of a lease represents it: the earlier form, so that an incomplete
 /// revocation is not reported as done, and then the later version.
 pub(super) fn preferred_value(known: Arc<[u8]>, found: Arc<[u8]>) -> Arc<[u8]> {
-    let is_preferred = LeaseIdentity::of(&known).zip(LeaseIdentity::of(&found)).is_some_and(|(known, found)| {
-        found.form < known.form || (found.form == known.form && found.key == known.key && found.is_later_than(&known))
-    });
+    let is_preferred =
+        LeaseIdentity::of(&known).zip(LeaseIdentity::of(&found)).is_some_and(|(known, found)| {
+            found.form < known.form
+                || (found.form == known.form
+                    && found.key == known.key
+                    && found.is_later_than(&known))
+        });
     if is_preferred { found } else { known }
 }
 
@@ -136,7 +159,10 @@ mod tests {
                 left_ms: Some(*left_ms),
                 sharers: 2,
             };
-            Reply::Scanned { next: "0".into(), locks: sharers.iter().map(|one| ("lock:a".into(), stored(one))).collect() }
+            Reply::Scanned {
+                next: "0".into(),
+                locks: sharers.iter().map(|one| ("lock:a".into(), stored(one))).collect(),
+            }
         };
         let mut survey = SharedHolderQuery::new(Quorum::of(3).unwrap());
         assert_eq!(survey.on_reply(0, scanned(&[(&ann, 5), (&bob, 70)])), None);
@@ -147,7 +173,10 @@ mod tests {
             Some(Some(vec![(value(&bob), 60), (value(&ann), 7)]))
         );
         let mut survey = SharedHolderQuery::new(Quorum::of(3).unwrap());
-        assert_eq!((survey.on_reply(0, scanned(&[])), survey.on_reply(1, Reply::Absent)), (None, None));
+        assert_eq!(
+            (survey.on_reply(0, scanned(&[])), survey.on_reply(1, Reply::Absent)),
+            (None, None)
+        );
         assert_eq!(survey.on_reply(2, Reply::Absent), Some(None));
         // The second node with Bob's lease has restarted, or does not reply.
         for lost_data in [true, false] {

@@ -60,18 +60,25 @@ impl SplitVoteRetries {
     ///
     /// `elapsed` counts from the first refusal. `may_have_free_slot` is set for a semaphore that the
     /// nodes have not reported as full.
-    pub fn next(&mut self, round: &AcquireRound, elapsed: Duration, may_have_free_slot: bool) -> SplitVoteStep {
+    pub fn next(
+        &mut self,
+        round: &AcquireRound,
+        elapsed: Duration,
+        may_have_free_slot: bool,
+    ) -> SplitVoteStep {
         if round.refused_by_first {
             self.retries += 1;
             return SplitVoteStep::RetryAll;
         }
-        let refusals = Vec::from_iter(round.refusals_by_node().map(|(node, stored)| (node, stored.clone())));
+        let refusals =
+            Vec::from_iter(round.refusals_by_node().map(|(node, stored)| (node, stored.clone())));
         let may_be_held = round.is_settled() || self.shows_lasting_holder(round, &refusals);
         self.earlier = refusals;
         if may_be_held && (!may_have_free_slot || self.retries >= MIN_RETRIES) {
             return SplitVoteStep::Contended;
         }
-        if self.retries >= MAX_RETRIES || (self.retries >= MIN_RETRIES && elapsed >= RETRY_TIMEOUT) {
+        if self.retries >= MAX_RETRIES || (self.retries >= MIN_RETRIES && elapsed >= RETRY_TIMEOUT)
+        {
             return SplitVoteStep::Unsettled;
         }
         self.retries += 1;
@@ -82,23 +89,34 @@ impl SplitVoteRetries {
     /// with the nodes that cast no vote.
     ///
     /// Every attempt has its own value, so a competitor's failed attempt does not last that long.
-    fn shows_lasting_holder(&self, round: &AcquireRound, refusals: &[(NodeIndex, StoredLock)]) -> bool {
+    fn shows_lasting_holder(
+        &self,
+        round: &AcquireRound,
+        refusals: &[(NodeIndex, StoredLock)],
+    ) -> bool {
         let has_lasted = |(node, stored): &&(NodeIndex, StoredLock)| {
-            let is_unchanged = |earlier: &StoredLock| earlier.value == stored.value || are_shared(earlier, stored);
-            self.earlier.iter().any(|(at, earlier)| at == node && is_unchanged(earlier)) || mutant!("rival-counts-as-holder")
+            let is_unchanged =
+                |earlier: &StoredLock| earlier.value == stored.value || are_shared(earlier, stored);
+            self.earlier.iter().any(|(at, earlier)| at == node && is_unchanged(earlier))
+                || mutant!("rival-counts-as-holder")
         };
         let lasting = refusals.iter().filter(has_lasted).map(|(_, stored)| stored);
-        let votes = round.votes.voters(|vote| matches!(vote, VoteState::Yes(_) | VoteState::No(_))).count();
+        let votes =
+            round.votes.voters(|vote| matches!(vote, VoteState::Yes(_) | VoteState::No(_))).count();
         let silent = round.quorum.listed().saturating_sub(votes);
-        lasting
-            .clone()
-            .any(|one| round.quorum.reached(silent + lasting.clone().filter(|other| may_be_one_holder(one, other)).count()))
+        lasting.clone().any(|one| {
+            round.quorum.reached(
+                silent + lasting.clone().filter(|other| may_be_one_holder(one, other)).count(),
+            )
+        })
     }
 }
 
 /// Returns whether both refusals are due to shared holders, or to a writer that waits for them.
 fn are_shared(one: &StoredLock, other: &StoredLock) -> bool {
-    [one, other].iter().all(|stored| stored.sharers > 0 || stored.value.as_deref().is_some_and(<[u8]>::is_empty))
+    [one, other]
+        .iter()
+        .all(|stored| stored.sharers > 0 || stored.value.as_deref().is_some_and(<[u8]>::is_empty))
 }
 
 fn may_be_one_holder(one: &StoredLock, other: &StoredLock) -> bool {
@@ -123,14 +141,26 @@ mod tests {
     fn round(nodes: &str) -> AcquireRound {
         let mut round = AcquireRound::new(Quorum::of(nodes.len()).unwrap());
         for (node, letter) in nodes.chars().enumerate() {
-            let value = if letter == 'g' { format!("blocked:{:032x}", 7) } else { letter.to_string() };
+            let value =
+                if letter == 'g' { format!("blocked:{:032x}", 7) } else { letter.to_string() };
             let value = Some(value.as_bytes().into()).filter(|_| letter != 'w');
             let reply = match letter {
                 'y' => Reply::Yes,
-                '?' => Reply::Unknown(NodeError { kind: NodeErrorKind::NotAwaited, may_have_landed: true }),
-                _ => Reply::Other(StoredLock { value, left_ms: Some(900), sharers: letter.is_ascii_digit().into() }),
+                '?' => Reply::Unknown(NodeError {
+                    kind: NodeErrorKind::NotAwaited,
+                    may_have_landed: true,
+                }),
+                _ => Reply::Other(StoredLock {
+                    value,
+                    left_ms: Some(900),
+                    sharers: letter.is_ascii_digit().into(),
+                }),
             };
-            round.record(node, reply, Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }));
+            round.record(
+                node,
+                reply,
+                Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }),
+            );
         }
         round
     }
@@ -162,7 +192,10 @@ mod tests {
 
     #[test]
     fn the_retries_end_after_a_number_of_attempts_or_a_time() {
-        assert_eq!(steps(&["abc"; 9].join(" ")).iter().position(|step| *step == Unsettled), Some(8));
+        assert_eq!(
+            steps(&["abc"; 9].join(" ")).iter().position(|step| *step == Unsettled),
+            Some(8)
+        );
         let mut retries = SplitVoteRetries::default();
         let late = [(); 3].map(|()| retries.next(&round("abc"), RETRY_TIMEOUT, false));
         assert_eq!(late, [RetryOneFirst, RetryOneFirst, Unsettled]);
@@ -171,8 +204,13 @@ mod tests {
     #[test]
     fn the_refusal_of_a_single_node_decides_nothing() {
         let mut one_first = AcquireRound::one_first(Quorum::of(3).unwrap(), 0);
-        let refusal = Reply::Other(StoredLock { value: Some(b"a"[..].into()), left_ms: None, sharers: 0 });
-        one_first.record(0, refusal, Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }));
+        let refusal =
+            Reply::Other(StoredLock { value: Some(b"a"[..].into()), left_ms: None, sharers: 0 });
+        one_first.record(
+            0,
+            refusal,
+            Some(MembershipProof { names: IncarnationView::new([0; 5]), block_end: 0 }),
+        );
         let mut retries = SplitVoteRetries::default();
         retries.next(&round("aby"), Duration::ZERO, false);
         assert_eq!(retries.next(&one_first, RETRY_TIMEOUT, false), RetryAll);
@@ -181,6 +219,9 @@ mod tests {
     #[test]
     fn one_held_slot_does_not_make_a_semaphore_full() {
         let mut retries = SplitVoteRetries::default();
-        assert_eq!([(); 3].map(|()| retries.next(&round("aaa"), Duration::ZERO, true)), [RetryAll, RetryAll, Contended]);
+        assert_eq!(
+            [(); 3].map(|()| retries.next(&round("aaa"), Duration::ZERO, true)),
+            [RetryAll, RetryAll, Contended]
+        );
     }
 }

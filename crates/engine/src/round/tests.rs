@@ -20,7 +20,10 @@ fn refusal() -> Reply {
 }
 
 fn unknown(may_have_landed: bool) -> Reply {
-    Reply::Unknown(NodeError { kind: NodeErrorKind::Timeout(Duration::from_millis(50)), may_have_landed })
+    Reply::Unknown(NodeError {
+        kind: NodeErrorKind::Timeout(Duration::from_millis(50)),
+        may_have_landed,
+    })
 }
 
 impl AcquireRound {
@@ -45,12 +48,17 @@ fn reply_kind() -> impl Strategy<Value = Reply> {
 
 /// Generates one reply for each of up to nine nodes, in a random order of arrival.
 fn history() -> impl Strategy<Value = Vec<(NodeIndex, Reply)>> {
-    (1_usize..=9).prop_flat_map(|nodes| (proptest::collection::vec(reply_kind(), nodes), any::<[Index; 9]>())).prop_map(
-        |(replies, order)| {
+    (1_usize..=9)
+        .prop_flat_map(|nodes| {
+            (proptest::collection::vec(reply_kind(), nodes), any::<[Index; 9]>())
+        })
+        .prop_map(|(replies, order)| {
             let mut left: Vec<(NodeIndex, Reply)> = replies.into_iter().enumerate().collect();
-            order.iter().map_while(|i| (!left.is_empty()).then(|| left.remove(i.index(left.len())))).collect()
-        },
-    )
+            order
+                .iter()
+                .map_while(|i| (!left.is_empty()).then(|| left.remove(i.index(left.len()))))
+                .collect()
+        })
 }
 
 /// Returns the correct outcome for a complete set of replies.
@@ -68,7 +76,11 @@ fn expected_step(nodes: usize, replies: &[Reply]) -> AcquireStep {
 fn possible_replies(missing: usize) -> Vec<Vec<Reply>> {
     let kinds = [Reply::Yes, refusal(), unknown(true)];
     (0..3_usize.pow(u32::try_from(missing).unwrap()))
-        .map(|code| (0..missing).map(|i| kinds[code / 3_usize.pow(u32::try_from(i).unwrap()) % 3].clone()).collect())
+        .map(|code| {
+            (0..missing)
+                .map(|i| kinds[code / 3_usize.pow(u32::try_from(i).unwrap()) % 3].clone())
+                .collect()
+        })
         .collect()
 }
 
@@ -273,7 +285,9 @@ fn the_time_left_is_the_shortest_within_a_quorum() {
 #[test]
 fn a_tie_with_one_timeout_is_unknown() {
     let mut round = LeaseRound::new(quorum(5));
-    for (node, reply) in [Reply::Yes, Reply::Yes, Reply::Absent, Reply::Absent].into_iter().enumerate() {
+    for (node, reply) in
+        [Reply::Yes, Reply::Yes, Reply::Absent, Reply::Absent].into_iter().enumerate()
+    {
         assert_eq!(round.on_reply(node, reply), None);
     }
     assert_eq!(round.on_reply(4, unknown(true)), Some(LeaseVerdict::Unknown));
@@ -297,7 +311,10 @@ fn guards_and_nodes_without_a_vote_neither_confirm_nor_deny_a_lease() {
         })
     };
     assert_eq!(["fddhh", "hhddf", "ffddh", "fds"].map(verdict), [Some(LeaseVerdict::Unknown); 4]);
-    assert_eq!(["hhfff", "ddfff", "hf", "f", "oos", "hod", "hgd", "hhdd"].map(verdict), [Some(LeaseVerdict::Unknown); 8]);
+    assert_eq!(
+        ["hhfff", "ddfff", "hf", "f", "oos", "hod", "hgd", "hhdd"].map(verdict),
+        [Some(LeaseVerdict::Unknown); 8]
+    );
     assert_eq!(["fdddh", "ffddd", "odd", "gdd"].map(verdict), [Some(LeaseVerdict::NotHeld); 4]);
     assert_eq!(["ffhhh", "fdhhh"].map(verdict), [Some(LeaseVerdict::Held); 2]);
 }
@@ -327,7 +344,13 @@ fn a_survey_waits_for_all_and_sees_the_holder_of_a_quorum() {
     assert!(survey.on_reply(3, Reply::Other(stored("a", 60))).is_none());
     let found = survey.on_reply(4, unknown(true));
     assert!(
-        found == Some(LockOccupancy::Held { value: b"a".as_slice().into(), left_ms: Some(50), sharers: 0, by: vec![0, 1, 3] })
+        found
+            == Some(LockOccupancy::Held {
+                value: b"a".as_slice().into(),
+                left_ms: Some(50),
+                sharers: 0,
+                by: vec![0, 1, 3]
+            })
     );
 }
 
@@ -335,7 +358,11 @@ fn a_survey_waits_for_all_and_sees_the_holder_of_a_quorum() {
 fn a_survey_does_not_guess_what_silent_nodes_hold() {
     let survey = |replies: [Reply; 3]| {
         let mut survey = LockHolderQuery::new(quorum(3));
-        replies.into_iter().enumerate().find_map(|(node, reply)| survey.on_reply(node, reply)).unwrap()
+        replies
+            .into_iter()
+            .enumerate()
+            .find_map(|(node, reply)| survey.on_reply(node, reply))
+            .unwrap()
     };
     let other = || Reply::Other(stored("a", 50));
     assert!(survey([other(), unknown(true), Reply::Absent]) == LockOccupancy::Unknown);
@@ -350,14 +377,23 @@ fn a_survey_does_not_report_free_while_resync_may_restore_a_lease() {
     let survey = |values: [&str; 3], voteless: &[usize]| {
         let mut survey = LockHolderQuery::new(quorum(3));
         voteless.iter().for_each(|node| survey.has_no_vote(*node));
-        let replies = values.map(|value| if value.is_empty() { Reply::Absent } else { Reply::Other(stored(value, 50)) });
-        replies.into_iter().enumerate().find_map(|(node, reply)| survey.on_reply(node, reply)).unwrap()
+        let replies = values.map(|value| {
+            if value.is_empty() { Reply::Absent } else { Reply::Other(stored(value, 50)) }
+        });
+        replies
+            .into_iter()
+            .enumerate()
+            .find_map(|(node, reply)| survey.on_reply(node, reply))
+            .unwrap()
     };
     assert!(survey(["a", "", ""], &[2]) == LockOccupancy::Unknown);
     assert!(survey(["a", "", "b"], &[2]) == LockOccupancy::Unknown);
     assert!(survey(["", "", "b"], &[2]) == LockOccupancy::Free);
     assert!(survey(["a", "", ""], &[1, 2]) == LockOccupancy::Unknown);
-    assert!(survey(["a", "b", "b"], &[1, 2]) == LockOccupancy::Unknown, "old snapshots confirm nothing");
+    assert!(
+        survey(["a", "b", "b"], &[1, 2]) == LockOccupancy::Unknown,
+        "old snapshots confirm nothing"
+    );
     assert!(survey(["a", "blocked:1", ""], &[]) == LockOccupancy::Unknown);
     assert!(survey(["blocked:1", "blocked:1", ""], &[]) == LockOccupancy::Unknown);
     assert!(survey(["blocked:1", "", ""], &[]) == LockOccupancy::Free);
@@ -365,11 +401,17 @@ fn a_survey_does_not_report_free_while_resync_may_restore_a_lease() {
 
 #[test]
 fn a_release_that_fails_twice_does_not_count_its_own_delete_as_a_denial() {
-    let unknown = |may_have_landed| Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed });
+    let unknown = |may_have_landed| {
+        Reply::Unknown(NodeError { kind: NodeErrorKind::Silent, may_have_landed })
+    };
     let mut round = LeaseRound::release(Quorum::of(3).unwrap());
     assert_eq!(round.on_reply(0, unknown(true)), None);
     assert_eq!(round.on_reply(0, unknown(false)), None, "the repeat was not even sent");
-    assert_eq!(round.on_reply(0, Reply::Absent), None, "the first request may have deleted the key");
+    assert_eq!(
+        round.on_reply(0, Reply::Absent),
+        None,
+        "the first request may have deleted the key"
+    );
     assert_eq!(round.on_reply(1, Reply::Absent), None, "only one denial counts");
     assert_eq!(round.on_reply(2, Reply::Yes), Some(LeaseVerdict::Unknown));
 }
@@ -397,7 +439,10 @@ fn one_node_is_asked_before_the_others() {
         for node in needed {
             assert!(going_on.on_sending(*node));
             let last = Some(node) == needed.last();
-            assert_eq!(going_on.replied(*node, Reply::Yes), if last { AcquireStep::Grant } else { AcquireStep::Wait });
+            assert_eq!(
+                going_on.replied(*node, Reply::Yes),
+                if last { AcquireStep::Grant } else { AcquireStep::Wait }
+            );
         }
     }
 
@@ -412,12 +457,16 @@ fn one_node_is_asked_before_the_others() {
 /// incarnation.
 #[test]
 fn votes_with_different_incarnation_ids_do_not_add_up() {
-    let [before, after] =
-        [[1, 1, 1, 1, 1], [2, 1, 1, 1, 1]].map(|names| MembershipProof { names: IncarnationView::new(names), block_end: 0 });
+    let [before, after] = [[1, 1, 1, 1, 1], [2, 1, 1, 1, 1]]
+        .map(|names| MembershipProof { names: IncarnationView::new(names), block_end: 0 });
     let mut round = sent(5);
     assert_eq!(round.on_reply(0, Reply::Yes, before), AcquireStep::Wait);
     assert_eq!(round.on_reply(3, Reply::Yes, after), AcquireStep::Wait);
-    assert_eq!(round.on_reply(4, Reply::Yes, after), AcquireStep::Wait, "three grants, but only two agree");
+    assert_eq!(
+        round.on_reply(4, Reply::Yes, after),
+        AcquireStep::Wait,
+        "three grants, but only two agree"
+    );
     assert_eq!(round.on_reply(1, refusal(), after), AcquireStep::Wait);
     assert_eq!(round.on_reply(2, Reply::Yes, after), AcquireStep::Grant);
     assert!(!round.granted_by().has(0) && round.needs_release(0));
@@ -438,8 +487,9 @@ fn a_refusal_from_a_node_without_a_vote_is_not_contention() {
 
 #[test]
 fn a_stored_block_does_not_add_up_with_a_voter_that_has_restarted() {
-    let vote =
-        |incarnations: [u32; 3], block_end| Some(MembershipProof { names: IncarnationView::new(incarnations), block_end });
+    let vote = |incarnations: [u32; 3], block_end| {
+        Some(MembershipProof { names: IncarnationView::new(incarnations), block_end })
+    };
     let mut round = sent(3);
     round.record(0, Reply::Yes, vote([1, 1, 1], 7));
     round.record(1, Reply::Yes, vote([1, 1, 1], 3));
@@ -452,7 +502,9 @@ fn a_token_is_valid_if_a_quorum_stores_its_block_and_no_voter_a_later_one() {
     let knows = |block_end| MembershipProof { block_end, ..MembershipProof::default() };
     let granted = |ends: [u64; 3]| {
         let mut round = sent(3);
-        ends.into_iter().enumerate().for_each(|(node, end)| _ = round.on_reply(node, Reply::Yes, knows(end)));
+        ends.into_iter()
+            .enumerate()
+            .for_each(|(node, end)| _ = round.on_reply(node, Reply::Yes, knows(end)));
         round
     };
     assert_eq!(granted([7, 7, 3]).check_token(7), FencingTokenVerdict::Good);
@@ -463,7 +515,11 @@ fn a_token_is_valid_if_a_quorum_stores_its_block_and_no_voter_a_later_one() {
     assert_eq!(round.check_token(7), FencingTokenVerdict::Tell(vec![2]));
     // Node 2 has restarted since its vote, so the vote no longer counts.
     let mut restarted = round;
-    restarted.on_block_stored(2, 7, Some(MembershipProof { names: IncarnationView::new([0, 0, 5]), block_end: 7 }));
+    restarted.on_block_stored(
+        2,
+        7,
+        Some(MembershipProof { names: IncarnationView::new([0, 0, 5]), block_end: 7 }),
+    );
     assert_eq!(restarted.check_token(7), FencingTokenVerdict::Tell(vec![]));
     let mut round = granted([3, 7, 3]);
     round.on_block_stored(2, 7, Some(knows(7)));

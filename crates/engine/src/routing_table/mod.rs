@@ -47,13 +47,15 @@ pub enum PrefixPlacement {
 impl PrefixPlacement {
     /// Returns the group that serves the locks, which is the source group during a migration.
     pub fn group(&self) -> &Arc<str> {
-        let (Self::In(group) | Self::Leaving { from: group, .. } | Self::Both { from: group, .. }) = self;
+        let (Self::In(group) | Self::Leaving { from: group, .. } | Self::Both { from: group, .. }) =
+            self;
         group
     }
 
     /// Returns the group that will serve the locks once any migration has finished.
     pub fn destination(&self) -> &Arc<str> {
-        let (Self::In(group) | Self::Leaving { to: group, .. } | Self::Both { to: group, .. }) = self;
+        let (Self::In(group) | Self::Leaving { to: group, .. } | Self::Both { to: group, .. }) =
+            self;
         group
     }
 
@@ -62,7 +64,9 @@ impl PrefixPlacement {
     pub fn involves(&self, group: &str) -> bool {
         match self {
             Self::In(place) => **place == *group,
-            Self::Leaving { from, to } | Self::Both { from, to } => **from == *group || **to == *group,
+            Self::Leaving { from, to } | Self::Both { from, to } => {
+                **from == *group || **to == *group
+            }
         }
     }
 }
@@ -95,7 +99,8 @@ pub enum MigrationPhase {
 }
 
 impl MigrationPhase {
-    const ALL: [Self; 5] = [Self::Copying, Self::Frozen, Self::Paused, Self::DualWrite, Self::Forced];
+    const ALL: [Self; 5] =
+        [Self::Copying, Self::Frozen, Self::Paused, Self::DualWrite, Self::Forced];
 
     /// Returns the character between the two group names in a stored table.
     fn separator(self) -> char {
@@ -159,19 +164,23 @@ fn path_root(name: &str) -> Option<&str> {
 /// Returns whether `text` is a valid group name: 1 to 32 lowercase ASCII letters, digits or
 /// hyphens.
 pub fn is_valid_group_name(text: &str) -> bool {
-    let is_fit = |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
+    let is_fit =
+        |letter: u8| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == b'-';
     (1..=32).contains(&text.len()) && text.bytes().all(is_fit)
 }
 
 /// Returns the reason why `prefix` cannot be used for routing, or `None` if it is valid.
 pub fn prefix_error(prefix: &str) -> Option<&'static str> {
-    let splits_a_path = prefix.strip_prefix("//").is_some_and(|rest| rest.trim_end_matches('/').contains('/'));
+    let splits_a_path =
+        prefix.strip_prefix("//").is_some_and(|rest| rest.trim_end_matches('/').contains('/'));
     match prefix {
         "" => Some(
             "is empty; choose a non-empty prefix, because lock names that match no prefix already belong to the \
              default group",
         ),
-        _ if prefix.len() > MAX_PREFIX_BYTES => Some("is longer than 128 bytes, which is the limit for a routing prefix"),
+        _ if prefix.len() > MAX_PREFIX_BYTES => {
+            Some("is longer than 128 bytes, which is the limit for a routing prefix")
+        }
         _ if splits_a_path => Some(
             "is not a valid routing prefix: it would split a hierarchical lock name and its ancestors between \
                  node groups; end the prefix after the first path segment, such as `//eu/`",
@@ -180,7 +189,9 @@ pub fn prefix_error(prefix: &str) -> Option<&'static str> {
             "is not a valid routing prefix: a `#` in a hierarchical lock name could route that name and its \
                  ancestors to different node groups",
         ),
-        _ if prefix.contains(char::is_control) => Some("contains a control character, which a routing prefix must not have"),
+        _ if prefix.contains(char::is_control) => {
+            Some("contains a control character, which a routing prefix must not have")
+        }
         _ => None,
     }
 }
@@ -210,8 +221,10 @@ pub enum PrefixMigrationError {
 impl RoutingTable {
     /// Creates the first table of a new cluster from pairs of prefix and group.
     pub fn initial(places: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) -> Self {
-        let places: BTreeMap<Arc<str>, PrefixPlacement> =
-            places.into_iter().map(|(prefix, group)| (prefix, PrefixPlacement::In(group))).collect();
+        let places: BTreeMap<Arc<str>, PrefixPlacement> = places
+            .into_iter()
+            .map(|(prefix, group)| (prefix, PrefixPlacement::In(group)))
+            .collect();
         Self { number: u64::from(!places.is_empty()), places, phases: BTreeMap::new() }
     }
 
@@ -243,7 +256,9 @@ impl RoutingTable {
     /// Semaphore slots and subtree keys are placed with the name from which they are derived.
     pub fn place(&self, name: &str) -> Option<&PrefixPlacement> {
         let (_, place) = self.entry(name)?;
-        Some(place).filter(|place| !matches!(place, PrefixPlacement::In(group) if **group == *DEFAULT_GROUP))
+        Some(place).filter(
+            |place| !matches!(place, PrefixPlacement::In(group) if **group == *DEFAULT_GROUP),
+        )
     }
 
     /// Returns the longest prefix that matches a lock name, with the node group that serves it.
@@ -254,7 +269,10 @@ impl RoutingTable {
         let name = base_name(name);
         // The prefix `//eu/` also matches the path `//eu` itself.
         let root = name.starts_with("//").then(|| path_root(name).unwrap_or(name));
-        self.longest(|prefix| name.starts_with(prefix) || root.is_some_and(|root| prefix.strip_suffix('/') == Some(root)))
+        self.longest(|prefix| {
+            name.starts_with(prefix)
+                || root.is_some_and(|root| prefix.strip_suffix('/') == Some(root))
+        })
     }
 
     /// Returns the node group that serves the lock names starting with `name_prefix`. Ignores table
@@ -299,22 +317,39 @@ impl RoutingTable {
 
     /// Returns whether any name with this prefix may have belonged to another group earlier.
     pub fn may_have_moved(&self, prefix: &str) -> bool {
-        self.number > 1 && self.places.keys().any(|other| other.starts_with(prefix) || prefix.starts_with(&**other))
+        self.number > 1
+            && self
+                .places
+                .keys()
+                .any(|other| other.starts_with(prefix) || prefix.starts_with(&**other))
     }
 
     /// Returns the groups that may serve names that start with `name_prefix`. The result can
     /// contain duplicates.
     pub fn groups_below(&self, name_prefix: &str) -> Vec<Arc<str>> {
-        let below =
-            self.places.iter().filter(|(prefix, _)| prefix.starts_with(name_prefix)).map(|(_, place)| place.group().clone());
-        let itself = self.entry(name_prefix).map_or_else(|| DEFAULT_GROUP.into(), |(_, place)| place.group().clone());
-        [self.placement_of_prefix(name_prefix).group().clone(), itself].into_iter().chain(below).collect()
+        let below = self
+            .places
+            .iter()
+            .filter(|(prefix, _)| prefix.starts_with(name_prefix))
+            .map(|(_, place)| place.group().clone());
+        let itself = self
+            .entry(name_prefix)
+            .map_or_else(|| DEFAULT_GROUP.into(), |(_, place)| place.group().clone());
+        [self.placement_of_prefix(name_prefix).group().clone(), itself]
+            .into_iter()
+            .chain(below)
+            .collect()
     }
 
     /// Returns a new routing table in which `prefix` starts to migrate to the node group `to`.
     ///
     /// Only one prefix migrates at a time, so proxies agree on the tables that can follow.
-    pub fn start(&self, prefix: &str, to: &str, phase: MigrationPhase) -> Result<Self, PrefixMigrationError> {
+    pub fn start(
+        &self,
+        prefix: &str,
+        to: &str,
+        phase: MigrationPhase,
+    ) -> Result<Self, PrefixMigrationError> {
         let place = self.placement_of_prefix(prefix);
         if **place.destination() == *to && (self.has_prefix(prefix) || to == DEFAULT_GROUP) {
             return Err(PrefixMigrationError::IsThere);
@@ -344,25 +379,46 @@ impl RoutingTable {
         let place = self.places.get(prefix)?;
         let (from, to, ballot) = (place.group(), place.destination(), self.ballot_number(prefix));
         let (number, phase, to) = match (transition, self.phase(prefix)?) {
-            (MigrationTransition::Advance, MigrationPhase::Copying) => (self.number, Some(MigrationPhase::Frozen), to),
-            (MigrationTransition::Advance, MigrationPhase::Paused) => (self.number, Some(MigrationPhase::DualWrite), to),
-            (MigrationTransition::Advance, MigrationPhase::DualWrite | MigrationPhase::Forced) => (self.number, None, to),
+            (MigrationTransition::Advance, MigrationPhase::Copying) => {
+                (self.number, Some(MigrationPhase::Frozen), to)
+            }
+            (MigrationTransition::Advance, MigrationPhase::Paused) => {
+                (self.number, Some(MigrationPhase::DualWrite), to)
+            }
+            (MigrationTransition::Advance, MigrationPhase::DualWrite | MigrationPhase::Forced) => {
+                (self.number, None, to)
+            }
             (MigrationTransition::Advance, MigrationPhase::Frozen) => return None,
             (MigrationTransition::Commit, _) => (ballot?.checked_add(1)?, None, to),
             (MigrationTransition::Abort, _) => (ballot?.checked_add(1)?, None, from),
-            (MigrationTransition::Restart, _) => (ballot?.checked_add(2)?, Some(MigrationPhase::Paused), to),
+            (MigrationTransition::Restart, _) => {
+                (ballot?.checked_add(2)?, Some(MigrationPhase::Paused), to)
+            }
         };
         Some(self.with(number.checked_add(1)?, prefix, phase, from, to))
     }
 
     /// Returns a table in which `prefix` is in `phase`, or belongs to `to` if there is no phase.
-    fn with(&self, number: u64, prefix: &str, phase: Option<MigrationPhase>, from: &Arc<str>, to: &Arc<str>) -> Self {
+    fn with(
+        &self,
+        number: u64,
+        prefix: &str,
+        phase: Option<MigrationPhase>,
+        from: &Arc<str>,
+        to: &Arc<str>,
+    ) -> Self {
         let mut table = Self { number, ..self.clone() };
         table.set(prefix.into(), phase, from.clone(), to.clone());
         table
     }
 
-    fn set(&mut self, prefix: Arc<str>, phase: Option<MigrationPhase>, from: Arc<str>, to: Arc<str>) {
+    fn set(
+        &mut self,
+        prefix: Arc<str>,
+        phase: Option<MigrationPhase>,
+        from: Arc<str>,
+        to: Arc<str>,
+    ) {
         self.phases.remove(&prefix);
         self.phases.extend(phase.map(|phase| (prefix.clone(), phase)));
         let place = match phase {
@@ -378,12 +434,15 @@ impl RoutingTable {
         let mut table = Self { number: parts.next()?.parse().ok()?, ..Self::default() };
         for part in parts {
             let (prefix, place) = part.split_once('>')?;
-            let split = |phase: MigrationPhase| Some((Some(phase), place.split_once(phase.separator())?));
-            let (phase, (from, to)) = MigrationPhase::ALL.into_iter().find_map(split).unwrap_or((None, (place, place)));
+            let split =
+                |phase: MigrationPhase| Some((Some(phase), place.split_once(phase.separator())?));
+            let (phase, (from, to)) =
+                MigrationPhase::ALL.into_iter().find_map(split).unwrap_or((None, (place, place)));
             table.set(decoded(prefix)?.into(), phase, from.into(), to.into());
         }
         // Version 0 stands for the table without prefixes. The upper limit leaves room for successors.
-        ((table.number > 0 || table.places.is_empty()) && table.number <= u64::MAX / 2).then_some(table)
+        ((table.number > 0 || table.places.is_empty()) && table.number <= u64::MAX / 2)
+            .then_some(table)
     }
 }
 
@@ -393,7 +452,8 @@ impl fmt::Display for RoutingTable {
         write!(f, "{}", self.number)?;
         self.places.iter().try_for_each(|(prefix, place)| {
             write!(f, ";{}>{}", encoded(prefix), place.group())?;
-            self.phase(prefix).map_or(Ok(()), |phase| write!(f, "{}{}", phase.separator(), place.destination()))
+            self.phase(prefix)
+                .map_or(Ok(()), |phase| write!(f, "{}{}", phase.separator(), place.destination()))
         })
     }
 }
@@ -402,7 +462,9 @@ fn encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'_' | b'.' | b':' | b'-' => out.push(char::from(byte)),
+            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'/' | b'_' | b'.' | b':' | b'-' => {
+                out.push(char::from(byte))
+            }
             // Writing to a `String` cannot fail.
             _ => drop(write!(out, "%{byte:02x}")),
         }

@@ -4,7 +4,9 @@ use super::*;
 use proptest::prelude::*;
 
 fn routes(places: &[(&str, &str)]) -> RoutingTable {
-    RoutingTable::initial(places.iter().map(|(prefix, group)| (Arc::from(*prefix), Arc::from(*group))))
+    RoutingTable::initial(
+        places.iter().map(|(prefix, group)| (Arc::from(*prefix), Arc::from(*group))),
+    )
 }
 
 fn place(routes: &RoutingTable, name: &str) -> String {
@@ -37,10 +39,23 @@ fn a_prefix_moves_in_three_steps_and_one_at_a_time() {
     assert_eq!(first.begin_migration("eu/", "eu"), Err(PrefixMigrationError::IsThere));
     let leaving = first.begin_migration("eu/", "us").unwrap();
     assert_eq!(place(&leaving, "eu/1"), "eu!us");
-    assert_eq!(leaving.begin_migration("eu/pay/", "pay"), Err(PrefixMigrationError::OnItsWay("eu/".into())));
-    assert_eq!(leaving.begin_migration("e", "pay"), Err(PrefixMigrationError::OnItsWay("eu/".into())));
-    assert_eq!(leaving.begin_migration("jobs/", "pay"), Err(PrefixMigrationError::OnItsWay("eu/".into())));
-    assert_eq!(leaving.begin_migration("eu/", "us"), Err(PrefixMigrationError::IsThere), "it is safe to repeat");
+    assert_eq!(
+        leaving.begin_migration("eu/pay/", "pay"),
+        Err(PrefixMigrationError::OnItsWay("eu/".into()))
+    );
+    assert_eq!(
+        leaving.begin_migration("e", "pay"),
+        Err(PrefixMigrationError::OnItsWay("eu/".into()))
+    );
+    assert_eq!(
+        leaving.begin_migration("jobs/", "pay"),
+        Err(PrefixMigrationError::OnItsWay("eu/".into()))
+    );
+    assert_eq!(
+        leaving.begin_migration("eu/", "us"),
+        Err(PrefixMigrationError::IsThere),
+        "it is safe to repeat"
+    );
     let both = leaving.advance("eu/").unwrap();
     assert_eq!(place(&both, "eu/1"), "eu+us");
     let there = both.advance("eu/").unwrap();
@@ -53,10 +68,15 @@ fn outcomes_and_restarts_do_not_depend_on_the_phase_that_a_proxy_knows() {
     let copying = routes(&[("eu/", "eu")]).start("eu/", "us", MigrationPhase::Copying).unwrap();
     let frozen = copying.after("eu/", MigrationTransition::Advance).unwrap();
     assert_eq!([&copying, &frozen].map(ToString::to_string), ["2;eu/>eu~us", "3;eu/>eu^us"]);
-    assert_eq!(frozen.after("eu/", MigrationTransition::Advance), None, "only the ballot ends this phase");
+    assert_eq!(
+        frozen.after("eu/", MigrationTransition::Advance),
+        None,
+        "only the ballot ends this phase"
+    );
     for table in [&copying, &frozen] {
         let after = |transition| table.after("eu/", transition).unwrap().to_string();
-        let transitions = [MigrationTransition::Commit, MigrationTransition::Abort, MigrationTransition::Restart];
+        let transitions =
+            [MigrationTransition::Commit, MigrationTransition::Abort, MigrationTransition::Restart];
         assert_eq!(transitions.map(after), ["4;eu/>us", "4;eu/>eu", "5;eu/>eu!us"]);
         assert_eq!(RoutingTable::parse(&table.to_string()).as_ref(), Some(table));
     }
@@ -69,19 +89,31 @@ fn outcomes_and_restarts_do_not_depend_on_the_phase_that_a_proxy_knows() {
 #[test]
 fn a_path_is_routed_with_the_subtree_key_of_its_root() {
     let routes = routes(&[("//eu/", "eu")]);
-    for name in ["//eu#1", "//eu#1/stock", "//eu#1#2/a/b", "redlockd:tree://eu#1", "redlockd:tree://eu#1/a"] {
+    for name in
+        ["//eu#1", "//eu#1/stock", "//eu#1#2/a/b", "redlockd:tree://eu#1", "redlockd:tree://eu#1/a"]
+    {
         assert_eq!((place(&routes, name).as_str(), affinity_key(name)), ("eu", "eu"), "{name}");
     }
-    assert_eq!(place(&routes, "//eu#1//stock"), DEFAULT_GROUP, "a name that is not a path keeps its group");
+    assert_eq!(
+        place(&routes, "//eu#1//stock"),
+        DEFAULT_GROUP,
+        "a name that is not a path keeps its group"
+    );
 }
 
 #[test]
 fn a_list_asks_all_groups_that_may_have_such_names() {
     let routes = routes(&[("eu/", "eu"), ("//us/", "us")]);
     let asked = |name_prefix| {
-        std::collections::BTreeSet::from_iter(routes.groups_below(name_prefix)).into_iter().collect::<Vec<_>>().join(" ")
+        std::collections::BTreeSet::from_iter(routes.groups_below(name_prefix))
+            .into_iter()
+            .collect::<Vec<_>>()
+            .join(" ")
     };
-    assert_eq!(["", "eu/1", "//us", "//us/a", "x"].map(asked), ["default eu us", "eu", "default us", "us", "default"]);
+    assert_eq!(
+        ["", "eu/1", "//us", "//us/a", "x"].map(asked),
+        ["default eu us", "eu", "default us", "us", "default"]
+    );
 }
 
 #[test]
@@ -96,9 +128,16 @@ fn derived_keys_share_an_affinity_key() {
 fn invalid_prefixes_and_group_names_are_rejected() {
     let long = "x".repeat(MAX_PREFIX_BYTES + 1);
     assert!(["", "//a/b", "a\nb", &long].into_iter().all(|prefix| prefix_error(prefix).is_some()));
-    assert!(["/", "//", "//a", "//a/", "a/b/c", "ü "].into_iter().all(|prefix| prefix_error(prefix).is_none()));
     assert!(
-        is_valid_group_name("eu-1") && !is_valid_group_name("EU") && !is_valid_group_name("") && !is_valid_group_name("a b")
+        ["/", "//", "//a", "//a/", "a/b/c", "ü "]
+            .into_iter()
+            .all(|prefix| prefix_error(prefix).is_none())
+    );
+    assert!(
+        is_valid_group_name("eu-1")
+            && !is_valid_group_name("EU")
+            && !is_valid_group_name("")
+            && !is_valid_group_name("a b")
     );
 }
 

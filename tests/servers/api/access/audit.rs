@@ -13,13 +13,17 @@ use crate::support::*;
 
 fn read_entries(path: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
-    text.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"))).collect()
+    text.lines()
+        .map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}")))
+        .collect()
 }
 
 /// Waits for an audit entry with this event and lock name. An empty name matches any lock.
 async fn line(path: &Path, event: &str, name: &str) -> Value {
     let find_entry = || async {
-        read_entries(path).into_iter().find(|line| line["event"] == event && (name.is_empty() || line["name"] == name))
+        read_entries(path)
+            .into_iter()
+            .find(|line| line["event"] == event && (name.is_empty() || line["name"] == name))
     };
     until(&format!("{event} {name}"), find_entry).await
 }
@@ -28,11 +32,14 @@ async fn line(path: &Path, event: &str, name: &str) -> Value {
 async fn audit_log_records_events_without_secrets() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
     let (path, moved) = (access.token("audit.log"), access.token("audit.1"));
-    let flags = ["--audit-file", path.to_str().unwrap(), "--audit-leases", "true", "--log-level", "trace"];
+    let flags =
+        ["--audit-file", path.to_str().unwrap(), "--audit-leases", "true", "--log-level", "trace"];
     let mut proxy = access.proxy(&cluster, &flags).await;
     assert_eq!(line(&path, "start", "").await["version"], env!("CARGO_PKG_VERSION"));
-    let mut client =
-        proto::lock_service_client::LockServiceClient::new(super::permissions::calls(&proxy.channel().await, "worker"));
+    let mut client = proto::lock_service_client::LockServiceClient::new(super::permissions::calls(
+        &proxy.channel().await,
+        "worker",
+    ));
     let request = proto::AcquireRequest {
         name: "orders/1".to_owned(),
         owner: "ann \"\u{1f512}\"".to_owned(),
@@ -43,17 +50,27 @@ async fn audit_log_records_events_without_secrets() {
     let answer = client.acquire(request).await.unwrap().into_inner().outcome.unwrap();
     let proto::acquire_response::Outcome::Granted(granted) = answer else { panic!("{answer:?}") };
     let granted_entry = line(&path, "granted", "orders/1").await;
-    assert_eq!((&granted_entry["identity"], &granted_entry["by"]), (&"worker".into(), &"token".into()));
-    assert_eq!((&granted_entry["owner"], &granted_entry["ttl_ms"]), (&"ann \"\u{1f512}\"".into(), &60_000.into()));
+    assert_eq!(
+        (&granted_entry["identity"], &granted_entry["by"]),
+        (&"worker".into(), &"token".into())
+    );
+    assert_eq!(
+        (&granted_entry["owner"], &granted_entry["ttl_ms"]),
+        (&"ann \"\u{1f512}\"".into(), &60_000.into())
+    );
     assert!(
-        granted_entry["token"].as_u64().unwrap() > 0 && granted_entry["peer"].as_str().unwrap().starts_with("127.0.0.1:"),
+        granted_entry["token"].as_u64().unwrap() > 0
+            && granted_entry["peer"].as_str().unwrap().starts_with("127.0.0.1:"),
         "{granted_entry}"
     );
     assert!(
         granted_entry["time"].as_str().unwrap().ends_with('Z')
             && granted_entry["proxy"].as_str().unwrap().contains(&proxy.grpc.port().to_string())
     );
-    client.release(proto::ReleaseRequest { lock_id: granted.lock_id.clone(), ..Default::default() }).await.unwrap();
+    client
+        .release(proto::ReleaseRequest { lock_id: granted.lock_id.clone(), ..Default::default() })
+        .await
+        .unwrap();
     assert_eq!(line(&path, "released", "orders/1").await["lease"], granted_entry["lease"]);
 
     // In a session.
@@ -66,15 +83,24 @@ async fn audit_log_records_events_without_secrets() {
         assert_eq!(access.run_as(&proxy, "public", &["get", "orders/1"]).code, 77);
     }
     let denied = line(&path, "denied", "orders/1").await;
-    assert_eq!((&denied["identity"], &denied["right"], &denied["count"]), (&"public".into(), &"see".into(), &1.into()));
+    assert_eq!(
+        (&denied["identity"], &denied["right"], &denied["count"]),
+        (&"public".into(), &"see".into(), &1.into())
+    );
     assert_eq!(access.run_as(&proxy, "unknown", &["get", "orders/3"]).code, 77);
     assert_contains(line(&path, "denied", "orders/3").await["why"].as_str().unwrap(), &["token"]);
 
     assert_eq!(access.run_as(&proxy, "worker", &["acquire", "orders/4", "--ttl", "1m"]).code, 0);
-    assert_eq!(access.run_as(&proxy, "oncall", &["revoke", "orders/4", "--reason", "hangs"]).code, 0);
+    assert_eq!(
+        access.run_as(&proxy, "oncall", &["revoke", "orders/4", "--reason", "hangs"]).code,
+        0
+    );
     let revoked = line(&path, "revoked", "orders/4").await;
     assert_eq!(revoked["lease"], line(&path, "granted", "orders/4").await["lease"]);
-    assert_eq!((&revoked["identity"], &revoked["reason"], &revoked["now"]), (&"oncall".into(), &"hangs".into(), &false.into()));
+    assert_eq!(
+        (&revoked["identity"], &revoked["reason"], &revoked["now"]),
+        (&"oncall".into(), &"hangs".into(), &false.into())
+    );
 
     // Rotate the file as logrotate does.
     std::fs::rename(&path, &moved).unwrap();
@@ -92,7 +118,10 @@ async fn audit_log_records_events_without_secrets() {
         .sum();
     assert_eq!(refused, 3, "each is counted");
     let events: BTreeSet<&str> = all.iter().map(|line| line["event"].as_str().unwrap()).collect();
-    assert_eq!(events, ["denied", "end", "granted", "released", "reload", "revoke", "revoked", "start"].into());
+    assert_eq!(
+        events,
+        ["denied", "end", "granted", "released", "reload", "revoke", "revoked", "start"].into()
+    );
 
     let secret = LockId::decode(&granted.lock_id).unwrap().value.as_str().to_owned();
     let nonce = secret.split(';').next().unwrap().rsplit('.').next().unwrap();
@@ -107,7 +136,8 @@ async fn audit_log_records_events_without_secrets() {
 #[tokio::test]
 async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    let proxy = access.proxy(&cluster, &["--audit-file", "/dev/full", "--audit-leases", "true"]).await;
+    let proxy =
+        access.proxy(&cluster, &["--audit-file", "/dev/full", "--audit-leases", "true"]).await;
     let ran = access.run_as(&proxy, "worker", &["acquire", "orders/1", "-q", "--ttl", "1m"]);
     assert_eq!(ran.code, 0, "locks do not wait for a disk: {}", ran.stderr);
     let refused = access.run_as(&proxy, "oncall", &["revoke", "orders/1", "--reason", "hangs"]);
@@ -127,7 +157,14 @@ async fn revoke_fails_if_its_audit_entry_cannot_be_written() {
             "--nodes-urls",
             &cluster.urls().join(","),
         ])
-        .args(["--fencing-url", &cluster.fence.url(), "--audit-file", "/nowhere/audit.log", "--nodes-names", "n1,n2,n3"])
+        .args([
+            "--fencing-url",
+            &cluster.fence.url(),
+            "--audit-file",
+            "/nowhere/audit.log",
+            "--nodes-names",
+            "n1,n2,n3",
+        ])
         .output()
         .unwrap()
         .into();

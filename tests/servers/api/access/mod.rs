@@ -34,7 +34,10 @@ fn tls_flags(files: &Certificates) -> [&str; 4] {
 /// Waits until the metrics report that `file` is rejected, or that it is not.
 async fn wait_for_rejected(proxy: &Proxy, file: &str, is_rejected: bool) {
     let series = format!("redlock_file_rejected{{file=\"{file}\"}}");
-    until(&series, || async { (proxy.metric(&series).await == f64::from(is_rejected)).then_some(()) }).await;
+    until(&series, || async {
+        (proxy.metric(&series).await == f64::from(is_rejected)).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -77,15 +80,23 @@ async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
     let (cluster, files, others) = (Cluster::start(3), Certificates::new(), Certificates::new());
     let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));
     files.sign("worker", &cert, &key);
-    let proxy =
-        Proxy::start(&cluster, &[&tls_flags(&files)[..], &["--tls-client-ca-file", path_str(&files.ca)]].concat()).await;
+    let proxy = Proxy::start(
+        &cluster,
+        &[&tls_flags(&files)[..], &["--tls-client-ca-file", path_str(&files.ca)]].concat(),
+    )
+    .await;
     let url = format!("https://{}", proxy.grpc);
     let ca = ["--ca-file", path_str(&files.ca)];
     for identity in [&[][..], &["--cert-file", path_str(&cert), "--key-file", path_str(&key)]] {
         let ran = acquire(&url, &[&ca[..], identity].concat());
         assert_eq!(ran.code, 0, "{}", ran.stderr);
     }
-    let client = Client::builder([url.clone()]).ca_file(&files.ca).identity_files(&cert, &key).connect().await.unwrap();
+    let client = Client::builder([url.clone()])
+        .ca_file(&files.ca)
+        .identity_files(&cert, &key)
+        .connect()
+        .await
+        .unwrap();
     client.lock("b").acquire().await.unwrap().release().await.unwrap();
     client.shutdown().await;
 
@@ -93,11 +104,16 @@ async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
         (&url, &["--ca-file", path_str(&others.ca)], &["certificate"]),
         (&url, &["--ca-file", path_str(&files.key)], &[]),
         (&url, &["--ca-file", "/nowhere"], &["/nowhere", "No such file"]),
-        (&url, &[&ca[..], &["--cert-file", path_str(&cert)]].concat(), &["must be configured together"]),
+        (
+            &url,
+            &[&ca[..], &["--cert-file", path_str(&cert)]].concat(),
+            &["must be configured together"],
+        ),
         (&proxy.url(), &[], &["https://"]),
     ];
     for (server, args, words) in refusals {
-        let ran: CommandOutput = redlockd().args(["get", "a", "--server", server]).args(args).output().unwrap().into();
+        let ran: CommandOutput =
+            redlockd().args(["get", "a", "--server", server]).args(args).output().unwrap().into();
         assert_eq!(ran.code, 69, "{args:?}: {}", ran.stderr);
         assert_contains(&ran.stderr, words);
     }
@@ -106,11 +122,22 @@ async fn tls_port_serves_tls_clients_and_rejects_misconfigured_ones() {
     assert!(proxy.metric("redlock_tls_handshakes_total{outcome=\"plaintext\"}").await >= 1.0);
     assert!(proxy.metric("redlock_tls_handshakes_total{outcome=\"failed\"}").await >= 1.0);
 
-    let both = Proxy::start(&cluster, &[&tls_flags(&files)[..], &["--tls-plaintext", "true"]].concat()).await;
-    assert_eq!([acquire(&both.url(), &[]).code, acquire(&format!("https://{}", both.grpc), &ca).code], [0, 0]);
+    let both =
+        Proxy::start(&cluster, &[&tls_flags(&files)[..], &["--tls-plaintext", "true"]].concat())
+            .await;
+    assert_eq!(
+        [acquire(&both.url(), &[]).code, acquire(&format!("https://{}", both.grpc), &ca).code],
+        [0, 0]
+    );
     let plain = Proxy::start(&cluster, &[]).await;
     assert_eq!(
-        redlockd().args(["get", "a", "--server", &format!("https://{}", plain.grpc)]).args(ca).output().unwrap().status.code(),
+        redlockd()
+            .args(["get", "a", "--server", &format!("https://{}", plain.grpc)])
+            .args(ca)
+            .output()
+            .unwrap()
+            .status
+            .code(),
         Some(69)
     );
     assert_contains(&plain.log(), &["the client uses TLS, but this port has no certificate"]);
@@ -122,13 +149,21 @@ async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
     let (cluster, files, later) = (Cluster::start(3), Certificates::new(), Certificates::new());
     let proxy = Proxy::start(&cluster, &tls_flags(&files)).await;
     let (url, both) = (format!("https://{}", proxy.grpc), files.file("both.pem"));
-    std::fs::write(&both, [&files.ca, &later.ca].map(|ca| std::fs::read_to_string(ca).unwrap()).concat()).unwrap();
+    std::fs::write(
+        &both,
+        [&files.ca, &later.ca].map(|ca| std::fs::read_to_string(ca).unwrap()).concat(),
+    )
+    .unwrap();
     let (stop, pairs) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let load = tokio::spawn({
         let (url, stop, pairs) = (url.clone(), stop.clone(), pairs.clone());
         async move {
             while !stop.load(Ordering::Relaxed) {
-                let client = Client::builder([url.clone()]).ca_file(&both).connect().await.expect("every connection succeeds");
+                let client = Client::builder([url.clone()])
+                    .ca_file(&both)
+                    .connect()
+                    .await
+                    .expect("every connection succeeds");
                 client
                     .lock("a")
                     .acquire()
@@ -144,10 +179,16 @@ async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
     });
     let goes_on = async || {
         let before = pairs.load(Ordering::Relaxed);
-        until("the load to go on", || async { (pairs.load(Ordering::Relaxed) > before + 3).then_some(()) }).await;
+        until("the load to go on", || async {
+            (pairs.load(Ordering::Relaxed) > before + 3).then_some(())
+        })
+        .await;
     };
     let shows = |ca: &Path| {
-        let ran = redlockd().args(["nodes", "--server", &url, "--ca-file", path_str(ca)]).output().unwrap();
+        let ran = redlockd()
+            .args(["nodes", "--server", &url, "--ca-file", path_str(ca)])
+            .output()
+            .unwrap();
         ran.status.success()
     };
     goes_on().await;
@@ -156,7 +197,10 @@ async fn certificates_reload_under_load_and_invalid_ones_are_ignored() {
     until("the reload error to be reported", || async {
         proxy.process.signal(Signal::SIGHUP);
         tokio::time::sleep(Duration::from_millis(200)).await;
-        proxy.log().contains("cannot load the changed TLS files; using the previous certificates").then_some(())
+        proxy
+            .log()
+            .contains("cannot load the changed TLS files; using the previous certificates")
+            .then_some(())
     })
     .await;
     goes_on().await;
@@ -179,13 +223,27 @@ async fn reloaded_client_ca_applies_to_new_connections() {
     std::fs::copy(&files.ca, &client_ca).unwrap();
     std::fs::write(&access, "[worker]\ncertificates = [\"dns:worker\"]\nlock = [\"*\"]\n").unwrap();
     let more = ["--tls-client-ca-file", path_str(&client_ca), "--access-file", path_str(&access)];
-    let proxy = Proxy::start_measured(None, &cluster, &[&tls_flags(&files)[..], &more].concat()).await;
+    let proxy =
+        Proxy::start_measured(None, &cluster, &[&tls_flags(&files)[..], &more].concat()).await;
     let known = |by: &Certificates| {
         let (cert, key) = (by.file("client.pem"), by.file("client-key.pem"));
         by.sign("worker", &cert, &key);
-        let args = ["--ca-file", path_str(&files.ca), "--cert-file", path_str(&cert), "--key-file", path_str(&key)];
+        let args = [
+            "--ca-file",
+            path_str(&files.ca),
+            "--cert-file",
+            path_str(&cert),
+            "--key-file",
+            path_str(&key),
+        ];
         let server = format!("https://{}", proxy.grpc);
-        redlockd().args(["get", "a", "--server", &server]).args(args).output().unwrap().status.success()
+        redlockd()
+            .args(["get", "a", "--server", &server])
+            .args(args)
+            .output()
+            .unwrap()
+            .status
+            .success()
     };
     assert!(known(&files) && !known(&later));
     std::fs::copy(&later.ca, &client_ca).unwrap();
@@ -205,13 +263,17 @@ async fn unix_socket_serves_local_clients() {
     let url = format!("unix:{}", path.display());
     let ran = acquire(&url, &[]);
     assert_eq!(ran.code, 0, "{}", ran.stderr);
-    let ran: CommandOutput = redlockd().args(["run", "--server", &url, "job", "--", "true"]).output().unwrap().into();
+    let ran: CommandOutput =
+        redlockd().args(["run", "--server", &url, "job", "--", "true"]).output().unwrap().into();
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 
     let second = |socket: &str| -> CommandOutput {
-        let any = ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--socket", socket];
+        let any =
+            ["--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--socket", socket];
         let names = ["--nodes-names", "n1,n2,n3"];
-        let servers = ["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()].map(str::to_owned);
+        let servers =
+            ["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()]
+                .map(str::to_owned);
         redlockd().arg("serve").args(any).args(names).args(servers).output().unwrap().into()
     };
     let file = folder.path().join("no socket");
@@ -237,10 +299,17 @@ async fn metrics_and_probes_use_tls_when_configured() {
     let script = "import ssl, sys, urllib.request as r; page = r.Request(sys.argv[1], headers={'Host': 'locks.example.com'}); print(r.urlopen(page, context=ssl.create_default_context(cafile=sys.argv[2])).read().decode())";
     let get = |path: &str| {
         let url = format!("https://{}{path}", proxy.http);
-        std::process::Command::new("python3").args(["-c", script, &url, path_str(&files.ca)]).output().unwrap()
+        std::process::Command::new("python3")
+            .args(["-c", script, &url, path_str(&files.ca)])
+            .output()
+            .unwrap()
     };
-    until("the proxy to be ready", || async { get("/readyz").status.success().then_some(()) }).await;
-    assert_contains(&String::from_utf8_lossy(&get("/metrics").stdout), &["redlock_build_info", "redlock_tls_handshakes_total"]);
+    until("the proxy to be ready", || async { get("/readyz").status.success().then_some(()) })
+        .await;
+    assert_contains(
+        &String::from_utf8_lossy(&get("/metrics").stdout),
+        &["redlock_build_info", "redlock_tls_handshakes_total"],
+    );
     assert_contains(&String::from_utf8_lossy(&get("/").stdout), &["Locks are granted"]);
     assert_eq!(proxy.http_get("/livez").await.0, 0, "nothing is answered in plain text");
 }

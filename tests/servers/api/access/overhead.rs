@@ -54,13 +54,19 @@ fn median(figures: &mut [f64]) -> f64 {
 
 #[tokio::test]
 async fn measure_session_throughput_with_access_control() {
-    let span = Duration::from_millis(std::env::var("ACCESS_MS").map_or(50, |ms| ms.parse().expect("ACCESS_MS is a number")));
+    let span = Duration::from_millis(
+        std::env::var("ACCESS_MS").map_or(50, |ms| ms.parse().expect("ACCESS_MS is a number")),
+    );
     let program = std::env::var_os("ACCESS_AT").map(PathBuf::from);
     let (clusters, files) = ([(); 3].map(|()| Cluster::start(5)), Certificates::new());
     let (cert, key) = (files.file("client.pem"), files.file("client-key.pem"));
     // Use the last identity, which takes the longest to look up.
     files.sign(&format!("worker-{}.internal", IDENTITIES - 1), &cert, &key);
-    let table = |number| format!("[worker-{number}]\ncertificates = [\"dns:worker-{number}.internal\"]\nlock = [\"work/*\"]\n");
+    let table = |number| {
+        format!(
+            "[worker-{number}]\ncertificates = [\"dns:worker-{number}.internal\"]\nlock = [\"work/*\"]\n"
+        )
+    };
     let access = files.file("access.toml");
     std::fs::write(&access, (0..IDENTITIES).map(table).collect::<String>()).unwrap();
     let path = |path: &std::path::Path| path.to_str().unwrap().to_owned();
@@ -85,18 +91,32 @@ async fn measure_session_throughput_with_access_control() {
         "--tracing-sample-ratio",
         "0.01",
     ];
-    let watched = Proxy::start_measured(program.as_deref(), &clusters[2], &[&flags[..], &more].concat()).await;
-    let known =
-        |proxy: &Proxy| Client::builder([format!("https://{}", proxy.grpc)]).ca_file(&files.ca).identity_files(&cert, &key);
+    let watched =
+        Proxy::start_measured(program.as_deref(), &clusters[2], &[&flags[..], &more].concat())
+            .await;
+    let known = |proxy: &Proxy| {
+        Client::builder([format!("https://{}", proxy.grpc)])
+            .ca_file(&files.ca)
+            .identity_files(&cert, &key)
+    };
     let builders = [Client::builder([open.url()]), known(&guarded), known(&watched)];
     let clients = join_all(builders.map(async |builder| builder.connect().await.unwrap())).await;
-    let names =
-        ["anyone, in plain text", "TLS, certificates and 100 identities", "the same, with audit of leases and traces at 1 %"];
+    let names = [
+        "anyone, in plain text",
+        "TLS, certificates and 100 identities",
+        "the same, with audit of leases and traces at 1 %",
+    ];
     let mut ways: Vec<BenchmarkSetup> = names
         .into_iter()
         .zip([open, guarded, watched])
         .zip(clients)
-        .map(|((name, proxy), client)| BenchmarkSetup { name, proxy, client, pairs: Vec::new(), cpu: Vec::new() })
+        .map(|((name, proxy), client)| BenchmarkSetup {
+            name,
+            proxy,
+            client,
+            pairs: Vec::new(),
+            cpu: Vec::new(),
+        })
         .collect();
     for _ in 0..ROUNDS {
         for way in &mut ways {
@@ -106,7 +126,12 @@ async fn measure_session_throughput_with_access_control() {
     println!("| a session of | pairs a second | CPU of the proxy for each |");
     println!("| --- | --- | --- |");
     for way in &mut ways {
-        println!("| {} | {:.0} | {:.1} us |", way.name, median(&mut way.pairs), median(&mut way.cpu));
+        println!(
+            "| {} | {:.0} | {:.1} us |",
+            way.name,
+            median(&mut way.pairs),
+            median(&mut way.cpu)
+        );
     }
     for BenchmarkSetup { client, .. } in ways {
         client.shutdown().await;
@@ -120,15 +145,23 @@ async fn leases_are_renewed_during_a_tls_handshake_storm() {
     let program = std::env::var_os("ACCESS_AT").map(PathBuf::from);
     let count = if program.is_some() { 2_000 } else { 50 };
     let (cluster, files) = (Cluster::start(3), Certificates::new());
-    let flags = ["--tls-cert-file", files.cert.to_str().unwrap(), "--tls-key-file", files.key.to_str().unwrap()];
+    let flags = [
+        "--tls-cert-file",
+        files.cert.to_str().unwrap(),
+        "--tls-key-file",
+        files.key.to_str().unwrap(),
+    ];
     let flags = [&flags[..], &["--tls-plaintext", "true"]].concat();
     let proxy = Proxy::start_measured(program.as_deref(), &cluster, &flags).await;
     let mut session = RawSession::open(&proxy).await;
     let (held, _) = session.take("a", 6_000).await;
     let (url, ca) = (format!("https://{}", proxy.grpc), files.ca.clone());
     let storm = tokio::spawn(async move {
-        let connect = |_| async { Client::builder([url.clone()]).ca_file(&ca).connect().await.expect("each comes in") };
-        let clients: Vec<Client> = futures::stream::iter(0..count).map(connect).buffer_unordered(500).collect().await;
+        let connect = |_| async {
+            Client::builder([url.clone()]).ca_file(&ca).connect().await.expect("each comes in")
+        };
+        let clients: Vec<Client> =
+            futures::stream::iter(0..count).map(connect).buffer_unordered(500).collect().await;
         join_all(clients.into_iter().map(Client::shutdown)).await;
     });
     let (mut last, mut longest, mut renewals) = (Instant::now(), Duration::ZERO, 0);
@@ -139,5 +172,7 @@ async fn leases_are_renewed_during_a_tls_handshake_storm() {
         (last, renewals) = (Instant::now(), renewals + 1);
     }
     storm.await.unwrap();
-    println!("while {count} clients connected, a lease of 6 s was renewed after {longest:.1?} at the latest");
+    println!(
+        "while {count} clients connected, a lease of 6 s was renewed after {longest:.1?} at the latest"
+    );
 }

@@ -76,16 +76,30 @@ const SESSION_MESSAGE_REQUIREMENTS: [(&str, RequiredAccess); 8] = [
 const CALLERS: [(&str, &str, &[RequiredAccess]); 5] = [
     ("", "", &[RequiredAccess::Nothing]),
     ("unknown", "", &[RequiredAccess::Nothing]),
-    ("public", "see = [\"public/*\"]\nlock = [\"orders\"]", &[RequiredAccess::Nothing, RequiredAccess::Identity]),
+    (
+        "public",
+        "see = [\"public/*\"]\nlock = [\"orders\"]",
+        &[RequiredAccess::Nothing, RequiredAccess::Identity],
+    ),
     (
         "worker",
         "lock = [\"orders/*\"]",
-        &[RequiredAccess::Nothing, RequiredAccess::Identity, RequiredAccess::Lock, RequiredAccess::See],
+        &[
+            RequiredAccess::Nothing,
+            RequiredAccess::Identity,
+            RequiredAccess::Lock,
+            RequiredAccess::See,
+        ],
     ),
     (
         "oncall",
         "operate = true\nforce = [\"orders/*\"]",
-        &[RequiredAccess::Nothing, RequiredAccess::Identity, RequiredAccess::Force, RequiredAccess::Operate],
+        &[
+            RequiredAccess::Nothing,
+            RequiredAccess::Identity,
+            RequiredAccess::Force,
+            RequiredAccess::Operate,
+        ],
     ),
 ];
 
@@ -97,7 +111,9 @@ pub struct AccessFixture {
 impl AccessFixture {
     pub fn new() -> Self {
         let access = Self { folder: tempfile::tempdir().unwrap() };
-        CALLERS.iter().for_each(|(name, ..)| std::fs::write(access.token(name), format!("rlt_{name}\n")).unwrap());
+        CALLERS.iter().for_each(|(name, ..)| {
+            std::fs::write(access.token(name), format!("rlt_{name}\n")).unwrap()
+        });
         access.write(&CALLERS.map(|(name, rights, _)| (name, rights)));
         access
     }
@@ -105,10 +121,14 @@ impl AccessFixture {
     /// Replaces the access file with one table per `(identity, permissions)` entry.
     pub fn write(&self, callers: &[(&str, &str)]) {
         let table = |(name, rights): &(&str, &str)| {
-            let hash: String = Sha256::digest(format!("rlt_{name}")).iter().map(|byte| format!("{byte:02x}")).collect();
+            let hash: String = Sha256::digest(format!("rlt_{name}"))
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect();
             format!("[{name}]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\n{rights}\n")
         };
-        let text: String = callers.iter().filter(|(_, rights)| !rights.is_empty()).map(table).collect();
+        let text: String =
+            callers.iter().filter(|(_, rights)| !rights.is_empty()).map(table).collect();
         // Replace the file atomically, as Kubernetes does.
         let new = self.folder.path().join("new");
         std::fs::write(&new, text).unwrap();
@@ -129,26 +149,40 @@ impl AccessFixture {
 
     pub async fn proxy(&self, cluster: &Cluster, more: &[&str]) -> Proxy {
         let flags = self.flags();
-        let flags: Vec<&str> = flags.iter().map(String::as_str).chain(more.iter().copied()).collect();
+        let flags: Vec<&str> =
+            flags.iter().map(String::as_str).chain(more.iter().copied()).collect();
         Proxy::start(cluster, &flags).await
     }
 
     /// Runs a client command with the token of `caller`, or without a token if `caller` is empty.
     pub fn run_as(&self, proxy: &Proxy, caller: &str, args: &[&str]) -> CommandOutput {
         let token = self.token(caller);
-        let token: &[&str] = if caller.is_empty() { &[] } else { &["--token-file", token.to_str().unwrap()] };
+        let token: &[&str] =
+            if caller.is_empty() { &[] } else { &["--token-file", token.to_str().unwrap()] };
         let (command, rest) = args.split_first().unwrap();
-        redlockd().arg(command).args(["--server", &proxy.url()]).args(token).args(rest).output().unwrap().into()
+        redlockd()
+            .arg(command)
+            .args(["--server", &proxy.url()])
+            .args(token)
+            .args(rest)
+            .output()
+            .unwrap()
+            .into()
     }
 }
 
 /// A gRPC channel that adds a bearer token to every request.
-pub type TokenChannel = InterceptedService<Channel, Box<dyn FnMut(Request<()>) -> Result<Request<()>, Status> + Send + Sync>>;
+pub type TokenChannel = InterceptedService<
+    Channel,
+    Box<dyn FnMut(Request<()>) -> Result<Request<()>, Status> + Send + Sync>,
+>;
 
 pub fn calls(channel: &Channel, caller: &'static str) -> TokenChannel {
     let add_token = move |mut request: Request<()>| {
         if !caller.is_empty() {
-            request.metadata_mut().insert("authorization", format!("Bearer rlt_{caller}").parse().unwrap());
+            request
+                .metadata_mut()
+                .insert("authorization", format!("Bearer rlt_{caller}").parse().unwrap());
         }
         Ok(request)
     };
@@ -160,13 +194,18 @@ const NAME: &str = "orders/1";
 async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), Status> {
     let (name, lock_id) = (NAME.to_owned(), lock_id.to_owned());
     if method == "RenewBatch" {
-        let renewals = vec![proto::RenewRequest { lock_id, ttl: seconds(60), ..Default::default() }];
+        let renewals =
+            vec![proto::RenewRequest { lock_id, ttl: seconds(60), ..Default::default() }];
         let response = proto::batch_service_client::BatchServiceClient::new(calls)
             .renew_batch(proto::RenewBatchRequest { renewals })
             .await?;
         return match response.into_inner().results.remove(0).outcome {
             Some(proto::renew_result::Outcome::Failed(failed)) => {
-                assert_ne!(failed.code, Code::Unauthenticated as u32, "an unknown caller fails the whole call");
+                assert_ne!(
+                    failed.code,
+                    Code::Unauthenticated as u32,
+                    "an unknown caller fails the whole call"
+                );
                 Err(Status::new((failed.code as i32).into(), failed.message))
             }
             _ => Ok(()),
@@ -174,28 +213,45 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
     }
     if method == "ChangeHold" {
         let request = proto::ChangeHoldRequest { name, hold_for: seconds(1), ..Default::default() };
-        return proto::hold_service_client::HoldServiceClient::new(calls).change_hold(request).await.map(drop);
+        return proto::hold_service_client::HoldServiceClient::new(calls)
+            .change_hold(request)
+            .await
+            .map(drop);
     }
     if method == "ConfirmStopped" {
         let request = proto::ConfirmStoppedRequest { node: "n1".to_owned(), ..Default::default() };
-        return proto::recovery_service_client::RecoveryServiceClient::new(calls).confirm_stopped(request).await.map(drop);
+        return proto::recovery_service_client::RecoveryServiceClient::new(calls)
+            .confirm_stopped(request)
+            .await
+            .map(drop);
     }
     if method.starts_with("Set") {
-        let (mut client, dry_run) = (proto::settings_service_client::SettingsServiceClient::new(calls), true);
+        let (mut client, dry_run) =
+            (proto::settings_service_client::SettingsServiceClient::new(calls), true);
         let nodes = vec!["n1".to_owned()];
         return match method {
-            "SetNodes" => client.set_nodes(proto::SetNodesRequest { nodes, dry_run, ..Default::default() }).await.map(drop),
+            "SetNodes" => client
+                .set_nodes(proto::SetNodesRequest { nodes, dry_run, ..Default::default() })
+                .await
+                .map(drop),
             _ => client
-                .set_limits(proto::SetLimitsRequest { max_ttl: seconds(60), dry_run, ..Default::default() })
+                .set_limits(proto::SetLimitsRequest {
+                    max_ttl: seconds(60),
+                    dry_run,
+                    ..Default::default()
+                })
                 .await
                 .map(drop),
         };
     }
-    if ["ListNodes", "WhoAmI", "Revoke", "ListWaits", "History", "Overview", "MoveNames"].contains(&method) {
+    if ["ListNodes", "WhoAmI", "Revoke", "ListWaits", "History", "Overview", "MoveNames"]
+        .contains(&method)
+    {
         let mut client = proto::operator_service_client::OperatorServiceClient::new(calls);
         return match method {
             "ListWaits" => {
-                let request = proto::ListWaitsRequest { prefix: "orders/".to_owned(), ..Default::default() };
+                let request =
+                    proto::ListWaitsRequest { prefix: "orders/".to_owned(), ..Default::default() };
                 client.list_waits(request).await.map(drop)
             }
             "History" => {
@@ -204,16 +260,24 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
             }
             "ListNodes" => client.list_nodes(proto::ListNodesRequest {}).await.map(drop),
             "Revoke" => {
-                let request = proto::RevokeRequest { name, reason: "a test".to_owned(), ..Default::default() };
+                let request = proto::RevokeRequest {
+                    name,
+                    reason: "a test".to_owned(),
+                    ..Default::default()
+                };
                 client.revoke(request).await.map(drop)
             }
             // The prefix is already in this group, so nothing migrates.
             "MoveNames" => {
                 let (prefix, group) = ("orders/".to_owned(), "default".to_owned());
-                client.move_names(proto::MoveNamesRequest { prefix, group, ..Default::default() }).await.map(drop)
+                client
+                    .move_names(proto::MoveNamesRequest { prefix, group, ..Default::default() })
+                    .await
+                    .map(drop)
             }
             "Overview" => {
-                let request = proto::OverviewRequest { prefix: "orders/".to_owned(), ..Default::default() };
+                let request =
+                    proto::OverviewRequest { prefix: "orders/".to_owned(), ..Default::default() };
                 client.overview(request).await.map(drop)
             }
             _ => client.who_am_i(proto::WhoAmIRequest {}).await.map(drop),
@@ -221,12 +285,23 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
     }
     let mut client = proto::lock_service_client::LockServiceClient::new(calls);
     match method {
-        "Acquire" => client.acquire(proto::AcquireRequest { name, ttl: seconds(60), ..Default::default() }).await.map(drop),
-        "Release" => client.release(proto::ReleaseRequest { lock_id, ..Default::default() }).await.map(drop),
-        "Renew" => client.renew(proto::RenewRequest { lock_id, ttl: seconds(60), ..Default::default() }).await.map(drop),
+        "Acquire" => client
+            .acquire(proto::AcquireRequest { name, ttl: seconds(60), ..Default::default() })
+            .await
+            .map(drop),
+        "Release" => {
+            client.release(proto::ReleaseRequest { lock_id, ..Default::default() }).await.map(drop)
+        }
+        "Renew" => client
+            .renew(proto::RenewRequest { lock_id, ttl: seconds(60), ..Default::default() })
+            .await
+            .map(drop),
         "Check" => client.check(proto::CheckRequest { lock_id }).await.map(drop),
         "Get" => client.get(proto::GetRequest { name, ..Default::default() }).await.map(drop),
-        "List" => client.list(proto::ListRequest { prefix: "orders/".to_owned(), ..Default::default() }).await.map(drop),
+        "List" => client
+            .list(proto::ListRequest { prefix: "orders/".to_owned(), ..Default::default() })
+            .await
+            .map(drop),
         "Watch" => {
             let scope = Some(proto::watch_request::Scope::Name(name));
             client.watch(proto::WatchRequest { scope }).await.map(drop)
@@ -238,23 +313,42 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
 
 /// Sends one session message and converts a failure response to a gRPC status. `NOT_FOUND` counts
 /// as success.
-async fn send_session_message(calls: TokenChannel, message: &str, lock_id: &str) -> Result<(), Status> {
-    let request = proto::AcquireRequest { name: NAME.to_owned(), ttl: seconds(60), ..Default::default() };
+async fn send_session_message(
+    calls: TokenChannel,
+    message: &str,
+    lock_id: &str,
+) -> Result<(), Status> {
+    let request =
+        proto::AcquireRequest { name: NAME.to_owned(), ttl: seconds(60), ..Default::default() };
     let what = match message {
         "open" => ClientMessage::Open(proto::SessionOpen::default()),
-        "acquire" => ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), max_hold: None }),
-        "adopt" => {
-            ClientMessage::Adopt(proto::SessionAdopt { lock_id: lock_id.to_owned(), ttl: seconds(60), ..Default::default() })
+        "acquire" => {
+            ClientMessage::Acquire(proto::SessionAcquire { request: Some(request), max_hold: None })
         }
-        "release" => ClientMessage::Release(proto::SessionRelease { lease: 7, ..Default::default() }),
-        "renew" => ClientMessage::Renew(proto::SessionRenew { lease: 7, ttl: None, ..Default::default() }),
+        "adopt" => ClientMessage::Adopt(proto::SessionAdopt {
+            lock_id: lock_id.to_owned(),
+            ttl: seconds(60),
+            ..Default::default()
+        }),
+        "release" => {
+            ClientMessage::Release(proto::SessionRelease { lease: 7, ..Default::default() })
+        }
+        "renew" => {
+            ClientMessage::Renew(proto::SessionRenew { lease: 7, ttl: None, ..Default::default() })
+        }
         "cancel" => ClientMessage::Cancel(proto::SessionCancel { acquire: 7 }),
         "keep_alive" => ClientMessage::KeepAlive(proto::SessionKeepAlive {}),
         "close" => ClientMessage::Close(proto::SessionClose {}),
         other => panic!("{other} is not tried"),
     };
     // Some messages get no response, so follow up with one that always does.
-    let messages = [(8, what), (9, ClientMessage::Renew(proto::SessionRenew { lease: 7, ttl: None, ..Default::default() }))];
+    let messages = [
+        (8, what),
+        (
+            9,
+            ClientMessage::Renew(proto::SessionRenew { lease: 7, ttl: None, ..Default::default() }),
+        ),
+    ];
     let messages = messages.map(|(seq, message)| SessionRequest { seq, message: Some(message) });
     let requests = futures::stream::iter(messages).chain(futures::stream::pending());
     let mut client = proto::lock_service_client::LockServiceClient::new(calls);
@@ -267,7 +361,13 @@ async fn send_session_message(calls: TokenChannel, message: &str, lock_id: &str)
     }
 }
 
-fn assert_access_decision(caller: &str, what: &str, has: &[RequiredAccess], needs: RequiredAccess, answer: Result<(), Status>) {
+fn assert_access_decision(
+    caller: &str,
+    what: &str,
+    has: &[RequiredAccess],
+    needs: RequiredAccess,
+    answer: Result<(), Status>,
+) {
     let code = answer.as_ref().map_or_else(Status::code, |()| Code::Ok);
     let expected = match has {
         _ if has.contains(&needs) => Code::Ok,
@@ -278,8 +378,14 @@ fn assert_access_decision(caller: &str, what: &str, has: &[RequiredAccess], need
     if let (Code::PermissionDenied, Err(status)) = (code, answer) {
         let right = format!("{needs:?}").to_lowercase();
         assert_contains(status.message(), &[caller, &right]);
-        assert!(needs == RequiredAccess::Operate || status.message().contains("orders/"), "{status:?}");
-        assert!(!status.message().contains("public/") && !status.message().contains('*'), "no patterns: {status:?}");
+        assert!(
+            needs == RequiredAccess::Operate || status.message().contains("orders/"),
+            "{status:?}"
+        );
+        assert!(
+            !status.message().contains("public/") && !status.message().contains('*'),
+            "no patterns: {status:?}"
+        );
     }
 }
 
@@ -288,8 +394,16 @@ async fn every_rpc_and_session_message_checks_permissions() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
     let proxy = access.proxy(&cluster, &[]).await;
     let (methods, messages) = rpc_and_message_names();
-    assert_eq!(methods, RPC_REQUIREMENTS.map(|(name, _)| name.to_owned()).into(), "each has its line");
-    assert_eq!(messages, SESSION_MESSAGE_REQUIREMENTS.map(|(name, _)| name.to_owned()).into(), "each has its line");
+    assert_eq!(
+        methods,
+        RPC_REQUIREMENTS.map(|(name, _)| name.to_owned()).into(),
+        "each has its line"
+    );
+    assert_eq!(
+        messages,
+        SESSION_MESSAGE_REQUIREMENTS.map(|(name, _)| name.to_owned()).into(),
+        "each has its line"
+    );
 
     let channel = proxy.channel().await;
     let ran = access.run_as(&proxy, "worker", &["acquire", NAME, "-q", "--ttl", "1m"]);
@@ -297,7 +411,13 @@ async fn every_rpc_and_session_message_checks_permissions() {
     let lock_id = ran.stdout.trim();
     for (caller, _, has) in CALLERS {
         for (method, needs) in RPC_REQUIREMENTS {
-            assert_access_decision(caller, method, has, needs, call(calls(&channel, caller), method, lock_id).await);
+            assert_access_decision(
+                caller,
+                method,
+                has,
+                needs,
+                call(calls(&channel, caller), method, lock_id).await,
+            );
         }
         for (message, needs) in SESSION_MESSAGE_REQUIREMENTS {
             assert_access_decision(
@@ -313,17 +433,28 @@ async fn every_rpc_and_session_message_checks_permissions() {
     assert!(proxy.metric("redlock_access_version").await > 0.0);
     assert_eq!(proxy.http_get("/readyz").await.0, 200, "probes show nothing");
     for secret in ["rlt_", "sha256:"] {
-        assert!(!proxy.log().contains(secret) && !proxy.http_get("/metrics").await.1.contains(secret), "{secret}");
+        assert!(
+            !proxy.log().contains(secret) && !proxy.http_get("/metrics").await.1.contains(secret),
+            "{secret}"
+        );
     }
 }
 
 /// Returns the names of all RPCs and all session messages in the protobuf schema.
-fn rpc_and_message_names() -> (std::collections::BTreeSet<String>, std::collections::BTreeSet<String>) {
+fn rpc_and_message_names()
+-> (std::collections::BTreeSet<String>, std::collections::BTreeSet<String>) {
     let files = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap().file;
     let methods = files.iter().flat_map(|file| &file.service).flat_map(|service| &service.method);
-    let session = files.iter().flat_map(|file| &file.message_type).find(|message| message.name() == "SessionRequest").unwrap();
+    let session = files
+        .iter()
+        .flat_map(|file| &file.message_type)
+        .find(|message| message.name() == "SessionRequest")
+        .unwrap();
     let messages = session.field.iter().filter(|field| field.oneof_index.is_some());
-    (methods.map(|method| method.name().to_owned()).collect(), messages.map(|field| field.name().to_owned()).collect())
+    (
+        methods.map(|method| method.name().to_owned()).collect(),
+        messages.map(|field| field.name().to_owned()).collect(),
+    )
 }
 
 #[tokio::test]
@@ -363,13 +494,25 @@ async fn removed_permission_applies_on_reload_without_affecting_others() {
     };
     std::fs::write(access.file(), "[worker]\nlock = [\"orders/*\"").unwrap();
     changed("cannot reload the access file").await;
-    worker.lock("orders/2").acquire().await.expect("the one from before is in force").release().await.unwrap();
+    worker
+        .lock("orders/2")
+        .acquire()
+        .await
+        .expect("the one from before is in force")
+        .release()
+        .await
+        .unwrap();
 
     access.write(&[("worker", "lock = [\"orders/2\"]"), ("public", "lock = [\"orders\"]")]);
     changed("reloaded the access file").await;
     let refusal = worker.lock(NAME).acquire().await;
-    assert!(matches!(&refusal, Err(AcquireError::NotAllowed(why)) if why.contains(NAME)), "{refusal:?}");
-    let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost()).await.expect("the holder is notified of the loss");
+    assert!(
+        matches!(&refusal, Err(AcquireError::NotAllowed(why)) if why.contains(NAME)),
+        "{refusal:?}"
+    );
+    let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost())
+        .await
+        .expect("the holder is notified of the loss");
     assert_eq!(lost.reason, LossReason::Refused, "{lost}");
     assert_contains(&lost.detail, &["no longer permits this client"]);
     stop.store(true, Ordering::Relaxed);
@@ -381,7 +524,11 @@ async fn removed_permission_applies_on_reload_without_affecting_others() {
 #[tokio::test]
 async fn list_watch_and_history_show_only_visible_locks() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    access.write(&[("worker", "lock = [\"*\"]"), ("public", "see = [\"b/*\", \"d\"]"), ("oncall", "operate = true")]);
+    access.write(&[
+        ("worker", "lock = [\"*\"]"),
+        ("public", "see = [\"b/*\", \"d\"]"),
+        ("oncall", "operate = true"),
+    ]);
     let proxy = access.proxy(&cluster, &[]).await;
     let channel = proxy.channel().await;
     let mut public = proto::lock_service_client::LockServiceClient::new(calls(&channel, "public"));
@@ -400,8 +547,11 @@ async fn list_watch_and_history_show_only_visible_locks() {
 
     let (mut listed, mut page_token) = (Vec::new(), String::new());
     loop {
-        let page =
-            public.list(proto::ListRequest { page_size: 1, page_token, ..Default::default() }).await.unwrap().into_inner();
+        let page = public
+            .list(proto::ListRequest { page_size: 1, page_token, ..Default::default() })
+            .await
+            .unwrap()
+            .into_inner();
         assert!(page.restricted);
         listed.extend(page.locks.into_iter().map(|lock| lock.name));
         page_token = page.next_page_token;
@@ -410,12 +560,21 @@ async fn list_watch_and_history_show_only_visible_locks() {
         }
     }
     assert_eq!(listed, ["b/1", "b/2", "d"]);
-    let mut operator = proto::operator_service_client::OperatorServiceClient::new(calls(&channel, "public"));
+    let mut operator =
+        proto::operator_service_client::OperatorServiceClient::new(calls(&channel, "public"));
     let past = operator.history(proto::HistoryRequest::default()).await.unwrap().into_inner();
     assert!(past.restricted);
-    assert_eq!(past.events.into_iter().map(|event| event.name).collect::<Vec<_>>(), ["b/1", "b/2", "d"]);
+    assert_eq!(
+        past.events.into_iter().map(|event| event.name).collect::<Vec<_>>(),
+        ["b/1", "b/2", "d"]
+    );
     let all = access.run_as(&proxy, "worker", &["list"]);
-    assert_eq!((all.stdout.matches("b/").count(), all.stderr.contains("permission to see")), (2, false), "{}", all.stdout);
+    assert_eq!(
+        (all.stdout.matches("b/").count(), all.stderr.contains("permission to see")),
+        (2, false),
+        "{}",
+        all.stdout
+    );
     let some = access.run_as(&proxy, "public", &["list"]);
     assert_eq!(some.code, 0);
     assert_contains(&some.stderr, &["permission to see"]);
@@ -485,7 +644,8 @@ async fn commands_report_the_identity_and_the_missing_permission() {
         assert_eq!(ran.code, code, "{args:?}: {}", ran.stderr);
         assert_contains(&format!("{}{}", ran.stdout, ran.stderr), words);
     }
-    let token: CommandOutput = redlockd().args(["token", "ci \"runners\""]).output().unwrap().into();
+    let token: CommandOutput =
+        redlockd().args(["token", "ci \"runners\""]).output().unwrap().into();
     let line = token.stderr.lines().find(|line| line.starts_with("tokens")).unwrap();
     std::fs::write(access.file(), format!("[ci]\nlock = [\"*\"]\n{line}\n")).unwrap();
     std::fs::write(access.token("ci"), &token.stdout).unwrap();
@@ -498,7 +658,9 @@ async fn commands_report_the_identity_and_the_missing_permission() {
 async fn invalid_access_file_is_rejected_at_startup() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
     let serve = |args: &[&str]| -> CommandOutput {
-        let servers = ["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()].map(str::to_owned);
+        let servers =
+            ["--nodes-urls", &cluster.urls().join(","), "--fencing-url", &cluster.fence.url()]
+                .map(str::to_owned);
         redlockd()
             .arg("serve")
             .args(["--metrics-listen", "127.0.0.1:0"])
@@ -533,9 +695,15 @@ async fn python_client_authenticates_with_a_certificate_or_a_token() {
     text.push_str("[machine]\ncertificates = [\"dns:worker.internal\"]\nlock = [\"machines/*\"]\n");
     std::fs::write(access.file(), text).unwrap();
     let path = |path: &Path| path.to_str().unwrap().to_owned();
-    let tls =
-        ["--tls-cert-file", &path(&files.cert), "--tls-key-file", &path(&files.key), "--tls-client-ca-file", &path(&files.ca)]
-            .map(str::to_owned);
+    let tls = [
+        "--tls-cert-file",
+        &path(&files.cert),
+        "--tls-key-file",
+        &path(&files.key),
+        "--tls-client-ca-file",
+        &path(&files.ca),
+    ]
+    .map(str::to_owned);
     let proxy = access.proxy(&cluster, &tls.each_ref().map(String::as_str)).await;
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/venv/bin/python");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/servers/api/access/caller.py");
@@ -548,7 +716,10 @@ async fn python_client_authenticates_with_a_certificate_or_a_token() {
     let cases: BTreeMap<&str, (&str, Vec<String>)> = [
         ("1 certificate", ("machines/1", certificate.to_vec())),
         ("2 token", ("orders/1", token("rlt_worker").to_vec())),
-        ("3 token before certificate", ("machines/2", [&certificate[..], &token("rlt_worker")].concat())),
+        (
+            "3 token before certificate",
+            ("machines/2", [&certificate[..], &token("rlt_worker")].concat()),
+        ),
         ("4 wrong token", ("orders/2", token("rlt_x").to_vec())),
         ("5 nothing", ("orders/3", Vec::new())),
     ]
@@ -561,5 +732,8 @@ async fn python_client_authenticates_with_a_certificate_or_a_token() {
             ran.stdout.trim().to_owned()
         })
         .collect();
-    assert_eq!(codes, ["granted", "granted", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNAUTHENTICATED"]);
+    assert_eq!(
+        codes,
+        ["granted", "granted", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNAUTHENTICATED"]
+    );
 }

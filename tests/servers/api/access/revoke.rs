@@ -52,7 +52,9 @@ async fn holder_is_notified_immediately_and_waiter_acquires_after_release() {
     let ran = revoke(&here, "a", &["--lease", &known.lease]);
     assert_eq!(ran.code, 0, "{}", ran.stderr);
     assert_contains(&ran.stdout, &["revoked", "ann", "free in"]);
-    let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost()).await.expect("long before the next renewal");
+    let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost())
+        .await
+        .expect("long before the next renewal");
     assert_eq!(lost.reason, LossReason::Revoked);
     assert_contains(&lost.detail, &["revoked", "it hangs"]);
 
@@ -78,23 +80,34 @@ async fn holder_at_another_proxy_is_notified_at_its_next_renewal() {
     let (here, there) = (Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await);
     let client = connect(&there).await;
     let lease = client.lock("a").ttl(Duration::from_secs(3)).acquire().await.unwrap();
-    let unary = redlockd().args(["acquire", "b", "-q", "--ttl", "1m", "--server", &there.url()]).output().unwrap();
+    let unary = redlockd()
+        .args(["acquire", "b", "-q", "--ttl", "1m", "--server", &there.url()])
+        .output()
+        .unwrap();
     let lock_id = String::from_utf8(unary.stdout).unwrap().trim().to_owned();
     assert_eq!([revoke(&here, "a", &[]).code, revoke(&here, "b", &[]).code], [0, 0]);
-    let lost = tokio::time::timeout(TEST_TIMEOUT, lease.lost()).await.expect("after a third of its TTL");
+    let lost =
+        tokio::time::timeout(TEST_TIMEOUT, lease.lost()).await.expect("after a third of its TTL");
     assert_eq!(lost.reason, LossReason::Revoked, "{lost}");
     drop(lease);
     client.shutdown().await;
 
     let ran = |command: &str| -> CommandOutput {
-        redlockd().args([command, &lock_id, "-o", "json", "--server", &there.url()]).output().unwrap().into()
+        redlockd()
+            .args([command, &lock_id, "-o", "json", "--server", &there.url()])
+            .output()
+            .unwrap()
+            .into()
     };
     let renewed = ran("renew");
     assert_eq!(renewed.code, 1, "{}", renewed.stderr);
     let response: serde_json::Value = serde_json::from_str(&renewed.stdout).unwrap();
     assert_eq!(response["revoked"], true);
     // With zero validity, the holder would still be stopping when the next holder starts.
-    assert!(response["validity_ms"].as_u64().is_some_and(|left| left > 10_000), "it has time to stop: {response}");
+    assert!(
+        response["validity_ms"].as_u64().is_some_and(|left| left > 10_000),
+        "it has time to stop: {response}"
+    );
     assert_eq!(ran("release").code, 0, "the holder can release a revoked lease");
     assert!(holder(&here, "b").await.is_none());
 }
@@ -103,11 +116,21 @@ async fn holder_at_another_proxy_is_notified_at_its_next_renewal() {
 async fn revoke_now_frees_the_lock_immediately() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start(&cluster, &[]).await;
-    let acquire = || redlockd().args(["acquire", "a", "--ttl", "1m", "--server", &proxy.url()]).output().unwrap().status.code();
+    let acquire = || {
+        redlockd()
+            .args(["acquire", "a", "--ttl", "1m", "--server", &proxy.url()])
+            .output()
+            .unwrap()
+            .status
+            .code()
+    };
     assert_eq!([acquire(), acquire()], [Some(0), Some(1)]);
     let ran = revoke(&proxy, "a", &["--now"]);
     assert_eq!(ran.code, 0, "{}", ran.stderr);
-    assert_contains(&ran.stdout, &["free: a", "may still assume that it holds the lock for another"]);
+    assert_contains(
+        &ran.stdout,
+        &["free: a", "may still assume that it holds the lock for another"],
+    );
     assert_eq!(acquire(), Some(0));
 
     // A lock written by another Redlock library cannot be revoked.
@@ -115,8 +138,16 @@ async fn revoke_now_frees_the_lock_immediately() {
     let ran = revoke(&proxy, "b", &[]);
     assert_eq!(ran.code, 1);
     assert_contains(&ran.stderr, &["not written by redlockd"]);
-    for (args, words) in [(["--reason", "x", "--lease", "x"], "16 hex digits"), (["--reason", "", "--lease", ""], "1 to 256")] {
-        let ran: CommandOutput = redlockd().args(["revoke", "a", "--server", &proxy.url()]).args(args).output().unwrap().into();
+    for (args, words) in [
+        (["--reason", "x", "--lease", "x"], "16 hex digits"),
+        (["--reason", "", "--lease", ""], "1 to 256"),
+    ] {
+        let ran: CommandOutput = redlockd()
+            .args(["revoke", "a", "--server", &proxy.url()])
+            .args(args)
+            .output()
+            .unwrap()
+            .into();
         assert_eq!(ran.code, 64, "{}", ran.stderr);
         assert_contains(&ran.stderr, &[words]);
     }
@@ -135,7 +166,11 @@ async fn closing_a_session_does_not_release_a_lease_revoked_elsewhere() {
     session.close();
     while let Ok(Some(_)) = session.next().await {}
     assert!(holder(&there, "a").await.expect("it runs out").revoked);
-    let released = there.client().await.release(proto::ReleaseRequest { lock_id: held.lock_id, ..Default::default() }).await;
+    let released = there
+        .client()
+        .await
+        .release(proto::ReleaseRequest { lock_id: held.lock_id, ..Default::default() })
+        .await;
     assert_eq!(
         released.unwrap().into_inner().outcome(),
         proto::ReleaseOutcome::Released,
@@ -150,10 +185,16 @@ async fn take_over_acquires_the_lock_after_the_holder_releases_it() {
     let proxy = Proxy::start(&cluster, &[]).await;
     let client = connect(&proxy).await;
     // A path is held together with the trees above it.
-    let old = client.lock("//a/b").and("//a/a").ttl(Duration::from_secs(280)).acquire().await.unwrap();
-    let next = tokio::spawn(client.lock("//a/b").owner("bob").take_over().wait(TEST_TIMEOUT).acquire());
-    assert_contains(&tokio::time::timeout(TEST_TIMEOUT, old.lost()).await.unwrap().detail, &["bob takes over"]);
-    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    let old =
+        client.lock("//a/b").and("//a/a").ttl(Duration::from_secs(280)).acquire().await.unwrap();
+    let next =
+        tokio::spawn(client.lock("//a/b").owner("bob").take_over().wait(TEST_TIMEOUT).acquire());
+    assert_contains(
+        &tokio::time::timeout(TEST_TIMEOUT, old.lost()).await.unwrap().detail,
+        &["bob takes over"],
+    );
+    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     assert!(!next.is_finished(), "there are never two holders");
     old.release().await.unwrap();
     next.await.unwrap().unwrap().release().await.unwrap();
@@ -170,7 +211,10 @@ async fn take_over_acquires_the_lock_after_the_holder_releases_it() {
     granted(&mut calls, request.clone()).await;
     // A retry takes the place of its first attempt, and revokes nothing.
     granted(&mut calls, proto::AcquireRequest { attempt: 2, ..request.clone() }).await;
-    for bad in [proto::AcquireRequest { wait: None, ..request.clone() }, proto::AcquireRequest { slots: 2, ..request }] {
+    for bad in [
+        proto::AcquireRequest { wait: None, ..request.clone() },
+        proto::AcquireRequest { slots: 2, ..request },
+    ] {
         assert_contains(acquire_error(&mut calls, bad).await.message(), &["take_over"]);
     }
 }
@@ -182,7 +226,9 @@ async fn take_over_requires_the_force_permission() {
     let proxy = access.proxy(&cluster, &[]).await;
     assert_eq!(access.run_as(&proxy, "worker", &["acquire", "a", "--ttl", "4m"]).code, 0);
     let by_call = ["acquire", "--take-over", "--wait", "100ms", "a"];
-    let is_revoked = || access.run_as(&proxy, "worker", &["list", "-o", "json"]).stdout.contains("\"revoked\":true");
+    let is_revoked = || {
+        access.run_as(&proxy, "worker", &["list", "-o", "json"]).stdout.contains("\"revoked\":true")
+    };
     for args in [&by_call[..], &["run", "--take-over", "a", "--", "true"]] {
         let ran = access.run_as(&proxy, "worker", args);
         assert!(ran.code == 77 && ran.stderr.contains("force") && !is_revoked(), "{}", ran.stderr);
@@ -200,7 +246,8 @@ async fn a_lock_id_with_the_revoked_value_is_rejected_by_every_operation() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let lease = granted(&mut client, proto::AcquireRequest { ttl: seconds(200), ..request_for("a") }).await;
+    let lease =
+        granted(&mut client, proto::AcquireRequest { ttl: seconds(200), ..request_for("a") }).await;
     assert_eq!(revoke(&proxy, "a", &[]).code, 0);
     let mut id = LockId::decode(&lease.lock_id).unwrap();
     id.value = id.value.revoked(LeaseId::parse(&holder(&proxy, "a").await.unwrap().lease).unwrap());
@@ -211,10 +258,19 @@ async fn a_lock_id_with_the_revoked_value_is_rejected_by_every_operation() {
         client.renew(renewal(false)).await.err(),
         client.renew(renewal(true)).await.err(),
         client.check(proto::CheckRequest { lock_id: id.encode() }).await.err(),
-        client.release(proto::ReleaseRequest { lock_id: id.encode(), keep_for: seconds(100) }).await.err(),
-        client.acquire(proto::AcquireRequest { while_holding: vec![id.encode()], ..request_for("b") }).await.err(),
+        client
+            .release(proto::ReleaseRequest { lock_id: id.encode(), keep_for: seconds(100) })
+            .await
+            .err(),
+        client
+            .acquire(proto::AcquireRequest { while_holding: vec![id.encode()], ..request_for("b") })
+            .await
+            .err(),
     ];
-    assert_eq!(errors.map(|error| error.map(|status| status.code())), [Some(Code::InvalidArgument); 5]);
+    assert_eq!(
+        errors.map(|error| error.map(|status| status.code())),
+        [Some(Code::InvalidArgument); 5]
+    );
     let mut session = RawSession::open(&proxy).await;
     let adoption = session.adopt(&id.encode(), 1);
     assert_eq!(session.failed(adoption).await.0, Code::InvalidArgument as i32);

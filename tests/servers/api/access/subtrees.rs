@@ -17,17 +17,29 @@ fn subtree_request() -> AcquireRequest {
 #[tokio::test]
 async fn force_on_a_path_ends_no_subtree_lease_below_it() {
     let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    access.write(&[("worker", "lock = ['//stock']\nforce = ['//stock']"), ("oncall", "force = ['//stock', '//stock/*']")]);
-    let (proxy, open) = (access.proxy(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+    access.write(&[
+        ("worker", "lock = ['//stock']\nforce = ['//stock']"),
+        ("oncall", "force = ['//stock', '//stock/*']"),
+    ]);
+    let (proxy, open) =
+        (access.proxy(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
     let (channel, mut client) = (proxy.channel().await, open.client().await);
     let revoke = async |caller, if_lease: &str, now| {
-        let request =
-            RevokeRequest { name: "//stock".to_owned(), reason: "test".to_owned(), if_lease: if_lease.to_owned(), now };
+        let request = RevokeRequest {
+            name: "//stock".to_owned(),
+            reason: "test".to_owned(),
+            if_lease: if_lease.to_owned(),
+            now,
+        };
         OperatorServiceClient::new(calls(&channel, caller)).revoke(request).await
     };
 
-    let exclusive = granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("//stock") }).await;
-    assert_eq!(revoke("worker", "0123456789abcdef", false).await.unwrap_err().code(), Code::FailedPrecondition);
+    let exclusive =
+        granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("//stock") }).await;
+    assert_eq!(
+        revoke("worker", "0123456789abcdef", false).await.unwrap_err().code(),
+        Code::FailedPrecondition
+    );
     revoke("worker", "", false).await.unwrap();
     assert!(!is_held(&mut client, &exclusive.lock_id).await);
     release(&mut client, &exclusive.lock_id).await;
@@ -40,8 +52,15 @@ async fn force_on_a_path_ends_no_subtree_lease_below_it() {
         assert_contains(error.message(), &["child paths", "//stock/*"]);
     }
     let take_over = AcquireRequest { take_over: true, wait: millis(100), ..request_for("//stock") };
-    let response = LockServiceClient::new(calls(&channel, "worker")).acquire(take_over).await.unwrap().into_inner();
-    assert!(matches!(response.outcome, Some(acquire_response::Outcome::Contended(_))), "{response:?}");
+    let response = LockServiceClient::new(calls(&channel, "worker"))
+        .acquire(take_over)
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(
+        matches!(response.outcome, Some(acquire_response::Outcome::Contended(_))),
+        "{response:?}"
+    );
     assert!(is_held(&mut client, &below.lock_id).await);
 
     revoke("oncall", "", false).await.unwrap();
@@ -57,7 +76,8 @@ async fn an_ancestor_shows_neither_reason_nor_address_of_a_subtree_lease() {
     proxy.idle().await;
     let holder = get(&mut client, "//stock").await.holders.remove(0);
     assert_eq!((&*holder.reason, &*holder.peer), ("", ""));
-    let locks = client.list(redlockd::proto::ListRequest::default()).await.unwrap().into_inner().locks;
+    let locks =
+        client.list(redlockd::proto::ListRequest::default()).await.unwrap().into_inner().locks;
     let reasons: Vec<_> = locks.iter().map(|lock| (&*lock.name, &*lock.reason)).collect();
     assert_eq!(reasons, [("//stock", ""), ("//stock/eu", "stocktaking")]);
 }

@@ -8,14 +8,23 @@ use crate::cluster::node_connections::StartTlsServer;
 #[track_caller]
 fn assert_explained(text: &str, fragments: &[&str]) {
     assert_contains(text, fragments);
-    for unwanted in ["redlockd dev", "Error(", "UnknownIssuer", "BadSignature", "IpAddress(", "DecryptError", "KeyMismatch"] {
+    for unwanted in [
+        "redlockd dev",
+        "Error(",
+        "UnknownIssuer",
+        "BadSignature",
+        "IpAddress(",
+        "DecryptError",
+        "KeyMismatch",
+    ] {
         assert!(!text.contains(unwanted), "{text}");
     }
 }
 
 /// Replaces the server certificate with a self-signed CA, as `openssl req -x509` creates it.
 fn use_ca_as_server_certificate(files: &Certificates) {
-    let (mut params, key) = (CertificateParams::new(["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+    let (mut params, key) =
+        (CertificateParams::new(["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     std::fs::write(&files.cert, params.self_signed(&key).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
@@ -24,27 +33,45 @@ fn use_ca_as_server_certificate(files: &Certificates) {
 #[tokio::test]
 async fn client_errors_name_the_flag_to_set() {
     let (cluster, files, others) = (Cluster::start(1), Certificates::new(), Certificates::new());
-    let proxy =
-        Proxy::start(&cluster, &[&tls_flags(&files)[..], &["--tls-client-ca-file", path_str(&files.ca)]].concat()).await;
+    let proxy = Proxy::start(
+        &cluster,
+        &[&tls_flags(&files)[..], &["--tls-client-ca-file", path_str(&files.ca)]].concat(),
+    )
+    .await;
     let error = |flags: &[&str]| {
         let server = format!("https://{}", proxy.grpc);
-        let ran: CommandOutput = redlockd().args(["get", "a", "--server", &server]).args(flags).output().unwrap().into();
+        let ran: CommandOutput =
+            redlockd().args(["get", "a", "--server", &server]).args(flags).output().unwrap().into();
         assert_eq!(ran.code, 69, "{}", ran.stderr);
         ran.stderr
     };
-    assert_explained(&error(&["--ca-file", path_str(&others.ca)]), &["not signed by a trusted CA", "--ca-file"]);
+    assert_explained(
+        &error(&["--ca-file", path_str(&others.ca)]),
+        &["not signed by a trusted CA", "--ca-file"],
+    );
     let ca = ["--ca-file", path_str(&files.ca)];
-    assert_explained(&error(&[&ca[..], &["--server-name", "b"]].concat()), &["only valid for 127.0.0.1", "--server-name"]);
+    assert_explained(
+        &error(&[&ca[..], &["--server-name", "b"]].concat()),
+        &["only valid for 127.0.0.1", "--server-name"],
+    );
     // The client may see the proxy's alert, or only that the connection has closed.
     let untrusted = ["--cert-file", path_str(&others.cert), "--key-file", path_str(&others.key)];
     assert_explained(&error(&[&ca[..], &untrusted].concat()), &[]);
-    until("the proxy to log the cause", || async { proxy.log().contains("the peer rejected the presented").then_some(()) })
-        .await;
+    until("the proxy to log the cause", || async {
+        proxy.log().contains("the peer rejected the presented").then_some(())
+    })
+    .await;
 
     use_ca_as_server_certificate(&files);
     proxy.process.signal(Signal::SIGHUP);
-    until("the reload", || async { proxy.log().contains("reloaded the TLS certificates").then_some(()) }).await;
-    assert_explained(&error(&["--ca-file", path_str(&files.cert)]), &["a CA certificate is used as a server", "CA:FALSE"]);
+    until("the reload", || async {
+        proxy.log().contains("reloaded the TLS certificates").then_some(())
+    })
+    .await;
+    assert_explained(
+        &error(&["--ca-file", path_str(&files.cert)]),
+        &["a CA certificate is used as a server", "CA:FALSE"],
+    );
 }
 
 #[test]
@@ -53,11 +80,25 @@ fn redis_errors_name_the_key_to_set() {
     let redis = files.server("yes");
     let check = |flags: &[&str]| {
         let mut check = redlockd();
-        check.args(["check", "--nodes-urls", &format!("rediss://{}", redis.address()), "--fencing-counter", "quorum"]);
+        check.args([
+            "check",
+            "--nodes-urls",
+            &format!("rediss://{}", redis.address()),
+            "--fencing-counter",
+            "quorum",
+        ]);
         let ran: CommandOutput = check.args(flags).output().unwrap().into();
         (ran.stdout + &ran.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
     };
-    assert_explained(&check(&["--nodes-tls-ca-file", path_str(&others.ca)]), &["trusted CA", "nodes.tls_ca_file"]);
-    let mismatched = ["--nodes-tls-cert-file", path_str(&files.cert), "--nodes-tls-key-file", path_str(&others.key)];
+    assert_explained(
+        &check(&["--nodes-tls-ca-file", path_str(&others.ca)]),
+        &["trusted CA", "nodes.tls_ca_file"],
+    );
+    let mismatched = [
+        "--nodes-tls-cert-file",
+        path_str(&files.cert),
+        "--nodes-tls-key-file",
+        path_str(&others.key),
+    ];
     assert_explained(&check(&mismatched), &["the private key does not belong to the certificate"]);
 }

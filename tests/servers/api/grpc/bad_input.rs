@@ -13,7 +13,8 @@ use crate::support::*;
 #[track_caller]
 fn assert_invalid_field(status: &Status, field: &str, fragments: &[&str]) {
     assert_eq!(status.code(), Code::InvalidArgument, "{field}: {status:?}");
-    let violations = status.get_details_bad_request().expect("google.rpc.BadRequest").field_violations;
+    let violations =
+        status.get_details_bad_request().expect("google.rpc.BadRequest").field_violations;
     let fields: Vec<&str> = violations.iter().map(|violation| violation.field.as_str()).collect();
     assert_eq!(fields, [field], "{status:?}");
     assert_contains(&violations[0].description, fragments);
@@ -28,7 +29,12 @@ fn request_with(change: impl FnOnce(&mut AcquireRequest)) -> AcquireRequest {
 }
 
 fn non_internal_keys(cluster: &Cluster) -> Vec<String> {
-    let keys = |node: &Redis| node.cli(&["KEYS", "*"]).lines().filter(|key| !key.starts_with("redlockd:")).collect::<String>();
+    let keys = |node: &Redis| {
+        node.cli(&["KEYS", "*"])
+            .lines()
+            .filter(|key| !key.starts_with("redlockd:"))
+            .collect::<String>()
+    };
     cluster.nodes.iter().map(keys).collect()
 }
 
@@ -45,7 +51,11 @@ async fn acquire_errors_name_the_field_value_and_limit() {
         (request_with(|r| r.name = String::new()), "name", &["empty"]),
         (request_with(|r| r.name = long_name), "name", &["513", "512"]),
         (request_with(|r| r.name = "a\nb".to_owned()), "name", &["\\n", "control"]),
-        (request_with(|r| r.name = "redlockd:member".to_owned()), "name", &["redlockd:member", "reserved"]),
+        (
+            request_with(|r| r.name = "redlockd:member".to_owned()),
+            "name",
+            &["redlockd:member", "reserved"],
+        ),
         (request_with(|r| r.ttl = seconds(0)), "ttl", &["0", "10 ms", "1m"]),
         (request_with(|r| r.ttl = millis(9)), "ttl", &["9ms", "10 ms", "1m"]),
         (request_with(|r| r.ttl = millis(60_001)), "ttl", &["60.001s", "10 ms", "1m", "max_ttl"]),
@@ -60,16 +70,28 @@ async fn acquire_errors_name_the_field_value_and_limit() {
         (request_with(|r| r.request_id = bytes(15)), "request_id", &["15", "16"]),
         (request_with(|r| r.request_id = bytes(65)), "request_id", &["65", "64"]),
         (request_with(|r| r.attempt = 1), "attempt", &["1", "request_id"]),
-        (request_with(|r| (r.request_id, r.attempt) = (uuid, 1 << 31)), "attempt", &["2147483648", "2147483647"]),
+        (
+            request_with(|r| (r.request_id, r.attempt) = (uuid, 1 << 31)),
+            "attempt",
+            &["2147483648", "2147483647"],
+        ),
         (request_with(|r| r.min_validity = seconds(0)), "min_validity", &["0", "1 ms"]),
-        (request_with(|r| r.min_validity = millis(10_001)), "min_validity", &["10.001s", "10000 ms"]),
+        (
+            request_with(|r| r.min_validity = millis(10_001)),
+            "min_validity",
+            &["10.001s", "10000 ms"],
+        ),
         (request_with(|r| r.min_validity = negative), "min_validity", &["-1"]),
     ];
     for (request, field, fragments) in cases {
         assert_invalid_field(&acquire_error(&mut client, request).await, field, fragments);
     }
     proxy.idle().await;
-    assert_eq!(non_internal_keys(&cluster), ["", "", ""], "a refused request left something on a node");
+    assert_eq!(
+        non_internal_keys(&cluster),
+        ["", "", ""],
+        "a refused request left something on a node"
+    );
 }
 
 /// Returns `count` bytes for use as a request ID.
@@ -90,7 +112,11 @@ async fn boundary_values_are_accepted() {
         AcquireRequest { ttl: None, ..request_for("default ttl") },
         AcquireRequest { wait: seconds(3_600), ..request_for("longest wait") },
         AcquireRequest { request_id: bytes(16), ..request_for("shortest request id") },
-        AcquireRequest { request_id: bytes(64), attempt: (1 << 31) - 1, ..request_for("highest attempt") },
+        AcquireRequest {
+            request_id: bytes(64),
+            attempt: (1 << 31) - 1,
+            ..request_for("highest attempt")
+        },
         AcquireRequest { min_validity: millis(1), ..request_for("least validity") },
     ];
     for request in requests {
@@ -103,8 +129,12 @@ async fn a_bad_lock_id_is_refused_without_being_shown_and_changes_nothing() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(120), ..request_for("kept") }).await;
-    until("the lock on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(()) }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(120), ..request_for("kept") }).await;
+    until("the lock on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
+    })
+    .await;
     let before: Vec<String> = cluster.nodes.iter().map(|node| node.value("kept")).collect();
 
     let good = held.lock_id;
@@ -120,17 +150,28 @@ async fn a_bad_lock_id_is_refused_without_being_shown_and_changes_nothing() {
         (&other_version, &["format 3", "formats 1 and 2"]),
     ];
     for (lock_id, fragments) in cases {
-        let release =
-            client.release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() }).await.map(drop);
-        let renew = client
-            .renew(proto::RenewRequest { lock_id: lock_id.to_owned(), ttl: seconds(10), ..Default::default() })
+        let release = client
+            .release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() })
             .await
             .map(drop);
-        let check = client.check(proto::CheckRequest { lock_id: lock_id.to_owned() }).await.map(drop);
+        let renew = client
+            .renew(proto::RenewRequest {
+                lock_id: lock_id.to_owned(),
+                ttl: seconds(10),
+                ..Default::default()
+            })
+            .await
+            .map(drop);
+        let check =
+            client.check(proto::CheckRequest { lock_id: lock_id.to_owned() }).await.map(drop);
         for status in [release, renew, check].map(Result::unwrap_err) {
             assert_invalid_field(&status, "lock_id", fragments);
             // A lock ID is a secret, and a corrupted one reveals most of it.
-            assert!(lock_id.len() < 10 || !status.message().contains(&lock_id[4..30]), "{}", status.message());
+            assert!(
+                lock_id.len() < 10 || !status.message().contains(&lock_id[4..30]),
+                "{}",
+                status.message()
+            );
         }
     }
     proxy.idle().await;
@@ -151,13 +192,18 @@ async fn renew_and_get_errors_name_the_field_value_and_limit() {
         (millis(9), ["9ms", "10 ms"]),
         (Some(prost_types::Duration { seconds: 0, nanos: -5 }), ["-5", "must not be negative"]),
     ] {
-        let request = proto::RenewRequest { lock_id: held.lock_id.clone(), ttl, ..Default::default() };
+        let request =
+            proto::RenewRequest { lock_id: held.lock_id.clone(), ttl, ..Default::default() };
         assert_invalid_field(&client.renew(request).await.unwrap_err(), "ttl", &fragments);
     }
     let long = "n".repeat(513);
-    let cases: [(&str, &[&str]); 3] = [("", &["empty"]), (&long, &["513", "512"]), ("redlockd:x", &["redlockd:x"])];
+    let cases: [(&str, &[&str]); 3] =
+        [("", &["empty"]), (&long, &["513", "512"]), ("redlockd:x", &["redlockd:x"])];
     for (name, fragments) in cases {
-        let status = client.get(proto::GetRequest { name: name.to_owned(), ..Default::default() }).await.unwrap_err();
+        let status = client
+            .get(proto::GetRequest { name: name.to_owned(), ..Default::default() })
+            .await
+            .unwrap_err();
         assert_invalid_field(&status, "name", fragments);
     }
     assert!(is_held(&mut client, &held.lock_id).await);

@@ -11,12 +11,15 @@ use tonic::Code;
 use crate::support::*;
 
 /// Opens a connection and sends only the headers of an `Acquire` request.
-async fn send_acquire_headers(proxy: &Proxy, timeout: Option<&str>) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+async fn send_acquire_headers(
+    proxy: &Proxy,
+    timeout: Option<&str>,
+) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
     let stream = TcpStream::connect(proxy.grpc).await.unwrap();
     let (requests, connection) = h2::client::handshake(stream).await.unwrap();
     tokio::spawn(connection);
-    let mut head =
-        http::Request::post("http://proxy/redlock.v1.LockService/Acquire").header("content-type", "application/grpc");
+    let mut head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
+        .header("content-type", "application/grpc");
     if let Some(timeout) = timeout {
         head = head.header("grpc-timeout", timeout);
     }
@@ -30,8 +33,12 @@ async fn incomplete_request_times_out() {
     for timeout in [Some("200m"), None] {
         let (response, mut body) = send_acquire_headers(&proxy, timeout).await;
         body.send_data(Bytes::from_static(&[0, 0]), false).unwrap();
-        let response = tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer").unwrap();
-        assert_eq!(Code::from_bytes(response.headers()["grpc-status"].as_bytes()), Code::DeadlineExceeded);
+        let response =
+            tokio::time::timeout(TEST_TIMEOUT, response).await.expect("an answer").unwrap();
+        assert_eq!(
+            Code::from_bytes(response.headers()["grpc-status"].as_bytes()),
+            Code::DeadlineExceeded
+        );
     }
 }
 
@@ -87,7 +94,11 @@ async fn immediately_cancelled_streams_do_not_close_the_connection() {
     bytes.extend(frame(6, 0, 0, &[1; 8]));
     // Write everything at once, so that each stream is reset before the proxy has handled it.
     stream.write_all(&bytes).await.unwrap();
-    assert!(tokio::time::timeout(TEST_TIMEOUT, receives_ping_ack(&mut stream)).await.expect("an answer"));
+    assert!(
+        tokio::time::timeout(TEST_TIMEOUT, receives_ping_ack(&mut stream))
+            .await
+            .expect("an answer")
+    );
 }
 
 /// Many HTTP/2 servers limit a connection to 100 or 200 concurrent streams.
@@ -97,14 +108,22 @@ async fn one_connection_supports_a_thousand_waiters() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let first = granted(&mut client, redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let first = granted(
+        &mut client,
+        redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
+    )
+    .await;
     let mut calls = JoinSet::new();
     for _ in 0..CALLS {
         let mut client = client.clone();
-        let request = redlockd::proto::AcquireRequest { wait: seconds(1_000), ..request_for("orders/42") };
+        let request =
+            redlockd::proto::AcquireRequest { wait: seconds(1_000), ..request_for("orders/42") };
         calls.spawn(async move { client.acquire(request).await });
     }
-    until("all to wait", || async { (proxy.metric("redlock_waiters").await == CALLS as f64).then_some(()) }).await;
+    until("all to wait", || async {
+        (proxy.metric("redlock_waiters").await == CALLS as f64).then_some(())
+    })
+    .await;
     assert!(calls.try_join_next().is_none());
     assert!(is_held(&mut client, &first.lock_id).await, "the connection serves others");
 }
@@ -118,8 +137,11 @@ async fn session_survives_a_client_that_reads_late() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let stream = TcpStream::connect(proxy.grpc).await.unwrap();
-    let (requests, mut connection) =
-        h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(stream).await.unwrap();
+    let (requests, mut connection) = h2::client::Builder::new()
+        .initial_window_size(0)
+        .handshake::<_, Bytes>(stream)
+        .await
+        .unwrap();
     let (room, asked) = tokio::sync::oneshot::channel();
     tokio::spawn(async move {
         tokio::select! {
@@ -128,16 +150,24 @@ async fn session_survives_a_client_that_reads_late() {
         }
         let _ = connection.await;
     });
-    let head = http::Request::post("http://proxy/redlock.v1.LockService/Session").header("content-type", "application/grpc");
-    let (response, mut body) = requests.ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+    let head = http::Request::post("http://proxy/redlock.v1.LockService/Session")
+        .header("content-type", "application/grpc");
+    let (response, mut body) =
+        requests.ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
     // The empty name is invalid, so each request gets an immediate failure response.
     let bad = |seq| SessionRequest {
         seq,
-        message: Some(session_request::Message::Acquire(redlockd::proto::SessionAcquire::default())),
+        message: Some(
+            session_request::Message::Acquire(redlockd::proto::SessionAcquire::default()),
+        ),
     };
-    let alive = |seq| SessionRequest { seq, message: Some(session_request::Message::KeepAlive(SessionKeepAlive {})) };
+    let alive = |seq| SessionRequest {
+        seq,
+        message: Some(session_request::Message::KeepAlive(SessionKeepAlive {})),
+    };
     for seq in 1..=ACQUIRES + KEEP_ALIVES {
-        let message = if seq <= ACQUIRES { bad(seq.into()) } else { alive(seq.into()) }.encode_to_vec();
+        let message =
+            if seq <= ACQUIRES { bad(seq.into()) } else { alive(seq.into()) }.encode_to_vec();
         let mut framed = BytesMut::new();
         framed.put_u8(0);
         framed.put_u32(u32::try_from(message.len()).unwrap());
@@ -149,10 +179,15 @@ async fn session_survives_a_client_that_reads_late() {
     room.send(()).unwrap();
     let (mut unread, mut refused) = (BytesMut::new(), 0);
     while refused < ACQUIRES {
-        let data = tokio::time::timeout(TEST_TIMEOUT, answers.data()).await.expect("more").expect("no end").unwrap();
+        let data = tokio::time::timeout(TEST_TIMEOUT, answers.data())
+            .await
+            .expect("more")
+            .expect("no end")
+            .unwrap();
         answers.flow_control().release_capacity(data.len()).unwrap();
         unread.put(data);
-        while let Some(length) = unread.get(1..5).map(|length| u32::from_be_bytes(length.try_into().unwrap()) as usize)
+        while let Some(length) =
+            unread.get(1..5).map(|length| u32::from_be_bytes(length.try_into().unwrap()) as usize)
             && unread.len() >= 5 + length
         {
             let bytes = unread.split_to(5 + length).split_off(5);

@@ -26,21 +26,32 @@ impl RawGrpcResponse {
 }
 
 async fn connect(proxy: &Proxy) -> SendRequest<Bytes> {
-    let (requests, connection) = h2::client::handshake(TcpStream::connect(proxy.grpc).await.unwrap()).await.unwrap();
+    let (requests, connection) =
+        h2::client::handshake(TcpStream::connect(proxy.grpc).await.unwrap()).await.unwrap();
     tokio::spawn(connection);
     requests
 }
 
 /// Sends an `Acquire` with extra `headers` and the body split into `frames`. Ends the stream with
 /// an empty frame, as many clients do.
-async fn acquire(requests: &SendRequest<Bytes>, headers: &[(&str, &str)], frames: &[Bytes]) -> RawGrpcResponse {
+async fn acquire(
+    requests: &SendRequest<Bytes>,
+    headers: &[(&str, &str)],
+    frames: &[Bytes],
+) -> RawGrpcResponse {
     let mut head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
         .header("content-type", "application/grpc")
         .header("te", "trailers");
     for (name, value) in headers {
         head = head.header(*name, *value);
     }
-    let (response, mut sender) = requests.clone().ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+    let (response, mut sender) = requests
+        .clone()
+        .ready()
+        .await
+        .unwrap()
+        .send_request(head.body(()).unwrap(), false)
+        .unwrap();
     for frame in frames {
         sender.send_data(frame.clone(), false).unwrap();
     }
@@ -51,7 +62,12 @@ async fn acquire(requests: &SendRequest<Bytes>, headers: &[(&str, &str)], frames
         message.extend_from_slice(&data.unwrap());
     }
     let trailers = body.trailers().await.unwrap().unwrap_or_default();
-    let field = |name: &str| trailers.get(name).or(head.headers.get(name)).map(|value| value.to_str().unwrap().to_owned());
+    let field = |name: &str| {
+        trailers
+            .get(name)
+            .or(head.headers.get(name))
+            .map(|value| value.to_str().unwrap().to_owned())
+    };
     let code = Code::from_bytes(field("grpc-status").expect("a status").as_bytes());
     let text = field("grpc-message").unwrap_or_default();
     RawGrpcResponse { message: message.freeze(), code, text, headers: head.headers }
@@ -80,8 +96,10 @@ async fn a_message_may_come_in_any_number_of_frames() {
     assert!(one.is_granted(), "{:?} {}", one.code, one.text);
     assert_eq!(one.headers["content-type"], "application/grpc");
 
-    let bytes: Vec<Bytes> =
-        framed(0, &encoded_request("orders/2")).iter().map(|byte| Bytes::copy_from_slice(&[*byte])).collect();
+    let bytes: Vec<Bytes> = framed(0, &encoded_request("orders/2"))
+        .iter()
+        .map(|byte| Bytes::copy_from_slice(&[*byte]))
+        .collect();
     assert!(bytes.len() > 10);
     let two = acquire(&requests, &[("grpc-encoding", "identity")], &bytes).await;
     assert!(two.is_granted(), "{:?} {}", two.code, two.text);
@@ -95,10 +113,21 @@ async fn malformed_messages_get_an_error_status() {
     let message = encoded_request("orders/42");
     let cut = framed(0, &message).slice(..8);
     let long = framed(0, &[0; 5 << 20]);
-    let long: Vec<Bytes> = (0..long.len()).step_by(8192).map(|at| long.slice(at..long.len().min(at + 8192))).collect();
+    let long: Vec<Bytes> =
+        (0..long.len()).step_by(8192).map(|at| long.slice(at..long.len().min(at + 8192))).collect();
     for (what, headers, frames, code) in [
-        ("unsupported compression", &[("grpc-encoding", "snappy")][..], vec![framed(1, &message)], Code::Unimplemented),
-        ("invalid gzip", &[("grpc-encoding", "gzip")], vec![framed(1, &message)], Code::InvalidArgument),
+        (
+            "unsupported compression",
+            &[("grpc-encoding", "snappy")][..],
+            vec![framed(1, &message)],
+            Code::Unimplemented,
+        ),
+        (
+            "invalid gzip",
+            &[("grpc-encoding", "gzip")],
+            vec![framed(1, &message)],
+            Code::InvalidArgument,
+        ),
         ("compressed without an encoding header", &[], vec![framed(1, &message)], Code::Internal),
         ("cut", &[], vec![cut], Code::Internal),
         ("none", &[], vec![], Code::Internal),
@@ -114,7 +143,8 @@ async fn malformed_messages_get_an_error_status() {
 
     // An unusually large request is still decoded and validated, and the connection remains usable.
     let owner = "o".repeat(60_000);
-    let asked = redlockd::proto::AcquireRequest { owner, ..request_for("orders/42") }.encode_to_vec();
+    let asked =
+        redlockd::proto::AcquireRequest { owner, ..request_for("orders/42") }.encode_to_vec();
     let answer = acquire(&requests, &[], &[framed(0, &asked)]).await;
     assert_eq!(answer.code, Code::InvalidArgument, "{}", answer.text);
     assert!(acquire(&requests, &[], &[framed(0, &message)]).await.is_granted());

@@ -16,8 +16,10 @@ const ALL: [usize; 5] = [0, 1, 2, 3, 4];
 
 /// Waits until every node stores the lock, because a grant needs only a quorum.
 async fn wait_for_key_on_every_node(cluster: &Cluster, name: &str) {
-    until("the lock on every node", || async { cluster.nodes.iter().all(|node| node.pttl(name).is_some()).then_some(()) })
-        .await;
+    until("the lock on every node", || async {
+        cluster.nodes.iter().all(|node| node.pttl(name).is_some()).then_some(())
+    })
+    .await;
 }
 
 fn delete(cluster: &Cluster, nodes: &[usize], name: &str) {
@@ -35,11 +37,21 @@ async fn lock_is_acquired_contended_and_released() {
     let first = granted(&mut client, request_for("orders/42")).await;
     let validity = std_duration(first.validity);
     // The drift allowance is 0.2 % of the TTL plus 2 ms.
-    assert!(validity > Duration::from_secs(5) && validity <= Duration::from_millis(9_978), "{validity:?}");
-    let refused = contended(&mut client, AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") }).await;
+    assert!(
+        validity > Duration::from_secs(5) && validity <= Duration::from_millis(9_978),
+        "{validity:?}"
+    );
+    let refused = contended(
+        &mut client,
+        AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") },
+    )
+    .await;
     assert_eq!(refused.owner, "test");
     let retry_after = std_duration(refused.retry_after);
-    assert!(retry_after > Duration::ZERO && retry_after <= Duration::from_secs(10), "{retry_after:?}");
+    assert!(
+        retry_after > Duration::ZERO && retry_after <= Duration::from_secs(10),
+        "{retry_after:?}"
+    );
 
     assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::Released);
     assert_eq!(release(&mut client, &first.lock_id).await, ReleaseOutcome::NotHeld);
@@ -59,7 +71,11 @@ async fn expired_lock_id_does_not_affect_the_next_holder() {
     let short = AcquireRequest { ttl: seconds(1), wait: seconds(60), ..request_for("orders/42") };
     let expired = granted(&mut client, short).await;
     cluster.wait_for_no_keys().await;
-    let other = granted(&mut client, AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") }).await;
+    let other = granted(
+        &mut client,
+        AcquireRequest { owner: "other".to_owned(), ..request_for("orders/42") },
+    )
+    .await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let before: Vec<String> = cluster.nodes.iter().map(|node| node.value("orders/42")).collect();
 
@@ -82,13 +98,17 @@ async fn renewal_extends_the_keys_and_never_shortens_them() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
 
     match renew(&mut client, &held.lock_id, seconds(240)).await {
         Renewed::Renewed(renewed) => {
             let validity = std_duration(renewed.validity);
-            assert!(validity > Duration::from_secs(120) && validity <= Duration::from_millis(239_518), "{validity:?}");
+            assert!(
+                validity > Duration::from_secs(120) && validity <= Duration::from_millis(239_518),
+                "{validity:?}"
+            );
             assert!(renewed.served_for.is_some());
         }
         Renewed::Lost(lost) => panic!("{lost:?}"),
@@ -101,7 +121,10 @@ async fn renewal_extends_the_keys_and_never_shortens_them() {
     match renew(&mut client, &held.lock_id, seconds(20)).await {
         Renewed::Renewed(renewed) => {
             let validity = std_duration(renewed.validity);
-            assert!(validity > Duration::ZERO && validity <= Duration::from_millis(19_958), "{validity:?}");
+            assert!(
+                validity > Duration::ZERO && validity <= Duration::from_millis(19_958),
+                "{validity:?}"
+            );
         }
         Renewed::Lost(lost) => panic!("{lost:?}"),
     }
@@ -112,7 +135,9 @@ async fn renewal_extends_the_keys_and_never_shortens_them() {
 
     // Without a TTL the proxy's default counts.
     match renew(&mut client, &held.lock_id, None).await {
-        Renewed::Renewed(renewed) => assert!(std_duration(renewed.validity) <= Duration::from_millis(9_978)),
+        Renewed::Renewed(renewed) => {
+            assert!(std_duration(renewed.validity) <= Duration::from_millis(9_978))
+        }
         Renewed::Lost(lost) => panic!("{lost:?}"),
     }
 }
@@ -122,7 +147,8 @@ async fn renewal_restores_missing_keys() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let value = cluster.nodes[2].value("orders/42");
 
@@ -145,18 +171,25 @@ async fn renewal_without_a_quorum_reports_lost_and_changes_no_keys() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let value = cluster.nodes[4].value("orders/42");
 
     delete(&cluster, &[0, 1, 2], "orders/42");
     match renew(&mut client, &held.lock_id, seconds(60)).await {
-        Renewed::Lost(lost) => assert_eq!(std_duration(lost.validity), Duration::ZERO, "no quorum holds it"),
+        Renewed::Lost(lost) => {
+            assert_eq!(std_duration(lost.validity), Duration::ZERO, "no quorum holds it")
+        }
         Renewed::Renewed(renewed) => panic!("nodes that lost the key were counted: {renewed:?}"),
     }
     assert!(!is_held(&mut client, &held.lock_id).await);
     proxy.idle().await;
-    assert_eq!(cluster.keys_on(&[0, 1, 2]), Vec::<String>::new(), "a failed renewal has planted keys");
+    assert_eq!(
+        cluster.keys_on(&[0, 1, 2]),
+        Vec::<String>::new(),
+        "a failed renewal has planted keys"
+    );
     for node in &cluster.nodes[3..] {
         assert_eq!(node.value("orders/42"), value, "a failed renewal has deleted a key");
     }
@@ -167,14 +200,18 @@ async fn check_returns_the_validity_and_the_token() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
 
     match check(&mut client, &held.lock_id).await {
         Checked::Held(checked) => {
             assert_eq!(checked.name, "orders/42");
             assert_eq!(checked.fencing, Some(Fencing::FencingToken(token(&held))));
             let validity = std_duration(checked.validity);
-            assert!(validity > Duration::ZERO && validity < Duration::from_secs(60), "{validity:?}");
+            assert!(
+                validity > Duration::ZERO && validity < Duration::from_secs(60),
+                "{validity:?}"
+            );
         }
         Checked::NotHeld(_) => panic!("not held"),
     }
@@ -198,7 +235,11 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     assert_eq!(free.votes.iter().map(|vote| vote.node.clone()).collect::<Vec<_>>(), addresses);
     assert!(free.votes.iter().all(|vote| vote.state() == NodeVoteState::Free), "{free:?}");
 
-    let request = AcquireRequest { owner: "ann@host:7".to_owned(), ttl: seconds(60), ..request_for("orders/42") };
+    let request = AcquireRequest {
+        owner: "ann@host:7".to_owned(),
+        ttl: seconds(60),
+        ..request_for("orders/42")
+    };
     let held = granted(&mut client, request).await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
     let answer = get(&mut client, "orders/42").await;
@@ -208,13 +249,20 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     assert!(left > Duration::ZERO && left <= Duration::from_secs(60), "{left:?}");
     assert_eq!(answer.votes.len(), 5);
     for vote in &answer.votes {
-        assert_eq!((vote.state(), vote.owner.as_str()), (NodeVoteState::Holder, "ann@host:7"), "{vote:?}");
+        assert_eq!(
+            (vote.state(), vote.owner.as_str()),
+            (NodeVoteState::Holder, "ann@host:7"),
+            "{vote:?}"
+        );
         assert!(vote.time_left.is_some(), "{vote:?}");
     }
     let value = cluster.nodes[0].value("orders/42");
     let (secret, _) = value.split_once(';').unwrap();
     let shown = format!("{answer:?}");
-    assert!(secret.len() >= 32 && !shown.contains(secret) && !shown.contains(&held.lock_id[4..]), "{shown}");
+    assert!(
+        secret.len() >= 32 && !shown.contains(secret) && !shown.contains(&held.lock_id[4..]),
+        "{shown}"
+    );
 
     // Another program's value must be hidden entirely, and a key of the wrong type is reported as
     // such.
@@ -222,7 +270,10 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
     cluster.nodes[1].cli(&["DEL", "lock:orders/42"]);
     cluster.nodes[1].cli(&["LPUSH", "lock:orders/42", "x"]);
     let answer = get(&mut client, "orders/42").await;
-    assert!(matches!(&answer.state, Some(State::Held(holder)) if holder.owner == "ann@host:7"), "{answer:?}");
+    assert!(
+        matches!(&answer.state, Some(State::Held(holder)) if holder.owner == "ann@host:7"),
+        "{answer:?}"
+    );
     let states: Vec<NodeVoteState> = answer.votes.iter().map(proto::NodeVote::state).collect();
     let (other, holder) = (NodeVoteState::Other, NodeVoteState::Holder);
     assert_eq!(states, [other, other, holder, holder, holder]);
@@ -233,7 +284,10 @@ async fn get_shows_the_holder_and_every_nodes_vote_but_no_secret() {
 
     // Leftovers on a minority are no holder.
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
-    until("only the others' keys left", || async { (cluster.keys_on(&ALL).len() == 2).then_some(()) }).await;
+    until("only the others' keys left", || async {
+        (cluster.keys_on(&ALL).len() == 2).then_some(())
+    })
+    .await;
     let answer = get(&mut client, "orders/42").await;
     assert!(matches!(answer.state, Some(State::Free(_))), "{answer:?}");
     assert_eq!(answer.votes[0].state(), NodeVoteState::Other);
@@ -253,8 +307,14 @@ async fn get_reports_unresponsive_nodes() {
     assert_eq!(answer.votes[1].state(), NodeVoteState::Unknown, "{answer:?}");
     assert_contains(&answer.votes[1].detail, &["timeout"]);
     cluster.nodes[2].pause();
-    let status = client.get(proto::GetRequest { name: "orders/42".to_owned(), ..Default::default() }).await.unwrap_err();
-    assert_unavailable(&status, &[&cluster.nodes[1].address(), &cluster.nodes[2].address(), "timeout"]);
+    let status = client
+        .get(proto::GetRequest { name: "orders/42".to_owned(), ..Default::default() })
+        .await
+        .unwrap_err();
+    assert_unavailable(
+        &status,
+        &[&cluster.nodes[1].address(), &cluster.nodes[2].address(), "timeout"],
+    );
 }
 
 #[tokio::test]
@@ -262,11 +322,14 @@ async fn a_release_does_not_overtake_a_renewal_of_its_lease_on_a_slow_node() {
     let cluster = Cluster::start(3);
     let slow = FaultGate::in_front_of(cluster.nodes[2].port).await;
     let urls = [cluster.nodes[0].url(), cluster.nodes[1].url(), slow.url()];
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &["--nodes-timeout", "60s"]).await;
+    let proxy =
+        Proxy::start_unready(&urls, &cluster.fence.url(), &["--nodes-timeout", "60s"]).await;
     proxy.ready().await;
     until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
     wait_for_key_on_every_node(&cluster, "orders/42").await;
 
     // Keep a call in flight, so that the next operations are queued and sent as one batch.

@@ -36,7 +36,11 @@ async fn health_distinguishes_liveness_from_readiness() {
         (health(&proxy, LOCK_SERVICE).await == ServingStatus::NotServing).then_some(())
     })
     .await;
-    assert_eq!(health(&proxy, "").await, ServingStatus::Serving, "a lost quorum does not end the proxy");
+    assert_eq!(
+        health(&proxy, "").await,
+        ServingStatus::Serving,
+        "a lost quorum does not end the proxy"
+    );
     assert_eq!(proxy.http_get("/livez").await.0, 200);
     assert_eq!(proxy.http_get("/readyz").await.0, 503);
     cluster.nodes[0].restart();
@@ -53,10 +57,14 @@ async fn reflection_lists_the_services_in_both_versions() {
 
     let ask = v1::server_reflection_request::MessageRequest::ListServices(String::new());
     let request = v1::ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
-    let mut client = v1::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
-    let answers = client.server_reflection_info(futures::stream::iter([request])).await.unwrap().into_inner();
+    let mut client =
+        v1::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
+    let answers =
+        client.server_reflection_info(futures::stream::iter([request])).await.unwrap().into_inner();
     let answer = answers.collect::<Vec<_>>().await.remove(0).unwrap();
-    let Some(v1::server_reflection_response::MessageResponse::ListServicesResponse(list)) = answer.message_response else {
+    let Some(v1::server_reflection_response::MessageResponse::ListServicesResponse(list)) =
+        answer.message_response
+    else {
         panic!("no list");
     };
     let names: BTreeSet<String> = list.service.into_iter().map(|service| service.name).collect();
@@ -64,15 +72,27 @@ async fn reflection_lists_the_services_in_both_versions() {
         assert!(names.contains(service), "{service} is not in {names:?}");
     }
 
-    let ask = v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(LOCK_SERVICE.to_owned());
-    let request = v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
+    let ask = v1alpha::server_reflection_request::MessageRequest::FileContainingSymbol(
+        LOCK_SERVICE.to_owned(),
+    );
+    let request =
+        v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(ask) };
     let list = v1alpha::server_reflection_request::MessageRequest::ListServices(String::new());
-    let list = v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(list) };
-    let mut client = v1alpha::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
-    let answers = client.server_reflection_info(futures::stream::iter([request, list])).await.unwrap().into_inner();
-    let answers: Vec<_> = answers.map(|answer| answer.unwrap().message_response.unwrap()).collect().await;
+    let list =
+        v1alpha::ServerReflectionRequest { host: String::new(), message_request: Some(list) };
+    let mut client =
+        v1alpha::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
+    let answers = client
+        .server_reflection_info(futures::stream::iter([request, list]))
+        .await
+        .unwrap()
+        .into_inner();
+    let answers: Vec<_> =
+        answers.map(|answer| answer.unwrap().message_response.unwrap()).collect().await;
     use v1alpha::server_reflection_response::MessageResponse as Answer;
-    assert!(matches!(&answers[0], Answer::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty()));
+    assert!(
+        matches!(&answers[0], Answer::FileDescriptorResponse(file) if !file.file_descriptor_proto.is_empty())
+    );
     let Answer::ListServicesResponse(list) = &answers[1] else { panic!("no list") };
     let names: BTreeSet<&str> = list.service.iter().map(|service| service.name.as_str()).collect();
     assert!(names.contains(LOCK_SERVICE) && names.contains(OPERATOR_SERVICE), "{names:?}");
@@ -84,7 +104,9 @@ async fn shutdown_fails_waiters_and_leaves_none_of_their_keys() {
     let mut proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let other = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = other.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
 
     let mut health = HealthClient::new(proxy.channel().await);
     let mut states = health.watch(HealthCheckRequest::default()).await.unwrap().into_inner();
@@ -92,9 +114,14 @@ async fn shutdown_fails_waiters_and_leaves_none_of_their_keys() {
     let mut waiting = tokio::task::JoinSet::new();
     for _ in 0..20 {
         let mut client = proxy.client().await;
-        waiting.spawn(async move { client.acquire(AcquireRequest { wait: seconds(600), ..request_for("orders/42") }).await });
+        waiting.spawn(async move {
+            client.acquire(AcquireRequest { wait: seconds(600), ..request_for("orders/42") }).await
+        });
     }
-    until("the waiters", || async { (proxy.metric("redlock_waiters").await == 20.0).then_some(()) }).await;
+    until("the waiters", || async {
+        (proxy.metric("redlock_waiters").await == 20.0).then_some(())
+    })
+    .await;
 
     proxy.process.signal(Signal::SIGTERM);
     assert_eq!(states.message().await.unwrap().unwrap().status(), ServingStatus::NotServing);
@@ -132,14 +159,20 @@ async fn shutdown_waits_for_pending_releases() {
         // Without a token there is no grant: every key that an acquire sets has to be deleted
         // again.
         cluster.fence.kill();
-        until("the proxy to notice", || async { (proxy.http_get("/readyz").await.0 == 503).then_some(()) }).await;
+        until("the proxy to notice", || async {
+            (proxy.http_get("/readyz").await.0 == 503).then_some(())
+        })
+        .await;
         let mut calls = tokio::task::JoinSet::new();
         for caller in 0..32 {
             let mut client = proxy.client().await;
             calls.spawn(async move {
                 let mut answered = 0;
                 loop {
-                    let request = AcquireRequest { ttl: seconds(240), ..request_for(&format!("{round}/{caller}/{answered}")) };
+                    let request = AcquireRequest {
+                        ttl: seconds(240),
+                        ..request_for(&format!("{round}/{caller}/{answered}"))
+                    };
                     match client.acquire(request).await {
                         Err(status) if status.message().contains("token") => answered += 1,
                         Err(_) => return answered,
@@ -148,8 +181,10 @@ async fn shutdown_waits_for_pending_releases() {
                 }
             });
         }
-        until("some acquires", || async { (proxy.metric("redlock_fencing_unavailable_total").await > 50.0).then_some(()) })
-            .await;
+        until("some acquires", || async {
+            (proxy.metric("redlock_fencing_unavailable_total").await > 50.0).then_some(())
+        })
+        .await;
         proxy.process.signal(Signal::SIGTERM);
         assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
         assert!(calls.join_all().await.iter().sum::<u32>() > 0);
@@ -173,7 +208,11 @@ async fn leases_survive_the_shutdown_of_their_proxy() {
     let cluster = Cluster::start(3);
     let mut proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let other = Proxy::start_all_voting(&cluster, &[]).await;
-    let held = granted(&mut proxy.client().await, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held = granted(
+        &mut proxy.client().await,
+        AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
+    )
+    .await;
     proxy.process.signal(Signal::SIGINT);
     assert_eq!(proxy.process.wait_for_exit().await.code(), Some(0));
 
@@ -190,11 +229,16 @@ async fn reflection_describes_the_error_details() {
     use v1::server_reflection_response::MessageResponse::FileDescriptorResponse;
     let cluster = Cluster::start(1);
     let proxy = Proxy::start(&cluster, &[]).await;
-    let mut client = v1::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
+    let mut client =
+        v1::server_reflection_client::ServerReflectionClient::new(proxy.channel().await);
     for name in ["BadRequest", "RetryInfo", "ErrorInfo", "Status"] {
         let message_request = Some(FileContainingSymbol(format!("google.rpc.{name}")));
         let request = v1::ServerReflectionRequest { host: String::new(), message_request };
-        let mut responses = client.server_reflection_info(futures::stream::iter([request])).await.unwrap().into_inner();
+        let mut responses = client
+            .server_reflection_info(futures::stream::iter([request]))
+            .await
+            .unwrap()
+            .into_inner();
         let response = responses.message().await.unwrap().unwrap().message_response;
         assert!(matches!(response, Some(FileDescriptorResponse(_))), "{name}: {response:?}");
     }

@@ -14,12 +14,22 @@ use crate::support::*;
 type Client = LockServiceClient<Channel>;
 
 async fn page(client: &mut Client, prefix: &str, page_size: u32, page_token: &str) -> ListResponse {
-    let request = ListRequest { prefix: prefix.to_owned(), page_size, page_token: page_token.to_owned(), ..Default::default() };
+    let request = ListRequest {
+        prefix: prefix.to_owned(),
+        page_size,
+        page_token: page_token.to_owned(),
+        ..Default::default()
+    };
     client.list(request).await.unwrap().into_inner()
 }
 
 /// Fetches every page, asserting that none has more than `most` locks.
-async fn pages(client: &mut Client, prefix: &str, page_size: u32, most: usize) -> Vec<Vec<HeldLock>> {
+async fn pages(
+    client: &mut Client,
+    prefix: &str,
+    page_size: u32,
+    most: usize,
+) -> Vec<Vec<HeldLock>> {
     let (mut all, mut token) = (Vec::new(), String::new());
     loop {
         let next = page(client, prefix, page_size, &token).await;
@@ -45,8 +55,7 @@ async fn all(client: &mut Client, prefix: &str) -> Vec<String> {
 ///
 /// Blocks the calling thread, so connections need another thread to answer the proxy's keep-alives.
 fn seed_locks(nodes: &[Redis], prefix: &str, count: u32) {
-    let script =
-        "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
+    let script = "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
     for node in nodes {
         node.cli(&["EVAL", script, "0", &format!("lock:{prefix}"), &count.to_string()]);
     }
@@ -60,21 +69,29 @@ async fn list_is_sorted_paginated_and_omits_secrets() {
     assert_eq!(page(&mut client, "", 0, "").await, ListResponse::default());
 
     seed_locks(&cluster.nodes, "orders/", 1_100);
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders") }).await;
-    until("the lock on every node", || async { cluster.nodes.iter().all(|node| node.pttl("orders").is_some()).then_some(()) })
-        .await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders") }).await;
+    until("the lock on every node", || async {
+        cluster.nodes.iter().all(|node| node.pttl("orders").is_some()).then_some(())
+    })
+    .await;
     granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("other") }).await;
     let waiting = tokio::spawn({
         let mut client = client.clone();
-        async move { client.acquire(AcquireRequest { wait: seconds(200), ..request_for("orders") }).await }
+        async move {
+            client.acquire(AcquireRequest { wait: seconds(200), ..request_for("orders") }).await
+        }
     });
-    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("the waiter", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
 
     let mut expected: Vec<String> = (1..=1_100).map(|number| format!("orders/{number}")).collect();
     expected.push("orders".to_owned());
     expected.sort();
     // A page size of 0 selects the default, and larger sizes are capped at 1,000.
-    for (size, most) in [(0, 100), (7, 7), (550, 550), (1_000, 1_000), (1_101, 1_000), (u32::MAX, 1_000)] {
+    for (size, most) in
+        [(0, 100), (7, 7), (550, 550), (1_000, 1_000), (1_101, 1_000), (u32::MAX, 1_000)]
+    {
         let pages = pages(&mut client, "orders", size, most).await;
         assert_eq!(pages.len(), 1_101_usize.div_ceil(most), "{size}");
         assert_eq!(names(&pages.concat()), expected, "{size}");
@@ -82,7 +99,10 @@ async fn list_is_sorted_paginated_and_omits_secrets() {
 
     let first = page(&mut client, "orders", 2, "").await.locks;
     let HeldLock { owner, time_left, fencing_token, waiters, nodes, .. } = &first[0];
-    assert_eq!((owner.as_str(), *fencing_token, *waiters, *nodes), ("test", Some(token(&held)), 1, 3));
+    assert_eq!(
+        (owner.as_str(), *fencing_token, *waiters, *nodes),
+        ("test", Some(token(&held)), 1, 3)
+    );
     let left = std_duration(*time_left);
     assert!(left > Duration::from_secs(120) && left < Duration::from_secs(240), "{left:?}");
     // This proxy did not grant the lock, so it does not know the token.
@@ -107,7 +127,8 @@ async fn prefix_is_not_treated_as_a_glob() {
         granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for(name) }).await;
     }
     for prefix in names.into_iter().chain(["", "a", "a[", "x"]) {
-        let expected: BTreeSet<&str> = names.into_iter().filter(|name| name.starts_with(prefix)).collect();
+        let expected: BTreeSet<&str> =
+            names.into_iter().filter(|name| name.starts_with(prefix)).collect();
         assert_eq!(all(&mut client, prefix).await, Vec::from_iter(expected), "{prefix}");
     }
 }
@@ -160,7 +181,8 @@ async fn lock_is_listed_after_a_node_loses_it() {
     cluster.nodes[1].restart_empty();
     until("the node without a vote", || async {
         let nodes = proxy.nodes().await;
-        let connected = nodes.nodes[1].restarts == 1 && nodes.nodes[1].detail.contains("quarantined");
+        let connected =
+            nodes.nodes[1].restarts == 1 && nodes.nodes[1].detail.contains("quarantined");
         (connected && nodes.voting == 2).then_some(())
     })
     .await;
@@ -172,8 +194,10 @@ async fn lock_is_listed_after_a_node_loses_it() {
     // The node without a vote must not complete the quorum, in either order of listing.
     cluster.nodes[0].kill();
     for unordered in [false, true] {
-        let status =
-            client.list(ListRequest { prefix: "lock:".to_owned(), unordered, ..Default::default() }).await.unwrap_err();
+        let status = client
+            .list(ListRequest { prefix: "lock:".to_owned(), unordered, ..Default::default() })
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
     }
     until("`top` to report too few voters", async || {
@@ -200,11 +224,15 @@ async fn invalid_prefix_or_page_token_is_rejected() {
         ("users/", good, "page_token", "\"users/\""),
     ];
     for (prefix, page_token, field, fact) in cases {
-        let request = ListRequest { prefix: prefix.to_owned(), page_token, ..ListRequest::default() };
+        let request =
+            ListRequest { prefix: prefix.to_owned(), page_token, ..ListRequest::default() };
         let status = client.list(request).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
         let violations = status.get_details_bad_request().unwrap().field_violations;
-        assert_eq!(violations.iter().map(|violation| violation.field.as_str()).collect::<Vec<_>>(), [field]);
+        assert_eq!(
+            violations.iter().map(|violation| violation.field.as_str()).collect::<Vec<_>>(),
+            [field]
+        );
         assert_contains(status.message(), &[field, fact]);
     }
     assert_eq!(all(&mut client, &"p".repeat(512)).await, Vec::<String>::new());
@@ -217,7 +245,12 @@ async fn large_scan_is_incremental_and_does_not_block_other_requests() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     seed_locks(&cluster.nodes, "orders/", 20_000);
-    let calls = || cluster.nodes.iter().map(|node| ["scan", "evalsha"].map(|command| node.command_count(command)));
+    let calls = || {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| ["scan", "evalsha"].map(|command| node.command_count(command)))
+    };
     let before: Vec<[u64; 2]> = calls().collect();
     assert_eq!(page(&mut client, "", 1_000, "").await.locks.len(), 1_000);
     for ([scans, calls], [scans_before, calls_before]) in calls().zip(before) {
@@ -253,7 +286,10 @@ async fn concurrent_list_requests_are_limited() {
         let proxy = &proxy;
         async move {
             let what = "the expected number of List calls in flight";
-            until(what, || async { (proxy.metric("redlock_inflight_requests").await == count).then_some(()) }).await;
+            until(what, || async {
+                (proxy.metric("redlock_inflight_requests").await == count).then_some(())
+            })
+            .await;
         }
     };
     let list = || {
@@ -283,7 +319,10 @@ async fn concurrent_list_requests_are_limited() {
         assert_eq!(list.await.unwrap().locks.len(), 1);
     }
     assert_eq!(proxy.metric("redlock_requests_total{rpc=\"List\",outcome=\"ok\"}").await, 4.0);
-    assert_eq!(proxy.metric("redlock_requests_total{rpc=\"List\",outcome=\"resource_exhausted\"}").await, 1.0);
+    assert_eq!(
+        proxy.metric("redlock_requests_total{rpc=\"List\",outcome=\"resource_exhausted\"}").await,
+        1.0
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -293,7 +332,11 @@ async fn owner_filter_skips_pages_of_other_owners() {
     let mut client = proxy.client().await;
     seed_locks(&cluster.nodes, "a/", 300);
     assert_eq!(run(&proxy, &["acquire", "z", "--owner", "bob", "--ttl", "4m"]).code, 0);
-    let page = client.list(ListRequest { owner: "bob".to_owned(), ..Default::default() }).await.unwrap().into_inner();
+    let page = client
+        .list(ListRequest { owner: "bob".to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!((names(&page.locks), &*page.next_page_token), (vec!["z"], ""));
     assert_contains(&run(&proxy, &["list", "--owner", "ann"]).stdout, &["300 locks"]);
 }

@@ -11,13 +11,15 @@ async fn wait_for_node_state(proxy: &Proxy, node: &str, state: NodeState, fragme
     until(&format!("{node} to be {state:?} because {fragments:?}"), || async {
         let nodes = proxy.nodes().await.nodes;
         let node = nodes.into_iter().find(|status| status.node == node).expect("a configured node");
-        (node.state() == state && fragments.iter().all(|fact| node.detail.contains(fact))).then_some(())
+        (node.state() == state && fragments.iter().all(|fact| node.detail.contains(fact)))
+            .then_some(())
     })
     .await;
 }
 
 async fn wait_for_voting(proxy: &Proxy, count: u32) {
-    until("the voting nodes", || async { (proxy.nodes().await.voting == count).then_some(()) }).await;
+    until("the voting nodes", || async { (proxy.nodes().await.voting == count).then_some(()) })
+        .await;
 }
 
 /// Starts a Redis server in cluster mode, which needs a second port.
@@ -67,8 +69,14 @@ async fn one_server_under_two_addresses_votes_once() {
             wait_for_node_state(&proxy, &dead.address(), NodeState::Down, &["refused"]).await;
         }
         let status = acquire_error(&mut client, request_for("orders/42")).await;
-        assert_unavailable(&status, &[&out, "same server", &nodes[0].address(), &nodes[1].address(), "refused"]);
-        until("no key left", || async { (nodes[2].keys().is_empty() && nodes[3].keys().is_empty()).then_some(()) }).await;
+        assert_unavailable(
+            &status,
+            &[&out, "same server", &nodes[0].address(), &nodes[1].address(), "refused"],
+        );
+        until("no key left", || async {
+            (nodes[2].keys().is_empty() && nodes[3].keys().is_empty()).then_some(())
+        })
+        .await;
     }
 }
 
@@ -95,13 +103,15 @@ async fn assert_grants_without(odd: &Redis, url: &str, state: NodeState, fragmen
 async fn a_replica_is_left_out() {
     let master = Redis::start(&[]);
     let replica = Redis::start(&["--replicaof", "127.0.0.1", &master.port.to_string()]);
-    assert_grants_without(&replica, &replica.url(), NodeState::Unfit, &["replica", "masters"]).await;
+    assert_grants_without(&replica, &replica.url(), NodeState::Unfit, &["replica", "masters"])
+        .await;
 }
 
 #[tokio::test]
 async fn a_server_in_cluster_mode_is_left_out() {
     let odd = in_cluster_mode();
-    assert_grants_without(&odd, &odd.url(), NodeState::Unfit, &["cluster", "cluster-enabled no"]).await;
+    assert_grants_without(&odd, &odd.url(), NodeState::Unfit, &["cluster", "cluster-enabled no"])
+        .await;
 }
 
 #[tokio::test]
@@ -135,8 +145,13 @@ async fn wrong_type_key_counts_as_one_refusal() {
     let held = granted(&mut client, request_for("orders/42")).await;
     assert!(is_held(&mut client, &held.lock_id).await);
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
-    until("the lock to be gone", || async { cluster.keys_on(&[1, 2]).is_empty().then_some(()) }).await;
-    assert_eq!(cluster.nodes[0].cli(&["LRANGE", "lock:orders/42", "0", "-1"]), "not a lock", "it is not ours to touch");
+    until("the lock to be gone", || async { cluster.keys_on(&[1, 2]).is_empty().then_some(()) })
+        .await;
+    assert_eq!(
+        cluster.nodes[0].cli(&["LRANGE", "lock:orders/42", "0", "-1"]),
+        "not a lock",
+        "it is not ours to touch"
+    );
 
     // On a quorum of nodes, the key blocks acquires like a lock without an owner.
     cluster.nodes[1].cli(&["LPUSH", "lock:orders/42", "not a lock"]);
@@ -185,7 +200,11 @@ async fn no_quorum_error_lists_every_nodes_reply() {
     let details = status.get_details_error_info().expect("google.rpc.ErrorInfo").metadata;
     assert_eq!(details.len(), addresses.len());
     for (address, (node, fact)) in addresses.iter().zip(expected) {
-        let line = status.message().lines().find(|line| line.contains(address)).unwrap_or_else(|| panic!("no line for {node}"));
+        let line = status
+            .message()
+            .lines()
+            .find(|line| line.contains(address))
+            .unwrap_or_else(|| panic!("no line for {node}"));
         assert_contains(line, &[fact]);
         assert_contains(&details[address], &[fact]);
     }
@@ -195,7 +214,10 @@ async fn no_quorum_error_lists_every_nodes_reply() {
     // While the node is known to be unresponsive, the same error is returned immediately.
     let status = acquire_error(&mut client, request).await;
     assert_unavailable(&status, &[&addresses[3], "timeout"]);
-    until("no key on the good nodes", || async { (good.keys().is_empty() && better.keys().is_empty()).then_some(()) }).await;
+    until("no key on the good nodes", || async {
+        (good.keys().is_empty() && better.keys().is_empty()).then_some(())
+    })
+    .await;
     hung.resume();
     until("no key on the hung node", || async { hung.keys().is_empty().then_some(()) }).await;
     wait_for_node_state(&proxy, &addresses[3], NodeState::Up, &[]).await;
@@ -212,7 +234,10 @@ async fn master_demoted_to_replica_is_reported_and_cannot_grant() {
         node.cli(&["REPLICAOF", "127.0.0.1", &port]);
     }
     let status = acquire_error(&mut client, request_for("orders/42")).await;
-    assert_unavailable(&status, &[&cluster.nodes[1].address(), &cluster.nodes[2].address(), "replica"]);
+    assert_unavailable(
+        &status,
+        &[&cluster.nodes[1].address(), &cluster.nodes[2].address(), "replica"],
+    );
     cluster.wait_for_no_keys().await;
 }
 
@@ -230,15 +255,23 @@ async fn a_proxy_starts_without_a_quorum_and_serves_when_there_is_one() {
     }
     let (code, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(code, 503);
-    assert_contains(&text, &["2 nodes", "3 are needed", &addresses[2], &addresses[3], &addresses[4], "refused"]);
+    assert_contains(
+        &text,
+        &["2 nodes", "3 are needed", &addresses[2], &addresses[3], &addresses[4], "refused"],
+    );
 
     let mut client = proxy.client().await;
     let status = acquire_error(&mut client, request_for("orders/42")).await;
-    assert_unavailable(&status, &["3 of 5", &addresses[2], &addresses[3], &addresses[4], "refused"]);
+    assert_unavailable(
+        &status,
+        &["3 of 5", &addresses[2], &addresses[3], &addresses[4], "refused"],
+    );
     until("no key left", || async { cluster.keys_on(&[0, 1]).is_empty().then_some(()) }).await;
 
     cluster.nodes[2].restart();
-    let held = granted(&mut client, AcquireRequest { wait: seconds(120), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { wait: seconds(120), ..request_for("orders/42") })
+            .await;
     assert!(is_held(&mut client, &held.lock_id).await);
 }
 
@@ -247,18 +280,35 @@ async fn check_renew_and_release_fail_without_a_quorum() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
-    until("the lock on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(()) }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
+    until("the lock on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
+    })
+    .await;
     cluster.nodes[0].pause();
     cluster.nodes[1].pause();
 
     let lock_id = held.lock_id.clone();
     let check = client.check(proto::CheckRequest { lock_id: lock_id.clone() }).await.map(drop);
-    let renew =
-        client.renew(proto::RenewRequest { lock_id: lock_id.clone(), ttl: seconds(240), ..Default::default() }).await.map(drop);
-    let release = client.release(proto::ReleaseRequest { lock_id: lock_id.clone(), ..Default::default() }).await.map(drop);
+    let renew = client
+        .renew(proto::RenewRequest {
+            lock_id: lock_id.clone(),
+            ttl: seconds(240),
+            ..Default::default()
+        })
+        .await
+        .map(drop);
+    let release = client
+        .release(proto::ReleaseRequest { lock_id: lock_id.clone(), ..Default::default() })
+        .await
+        .map(drop);
     for status in [check, renew, release].map(Result::unwrap_err) {
-        assert_unavailable(&status, &[&cluster.nodes[0].address(), &cluster.nodes[1].address(), "timeout"]);
+        assert_unavailable(
+            &status,
+            &[&cluster.nodes[0].address(), &cluster.nodes[1].address(), "timeout"],
+        );
     }
     // An unconfirmed release still takes effect when the nodes resume.
     cluster.nodes[0].resume();

@@ -33,22 +33,35 @@ enum NoisyWorkload {
     Locks,
 }
 
-const WORKLOADS: [NoisyWorkload; 5] =
-    [NoisyWorkload::Nothing, NoisyWorkload::Lists, NoisyWorkload::Unfinished, NoisyWorkload::Waits, NoisyWorkload::Locks];
+const WORKLOADS: [NoisyWorkload; 5] = [
+    NoisyWorkload::Nothing,
+    NoisyWorkload::Lists,
+    NoisyWorkload::Unfinished,
+    NoisyWorkload::Waits,
+    NoisyWorkload::Locks,
+];
 
 const NOISY_CLIENT_ADDRESS: &str = "127.0.0.1";
 
 async fn client_from(proxy: SocketAddr, address: &str) -> LockServiceClient<Channel> {
     let address: IpAddr = address.parse().unwrap();
-    let endpoint = Endpoint::from_shared(format!("http://{proxy}")).unwrap().local_address(Some(address));
+    let endpoint =
+        Endpoint::from_shared(format!("http://{proxy}")).unwrap().local_address(Some(address));
     LockServiceClient::new(endpoint.connect().await.unwrap())
 }
 
 /// Acquires and releases one lock.
-async fn acquire_and_release(client: &mut LockServiceClient<Channel>, name: String) -> Result<(), String> {
+async fn acquire_and_release(
+    client: &mut LockServiceClient<Channel>,
+    name: String,
+) -> Result<(), String> {
     let answer = client.acquire(request_for(&name)).await.map_err(|status| status.to_string())?;
-    let Some(Outcome::Granted(grant)) = answer.into_inner().outcome else { return Err(format!("{name} is contended")) };
-    let release = client.release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() }).await;
+    let Some(Outcome::Granted(grant)) = answer.into_inner().outcome else {
+        return Err(format!("{name} is contended"));
+    };
+    let release = client
+        .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
+        .await;
     release.map(drop).map_err(|status| status.to_string())
 }
 
@@ -64,22 +77,26 @@ async fn one_round(greed: NoisyWorkload, proxy: SocketAddr, client: &LockService
         }
         NoisyWorkload::Unfinished => {
             let requests = connect(proxy, NOISY_CLIENT_ADDRESS, 65_535).await;
-            join_all((0..1_000).map(|_| try_start_request(&requests, "redlock.v1.OperatorService/ListNodes"))).await;
+            join_all(
+                (0..1_000)
+                    .map(|_| try_start_request(&requests, "redlock.v1.OperatorService/ListNodes")),
+            )
+            .await;
         }
         NoisyWorkload::Waits => {
             let waits = (0..1_000).map(|_| client.clone()).map(|mut client| async move {
                 let wait = proto::AcquireRequest { wait: seconds(60), ..request_for("held/0") };
-                tokio::time::timeout(Duration::from_millis(200), client.acquire(wait)).await.map(drop)
+                tokio::time::timeout(Duration::from_millis(200), client.acquire(wait))
+                    .await
+                    .map(drop)
             });
             join_all(waits).await;
         }
         NoisyWorkload::Locks => {
             let locks = (0..100).map(|number| (number, client.clone()));
-            join_all(
-                locks.map(
-                    |(number, mut client)| async move { acquire_and_release(&mut client, format!("greedy/{number}")).await },
-                ),
-            )
+            join_all(locks.map(|(number, mut client)| async move {
+                acquire_and_release(&mut client, format!("greedy/{number}")).await
+            }))
             .await;
         }
     }
@@ -90,7 +107,14 @@ fn spawn_noisy_client(greed: NoisyWorkload, proxy: SocketAddr) -> oneshot::Sende
     let (stop_on_drop, ended) = oneshot::channel();
     std::thread::spawn(move || {
         let thread = nix::unistd::gettid().to_string();
-        assert!(Command::new("renice").args(["-n", "19", "-p", &thread]).output().unwrap().status.success());
+        assert!(
+            Command::new("renice")
+                .args(["-n", "19", "-p", &thread])
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
         let rounds = async {
             let client = client_from(proxy, NOISY_CLIENT_ADDRESS).await;
             loop {
@@ -111,7 +135,9 @@ fn spawn_noisy_client(greed: NoisyWorkload, proxy: SocketAddr) -> oneshot::Sende
 /// Starts a proxy. `make prove-greed` sets `GREED_AT` to measure a production build instead of the
 /// test build.
 async fn start(cluster: &Cluster) -> Proxy {
-    let Some(program) = std::env::var_os("GREED_AT") else { return Proxy::start_all_voting(cluster, &[]).await };
+    let Some(program) = std::env::var_os("GREED_AT") else {
+        return Proxy::start_all_voting(cluster, &[]).await;
+    };
     let proxy = Proxy::start_version(Path::new(&program), cluster).await;
     until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
     proxy
@@ -135,17 +161,28 @@ async fn times(modest: &mut LockServiceClient<Channel>, span: Duration) -> Vec<D
 /// a separate proxy with its own nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn noisy_client_does_not_starve_others() {
-    let span = Duration::from_millis(std::env::var("GREED_MS").map_or(150, |ms| ms.parse().expect("GREED_MS is a number")));
+    let span = Duration::from_millis(
+        std::env::var("GREED_MS").map_or(150, |ms| ms.parse().expect("GREED_MS is a number")),
+    );
     let clusters = [Cluster::start(3), Cluster::start(3)];
     let [proxy, other] = [start(&clusters[0]).await, start(&clusters[1]).await];
     for proxy in [&proxy, &other] {
         let mut client = proxy.client().await;
         for number in 0..1_000 {
-            granted(&mut client, proto::AcquireRequest { ttl: seconds(290), ..request_for(&format!("held/{number}")) }).await;
+            granted(
+                &mut client,
+                proto::AcquireRequest {
+                    ttl: seconds(290),
+                    ..request_for(&format!("held/{number}"))
+                },
+            )
+            .await;
         }
     }
     let mut modest = client_from(proxy.grpc, "127.0.0.2").await;
-    println!("| a greedy client makes | at another proxy: median | 99 % | at the same: median | 99 % |");
+    println!(
+        "| a greedy client makes | at another proxy: median | 99 % | at the same: median | 99 % |"
+    );
     println!("| --- | --- | --- | --- | --- |");
     for greed in WORKLOADS {
         let mut row = format!("| {greed:?} |");

@@ -10,13 +10,20 @@ use crate::support::*;
 #[tokio::test]
 async fn two_proxies_exclude_each_other_and_tokens_rise_across_them() {
     let cluster = Cluster::start(5);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let mut clients = [proxies[0].client().await, proxies[1].client().await];
 
     let mut last = 0;
     for round in 0..20 {
         let (taker, other) = (round % 2, (round + 1) % 2);
-        let request = AcquireRequest { owner: format!("proxy {taker}"), wait: seconds(60), ..request_for("orders/42") };
+        let request = AcquireRequest {
+            owner: format!("proxy {taker}"),
+            wait: seconds(60),
+            ..request_for("orders/42")
+        };
         let held = granted(&mut clients[taker], request).await;
         assert!(token(&held) > last, "{} after {last}", token(&held));
         last = token(&held);
@@ -32,7 +39,11 @@ async fn lock_id_is_valid_at_every_proxy() {
     let cluster = Cluster::start(5);
     let first = Proxy::start_all_voting(&cluster, &[]).await;
     let second = Proxy::start_all_voting(&cluster, &[]).await;
-    let held = granted(&mut first.client().await, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
+    let held = granted(
+        &mut first.client().await,
+        AcquireRequest { ttl: seconds(30), ..request_for("orders/42") },
+    )
+    .await;
     // The one that granted it is not needed any more.
     drop(first);
 
@@ -54,23 +65,31 @@ async fn lock_id_is_valid_at_every_proxy() {
 #[tokio::test]
 async fn exactly_one_of_many_callers_at_two_proxies_gets_the_lock() {
     let cluster = Cluster::start(5);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let mut calls = tokio::task::JoinSet::new();
     for caller in 0..40 {
         let mut client = proxies[caller % 2].client().await;
         calls.spawn(async move {
-            let request = AcquireRequest { ttl: seconds(120), wait: seconds(5), ..request_for("orders/42") };
+            let request =
+                AcquireRequest { ttl: seconds(120), wait: seconds(5), ..request_for("orders/42") };
             acquire(&mut client, request).await
         });
     }
     let outcomes = calls.join_all().await;
-    let winners = outcomes.iter().filter(|outcome| matches!(outcome, redlockd::proto::acquire_response::Outcome::Granted(_)));
+    let winners = outcomes.iter().filter(|outcome| {
+        matches!(outcome, redlockd::proto::acquire_response::Outcome::Granted(_))
+    });
     assert_eq!(winners.count(), 1, "{outcomes:?}");
     proxies[0].idle().await;
     proxies[1].idle().await;
     until("the winner's value alone", || async {
-        let values: Vec<String> = cluster.nodes.iter().map(|node| node.value("orders/42")).collect();
-        let held: std::collections::BTreeSet<&String> = values.iter().filter(|value| !value.is_empty()).collect();
+        let values: Vec<String> =
+            cluster.nodes.iter().map(|node| node.value("orders/42")).collect();
+        let held: std::collections::BTreeSet<&String> =
+            values.iter().filter(|value| !value.is_empty()).collect();
         (held.len() == 1).then_some(())
     })
     .await;

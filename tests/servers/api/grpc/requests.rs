@@ -15,12 +15,17 @@ fn spawn_acquire(
     request: AcquireRequest,
 ) -> tokio::task::JoinHandle<Result<proto::acquire_response::Outcome, Status>> {
     let mut client = client.clone();
-    tokio::spawn(async move { client.acquire(request).await.map(|answer| answer.into_inner().outcome.unwrap()) })
+    tokio::spawn(async move {
+        client.acquire(request).await.map(|answer| answer.into_inner().outcome.unwrap())
+    })
 }
 
 /// Waits until `count` callers wait for a lock.
 async fn wait_for_waiters(proxy: &Proxy, count: usize) {
-    until("the waiters", || async { (proxy.metric("redlock_waiters").await == count as f64).then_some(()) }).await;
+    until("the waiters", || async {
+        (proxy.metric("redlock_waiters").await == count as f64).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -28,8 +33,11 @@ async fn waiter_acquires_the_lock_when_it_is_released() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let first = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
-    let waiting = spawn_acquire(&client, AcquireRequest { wait: seconds(200), ..request_for("orders/42") });
+    let first =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
+    let waiting =
+        spawn_acquire(&client, AcquireRequest { wait: seconds(200), ..request_for("orders/42") });
     wait_for_waiters(&proxy, 1).await;
     assert!(!waiting.is_finished());
 
@@ -49,9 +57,15 @@ async fn expired_wait_returns_the_current_holder() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    granted(&mut client, AcquireRequest { ttl: seconds(240), owner: "ann".to_owned(), ..request_for("orders/42") }).await;
+    granted(
+        &mut client,
+        AcquireRequest { ttl: seconds(240), owner: "ann".to_owned(), ..request_for("orders/42") },
+    )
+    .await;
     let started = Instant::now();
-    let refused = contended(&mut client, AcquireRequest { wait: millis(700), ..request_for("orders/42") }).await;
+    let refused =
+        contended(&mut client, AcquireRequest { wait: millis(700), ..request_for("orders/42") })
+            .await;
     assert!(started.elapsed() >= Duration::from_millis(700), "{:?}", started.elapsed());
     assert_eq!(refused.owner, "ann");
     assert!(std_duration(refused.retry_after) > Duration::from_secs(60));
@@ -62,14 +76,17 @@ async fn proxy_enforces_the_client_deadline_and_leaves_no_lock() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let first = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let first =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
 
     // On a busy machine, the client may cancel the call before the proxy's response arrives. Retry
     // in that case.
     let status = until("an answer to a deadline", || {
         let mut client = client.clone();
         async move {
-            let mut request = Request::new(AcquireRequest { wait: seconds(200), ..request_for("orders/42") });
+            let mut request =
+                Request::new(AcquireRequest { wait: seconds(200), ..request_for("orders/42") });
             request.set_timeout(Duration::from_millis(400));
             let status = client.acquire(request).await.unwrap_err();
             (status.code() != Code::Cancelled).then_some(status)
@@ -78,7 +95,8 @@ async fn proxy_enforces_the_client_deadline_and_leaves_no_lock() {
     .await;
     assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
     assert_contains(status.message(), &["deadline"]);
-    let counted = proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"deadline_exceeded\"}").await;
+    let counted =
+        proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"deadline_exceeded\"}").await;
     assert!(counted >= 1.0);
 
     wait_for_waiters(&proxy, 0).await;
@@ -94,12 +112,15 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
     // One node votes, two are silent for longer than the deadline.
     cluster.nodes[1].pause();
     cluster.nodes[2].pause();
-    let mut request = Request::new(AcquireRequest { ttl: seconds(300), ..request_for("orders/42") });
+    let mut request =
+        Request::new(AcquireRequest { ttl: seconds(300), ..request_for("orders/42") });
     request.set_timeout(Duration::from_millis(600));
     let status = client.clone().acquire(request).await.unwrap_err();
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status:?}");
     until("the answer to be counted", || async {
-        let counted = proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"deadline_exceeded\"}").await;
+        let counted = proxy
+            .metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"deadline_exceeded\"}")
+            .await;
         (counted == 1.0).then_some(())
     })
     .await;
@@ -113,7 +134,10 @@ async fn a_deadline_in_the_middle_of_the_votes_leaves_no_key() {
 #[tokio::test]
 async fn a_retry_with_a_higher_attempt_replaces_the_lock_and_no_other_does() {
     let cluster = Cluster::start(5);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let (mut client, mut elsewhere) = (proxies[0].client().await, proxies[1].client().await);
     let request = |attempt| AcquireRequest {
         request_id: b"0f8fad5b-d9cb-469f-a165-70867728950e".to_vec().into(),
@@ -169,7 +193,10 @@ async fn a_retry_does_not_shorten_the_keys() {
         ..request_for("orders/42")
     };
     granted(&mut client, request(1, 240)).await;
-    until("the lock on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(()) }).await;
+    until("the lock on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 3).then_some(())
+    })
+    .await;
     let second = granted(&mut client, request(2, 20)).await;
     assert!(std_duration(second.validity) < Duration::from_secs(20));
     proxy.idle().await;
@@ -189,26 +216,51 @@ fn assert_exhausted(status: &Status, words: &[&str]) {
 async fn too_many_requests_are_refused_and_served_again_later() {
     let cluster = Cluster::start(3);
     let other = Proxy::start_all_voting(&cluster, &[]).await;
-    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-inflight", "1", "--nodes-timeout", "30s"]).await;
-    let held = granted(&mut other.client().await, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let proxy = Proxy::start_all_voting(
+        &cluster,
+        &["--limits-max-inflight", "1", "--nodes-timeout", "30s"],
+    )
+    .await;
+    let held = granted(
+        &mut other.client().await,
+        AcquireRequest { ttl: seconds(240), ..request_for("orders/42") },
+    )
+    .await;
 
     let mut client = proxy.client().await;
     // An acquire waits for votes for a tenth of its TTL.
     cluster.nodes[..2].iter().for_each(Redis::pause);
-    let slow = spawn_acquire(&client, AcquireRequest { ttl: seconds(280), ..request_for("orders/44") });
-    until("a request", || async { (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(()) }).await;
+    let slow =
+        spawn_acquire(&client, AcquireRequest { ttl: seconds(280), ..request_for("orders/44") });
+    until("a request", || async {
+        (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(())
+    })
+    .await;
     let acquired = client.acquire(request_for("orders/43")).await.map(drop);
-    let released =
-        client.release(proto::ReleaseRequest { lock_id: held.lock_id.clone(), ..Default::default() }).await.map(drop);
+    let released = client
+        .release(proto::ReleaseRequest { lock_id: held.lock_id.clone(), ..Default::default() })
+        .await
+        .map(drop);
     for status in [acquired, released].map(Result::unwrap_err) {
         assert_exhausted(&status, &["1", "max_inflight"]);
     }
     cluster.nodes[..2].iter().for_each(Redis::resume);
-    let proto::acquire_response::Outcome::Granted(taken) = slow.await.unwrap().unwrap() else { panic!("contended") };
-    until("the other proxy to see the nodes", || async { (other.nodes().await.voting == 3).then_some(()) }).await;
-    assert!(is_held(&mut other.client().await, &held.lock_id).await, "a refused release does nothing");
+    let proto::acquire_response::Outcome::Granted(taken) = slow.await.unwrap().unwrap() else {
+        panic!("contended")
+    };
+    until("the other proxy to see the nodes", || async {
+        (other.nodes().await.voting == 3).then_some(())
+    })
+    .await;
+    assert!(
+        is_held(&mut other.client().await, &held.lock_id).await,
+        "a refused release does nothing"
+    );
     // The slot is free again as soon as its request is over.
-    until("a free slot", || async { (proxy.metric("redlock_inflight_requests").await == 0.0).then_some(()) }).await;
+    until("a free slot", || async {
+        (proxy.metric("redlock_inflight_requests").await == 0.0).then_some(())
+    })
+    .await;
     for lease in [taken, held] {
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
@@ -220,29 +272,55 @@ async fn too_many_requests_are_refused_and_served_again_later() {
 #[tokio::test]
 async fn wait_queue_is_fifo_and_bounded() {
     let cluster = Cluster::start(3);
-    let flags = ["--limits-max-inflight", "2", "--limits-max-waiters-per-name", "5", "--limits-max-waiters", "6"];
+    let flags = [
+        "--limits-max-inflight",
+        "2",
+        "--limits-max-waiters-per-name",
+        "5",
+        "--limits-max-waiters",
+        "6",
+    ];
     let proxy = Proxy::start_all_voting(&cluster, &flags).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
     let mut line = Vec::new();
     for number in 1..=5 {
-        line.push(spawn_acquire(&client, AcquireRequest { wait: seconds(200), ttl: seconds(240), ..request_for("orders/42") }));
+        line.push(spawn_acquire(
+            &client,
+            AcquireRequest { wait: seconds(200), ttl: seconds(240), ..request_for("orders/42") },
+        ));
         wait_for_waiters(&proxy, number).await;
     }
     let patient = |name: &str| AcquireRequest { wait: seconds(200), ..request_for(name) };
-    assert_exhausted(&client.acquire(patient("orders/42")).await.unwrap_err(), &["5", "max_waiters_per_name"]);
-    let get = client.get(proto::GetRequest { name: "orders/42".to_owned(), ..Default::default() }).await.unwrap().into_inner();
+    assert_exhausted(
+        &client.acquire(patient("orders/42")).await.unwrap_err(),
+        &["5", "max_waiters_per_name"],
+    );
+    let get = client
+        .get(proto::GetRequest { name: "orders/42".to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(get.waiters, 5);
-    let elsewhere = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/43") }).await;
+    let elsewhere =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/43") })
+            .await;
     let sixth = spawn_acquire(&client, patient("orders/43"));
     wait_for_waiters(&proxy, 6).await;
-    assert_exhausted(&client.acquire(patient("orders/44")).await.unwrap_err(), &["6", "max_waiters)"]);
+    assert_exhausted(
+        &client.acquire(patient("orders/44")).await.unwrap_err(),
+        &["6", "max_waiters)"],
+    );
 
     let mut holder = held;
     for (place, next) in line.into_iter().enumerate() {
         let request = request_for("orders/42");
         let response = client.acquire(request).await.unwrap().into_inner().outcome.unwrap();
-        let proto::acquire_response::Outcome::Contended(contended) = response else { panic!("{response:?}") };
+        let proto::acquire_response::Outcome::Contended(contended) = response else {
+            panic!("{response:?}")
+        };
         assert_eq!(contended.place_in_line as usize, 5 - place);
         assert_eq!(release(&mut client, &holder.lock_id).await, ReleaseOutcome::Released);
         let next = next.await.unwrap().unwrap();
@@ -252,7 +330,9 @@ async fn wait_queue_is_fifo_and_bounded() {
     }
     assert_eq!(release(&mut client, &holder.lock_id).await, ReleaseOutcome::Released);
     assert_eq!(release(&mut client, &elsewhere.lock_id).await, ReleaseOutcome::Released);
-    let proto::acquire_response::Outcome::Granted(sixth) = sixth.await.unwrap().unwrap() else { panic!("contended") };
+    let proto::acquire_response::Outcome::Granted(sixth) = sixth.await.unwrap().unwrap() else {
+        panic!("contended")
+    };
     assert_eq!(release(&mut client, &sixth.lock_id).await, ReleaseOutcome::Released);
     wait_for_waiters(&proxy, 0).await;
     cluster.wait_for_no_keys().await;

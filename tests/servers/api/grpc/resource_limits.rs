@@ -21,12 +21,16 @@ pub async fn connect(proxy: SocketAddr, from: &str, window: u32) -> SendRequest<
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(SocketAddr::new(from.parse().unwrap(), 0)).unwrap();
     let stream = socket.connect(proxy).await.unwrap();
-    let (requests, connection) = h2::client::Builder::new().initial_window_size(window).handshake(stream).await.unwrap();
+    let (requests, connection) =
+        h2::client::Builder::new().initial_window_size(window).handshake(stream).await.unwrap();
     tokio::spawn(connection);
     requests
 }
 
-async fn start_request(requests: &SendRequest<Bytes>, method: &str) -> (ResponseFuture, SendStream<Bytes>) {
+async fn start_request(
+    requests: &SendRequest<Bytes>,
+    method: &str,
+) -> (ResponseFuture, SendStream<Bytes>) {
     try_start_request(requests, method).await.unwrap()
 }
 
@@ -35,12 +39,18 @@ pub async fn try_start_request(
     requests: &SendRequest<Bytes>,
     method: &str,
 ) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
-    let head =
-        http::Request::post(format!("http://proxy/{method}")).header("content-type", "application/grpc").body(()).unwrap();
+    let head = http::Request::post(format!("http://proxy/{method}"))
+        .header("content-type", "application/grpc")
+        .body(())
+        .unwrap();
     requests.clone().ready().await?.send_request(head, false)
 }
 
-async fn call(requests: &SendRequest<Bytes>, method: &str, message: &impl Message) -> ResponseFuture {
+async fn call(
+    requests: &SendRequest<Bytes>,
+    method: &str,
+    message: &impl Message,
+) -> ResponseFuture {
     let (response, mut body) = start_request(requests, method).await;
     let (message, mut framed) = (message.encode_to_vec(), BytesMut::new());
     framed.put_u8(0);
@@ -67,7 +77,11 @@ async fn incomplete_requests_are_limited_for_every_service() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let requests = connect(proxy.grpc, "127.0.0.1", 65_535).await;
-    for method in ["redlock.v1.OperatorService/ListNodes", "grpc.health.v1.Health/Check", "redlock.v1.LockService/Get"] {
+    for method in [
+        "redlock.v1.OperatorService/ListNodes",
+        "grpc.health.v1.Health/Check",
+        "redlock.v1.LockService/Get",
+    ] {
         let (response, mut body) = start_request(&requests, method).await;
         // The length prefix announces a 4 MiB message.
         body.send_data(Bytes::from_static(&[0, 0, 0x40, 0, 0]), false).unwrap();
@@ -83,7 +97,10 @@ async fn incomplete_requests_are_limited_for_every_service() {
     let grown = proxy.resident_kib().saturating_sub(before);
     assert!(grown < MAX_GROWTH_KIB, "{grown} KiB for {} unfinished requests", unfinished.len());
     let other = connect(proxy.grpc, "127.0.0.2", 65_535).await;
-    assert!(body_or_status(call(&other, LIST, &ListRequest::default()).await).await.is_ok(), "others are served");
+    assert!(
+        body_or_status(call(&other, LIST, &ListRequest::default()).await).await.is_ok(),
+        "others are served"
+    );
 }
 
 #[tokio::test]
@@ -92,14 +109,22 @@ async fn unread_responses_use_bounded_memory() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     for number in 0..1_000 {
-        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for(&format!("{number:0500}")) }).await;
+        granted(
+            &mut client,
+            AcquireRequest { ttl: seconds(240), ..request_for(&format!("{number:0500}")) },
+        )
+        .await;
     }
     let before = proxy.resident_kib();
     let requests = connect(proxy.grpc, "127.0.0.1", 0).await;
     let (mut unread, mut refused) = (Vec::new(), 0);
     while refused < 10 {
         assert!(unread.len() < 1_000, "there is no end to it");
-        match body_or_status(call(&requests, LIST, &ListRequest { page_size: 1_000, ..Default::default() }).await).await {
+        match body_or_status(
+            call(&requests, LIST, &ListRequest { page_size: 1_000, ..Default::default() }).await,
+        )
+        .await
+        {
             Ok(answer) => unread.push(answer),
             Err(code) => {
                 assert_eq!(code, Code::ResourceExhausted);
@@ -114,7 +139,10 @@ async fn unread_responses_use_bounded_memory() {
     assert!(is_held(&mut client, &other.lock_id).await);
     drop(unread);
     until("the connection to be served again", || async {
-        body_or_status(call(&requests, LIST, &ListRequest::default()).await).await.is_ok().then_some(())
+        body_or_status(call(&requests, LIST, &ListRequest::default()).await)
+            .await
+            .is_ok()
+            .then_some(())
     })
     .await;
 }
@@ -146,8 +174,15 @@ async fn unsupported_content_type_acquires_no_lock() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let requests = connect(proxy.grpc, "127.0.0.1", 65_535).await;
     for kind in ["text/plain", "application/json+grpc", "application/grpcx"] {
-        let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire").header("content-type", kind);
-        let (response, mut body) = requests.clone().ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+        let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
+            .header("content-type", kind);
+        let (response, mut body) = requests
+            .clone()
+            .ready()
+            .await
+            .unwrap()
+            .send_request(head.body(()).unwrap(), false)
+            .unwrap();
         body.send_data(Bytes::from_static(b"\0\0\0\0\x03\x0a\x01x"), true).unwrap();
         assert_eq!(response.await.unwrap().status(), 415, "{kind}");
     }
@@ -168,6 +203,10 @@ async fn oversized_session_message_is_rejected() {
     // The length prefix announces a 4 MiB message.
     body.send_data(Bytes::from_static(&[0, 0, 0x40, 0, 0]), false).unwrap();
     while answers.data().await.is_some() {}
-    let trailers = tokio::time::timeout(TEST_TIMEOUT, answers.trailers()).await.expect("an end").unwrap().expect("a word");
+    let trailers = tokio::time::timeout(TEST_TIMEOUT, answers.trailers())
+        .await
+        .expect("an end")
+        .unwrap()
+        .expect("a word");
     assert_eq!(Code::from_bytes(trailers["grpc-status"].as_bytes()), Code::InvalidArgument);
 }

@@ -45,7 +45,10 @@ async fn counter_dies_before_an_acquire() {
     let without = granted(&mut client, best_effort("orders/42")).await;
     assert!(!no_token_reason(&without).is_empty());
     match check(&mut client, &without.lock_id).await {
-        Checked::Held(held) => assert!(matches!(held.fencing, Some(proto::still_held::Fencing::NoToken(_))), "{held:?}"),
+        Checked::Held(held) => assert!(
+            matches!(held.fencing, Some(proto::still_held::Fencing::NoToken(_))),
+            "{held:?}"
+        ),
         Checked::NotHeld(_) => panic!("not held"),
     }
     assert_eq!(release(&mut client, &without.lock_id).await, ReleaseOutcome::Released);
@@ -70,16 +73,23 @@ async fn counter_hangs_during_an_acquire() {
     cluster.fence.pause();
     // The first call times out, and the second fails fast.
     for _ in 0..2 {
-        let status = acquire_error(&mut client, AcquireRequest { ttl: seconds(60), ..request_for("orders/42") }).await;
+        let status = acquire_error(
+            &mut client,
+            AcquireRequest { ttl: seconds(60), ..request_for("orders/42") },
+        )
+        .await;
         assert_unavailable(&status, &[&cluster.fence.address(), "timeout"]);
     }
     cluster.wait_for_no_keys().await;
-    let without = granted(&mut client, AcquireRequest { ttl: seconds(60), ..best_effort("orders/42") }).await;
+    let without =
+        granted(&mut client, AcquireRequest { ttl: seconds(60), ..best_effort("orders/42") }).await;
     assert_contains(no_token_reason(&without), &["timeout"]);
     assert_eq!(release(&mut client, &without.lock_id).await, ReleaseOutcome::Released);
 
     cluster.fence.resume();
-    let second = granted(&mut client, AcquireRequest { wait: seconds(60), ..request_for("orders/42") }).await;
+    let second =
+        granted(&mut client, AcquireRequest { wait: seconds(60), ..request_for("orders/42") })
+            .await;
     assert!(token(&second) > token(&first));
 }
 
@@ -88,12 +98,17 @@ async fn counter_dies_after_an_acquire() {
     let mut cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { ttl: seconds(30), ..request_for("orders/42") }).await;
     cluster.fence.kill();
 
     match check(&mut client, &held.lock_id).await {
         Checked::Held(checked) => {
-            assert_eq!(checked.fencing, Some(proto::still_held::Fencing::FencingToken(token(&held))), "it is in the lock id");
+            assert_eq!(
+                checked.fencing,
+                Some(proto::still_held::Fencing::FencingToken(token(&held))),
+                "it is in the lock id"
+            );
         }
         Checked::NotHeld(_) => panic!("not held"),
     }
@@ -111,12 +126,14 @@ async fn a_wait_outlasts_the_loss_of_the_counter() {
     let first = granted(&mut client, request_for("first")).await;
     cluster.fence.kill();
     let mut waiting = client.clone();
-    let call =
-        tokio::spawn(
-            async move { granted(&mut waiting, AcquireRequest { wait: seconds(600), ..request_for("orders/42") }).await },
-        );
-    until("a try without a token", || async { (proxy.metric("redlock_fencing_unavailable_total").await > 0.0).then_some(()) })
-        .await;
+    let call = tokio::spawn(async move {
+        granted(&mut waiting, AcquireRequest { wait: seconds(600), ..request_for("orders/42") })
+            .await
+    });
+    until("a try without a token", || async {
+        (proxy.metric("redlock_fencing_unavailable_total").await > 0.0).then_some(())
+    })
+    .await;
     assert!(!call.is_finished());
     cluster.fence.restart();
     assert!(token(&call.await.unwrap()) > token(&first));

@@ -33,18 +33,26 @@ impl PythonScript {
         let (root, python) = python();
         let errors = tempfile::NamedTempFile::new().unwrap();
         let mut command = Command::new(python);
-        command.arg(root.join("tests/servers/api/interop").join(name)).args(args).stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .arg(root.join("tests/servers/api/interop").join(name))
+            .args(args)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped());
         let mut process = Process::spawn(command.stderr(errors.reopen().unwrap()));
         let lines = BufReader::new(process.stdout()).lines();
         let (send, answers) = mpsc::channel();
-        std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| send.send(line)));
+        std::thread::spawn(move || {
+            lines.map_while(Result::ok).try_for_each(|line| send.send(line))
+        });
         Self { input: process.stdin(), answers, errors, _process: process }
     }
 
     fn ask(&mut self, line: &str) -> String {
         let sent = writeln!(self.input, "{line}");
         let answer = sent.ok().and_then(|()| self.answers.recv_timeout(TEST_TIMEOUT).ok());
-        answer.unwrap_or_else(|| panic!("no answer to {line}: {}", std::fs::read_to_string(self.errors.path()).unwrap()))
+        answer.unwrap_or_else(|| {
+            panic!("no answer to {line}: {}", std::fs::read_to_string(self.errors.path()).unwrap())
+        })
     }
 }
 
@@ -54,7 +62,11 @@ const POTTERY_KEY_PREFIX: &str = "redlock:";
 /// Waits until every node has a lock key if `there` is true, or no node has one otherwise.
 async fn keys_on_every_node(cluster: &Cluster, there: bool) {
     until("every node to have come so far", || async {
-        cluster.nodes.iter().all(|node| node.cli(&["KEYS", "redlock:*"]).is_empty() != there).then_some(())
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.cli(&["KEYS", "redlock:*"]).is_empty() != there)
+            .then_some(())
     })
     .await;
 }
@@ -62,16 +74,20 @@ async fn keys_on_every_node(cluster: &Cluster, there: bool) {
 #[tokio::test]
 async fn pottery_and_redlockd_exclude_each_other() {
     let cluster = Cluster::start(5);
-    let proxy = Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", POTTERY_KEY_PREFIX]).await;
+    let proxy =
+        Proxy::start_all_voting(&cluster, &["--nodes-key-prefix", POTTERY_KEY_PREFIX]).await;
     let mut client = proxy.client().await;
     let ports = cluster.nodes.iter().map(|node| node.port.to_string());
-    let mut pottery =
-        PythonScript::start("pottery_lock.py", &["orders/42".to_owned()].into_iter().chain(ports).collect::<Vec<_>>());
+    let mut pottery = PythonScript::start(
+        "pottery_lock.py",
+        &["orders/42".to_owned()].into_iter().chain(ports).collect::<Vec<_>>(),
+    );
 
     // A lock held by pottery excludes redlockd.
     assert_eq!(pottery.ask("acquire"), "granted");
     keys_on_every_node(&cluster, true).await;
-    let keys: Vec<String> = cluster.nodes.iter().map(|node| node.cli(&["KEYS", "redlock:*"])).collect();
+    let keys: Vec<String> =
+        cluster.nodes.iter().map(|node| node.cli(&["KEYS", "redlock:*"])).collect();
     assert!(keys.iter().all(|key| key == "redlock:orders/42"), "{keys:?}");
     let refused = contended(&mut client, request_for("orders/42")).await;
     assert_eq!(refused.owner, "", "its value is its secret, and it has no label");
@@ -86,7 +102,9 @@ async fn pottery_and_redlockd_exclude_each_other() {
     // quorum, and its remaining operations misbehave if the lock is reused too early.
     assert_eq!(pottery.ask("release"), "released");
     keys_on_every_node(&cluster, false).await;
-    let ours = granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") }).await;
+    let ours =
+        granted(&mut client, AcquireRequest { ttl: seconds(240), ..request_for("orders/42") })
+            .await;
     keys_on_every_node(&cluster, true).await;
     assert_eq!(pottery.ask("acquire"), "contended");
     assert_eq!(pottery.ask("locked"), "free");
@@ -110,12 +128,17 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
     let mut call = |line: &str| -> Value { serde_json::from_str(&script.ask(line)).unwrap() };
 
     let services = call("services");
-    for service in ["redlock.v1.LockService", "redlock.v1.OperatorService", "grpc.health.v1.Health"] {
-        assert!(services.as_array().unwrap().contains(&json!(service)), "{service} is not in {services}");
+    for service in ["redlock.v1.LockService", "redlock.v1.OperatorService", "grpc.health.v1.Health"]
+    {
+        assert!(
+            services.as_array().unwrap().contains(&json!(service)),
+            "{service} is not in {services}"
+        );
     }
     assert_eq!(call("grpc.health.v1.Health/Check {}"), json!({ "status": "SERVING" }));
 
-    let acquire = r#"redlock.v1.LockService/Acquire {"name": "orders/42", "ttl": "120s", "owner": "ann"}"#;
+    let acquire =
+        r#"redlock.v1.LockService/Acquire {"name": "orders/42", "ttl": "120s", "owner": "ann"}"#;
     let granted = call(acquire)["granted"].clone();
     let lock_id = granted["lock_id"].as_str().expect("a lock id").to_owned();
     // Protobuf JSON encodes a uint64 as a string.
@@ -134,7 +157,11 @@ async fn a_generic_client_takes_and_releases_a_lock_by_reflection() {
     assert_eq!(call(&release), json!({ "outcome": "RELEASE_OUTCOME_NOT_HELD" }));
     cluster.wait_for_no_keys().await;
     let nodes = call("redlock.v1.OperatorService/ListNodes {}");
-    assert_eq!((&nodes["quorum"], nodes["nodes"].as_array().map(Vec::len)), (&json!(3), Some(6)), "{nodes}");
+    assert_eq!(
+        (&nodes["quorum"], nodes["nodes"].as_array().map(Vec::len)),
+        (&json!(3), Some(6)),
+        "{nodes}"
+    );
 }
 
 #[tokio::test]
@@ -143,14 +170,25 @@ async fn python_example_runs_and_leaves_no_keys() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let (root, python) = python();
     let mut command = tokio::process::Command::new(python);
-    command.arg(root.join("examples/python/locks.py")).arg(proxy.url().replace("http://", "")).kill_on_drop(true);
-    let output = tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("an end").unwrap();
-    let (text, errors) = (String::from_utf8(output.stdout).unwrap(), String::from_utf8_lossy(&output.stderr).into_owned());
+    command
+        .arg(root.join("examples/python/locks.py"))
+        .arg(proxy.url().replace("http://", ""))
+        .kill_on_drop(true);
+    let output =
+        tokio::time::timeout(TEST_TIMEOUT, command.output()).await.expect("an end").unwrap();
+    let (text, errors) = (
+        String::from_utf8(output.stdout).unwrap(),
+        String::from_utf8_lossy(&output.stderr).into_owned(),
+    );
     assert!(output.status.success(), "{text}{errors}");
     let lines: Vec<&str> = text.lines().collect();
     let token = |line: &str| -> u64 { line.split([' ', ',']).nth(2).unwrap().parse().unwrap() };
     assert!(lines[0].ends_with(", valid") && token(lines[2]) > token(lines[0]), "{text}");
-    let rest = ["call: RELEASE_OUTCOME_RELEASED", "session: others find it contended", "session: released True"];
+    let rest = [
+        "call: RELEASE_OUTCOME_RELEASED",
+        "session: others find it contended",
+        "session: released True",
+    ];
     assert_eq!([lines[1], lines[3], lines[4]], rest);
     cluster.wait_for_no_keys().await;
 }

@@ -11,7 +11,8 @@ use super::*;
 
 /// Formats a raw HTTP/1.1 request for an RPC.
 fn request(method: &str, body: &str) -> String {
-    let head = format!("POST /redlock.v1.{method} HTTP/1.1\r\nhost: a\r\ncontent-type: application/json");
+    let head =
+        format!("POST /redlock.v1.{method} HTTP/1.1\r\nhost: a\r\ncontent-type: application/json");
     format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
@@ -23,8 +24,9 @@ async fn send_and_read_until(stream: &mut TcpStream, text: &str, end: &str) -> S
     let _ = stream.write_all(text.as_bytes()).await;
     let mut answer = Vec::new();
     let reading = async {
-        while !String::from_utf8_lossy(&answer).contains(end) && stream.read_buf(&mut answer).await.is_ok_and(|read| read > 0) {
-        }
+        while !String::from_utf8_lossy(&answer).contains(end)
+            && stream.read_buf(&mut answer).await.is_ok_and(|read| read > 0)
+        {}
     };
     tokio::time::timeout(TEST_TIMEOUT, reading).await.expect("an answer or an end");
     String::from_utf8(answer).unwrap()
@@ -38,16 +40,26 @@ async fn disconnected_waiter_leaves_the_queue() {
     let held = take(&[&url], "a");
     for version in ["--http1.1", "--http2-prior-knowledge"] {
         let waits = r#"{"name": "a", "wait": "600s"}"#;
-        let mut waiter = Process::spawn(curl(&[version, &url], "LockService/Acquire", waits).stdout(Stdio::null()));
-        until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+        let mut waiter = Process::spawn(
+            curl(&[version, &url], "LockService/Acquire", waits).stdout(Stdio::null()),
+        );
+        until("it to wait", || async {
+            (proxy.metric("redlock_waiters").await == 1.0).then_some(())
+        })
+        .await;
         waiter.kill();
-        until("it to be gone", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) }).await;
+        until("it to be gone", || async {
+            (proxy.metric("redlock_waiters").await == 0.0).then_some(())
+        })
+        .await;
     }
     // Repeat with a second request pipelined behind the waiting one.
     let mut stream = TcpStream::connect(proxy.grpc).await.unwrap();
-    let both = request("LockService/Acquire", r#"{"name": "a", "wait": "600s"}"#) + &request(LIST, "{}");
+    let both =
+        request("LockService/Acquire", r#"{"name": "a", "wait": "600s"}"#) + &request(LIST, "{}");
     stream.write_all(both.as_bytes()).await.unwrap();
-    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     drop(stream);
     // Use a short timeout, because the OS would detect the disconnect by itself after a minute.
     until_within(Duration::from_secs(30), "it to be gone", || async {
@@ -63,8 +75,15 @@ async fn undelivered_grant_is_released() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let requests = crate::api::grpc::resource_limits::connect(proxy.grpc, "127.0.0.1", 0).await;
-    let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire").header("content-type", "application/json");
-    let (response, mut body) = requests.clone().ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+    let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
+        .header("content-type", "application/json");
+    let (response, mut body) = requests
+        .clone()
+        .ready()
+        .await
+        .unwrap()
+        .send_request(head.body(()).unwrap(), false)
+        .unwrap();
     body.send_data(Bytes::from_static(br#"{"name": "a", "ttl": "280s"}"#), true).unwrap();
     let response = response.await.unwrap();
     assert_eq!(response.status(), 200);
@@ -78,9 +97,15 @@ async fn incomplete_requests_time_out_but_idle_connections_do_not() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start(&cluster, &[]).await;
     let mut idle = TcpStream::connect(proxy.grpc).await.unwrap();
-    assert_contains(&send_and_read_until(&mut idle, &request(LIST, "{}"), "\n\r\n").await, &["200 OK", "content-length"]);
+    assert_contains(
+        &send_and_read_until(&mut idle, &request(LIST, "{}"), "\n\r\n").await,
+        &["200 OK", "content-length"],
+    );
 
-    let (mut head, mut body) = (TcpStream::connect(proxy.grpc).await.unwrap(), TcpStream::connect(proxy.grpc).await.unwrap());
+    let (mut head, mut body) = (
+        TcpStream::connect(proxy.grpc).await.unwrap(),
+        TcpStream::connect(proxy.grpc).await.unwrap(),
+    );
     let whole = request(LIST, "{}");
     let (half, late) = tokio::join!(
         send_and_read_until(&mut head, &whole[..40], "never"),
@@ -97,15 +122,24 @@ async fn pipelined_requests_with_unread_responses_use_bounded_memory() {
     let proxy = Proxy::start(&cluster, &[]).await;
     let mut client = proxy.client().await;
     for number in 0..1_000 {
-        granted(&mut client, redlockd::proto::AcquireRequest { ttl: seconds(240), ..request_for(&format!("{number:0500}")) })
-            .await;
+        granted(
+            &mut client,
+            redlockd::proto::AcquireRequest {
+                ttl: seconds(240),
+                ..request_for(&format!("{number:0500}"))
+            },
+        )
+        .await;
     }
     let before = proxy.resident_kib();
     let mut stream = TcpStream::connect(proxy.grpc).await.unwrap();
     let lists = request(LIST, r#"{"pageSize": 1000}"#).repeat(10_000);
     for _ in 0..50 {
         // Write until the proxy stops reading.
-        if tokio::time::timeout(Duration::from_secs(2), stream.write_all(lists.as_bytes())).await.is_err() {
+        if tokio::time::timeout(Duration::from_secs(2), stream.write_all(lists.as_bytes()))
+            .await
+            .is_err()
+        {
             break;
         }
     }
@@ -120,13 +154,25 @@ async fn pipelined_requests_with_unread_responses_use_bounded_memory() {
 async fn drain_closes_idle_connections_and_completes_in_flight_requests() {
     let cluster = Cluster::start(3);
     let mut proxy = Proxy::start_all_voting(&cluster, &["--nodes-timeout", "30s"]).await;
-    let (mut idle, mut busy) = (TcpStream::connect(proxy.grpc).await.unwrap(), TcpStream::connect(proxy.grpc).await.unwrap());
-    assert_contains(&send_and_read_until(&mut idle, &request(LIST, "{}"), "}\n").await, &["200 OK"]);
+    let (mut idle, mut busy) = (
+        TcpStream::connect(proxy.grpc).await.unwrap(),
+        TcpStream::connect(proxy.grpc).await.unwrap(),
+    );
+    assert_contains(
+        &send_and_read_until(&mut idle, &request(LIST, "{}"), "}\n").await,
+        &["200 OK"],
+    );
     let held = take(&[&proxy.url()], "a");
     cluster.nodes[..2].iter().for_each(Redis::pause);
-    let release = request("LockService/Release", &serde_json::json!({ "lockId": held["lockId"] }).to_string());
+    let release = request(
+        "LockService/Release",
+        &serde_json::json!({ "lockId": held["lockId"] }).to_string(),
+    );
     let answer = tokio::spawn(async move { send_and_read_until(&mut busy, &release, "}\n").await });
-    until("a request", || async { (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(()) }).await;
+    until("a request", || async {
+        (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(())
+    })
+    .await;
     proxy.process.signal(Signal::SIGTERM);
     assert_eq!(send_and_read_until(&mut idle, "", "never").await, "", "its end");
     cluster.nodes[..2].iter().for_each(Redis::resume);
@@ -139,6 +185,7 @@ async fn an_oversized_content_length_is_rejected_without_waiting_for_the_body() 
     let cluster = Cluster::start(1);
     let proxy = Proxy::start(&cluster, &[]).await;
     let head = request(LIST, "").replace("content-length: 0", "content-length: 1000000000");
-    let response = send_and_read_until(&mut TcpStream::connect(proxy.grpc).await.unwrap(), &head, "}\n").await;
+    let response =
+        send_and_read_until(&mut TcpStream::connect(proxy.grpc).await.unwrap(), &head, "}\n").await;
     assert_contains(&response, &["HTTP/1.1 400", "65536 bytes"]);
 }

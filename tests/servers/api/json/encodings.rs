@@ -73,27 +73,43 @@ struct RawCall {
 
 impl RawCall {
     async fn start(proxy: &Proxy, encoding: Encoding, method: &str) -> Self {
-        let (requests, connection) = h2::client::handshake(TcpStream::connect(proxy.grpc).await.unwrap()).await.unwrap();
+        let (requests, connection) =
+            h2::client::handshake(TcpStream::connect(proxy.grpc).await.unwrap()).await.unwrap();
         tokio::spawn(connection);
         let path = format!("/redlock.v1.{method}");
         let head = http::Request::post(format!("http://proxy{path}"))
             .header("content-type", encoding.0)
             .header(encoding.compression_header(), if encoding.1 { "gzip" } else { "identity" });
-        let (response, sender) = requests.ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
-        Self { encoding, path, sender, response: Some(response), received: None, buffer: BytesMut::new() }
+        let (response, sender) =
+            requests.ready().await.unwrap().send_request(head.body(()).unwrap(), false).unwrap();
+        Self {
+            encoding,
+            path,
+            sender,
+            response: Some(response),
+            received: None,
+            buffer: BytesMut::new(),
+        }
     }
 
     fn send(&mut self, message: &Value, is_last: bool) {
         let mut data = message.to_string().into_bytes();
         if !self.encoding.is_json() {
-            data = json::parse(json::method(&self.path).unwrap().input(), &data).unwrap().encode_to_vec();
+            data = json::parse(json::method(&self.path).unwrap().input(), &data)
+                .unwrap()
+                .encode_to_vec();
         }
         self.send_encoded(if self.encoding.1 { gzip(&data) } else { data }, is_last);
     }
 
     fn send_encoded(&mut self, mut data: Vec<u8>, is_last: bool) {
         if self.encoding.is_framed() {
-            data = [&[u8::from(self.encoding.1)][..], &u32::try_from(data.len()).unwrap().to_be_bytes(), &data].concat();
+            data = [
+                &[u8::from(self.encoding.1)][..],
+                &u32::try_from(data.len()).unwrap().to_be_bytes(),
+                &data,
+            ]
+            .concat();
         }
         self.sender.send_data(data.into(), is_last).unwrap();
     }
@@ -101,23 +117,29 @@ impl RawCall {
     /// Returns the next message. At the end, returns `Err` with the error message, which is empty
     /// if the call has succeeded.
     async fn receive(&mut self) -> Result<Value, String> {
-        tokio::time::timeout(TEST_TIMEOUT, self.receive_without_timeout()).await.expect("a response")
+        tokio::time::timeout(TEST_TIMEOUT, self.receive_without_timeout())
+            .await
+            .expect("a response")
     }
 
     async fn receive_without_timeout(&mut self) -> Result<Value, String> {
         if let Some(response) = self.response.take() {
             let (head, body) = response.await.unwrap().into_parts();
-            let content_type = if head.status == 200 { self.encoding.0 } else { "application/json" };
+            let content_type =
+                if head.status == 200 { self.encoding.0 } else { "application/json" };
             assert_eq!(head.headers["content-type"], content_type);
             assert!(head.status == 200 || !self.encoding.is_framed(), "{head:?}");
             self.received = Some((head.headers, body));
         }
         let ((headers, body), buffer) = (self.received.as_mut().unwrap(), &mut self.buffer);
         let parse = |text: &[u8]| serde_json::from_slice::<Value>(text).unwrap();
-        let error_message = |error: &Value| error["message"].as_str().unwrap_or_default().to_owned();
+        let error_message =
+            |error: &Value| error["message"].as_str().unwrap_or_default().to_owned();
         let message = loop {
             let length = buffer.get(1..5).map(|mut length| length.get_u32() as usize);
-            if let Some(length) = length.filter(|length| self.encoding.is_framed() && buffer.len() >= 5 + length) {
+            if let Some(length) =
+                length.filter(|length| self.encoding.is_framed() && buffer.len() >= 5 + length)
+            {
                 let mut frame = buffer.split_to(5 + length);
                 match frame.split_to(5)[0] {
                     0 => break frame,
@@ -129,10 +151,19 @@ impl RawCall {
                 Some(data) => buffer.extend_from_slice(&data.unwrap()),
                 None if self.encoding.0 == GRPC => {
                     let trailers = body.trailers().await.unwrap();
-                    return Err(tonic::Status::from_header_map(trailers.as_ref().unwrap_or(headers)).unwrap().message().into());
+                    return Err(tonic::Status::from_header_map(
+                        trailers.as_ref().unwrap_or(headers),
+                    )
+                    .unwrap()
+                    .message()
+                    .into());
                 }
-                None if self.encoding.is_framed() => panic!("the stream has no end-of-stream message"),
-                None if headers["content-type"] == "application/json" && parse(buffer)["code"].is_string() => {
+                None if self.encoding.is_framed() => {
+                    panic!("the stream has no end-of-stream message")
+                }
+                None if headers["content-type"] == "application/json"
+                    && parse(buffer)["code"].is_string() =>
+                {
                     return Err(error_message(&parse(buffer)));
                 }
                 None => break buffer.split(),
@@ -141,11 +172,19 @@ impl RawCall {
         if self.encoding.is_json() {
             return Ok(parse(&message));
         }
-        Ok(serde_json::to_value(DynamicMessage::decode(json::method(&self.path).unwrap().output(), message).unwrap()).unwrap())
+        Ok(serde_json::to_value(
+            DynamicMessage::decode(json::method(&self.path).unwrap().output(), message).unwrap(),
+        )
+        .unwrap())
     }
 }
 
-async fn unary(proxy: &Proxy, encoding: Encoding, method: &str, request: Value) -> Result<Value, String> {
+async fn unary(
+    proxy: &Proxy,
+    encoding: Encoding,
+    method: &str,
+    request: Value,
+) -> Result<Value, String> {
     let mut call = RawCall::start(proxy, encoding, method).await;
     call.send(&request, true);
     let response = call.receive().await;
@@ -161,11 +200,20 @@ async fn unary_calls_work_with_every_encoding() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     for encoding in UNARY {
         let call = async |method, request| unary(&proxy, encoding, method, request).await;
-        let acquired = call("LockService/Acquire", json!({"name": "a", "ttl": "200s"})).await.unwrap();
-        let released = call("LockService/Release", json!({"lockId": acquired["granted"]["lockId"]})).await;
+        let acquired =
+            call("LockService/Acquire", json!({"name": "a", "ttl": "200s"})).await.unwrap();
+        let released =
+            call("LockService/Release", json!({"lockId": acquired["granted"]["lockId"]})).await;
         assert_eq!(released.unwrap()["outcome"], "RELEASE_OUTCOME_RELEASED", "{encoding:?}");
-        assert_eq!(call("OperatorService/ListNodes", json!({})).await.unwrap()["voting"], 1, "{encoding:?}");
-        assert_contains(&call("LockService/Acquire", json!({})).await.unwrap_err(), &["name", "empty"]);
+        assert_eq!(
+            call("OperatorService/ListNodes", json!({})).await.unwrap()["voting"],
+            1,
+            "{encoding:?}"
+        );
+        assert_contains(
+            &call("LockService/Acquire", json!({})).await.unwrap_err(),
+            &["name", "empty"],
+        );
     }
 }
 
@@ -181,7 +229,10 @@ async fn streaming_calls_work_with_every_encoding() {
         let mut session = RawCall::start(&proxy, encoding, "LockService/Session").await;
         session.send(&json!({"seq": 1, "open": {}}), false);
         assert!(session.receive().await.unwrap()["opened"].is_object(), "{encoding:?}");
-        session.send(&json!({"seq": 2, "acquire": {"request": {"name": "a", "ttl": "200s", "wait": "50s"}}}), false);
+        session.send(
+            &json!({"seq": 2, "acquire": {"request": {"name": "a", "ttl": "200s", "wait": "50s"}}}),
+            false,
+        );
         let granted = session.receive().await.unwrap();
         assert!(granted["granted"].is_object(), "{encoding:?}: {granted}");
         assert_eq!(watch.receive().await.unwrap()["name"], "a", "{encoding:?}");
@@ -196,7 +247,10 @@ async fn streaming_calls_work_with_every_encoding() {
         assert_eq!(error, "", "{encoding:?}");
         cluster.wait_for_no_keys().await;
 
-        assert_contains(&unary(&proxy, encoding, "LockService/Watch", json!({"name": ""})).await.unwrap_err(), &["name"]);
+        assert_contains(
+            &unary(&proxy, encoding, "LockService/Watch", json!({"name": ""})).await.unwrap_err(),
+            &["name"],
+        );
     }
 }
 
@@ -208,12 +262,16 @@ async fn oversized_and_corrupt_gzip_messages_are_rejected() {
     let oversized = gzip(&[b' '; 1 << 20]).repeat(32);
     assert!(oversized.len() < 60_000);
     let truncated = gzip(b"{}")[..12].to_vec();
-    let unary =
-        UNARY.into_iter().flat_map(|encoding| [(encoding, "LockService/Acquire"), (encoding, "OperatorService/History")]);
-    let streaming =
-        STREAMING.into_iter().flat_map(|encoding| [(encoding, "LockService/Watch"), (encoding, "LockService/Session")]);
+    let unary = UNARY.into_iter().flat_map(|encoding| {
+        [(encoding, "LockService/Acquire"), (encoding, "OperatorService/History")]
+    });
+    let streaming = STREAMING
+        .into_iter()
+        .flat_map(|encoding| [(encoding, "LockService/Watch"), (encoding, "LockService/Session")]);
     for (encoding, method) in unary.chain(streaming).filter(|(encoding, _)| encoding.1) {
-        for (data, expected) in [(&oversized, "maximum size of 65536 bytes"), (&truncated, "cannot be decompressed")] {
+        for (data, expected) in
+            [(&oversized, "maximum size of 65536 bytes"), (&truncated, "cannot be decompressed")]
+        {
             let mut call = RawCall::start(&proxy, encoding, method).await;
             call.send_encoded(data.clone(), true);
             let error = call.receive().await.unwrap_err();

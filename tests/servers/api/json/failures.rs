@@ -27,7 +27,12 @@ async fn invalid_requests_are_explained_without_echoing_secrets() {
         assert_eq!(answer.detail("google.rpc.BadRequest")["fieldViolations"][0]["field"], field);
         assert!(!answer.body.to_string().contains("secret"), "{answer:?}");
     }
-    for (body, words) in [("", "not valid JSON"), ("{\"name\": \"a\"", "line 1"), ("[1]", "object"), ("{} {}", "line 1")] {
+    for (body, words) in [
+        ("", "not valid JSON"),
+        ("{\"name\": \"a\"", "line 1"),
+        ("[1]", "object"),
+        ("{} {}", "line 1"),
+    ] {
         call(&[&url], ACQUIRE, body).assert_error(400, "invalid_argument", &[words]);
     }
     let long = format!(r#"{{"name": "{}"}}"#, "a".repeat(65_600));
@@ -40,20 +45,40 @@ async fn invalid_requests_are_explained_without_echoing_secrets() {
         (&["-X", "GET"], ACQUIRE, 405, "unimplemented", "POST"),
         (&["-X", "OPTIONS"], ACQUIRE, 405, "unimplemented", "POST"),
         (&[], "LockService/Take", 404, "unimplemented", "LockService/Acquire"),
-        (&["-H", "origin: http://127.0.0.1"], ACQUIRE, 403, "permission_denied", "browser requests"),
-        (&["-H", "connect-timeout-ms: soon"], ACQUIRE, 400, "invalid_argument", "connect-timeout-ms"),
+        (
+            &["-H", "origin: http://127.0.0.1"],
+            ACQUIRE,
+            403,
+            "permission_denied",
+            "browser requests",
+        ),
+        (
+            &["-H", "connect-timeout-ms: soon"],
+            ACQUIRE,
+            400,
+            "invalid_argument",
+            "connect-timeout-ms",
+        ),
         (&["-H", "content-encoding: br"], ACQUIRE, 501, "unimplemented", "content-encoding"),
     ];
     for (head, method, status, code, word) in heads {
         // Over HTTP/2, this content type would be valid gRPC.
-        let versions = if word == "HTTP/2" { &["--http1.1"][..] } else { &["--http1.1", "--http2-prior-knowledge"] };
+        let versions = if word == "HTTP/2" {
+            &["--http1.1"][..]
+        } else {
+            &["--http1.1", "--http2-prior-knowledge"]
+        };
         for &version in versions {
             let answer = call(&[&[version], head, &[&url]].concat(), method, r#"{"name": "a"}"#);
             answer.assert_error(status, code, &[word]);
             assert!(!answer.head.contains("access-control"), "{answer:?}");
         }
     }
-    call(&["--http1.1", &url], "LockService/Session", "{}").assert_error(505, "unimplemented", &["HTTP/2"]);
+    call(&["--http1.1", &url], "LockService/Session", "{}").assert_error(
+        505,
+        "unimplemented",
+        &["HTTP/2"],
+    );
     cluster.wait_for_no_keys().await;
 }
 
@@ -64,8 +89,12 @@ async fn contention_returns_200_and_a_deadline_returns_504() {
     let url = proxy.url();
     take(&[&url], "a");
     let answer = call(&[&url], ACQUIRE, r#"{"name": "a"}"#);
-    assert!(answer.status == 200 && answer.body["contended"]["retryAfter"].is_string(), "{answer:?}");
-    let answer = call(&["-H", "connect-timeout-ms: 300", &url], ACQUIRE, r#"{"name": "a", "wait": "50s"}"#);
+    assert!(
+        answer.status == 200 && answer.body["contended"]["retryAfter"].is_string(),
+        "{answer:?}"
+    );
+    let answer =
+        call(&["-H", "connect-timeout-ms: 300", &url], ACQUIRE, r#"{"name": "a", "wait": "50s"}"#);
     answer.assert_error(504, "deadline_exceeded", &["no lock"]);
     let listed = call(&[&url], "LockService/List", "{}");
     assert_eq!(listed.body["locks"][0]["name"], "a", "{listed:?}");
@@ -88,12 +117,21 @@ async fn no_quorum_error_has_node_details_and_a_retry_delay() {
 #[tokio::test]
 async fn too_many_requests_are_refused() {
     let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &["--limits-max-inflight", "1", "--nodes-timeout", "30s"]).await;
+    let proxy = Proxy::start_all_voting(
+        &cluster,
+        &["--limits-max-inflight", "1", "--nodes-timeout", "30s"],
+    )
+    .await;
     let url = proxy.url();
     // An acquire waits for votes for a tenth of its TTL.
     cluster.nodes[..2].iter().for_each(Redis::pause);
-    let _slow = Process::spawn(curl(&[&url], ACQUIRE, r#"{"name": "a", "ttl": "280s"}"#).stdout(Stdio::null()));
-    until("a request", || async { (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(()) }).await;
+    let _slow = Process::spawn(
+        curl(&[&url], ACQUIRE, r#"{"name": "a", "ttl": "280s"}"#).stdout(Stdio::null()),
+    );
+    until("a request", || async {
+        (proxy.metric("redlock_inflight_requests").await == 1.0).then_some(())
+    })
+    .await;
     let answer = call(&[&url], "OperatorService/ListNodes", "{}");
     answer.assert_error(429, "resource_exhausted", &["limits.max_inflight"]);
     assert_contains(&answer.head, &["retry-after: 1"]);
@@ -104,19 +142,34 @@ async fn too_many_requests_are_refused() {
 async fn access_failures_return_401_or_403() {
     let (cluster, folder) = (Cluster::start(3), tempfile::tempdir().unwrap());
     let access = folder.path().join("access.toml");
-    let hash: String = Sha256::digest("rlt_secret").iter().map(|byte| format!("{byte:02x}")).collect();
-    std::fs::write(&access, format!("[worker]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\nlock = [\"orders/*\"]\n"))
-        .unwrap();
+    let hash: String =
+        Sha256::digest("rlt_secret").iter().map(|byte| format!("{byte:02x}")).collect();
+    std::fs::write(
+        &access,
+        format!(
+            "[worker]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\nlock = [\"orders/*\"]\n"
+        ),
+    )
+    .unwrap();
     let proxy = Proxy::start(&cluster, &["--access-file", access.to_str().unwrap()]).await;
     let url = proxy.url();
-    let wrong = call(&["-H", "authorization: Bearer rlt_wrong", &url], ACQUIRE, r#"{"name": "orders/1"}"#);
+    let wrong =
+        call(&["-H", "authorization: Bearer rlt_wrong", &url], ACQUIRE, r#"{"name": "orders/1"}"#);
     wrong.assert_error(401, "unauthenticated", &["token"]);
     assert_eq!(wrong.detail("google.rpc.ErrorInfo")["reason"], "UNKNOWN_TOKEN");
     assert!(!wrong.body.to_string().contains("rlt_"), "{wrong:?}");
     assert_contains(&wrong.head, &["www-authenticate: bearer"]);
     call(&[&url], ACQUIRE, r#"{"name": "orders/1"}"#).assert_error(401, "unauthenticated", &[]);
     let known = ["-H", "authorization: Bearer rlt_secret", &url];
-    call(&known, ACQUIRE, r#"{"name": "billing/1"}"#).assert_error(403, "permission_denied", &["worker", "lock", "billing/1"]);
-    call(&known, "OperatorService/ListNodes", "{}").assert_error(403, "permission_denied", &["operate"]);
+    call(&known, ACQUIRE, r#"{"name": "billing/1"}"#).assert_error(
+        403,
+        "permission_denied",
+        &["worker", "lock", "billing/1"],
+    );
+    call(&known, "OperatorService/ListNodes", "{}").assert_error(
+        403,
+        "permission_denied",
+        &["operate"],
+    );
     take(&known, "orders/1");
 }

@@ -48,7 +48,10 @@ fn curl(curl_args: &[&str], method: &str, body: &str) -> Command {
     if !options.iter().any(|option| option.starts_with("content-type")) {
         command.args(["--header", "content-type: application/json"]);
     }
-    command.args(options).args(["--data", body, &format!("{url}/redlock.v1.{method}")]).stdin(Stdio::null());
+    command
+        .args(options)
+        .args(["--data", body, &format!("{url}/redlock.v1.{method}")])
+        .stdin(Stdio::null());
     command
 }
 
@@ -58,17 +61,25 @@ fn call(curl_args: &[&str], method: &str, body: &str) -> CurlResponse {
 
 /// Parses curl's output into a response.
 fn answer(ran: &CommandOutput) -> CurlResponse {
-    let (text, end) = ran.stdout.rsplit_once('\n').unwrap_or_else(|| panic!("no answer: {}", ran.stderr));
+    let (text, end) =
+        ran.stdout.rsplit_once('\n').unwrap_or_else(|| panic!("no answer: {}", ran.stderr));
     let (status, version) = end.split_once(' ').unwrap();
-    let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {}", ran.stderr));
+    let (head, body) =
+        text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no answer: {}", ran.stderr));
     let body = serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {body:?}"));
-    CurlResponse { status: status.parse().unwrap(), version: version.to_owned(), head: head.to_lowercase(), body }
+    CurlResponse {
+        status: status.parse().unwrap(),
+        version: version.to_owned(),
+        head: head.to_lowercase(),
+        body,
+    }
 }
 
 /// Acquires a lock with a TTL of one minute and returns the `granted` object.
 #[track_caller]
 fn take(curl_args: &[&str], name: &str) -> Value {
-    let taken = call(curl_args, "LockService/Acquire", &format!(r#"{{"name": "{name}", "ttl": "60s"}}"#));
+    let taken =
+        call(curl_args, "LockService/Acquire", &format!(r#"{{"name": "{name}", "ttl": "60s"}}"#));
     assert!(taken.status == 200 && taken.body["granted"].is_object(), "{taken:?}");
     taken.body["granted"].clone()
 }

@@ -12,12 +12,19 @@ use super::*;
 async fn lock_lifecycle_works_over_every_transport() {
     let (cluster, files) = (Cluster::start(3), Certificates::new());
     let text = |path: &std::path::Path| path.to_str().unwrap().to_owned();
-    let (cert, key, access, socket) = (files.file("c.pem"), files.file("k.pem"), files.file("access.toml"), files.file("s"));
+    let (cert, key, access, socket) =
+        (files.file("c.pem"), files.file("k.pem"), files.file("access.toml"), files.file("s"));
     files.sign("worker", &cert, &key);
-    let hash: String = Sha256::digest("rlt_secret").iter().map(|byte| format!("{byte:02x}")).collect();
-    let worker =
-        format!("[worker]\ncertificates = [\"dns:worker\"]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\nlock = [\"*\"]\n");
-    std::fs::write(&access, format!("{worker}[local]\nusers = [\"{}\"]\nlock = [\"*\"]\n", nix::unistd::getuid())).unwrap();
+    let hash: String =
+        Sha256::digest("rlt_secret").iter().map(|byte| format!("{byte:02x}")).collect();
+    let worker = format!(
+        "[worker]\ncertificates = [\"dns:worker\"]\ntokens = [\"sha256:{hash} 2026-12 of a test\"]\nlock = [\"*\"]\n"
+    );
+    std::fs::write(
+        &access,
+        format!("{worker}[local]\nusers = [\"{}\"]\nlock = [\"*\"]\n", nix::unistd::getuid()),
+    )
+    .unwrap();
     let flags = [
         ["--tls-cert-file", &text(&files.cert)],
         ["--tls-key-file", &text(&files.key)],
@@ -28,7 +35,8 @@ async fn lock_lifecycle_works_over_every_transport() {
     ];
     let proxy = Proxy::start(&cluster, &flags.concat()).await;
 
-    let (plain, tls, token) = (proxy.url(), format!("https://{}", proxy.grpc), "authorization: Bearer rlt_secret");
+    let (plain, tls, token) =
+        (proxy.url(), format!("https://{}", proxy.grpc), "authorization: Bearer rlt_secret");
     let (ca, cert, key, socket) = (text(&files.ca), text(&cert), text(&key), text(&socket));
     let ways: [(&[&str], &str, &str); 8] = [
         (&["-H", token, &plain], "1.1", "worker"),
@@ -42,13 +50,23 @@ async fn lock_lifecycle_works_over_every_transport() {
     ];
     for (way, version, identity) in ways {
         let known = call(way, "OperatorService/WhoAmI", "{}");
-        assert_eq!((known.version.as_str(), known.body["identity"].as_str()), (version, Some(identity)), "{way:?}: {known:?}");
+        assert_eq!(
+            (known.version.as_str(), known.body["identity"].as_str()),
+            (version, Some(identity)),
+            "{way:?}: {known:?}"
+        );
         let granted = take(way, "orders/42");
         let token: u64 = granted["fencingToken"].as_str().expect("a text").parse().unwrap();
         assert!(token > 0 && granted["validity"].as_str().unwrap().ends_with('s'), "{granted}");
         assert!(call_with_lock_id(way, "LockService/Renew", &granted).body["renewed"].is_object());
-        assert_eq!(call_with_lock_id(way, "LockService/Check", &granted).body["held"]["fencingToken"], granted["fencingToken"]);
-        assert_eq!(call_with_lock_id(way, "LockService/Release", &granted).body["outcome"], "RELEASE_OUTCOME_RELEASED");
+        assert_eq!(
+            call_with_lock_id(way, "LockService/Check", &granted).body["held"]["fencingToken"],
+            granted["fencingToken"]
+        );
+        assert_eq!(
+            call_with_lock_id(way, "LockService/Release", &granted).body["outcome"],
+            "RELEASE_OUTCOME_RELEASED"
+        );
     }
     cluster.wait_for_no_keys().await;
     assert!(!proxy.log().contains("rlt_"));
@@ -61,7 +79,9 @@ async fn every_unary_rpc_is_served_and_streaming_rpcs_need_another_content_type(
     let contract = prost_types::FileDescriptorSet::decode(proto::DESCRIPTORS).unwrap();
     let services = contract.file.iter().flat_map(|file| &file.service);
     let mut served = 0;
-    for (service, method) in services.flat_map(|service| service.method.iter().map(move |method| (service.name(), method))) {
+    for (service, method) in services
+        .flat_map(|service| service.method.iter().map(move |method| (service.name(), method)))
+    {
         let name = method.name();
         let answer = call(&[&proxy.url()], &format!("{service}/{name}"), "{}");
         if method.client_streaming() || method.server_streaming() {
@@ -74,10 +94,22 @@ async fn every_unary_rpc_is_served_and_streaming_rpcs_need_another_content_type(
             continue;
         }
         // RPCs with required fields reject the empty request.
-        assert!(answer.status == 200 || answer.body["code"] == "invalid_argument", "{name}: {answer:?}");
-        let counted =
-            if ["SettingsService", "RecoveryService", "HoldService", "BatchService"].contains(&service) { 0.0 } else { 1.0 };
-        assert_eq!(proxy.metric_sum("redlock_requests_total", &format!("rpc=\"{name}\"")).await, counted, "{name}");
+        assert!(
+            answer.status == 200 || answer.body["code"] == "invalid_argument",
+            "{name}: {answer:?}"
+        );
+        let counted = if ["SettingsService", "RecoveryService", "HoldService", "BatchService"]
+            .contains(&service)
+        {
+            0.0
+        } else {
+            1.0
+        };
+        assert_eq!(
+            proxy.metric_sum("redlock_requests_total", &format!("rpc=\"{name}\"")).await,
+            counted,
+            "{name}"
+        );
         served += 1;
     }
     assert!(served >= 9, "the test sees nothing: {served}");

@@ -7,8 +7,8 @@ use redlockd::proto::session_granted::Fencing;
 use redlockd::proto::session_request::Message as ClientMessage;
 use redlockd::proto::session_response::Message as ProxyMessage;
 use redlockd::proto::{
-    AcquireRequest, ReleaseOutcome, RenewBatchRequest, RenewRequest, SessionAdopt, SessionLossReason, SessionRenew,
-    renew_response, renew_result,
+    AcquireRequest, ReleaseOutcome, RenewBatchRequest, RenewRequest, SessionAdopt,
+    SessionLossReason, SessionRenew, renew_response, renew_result,
 };
 use tokio::time::Instant;
 use tonic::Code;
@@ -19,7 +19,10 @@ use crate::support::*;
 /// Starts five nodes and two proxies, and opens a session at each proxy.
 async fn start_two_sessions() -> (Cluster, [Proxy; 2], [RawSession; 2]) {
     let cluster = Cluster::start(5);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let sessions = [RawSession::open(&proxies[0]).await, RawSession::open(&proxies[1]).await];
     (cluster, proxies, sessions)
 }
@@ -30,20 +33,42 @@ async fn a_lease_that_is_older_than_the_limit_is_shortened_by_every_renewal() {
     let (cluster, limit, long) = (Cluster::start(1), Duration::from_secs(20), seconds(280));
     let old = Proxy::start_all_voting(&cluster, &[]).await;
     let new = Proxy::start_all_voting(&cluster, &["--limits-max-ttl", "20s"]).await;
-    let lock_id = granted(&mut old.client().await, AcquireRequest { ttl: long, ..request_for("a") }).await.lock_id;
+    let lock_id =
+        granted(&mut old.client().await, AcquireRequest { ttl: long, ..request_for("a") })
+            .await
+            .lock_id;
     let mut client = new.client().await;
     for (ttl, downgrade) in [(long, false), (seconds(7_200), false), (long, true)] {
-        let response = client.renew(RenewRequest { lock_id: lock_id.clone(), ttl, downgrade }).await.unwrap().into_inner();
-        let Some(renew_response::Outcome::Renewed(renewed)) = response.outcome else { panic!("{response:?}") };
+        let response = client
+            .renew(RenewRequest { lock_id: lock_id.clone(), ttl, downgrade })
+            .await
+            .unwrap()
+            .into_inner();
+        let Some(renew_response::Outcome::Renewed(renewed)) = response.outcome else {
+            panic!("{response:?}")
+        };
         assert!(std_duration(renewed.validity) < limit, "{renewed:?}");
     }
     let renewals = vec![RenewRequest { lock_id: lock_id.clone(), ttl: long, downgrade: false }];
     let mut batches = BatchServiceClient::new(new.channel().await);
-    let result = batches.renew_batch(RenewBatchRequest { renewals }).await.unwrap().into_inner().results.remove(0);
-    assert!(matches!(result.outcome, Some(renew_result::Outcome::Renewed(renewed)) if std_duration(renewed.validity) < limit));
+    let result = batches
+        .renew_batch(RenewBatchRequest { renewals })
+        .await
+        .unwrap()
+        .into_inner()
+        .results
+        .remove(0);
+    assert!(
+        matches!(result.outcome, Some(renew_result::Outcome::Renewed(renewed)) if std_duration(renewed.validity) < limit)
+    );
 
     let mut session = RawSession::open(&new).await;
-    let lease = session.send(ClientMessage::Adopt(SessionAdopt { lock_id, ttl: long, attempt: 1, max_hold: None }));
+    let lease = session.send(ClientMessage::Adopt(SessionAdopt {
+        lock_id,
+        ttl: long,
+        attempt: 1,
+        max_hold: None,
+    }));
     assert!(session.granted(lease).await.1.0 < Instant::now() + limit);
     session.send(ClientMessage::Renew(SessionRenew { lease, ttl: long, downgrade: false }));
     assert!(session.renewed(lease).await.0 < Instant::now() + limit);
@@ -59,9 +84,17 @@ async fn a_shortened_adoption_needs_no_additional_keep_alives() {
     let cluster = Cluster::start(1);
     let old = Proxy::start_all_voting(&cluster, &[]).await;
     let new = Proxy::start_all_voting(&cluster, &["--limits-max-ttl", "4s"]).await;
-    let lock_id = granted(&mut old.client().await, AcquireRequest { ttl: seconds(280), ..request_for("a") }).await.lock_id;
+    let lock_id =
+        granted(&mut old.client().await, AcquireRequest { ttl: seconds(280), ..request_for("a") })
+            .await
+            .lock_id;
     let mut session = RawSession::open(&new).await;
-    session.send(ClientMessage::Adopt(SessionAdopt { lock_id, ttl: seconds(280), attempt: 1, max_hold: None }));
+    session.send(ClientMessage::Adopt(SessionAdopt {
+        lock_id,
+        ttl: seconds(280),
+        attempt: 1,
+        max_hold: None,
+    }));
     loop {
         match session.next().await.unwrap().unwrap().message.unwrap() {
             ProxyMessage::Renewed(_) => break,
@@ -87,7 +120,9 @@ async fn adopted_lease_keeps_its_token_and_the_old_session_cannot_release_it() {
     let mut client = proxies[0].client().await;
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::NotHeld);
     contended(&mut client, request_for("a")).await;
-    assert!(is_held(&mut client, &adopted.lock_id).await && !is_held(&mut client, &held.lock_id).await);
+    assert!(
+        is_held(&mut client, &adopted.lock_id).await && !is_held(&mut client, &held.lock_id).await
+    );
     assert!(cluster.nodes.iter().all(|node| node.keys().len() == 1));
     new.renewed(adopted.lease).await;
     new.release(adopted.lease);
@@ -109,7 +144,8 @@ async fn old_session_reports_an_adopted_lease_as_lost() {
 async fn unary_lease_can_be_adopted_and_keeps_its_owner() {
     let (_cluster, proxies, [_, mut new]) = start_two_sessions().await;
     let mut client = proxies[0].client().await;
-    let held = granted(&mut client, AcquireRequest { owner: "me".to_owned(), ..request_for("a") }).await;
+    let held =
+        granted(&mut client, AcquireRequest { owner: "me".to_owned(), ..request_for("a") }).await;
     let adopted = new.adopt(&held.lock_id, 1);
     new.granted(adopted).await;
     let holder = contended(&mut proxies[1].client().await, request_for("a")).await;
@@ -149,11 +185,16 @@ async fn partial_adoption_can_be_retried_only_with_a_higher_attempt() {
     for node in &cluster.nodes[..3] {
         node.resume();
     }
-    until("all nodes to answer", || async { (proxies[1].nodes().await.voting == 5).then_some(()) }).await;
+    until("all nodes to answer", || async { (proxies[1].nodes().await.voting == 5).then_some(()) })
+        .await;
     let second = new.adopt(&held.lock_id, 2);
     let (adopted, _) = new.granted(second).await;
     let again = new.adopt(&held.lock_id, 2);
-    assert_eq!(new.lost(again).await.reason(), SessionLossReason::NotHeld, "not twice by the same number");
+    assert_eq!(
+        new.lost(again).await.reason(),
+        SessionLossReason::NotHeld,
+        "not twice by the same number"
+    );
     assert!(is_held(&mut proxies[0].client().await, &adopted.lock_id).await);
     assert_eq!(cluster.keys_on(&[0, 1, 2, 3, 4]).len(), 5);
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use redlockd::proto::session_request::Message as ClientMessage;
 use redlockd::proto::session_response::Message as ProxyMessage;
 use redlockd::proto::{
-    AcquireRequest, SessionAcquire, SessionAdopt, SessionClose, SessionGranted, SessionKeepAlive, SessionLost, SessionOpen,
-    SessionRelease, SessionRequest, SessionResponse,
+    AcquireRequest, SessionAcquire, SessionAdopt, SessionClose, SessionGranted, SessionKeepAlive,
+    SessionLost, SessionOpen, SessionRelease, SessionRequest, SessionResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -39,18 +39,29 @@ impl RawSession {
     /// Opens a session stream whose first message has sequence number `seq + 1`.
     pub async fn open_after_seq(proxy: &Proxy, seq: u64) -> Self {
         let (requests, messages) = mpsc::unbounded_channel();
-        let messages = futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
-            Some((messages.recv().await?, messages))
-        });
+        let messages =
+            futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
+                Some((messages.recv().await?, messages))
+            });
         let responses = proxy.client().await.session(messages).await.unwrap().into_inner();
         Self { seq, requests: Some(requests), responses, sent: BTreeMap::new(), unread: Vec::new() }
     }
 
-    pub async fn open_with(proxy: &Proxy, seq: u64, open: SessionOpen) -> (Self, redlockd::proto::SessionOpened) {
+    pub async fn open_with(
+        proxy: &Proxy,
+        seq: u64,
+        open: SessionOpen,
+    ) -> (Self, redlockd::proto::SessionOpened) {
         let mut session = Self::open_after_seq(proxy, seq).await;
         session.send(ClientMessage::Open(open));
         let opened = session
-            .find(|response| if let ProxyMessage::Opened(opened) = response { Some(opened.clone()) } else { None })
+            .find(|response| {
+                if let ProxyMessage::Opened(opened) = response {
+                    Some(opened.clone())
+                } else {
+                    None
+                }
+            })
             .await;
         (session, opened)
     }
@@ -85,7 +96,12 @@ impl RawSession {
 
     pub fn adopt(&mut self, lock_id: &str, attempt: u32) -> u64 {
         let ttl = seconds(10);
-        self.send(ClientMessage::Adopt(SessionAdopt { lock_id: lock_id.to_owned(), ttl, attempt, max_hold: None }))
+        self.send(ClientMessage::Adopt(SessionAdopt {
+            lock_id: lock_id.to_owned(),
+            ttl,
+            attempt,
+            max_hold: None,
+        }))
     }
 
     pub fn close(&mut self) {
@@ -103,20 +119,34 @@ impl RawSession {
         if !self.unread.is_empty() {
             return Ok(Some(self.unread.remove(0)));
         }
-        tokio::time::timeout(TEST_TIMEOUT, self.responses.message()).await.expect("a message, or an end")
+        tokio::time::timeout(TEST_TIMEOUT, self.responses.message())
+            .await
+            .expect("a message, or an end")
     }
 
     /// Waits for the first response for which `select` returns `Some`, and returns that value and
     /// the response. Buffers other responses and sends keep-alives meanwhile.
-    pub async fn find_at<T>(&mut self, select: impl Fn(&ProxyMessage) -> Option<T>) -> (T, SessionResponse) {
-        if let Some(at) = self.unread.iter().position(|response| select(response.message.as_ref().unwrap()).is_some()) {
+    pub async fn find_at<T>(
+        &mut self,
+        select: impl Fn(&ProxyMessage) -> Option<T>,
+    ) -> (T, SessionResponse) {
+        if let Some(at) = self
+            .unread
+            .iter()
+            .position(|response| select(response.message.as_ref().unwrap()).is_some())
+        {
             let response = self.unread.remove(at);
             return (select(response.message.as_ref().unwrap()).unwrap(), response);
         }
         let began = Instant::now();
         loop {
-            let next = tokio::time::timeout(Duration::from_millis(100), self.responses.message()).await;
-            assert!(began.elapsed() < TEST_TIMEOUT, "it did not come; there were {:?}", self.unread);
+            let next =
+                tokio::time::timeout(Duration::from_millis(100), self.responses.message()).await;
+            assert!(
+                began.elapsed() < TEST_TIMEOUT,
+                "it did not come; there were {:?}",
+                self.unread
+            );
             match next {
                 Err(_) => self.keep_alive(),
                 Ok(response) => {
@@ -138,7 +168,9 @@ impl RawSession {
     pub async fn granted(&mut self, lease: u64) -> (SessionGranted, LeaseExpiry) {
         let select = |response: &ProxyMessage| match response {
             ProxyMessage::Granted(granted) if granted.lease == lease => Some(granted.clone()),
-            ProxyMessage::Contended(contended) if contended.acquire == lease => panic!("{contended:?}"),
+            ProxyMessage::Contended(contended) if contended.acquire == lease => {
+                panic!("{contended:?}")
+            }
             ProxyMessage::Failed(failed) if failed.request == lease => panic!("{failed:?}"),
             ProxyMessage::Lost(lost) if lost.lease == lease => panic!("{lost:?}"),
             _ => None,
@@ -150,8 +182,16 @@ impl RawSession {
 
     /// Computes a lease's expiry as the send time of the acknowledged message plus `since_ack` and
     /// `validity`, as the protobuf schema specifies.
-    pub fn expiry(&self, response: &SessionResponse, validity: Option<prost_types::Duration>) -> LeaseExpiry {
-        LeaseExpiry(self.sent[&response.acked_seq] + std_duration(response.since_ack) + std_duration(validity))
+    pub fn expiry(
+        &self,
+        response: &SessionResponse,
+        validity: Option<prost_types::Duration>,
+    ) -> LeaseExpiry {
+        LeaseExpiry(
+            self.sent[&response.acked_seq]
+                + std_duration(response.since_ack)
+                + std_duration(validity),
+        )
     }
 
     pub async fn take(&mut self, name: &str, ttl_ms: u64) -> (SessionGranted, LeaseExpiry) {
@@ -204,7 +244,9 @@ impl RawSession {
     /// Waits for message `seq` to fail, and returns the gRPC code and error message.
     pub async fn failed(&mut self, seq: u64) -> (i32, String) {
         self.find(|response| match response {
-            ProxyMessage::Failed(failed) if failed.request == seq => Some((failed.code as i32, failed.message.clone())),
+            ProxyMessage::Failed(failed) if failed.request == seq => {
+                Some((failed.code as i32, failed.message.clone()))
+            }
             _ => None,
         })
         .await

@@ -19,7 +19,10 @@ async fn externally_deleted_key_is_reported_as_lost() {
     }
     let lost = session.lost(held.lease).await;
     assert_eq!(lost.reason(), SessionLossReason::NotHeld);
-    assert_eq!(proxy.metric(r#"redlock_leases_lost_total{reason="not_held_by_quorum"}"#).await, 1.0);
+    assert_eq!(
+        proxy.metric(r#"redlock_leases_lost_total{reason="not_held_by_quorum"}"#).await,
+        1.0
+    );
 }
 
 #[tokio::test]
@@ -39,7 +42,11 @@ async fn lease_without_a_quorum_is_at_risk_and_then_lost_before_expiry() {
     assert_eq!(lost.reason(), SessionLossReason::NoQuorum);
     assert!(at_risk < now && now < end.0, "{:?} too late", now - end.0);
     // The drift allowance is recomputed from a later message, hence the tolerance.
-    assert!(reported_expiry.0 <= end.0 + std::time::Duration::from_millis(3), "{:?} later", reported_expiry.0 - end.0);
+    assert!(
+        reported_expiry.0 <= end.0 + std::time::Duration::from_millis(3),
+        "{:?} later",
+        reported_expiry.0 - end.0
+    );
 }
 
 #[tokio::test]
@@ -74,7 +81,10 @@ async fn lease_is_lost_at_max_hold() {
     let lost = session.lost(lease).await;
     assert_eq!(lost.reason(), SessionLossReason::MaxHold);
     assert!(Instant::now() < began + TEST_TIMEOUT);
-    until("it to end", || async { cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(()) }).await;
+    until("it to end", || async {
+        cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(())
+    })
+    .await;
     assert!(began.elapsed() > std::time::Duration::from_secs(4));
 }
 
@@ -85,7 +95,10 @@ async fn lease_is_not_renewed_without_keep_alives() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut session = RawSession::open(&proxy).await;
     let (held, _) = session.take("a", 3_000).await;
-    until("the lease to end", || async { cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(()) }).await;
+    until("the lease to end", || async {
+        cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(())
+    })
+    .await;
     let lost = session.lost(held.lease).await;
     assert_eq!(lost.reason(), SessionLossReason::NoKeepAlive, "{lost:?}");
     assert_eq!(proxy.metric(r#"redlock_leases_lost_total{reason="no_keep_alive"}"#).await, 1.0);

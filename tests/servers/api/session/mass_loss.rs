@@ -24,10 +24,17 @@ struct ObservedLease {
 
 /// Acquires `count` leases in one session, injects a fault, and reads responses until all are
 /// reported lost.
-async fn hold_until_lost(proxy: &Proxy, count: usize, inject_fault: impl FnOnce()) -> Vec<ObservedLease> {
+async fn hold_until_lost(
+    proxy: &Proxy,
+    count: usize,
+    inject_fault: impl FnOnce(),
+) -> Vec<ObservedLease> {
     let mut session = RawSession::open(proxy).await;
-    let asked: Vec<u64> =
-        (0..count).map(|n| session.acquire(AcquireRequest { ttl: seconds(TTL), ..request_for(&format!("n{n}")) })).collect();
+    let asked: Vec<u64> = (0..count)
+        .map(|n| {
+            session.acquire(AcquireRequest { ttl: seconds(TTL), ..request_for(&format!("n{n}")) })
+        })
+        .collect();
     let mut held = BTreeMap::new();
     for seq in asked {
         let (granted, end) = session.granted(seq).await;
@@ -36,7 +43,8 @@ async fn hold_until_lost(proxy: &Proxy, count: usize, inject_fault: impl FnOnce(
     proxy.idle().await;
     inject_fault();
     while held.values().any(|lease| lease.lost.is_none()) {
-        let Ok(response) = tokio::time::timeout(Duration::from_secs(1), session.next()).await else {
+        let Ok(response) = tokio::time::timeout(Duration::from_secs(1), session.next()).await
+        else {
             session.keep_alive();
             continue;
         };
@@ -44,10 +52,13 @@ async fn hold_until_lost(proxy: &Proxy, count: usize, inject_fault: impl FnOnce(
         match response.message.as_ref().unwrap() {
             // This renewal was in flight when the fault was injected.
             ProxyMessage::Renewed(renewed) => {
-                held.get_mut(&renewed.lease).unwrap().end = session.expiry(&response, renewed.validity).0;
+                held.get_mut(&renewed.lease).unwrap().end =
+                    session.expiry(&response, renewed.validity).0;
             }
             ProxyMessage::AtRisk(risk) => held.get_mut(&risk.lease).unwrap().at_risk = Some(now),
-            ProxyMessage::Lost(lost) => held.get_mut(&lost.lease).unwrap().lost = Some((now, lost.reason())),
+            ProxyMessage::Lost(lost) => {
+                held.get_mut(&lost.lease).unwrap().lost = Some((now, lost.reason()))
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -56,17 +67,28 @@ async fn hold_until_lost(proxy: &Proxy, count: usize, inject_fault: impl FnOnce(
 
 /// Asserts that every lease was reported lost with `reason` before it expired. Returns the number
 /// of leases.
-fn assert_reported_before_expiry(leases: Vec<ObservedLease>, reason: SessionLossReason, at_risk_first: bool) -> usize {
+fn assert_reported_before_expiry(
+    leases: Vec<ObservedLease>,
+    reason: SessionLossReason,
+    at_risk_first: bool,
+) -> usize {
     for lease in &leases {
         let (lost, why) = lease.lost.unwrap();
         assert_eq!(why, reason);
-        assert!(lost < lease.end, "the loss was reported {:?} after the lease ended", lost - lease.end);
+        assert!(
+            lost < lease.end,
+            "the loss was reported {:?} after the lease ended",
+            lost - lease.end
+        );
         if at_risk_first {
             assert!(lease.at_risk.expect("a word of risk") <= lost);
         }
     }
     let least = leases.iter().map(|lease| lease.end - lease.lost.unwrap().0).min().unwrap();
-    println!("{} leases lost ({reason:?}): reported at least {least:?} before they ended", leases.len());
+    println!(
+        "{} leases lost ({reason:?}): reported at least {least:?} before they ended",
+        leases.len()
+    );
     leases.len()
 }
 
@@ -78,7 +100,8 @@ async fn a_thousand_lost_leases_are_all_reported_before_expiry() {
         let leases = hold_until_lost(&proxy, 334, || {
             for node in &cluster.nodes[..3] {
                 let keys = node.keys();
-                let command: Vec<&str> = ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+                let command: Vec<&str> =
+                    ["DEL"].into_iter().chain(keys.iter().map(String::as_str)).collect();
                 assert_eq!(node.cli(&command).trim(), "334");
             }
         });
@@ -90,13 +113,15 @@ async fn a_thousand_lost_leases_are_all_reported_before_expiry() {
         let urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
         let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[]).await;
         proxy.ready().await;
-        let leases = hold_until_lost(&proxy, 333, || gates[..3].iter().for_each(FaultGate::hold_requests));
+        let leases =
+            hold_until_lost(&proxy, 333, || gates[..3].iter().for_each(FaultGate::hold_requests));
         assert_reported_before_expiry(leases.await, SessionLossReason::NoQuorum, true)
     };
     let down = async {
         let mut cluster = Cluster::start(5);
         let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-        let leases = hold_until_lost(&proxy, 333, || cluster.nodes[..3].iter_mut().for_each(Redis::kill));
+        let leases =
+            hold_until_lost(&proxy, 333, || cluster.nodes[..3].iter_mut().for_each(Redis::kill));
         assert_reported_before_expiry(leases.await, SessionLossReason::NoQuorum, true)
     };
     let (deleted, cut, down) = tokio::join!(deleted, cut, down);

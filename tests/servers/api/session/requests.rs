@@ -3,7 +3,8 @@
 use redlockd::proto::session_request::Message as ClientMessage;
 use redlockd::proto::session_response::Message as ProxyMessage;
 use redlockd::proto::{
-    AcquireRequest, ReleaseOutcome, SessionAcquire, SessionCancel, SessionOpen, SessionRenew, SessionRequest,
+    AcquireRequest, ReleaseOutcome, SessionAcquire, SessionCancel, SessionOpen, SessionRenew,
+    SessionRequest,
 };
 use tonic::Code;
 
@@ -38,11 +39,14 @@ async fn one_stream_carries_many_acquires_and_releases() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut session = RawSession::open(&proxy).await;
-    let acquires: Vec<u64> = (0..500).map(|n| session.acquire(request_for(&format!("n{n}")))).collect();
+    let acquires: Vec<u64> =
+        (0..500).map(|n| session.acquire(request_for(&format!("n{n}")))).collect();
     let mut tokens = Vec::new();
     for seq in acquires {
         let (granted, _) = session.granted(seq).await;
-        let redlockd::proto::session_granted::Fencing::FencingToken(token) = granted.fencing.unwrap() else {
+        let redlockd::proto::session_granted::Fencing::FencingToken(token) =
+            granted.fencing.unwrap()
+        else {
             panic!("no token")
         };
         tokens.push(token);
@@ -55,8 +59,14 @@ async fn one_stream_carries_many_acquires_and_releases() {
         assert_eq!(session.released(lease).await, ReleaseOutcome::Released);
     }
     cluster.wait_for_no_keys().await;
-    assert_eq!(proxy.metric(r#"redlock_requests_total{rpc="Acquire",outcome="granted"}"#).await, 500.0);
-    assert_eq!(proxy.metric(r#"redlock_requests_total{rpc="Release",outcome="released"}"#).await, 500.0);
+    assert_eq!(
+        proxy.metric(r#"redlock_requests_total{rpc="Acquire",outcome="granted"}"#).await,
+        500.0
+    );
+    assert_eq!(
+        proxy.metric(r#"redlock_requests_total{rpc="Release",outcome="released"}"#).await,
+        500.0
+    );
 }
 
 #[tokio::test]
@@ -73,7 +83,10 @@ async fn held_lock_is_contended_and_a_waiter_gets_it_on_release() {
         })
         .await;
     let waits = other.acquire(AcquireRequest { wait: seconds(60), ..request_for("a") });
-    until("somebody to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("somebody to wait", || async {
+        (proxy.metric("redlock_waiters").await == 1.0).then_some(())
+    })
+    .await;
     one.release(held.lease);
     let (granted, _) = other.granted(waits).await;
     assert_eq!(granted.lease, waits);
@@ -86,10 +99,16 @@ async fn cancelled_acquire_leaves_the_queue_and_no_keys() {
     let mut session = RawSession::open(&proxy).await;
     let (held, _) = session.take("a", 10_000).await;
     let waits = session.acquire(AcquireRequest { wait: seconds(60), ..request_for("a") });
-    until("somebody to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("somebody to wait", || async {
+        (proxy.metric("redlock_waiters").await == 1.0).then_some(())
+    })
+    .await;
     session.send(ClientMessage::Cancel(SessionCancel { acquire: waits }));
     assert_eq!(session.failed(waits).await.0, Code::Cancelled as i32);
-    until("nobody to wait", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) }).await;
+    until("nobody to wait", || async {
+        (proxy.metric("redlock_waiters").await == 0.0).then_some(())
+    })
+    .await;
     session.release(held.lease);
     session.released(held.lease).await;
     cluster.wait_for_no_keys().await;
@@ -105,14 +124,24 @@ async fn invalid_messages_fail_without_ending_the_stream() {
     let (code, words) = session.failed(seq).await;
     assert_eq!(code, invalid);
     assert_contains(&words, &["name", "'\\n' at byte 1"]);
-    let seq = session.send(ClientMessage::Acquire(SessionAcquire { request: Some(request_for("a")), max_hold: millis(9) }));
+    let seq = session.send(ClientMessage::Acquire(SessionAcquire {
+        request: Some(request_for("a")),
+        max_hold: millis(9),
+    }));
     assert_contains(&session.failed(seq).await.1, &["max_hold", "9ms", "10ms"]);
     let request = AcquireRequest { min_validity: millis(501), ..request_for("a") };
-    let seq = session.send(ClientMessage::Acquire(SessionAcquire { request: Some(request), max_hold: millis(500) }));
+    let seq = session.send(ClientMessage::Acquire(SessionAcquire {
+        request: Some(request),
+        max_hold: millis(500),
+    }));
     assert_contains(&session.failed(seq).await.1, &["max_hold", "500ms", "501 ms"]);
     let seq = session.send(ClientMessage::Open(SessionOpen::default()));
     assert_contains(&session.failed(seq).await.1, &["open", "first message"]);
-    let seq = session.send(ClientMessage::Renew(SessionRenew { lease: 77, ttl: None, ..Default::default() }));
+    let seq = session.send(ClientMessage::Renew(SessionRenew {
+        lease: 77,
+        ttl: None,
+        ..Default::default()
+    }));
     assert_eq!(session.failed(seq).await.0, Code::NotFound as i32);
     let seq = session.adopt("nonsense", 1);
     assert_contains(&session.failed(seq).await.1, &["lock_id"]);
@@ -144,7 +173,11 @@ async fn explicit_renewal_changes_the_ttl() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut session = RawSession::open(&proxy).await;
     let (held, end) = session.take("a", 10_000).await;
-    session.send(ClientMessage::Renew(SessionRenew { lease: held.lease, ttl: seconds(60), ..Default::default() }));
+    session.send(ClientMessage::Renew(SessionRenew {
+        lease: held.lease,
+        ttl: seconds(60),
+        ..Default::default()
+    }));
     let renewed = session.renewed(held.lease).await;
     assert!(renewed.0 > end.0 + std::time::Duration::from_secs(40));
     assert!(cluster.nodes[0].pttl("a").unwrap() > 40_000);

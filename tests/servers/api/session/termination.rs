@@ -8,7 +8,10 @@ use super::client::RawSession;
 use crate::support::*;
 
 async fn wait_for_no_sessions(proxy: &Proxy) {
-    until("the session to be over", || async { (proxy.metric("redlock_sessions").await == 0.0).then_some(()) }).await;
+    until("the session to be over", || async {
+        (proxy.metric("redlock_sessions").await == 0.0).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -42,12 +45,19 @@ async fn half_close_releases_every_lease() {
 async fn half_close_releases_nothing_with_explicit_close() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut session, _) =
-        RawSession::open_with(&proxy, 0, SessionOpen { explicit_close: true, ..SessionOpen::default() }).await;
+    let (mut session, _) = RawSession::open_with(
+        &proxy,
+        0,
+        SessionOpen { explicit_close: true, ..SessionOpen::default() },
+    )
+    .await;
     let (held, _) = session.take("a", 240_000).await;
     session.half_close();
     wait_for_no_sessions(&proxy).await;
-    assert!(is_held(&mut proxy.client().await, &held.lock_id).await, "its client may still be using it");
+    assert!(
+        is_held(&mut proxy.client().await, &held.lock_id).await,
+        "its client may still be using it"
+    );
 }
 
 /// tonic presents a cancelled call to the server like a clean end of the stream, so the proxy must
@@ -59,14 +69,23 @@ async fn a_cancelled_call_releases_nothing_and_renews_nothing() {
     let mut session = RawSession::open(&proxy).await;
     let (held, _) = session.take("a", 5_000).await;
     let waits = session.acquire(AcquireRequest { wait: seconds(60), ..request_for("a") });
-    until("somebody to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("somebody to wait", || async {
+        (proxy.metric("redlock_waiters").await == 1.0).then_some(())
+    })
+    .await;
     drop(session);
     wait_for_no_sessions(&proxy).await;
     assert_eq!(proxy.metric("redlock_waiters").await, 0.0, "acquire {waits} is given up");
-    assert!(is_held(&mut proxy.client().await, &held.lock_id).await, "its client may still be using it");
+    assert!(
+        is_held(&mut proxy.client().await, &held.lock_id).await,
+        "its client may still be using it"
+    );
     assert_eq!(proxy.metric_sum("redlock_requests_total", "rpc=\"Release\"").await, 0.0);
     // Without renewals, the lease expires.
-    until("the lease to end", || async { cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(()) }).await;
+    until("the lease to end", || async {
+        cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -99,11 +118,15 @@ async fn reattached_session_keeps_its_leases() {
     assert!(resumed.resumed);
     assert_eq!((&resumed.session_id, resumed.leases.len()), (&opened.session_id, 1));
     assert_eq!((resumed.leases[0].lease, &resumed.leases[0].lock_id), (held.lease, &held.lock_id));
-    assert_eq!(resumed.leases[0].validity, None, "validity is reported only after the next renewal");
+    assert_eq!(
+        resumed.leases[0].validity, None,
+        "validity is reported only after the next renewal"
+    );
     session.renewed(held.lease).await;
 
     // A second stream takes it from the first.
-    let (mut second, resumed) = RawSession::open_with(&proxy, session.last_seq() + 1_000, back).await;
+    let (mut second, resumed) =
+        RawSession::open_with(&proxy, session.last_seq() + 1_000, back).await;
     assert!(resumed.resumed);
     let status = loop {
         match session.next().await {
@@ -132,7 +155,8 @@ async fn reattach_splits_a_large_lease_list_across_messages() {
     for first in (0..MANY).step_by(1_000) {
         let name = |number| format!("{number}{}", "x".repeat(500));
         let ask = |number| AcquireRequest { ttl: seconds(240), ..request_for(&name(number)) };
-        let asked: Vec<u64> = (first..first + 1_000).map(|number| session.acquire(ask(number))).collect();
+        let asked: Vec<u64> =
+            (first..first + 1_000).map(|number| session.acquire(ask(number))).collect();
         for seq in asked {
             session.granted(seq).await;
         }
@@ -144,7 +168,9 @@ async fn reattach_splits_a_large_lease_list_across_messages() {
     let mut listed = resumed.leases.len();
     while resumed.more {
         let response = session.next().await.unwrap().unwrap();
-        let Some(ProxyMessage::Opened(opened)) = response.message else { panic!("{response:?} in between") };
+        let Some(ProxyMessage::Opened(opened)) = response.message else {
+            panic!("{response:?} in between")
+        };
         listed += opened.leases.len();
         resumed = opened;
     }
@@ -157,12 +183,19 @@ async fn reattach_splits_a_large_lease_list_across_messages() {
 async fn session_ends_when_the_reattach_period_expires() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut session, _) =
-        RawSession::open_with(&proxy, 0, SessionOpen { reattach: millis(500), ..SessionOpen::default() }).await;
+    let (mut session, _) = RawSession::open_with(
+        &proxy,
+        0,
+        SessionOpen { reattach: millis(500), ..SessionOpen::default() },
+    )
+    .await;
     session.take("a", 2_000).await;
     drop(session);
     wait_for_no_sessions(&proxy).await;
-    until("the lease to end", || async { cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(()) }).await;
+    until("the lease to end", || async {
+        cluster.nodes.iter().all(|node| node.keys().is_empty()).then_some(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -170,7 +203,8 @@ async fn draining_proxy_notifies_the_session_and_renews_until_adoption() {
     let cluster = Cluster::start(5);
     let mut proxy = Proxy::start_all_voting(&cluster, &["--drain-timeout", "60s"]).await;
     let other = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut session, mut elsewhere) = (RawSession::open(&proxy).await, RawSession::open(&other).await);
+    let (mut session, mut elsewhere) =
+        (RawSession::open(&proxy).await, RawSession::open(&other).await);
     let (held, _) = session.take("a", 10_000).await;
     proxy.process.signal(nix::sys::signal::Signal::SIGTERM);
     session.find(|response| matches!(response, ProxyMessage::Draining(_)).then_some(())).await;

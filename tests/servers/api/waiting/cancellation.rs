@@ -18,7 +18,10 @@ fn waiting(name: &str) -> AcquireRequest {
 }
 
 async fn until_waiting(proxy: &Proxy, count: f64) {
-    until("the expected number of waiters", || async { (proxy.metric("redlock_waiters").await == count).then_some(()) }).await;
+    until("the expected number of waiters", || async {
+        (proxy.metric("redlock_waiters").await == count).then_some(())
+    })
+    .await;
 }
 
 /// Waits until there are no waiters, keys, tasks, in-flight requests or subscriptions.
@@ -27,16 +30,23 @@ async fn wait_for_cleanup(cluster: &Cluster, proxy: &Proxy) {
     proxy.idle().await;
     cluster.wait_for_no_keys().await;
     for gauge in ["redlock_tasks", "redlock_inflight_requests"] {
-        until("no work to be left", || async { (proxy.metric(gauge).await == 0.0).then_some(()) }).await;
+        until("no work to be left", || async { (proxy.metric(gauge).await == 0.0).then_some(()) })
+            .await;
     }
-    until("nobody to be listened to", || async { (proxy.metric_sum("redlock_node_listening", "").await == 0.0).then_some(()) })
-        .await;
+    until("nobody to be listened to", || async {
+        (proxy.metric_sum("redlock_node_listening", "").await == 0.0).then_some(())
+    })
+    .await;
 }
 
 /// Returns the lock name for a waiter. Even-numbered waiters share ten names, and odd-numbered ones
 /// each have their own.
 fn name(number: usize) -> String {
-    if number.is_multiple_of(2) { format!("shared/{}", number % 20) } else { format!("own/{number}") }
+    if number.is_multiple_of(2) {
+        format!("shared/{}", number % 20)
+    } else {
+        format!("own/{number}")
+    }
 }
 
 /// Five thousand clients wait for held locks and cancel at random times.
@@ -50,7 +60,14 @@ async fn cancelled_waiters_leak_no_keys_or_memory() {
     let mut holder = proxy.client().await;
     let mut held = Vec::new();
     for name in (0..WAITERS).map(name).collect::<std::collections::BTreeSet<_>>() {
-        held.push(granted(&mut holder, AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for(&name) }).await.lock_id);
+        held.push(
+            granted(
+                &mut holder,
+                AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for(&name) },
+            )
+            .await
+            .lock_id,
+        );
     }
     let round = async |rng: &mut StdRng| {
         let mut channels = Vec::new();
@@ -62,7 +79,9 @@ async fn cancelled_waiters_leak_no_keys_or_memory() {
                 let mut client = LockServiceClient::new(channels[number % CONNECTIONS].clone());
                 let cancel_after_ms = rng.random_range(0..3_000);
                 let request = waiting(&name(number));
-                tokio::spawn(async move { timeout(Duration::from_millis(cancel_after_ms), client.acquire(request)).await })
+                tokio::spawn(async move {
+                    timeout(Duration::from_millis(cancel_after_ms), client.acquire(request)).await
+                })
             })
             .collect();
         for waiter in waiters {
@@ -98,12 +117,20 @@ async fn waiters_on_dead_connections_are_removed() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut holder = proxy.client().await;
-    let held = granted(&mut holder, AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for("orders/42") }).await;
+    let held = granted(
+        &mut holder,
+        AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), ..request_for("orders/42") },
+    )
+    .await;
     let port = proxy.url().rsplit_once(':').unwrap().1.parse().unwrap();
     let mut machines = Vec::new();
     for _ in 0..MACHINES {
         let gate = FaultGate::in_front_of(port).await;
-        let channel: Channel = Endpoint::from_shared(format!("http://{}", gate.address)).unwrap().connect().await.unwrap();
+        let channel: Channel = Endpoint::from_shared(format!("http://{}", gate.address))
+            .unwrap()
+            .connect()
+            .await
+            .unwrap();
         let waiters: Vec<_> = (0..WAITERS)
             .map(|_| {
                 let mut client = LockServiceClient::new(channel.clone());

@@ -5,7 +5,9 @@ use std::time::Duration;
 use redlockd::proto::get_response::State;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::renew_response::Outcome as Renewal;
-use redlockd::proto::{AcquireRequest, GetRequest, ListRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest};
+use redlockd::proto::{
+    AcquireRequest, GetRequest, ListRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest,
+};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -33,16 +35,24 @@ async fn names(client: &mut LockServiceClient<Channel>) -> Vec<String> {
 /// counter.
 async fn with_either_counter<F: Future<Output = ()>>(work: impl Fn([Proxy; 2]) -> F) {
     let cluster = Cluster::start(3);
-    work([Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await]).await;
+    work([
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ])
+    .await;
     let cluster = Cluster::start(3);
     for node in &cluster.nodes {
-        let record = node.cli(&["GET", "redlockd:member"]).replace("counter=designated", "counter=quorum");
+        let record =
+            node.cli(&["GET", "redlockd:member"]).replace("counter=designated", "counter=quorum");
         node.cli(&["SET", "redlockd:member", &record]);
         node.cli(&["HSET", "redlockd:fence:buckets", "base", "1"]);
     }
     let proxy = async || {
-        let proxy = Proxy::start_without_counter_server(&cluster.urls(), &["--fencing-counter", "quorum"]).await;
-        until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
+        let proxy =
+            Proxy::start_without_counter_server(&cluster.urls(), &["--fencing-counter", "quorum"])
+                .await;
+        until("every node to vote", || async { (proxy.nodes().await.voting == 3).then_some(()) })
+            .await;
         proxy
     };
     work([proxy().await, proxy().await]).await;
@@ -64,7 +74,10 @@ async fn multi_key_acquire_is_atomic() {
         }
         assert_eq!(contended(&mut elsewhere, multi_key_request(&["d", "b", "c"])).await.name, "c");
         assert_eq!(names(&mut elsewhere).await, ["a", "c"], "nothing is left of the others");
-        assert!(matches!(renew(&mut elsewhere, &both.lock_id, seconds(250)).await, Renewal::Renewed(_)));
+        assert!(matches!(
+            renew(&mut elsewhere, &both.lock_id, seconds(250)).await,
+            Renewal::Renewed(_)
+        ));
         assert!(is_held(&mut elsewhere, &both.lock_id).await);
         assert_eq!(release(&mut elsewhere, &both.lock_id).await, ReleaseOutcome::Released);
         assert_eq!(release(&mut client, &both.lock_id).await, ReleaseOutcome::NotHeld);
@@ -96,24 +109,37 @@ async fn losing_one_key_loses_the_lease_and_keeps_the_rest_until_release() {
 #[tokio::test]
 async fn multi_key_waiters_do_not_starve_or_deadlock() {
     let cluster = Cluster::start(3);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let mut crowd = tokio::task::JoinSet::new();
     for (number, name) in ["a", "b", "c", "a", "b", "c"].into_iter().enumerate() {
         let mut client = proxies[number % 2].client().await;
         crowd.spawn(async move {
             loop {
-                let lease = granted(&mut client, AcquireRequest { wait: seconds(100), ..request_for(name) }).await;
+                let lease = granted(
+                    &mut client,
+                    AcquireRequest { wait: seconds(100), ..request_for(name) },
+                )
+                .await;
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 release(&mut client, &lease.lock_id).await;
             }
         });
     }
     let mut together = tokio::task::JoinSet::new();
-    for (number, names) in [["a", "b", "c"], ["c", "b", "a"], ["b", "c", "a"]].into_iter().enumerate() {
+    for (number, names) in
+        [["a", "b", "c"], ["c", "b", "a"], ["b", "c", "a"]].into_iter().enumerate()
+    {
         let mut client = proxies[number % 2].client().await;
         together.spawn(async move {
             for _ in 0..5 {
-                let lease = granted(&mut client, AcquireRequest { wait: seconds(100), ..multi_key_request(&names) }).await;
+                let lease = granted(
+                    &mut client,
+                    AcquireRequest { wait: seconds(100), ..multi_key_request(&names) },
+                )
+                .await;
                 assert!(is_held(&mut client, &lease.lock_id).await);
                 assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
             }
@@ -133,12 +159,19 @@ async fn cancelled_waiter_releases_its_partial_keys() {
     let held = granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("b") }).await;
     let mut waiter = proxy.client().await;
     let waits = tokio::spawn(async move {
-        waiter.acquire(AcquireRequest { wait: seconds(100), ..multi_key_request(&["a", "b", "c"]) }).await
+        waiter
+            .acquire(AcquireRequest { wait: seconds(100), ..multi_key_request(&["a", "b", "c"]) })
+            .await
     });
-    until("the waiter keeps the first", || async { (names(&mut proxy.client().await).await == ["a", "b"]).then_some(()) })
-        .await;
+    until("the waiter keeps the first", || async {
+        (names(&mut proxy.client().await).await == ["a", "b"]).then_some(())
+    })
+    .await;
     waits.abort();
-    until("it is gone", || async { (names(&mut proxy.client().await).await == ["b"]).then_some(()) }).await;
+    until("it is gone", || async {
+        (names(&mut proxy.client().await).await == ["b"]).then_some(())
+    })
+    .await;
     release(&mut client, &held.lock_id).await;
 }
 
@@ -150,21 +183,30 @@ async fn subtree_lock_excludes_descendants_and_exclusive_ancestors() {
         for taken in ["//w/eu", "//w/eu/7", "//w/eu/7/8", "//w"] {
             contended(&mut elsewhere, request_for(taken)).await;
         }
-        contended(&mut elsewhere, AcquireRequest { mode: LockMode::Shared.into(), ..request_for("//w/eu/7") }).await;
+        contended(
+            &mut elsewhere,
+            AcquireRequest { mode: LockMode::Shared.into(), ..request_for("//w/eu/7") },
+        )
+        .await;
         assert_eq!(contended(&mut elsewhere, subtree("//w")).await.name, "//w");
         let mut others = vec![granted(&mut elsewhere, subtree("//w/us")).await];
         for free in ["//w/europe", "//w/eu#1", "//v"] {
             others.push(granted(&mut elsewhere, request_for(free)).await);
         }
         assert_eq!(release(&mut client, &tree.lock_id).await, ReleaseOutcome::Released);
-        let below = granted(&mut elsewhere, AcquireRequest { ttl: seconds(200), ..request_for("//w/eu/7") }).await;
+        let below = granted(
+            &mut elsewhere,
+            AcquireRequest { ttl: seconds(200), ..request_for("//w/eu/7") },
+        )
+        .await;
         assert!(token(&below) > token(&tree));
         let refused = contended(&mut client, subtree("//w/eu")).await;
         assert_eq!(refused.name, "//w/eu", "{refused:?}");
         // A waiter gets it, although others come below all the time.
         let mut waiter = proxy.client().await;
-        let waits =
-            tokio::spawn(async move { granted(&mut waiter, AcquireRequest { wait: seconds(100), ..subtree("//w/eu") }).await });
+        let waits = tokio::spawn(async move {
+            granted(&mut waiter, AcquireRequest { wait: seconds(100), ..subtree("//w/eu") }).await
+        });
         release(&mut elsewhere, &below.lock_id).await;
         waits.await.unwrap();
     })
@@ -193,10 +235,14 @@ async fn invalid_multi_key_requests_name_the_offending_field() {
         (subtree("a"), "name"),
     ] {
         let status = client.acquire(request).await.unwrap_err();
-        assert!(status.code() == Code::InvalidArgument && status.message().contains(field), "{field}: {status:?}");
+        assert!(
+            status.code() == Code::InvalidArgument && status.message().contains(field),
+            "{field}: {status:?}"
+        );
     }
     let tree = granted(&mut client, subtree("//a")).await;
-    let downgrade = RenewRequest { lock_id: tree.lock_id.clone(), downgrade: true, ..RenewRequest::default() };
+    let downgrade =
+        RenewRequest { lock_id: tree.lock_id.clone(), downgrade: true, ..RenewRequest::default() };
     assert_eq!(client.renew(downgrade).await.unwrap_err().code(), Code::FailedPrecondition);
     let kept = ReleaseRequest { lock_id: tree.lock_id, keep_for: seconds(5) };
     assert_eq!(client.release(kept).await.unwrap_err().code(), Code::InvalidArgument);
@@ -211,10 +257,19 @@ async fn cli_supports_multi_key_and_nested_runs() {
     assert_eq!((taken.code, run(&proxy, &["acquire", "b"]).code), (0, 1));
     assert_eq!(run(&proxy, &["release", taken.stdout.trim()]).code, 0);
     // Without nesting support, the inner runs would wait forever for the outer one, or be refused.
-    let inner = format!("{} run --server {url} -n b -- printenv REDLOCK_NAME", env!("CARGO_BIN_EXE_redlockd"));
-    let other = format!("{} run --server {url} -n c -- printenv REDLOCK_NAME", env!("CARGO_BIN_EXE_redlockd"));
+    let inner = format!(
+        "{} run --server {url} -n b -- printenv REDLOCK_NAME",
+        env!("CARGO_BIN_EXE_redlockd")
+    );
+    let other = format!(
+        "{} run --server {url} -n c -- printenv REDLOCK_NAME",
+        env!("CARGO_BIN_EXE_redlockd")
+    );
     let script = format!("{inner} && {other}");
-    let output = redlockd().args(["run", "--server", &url, "--and", "b", "a", "--", "sh", "-c", &script]).output().unwrap();
+    let output = redlockd()
+        .args(["run", "--server", &url, "--and", "b", "a", "--", "sh", "-c", &script])
+        .output()
+        .unwrap();
     assert_eq!(String::from_utf8_lossy(&output.stdout), "a\nb\nc\n", "{output:?}");
     // Variables left over from a `run` that is not an ancestor do not prove that the lock is held.
     let held = run(&proxy, &["acquire", "-q", "--ttl", "200s", "a"]);
@@ -222,7 +277,10 @@ async fn cli_supports_multi_key_and_nested_runs() {
     for run in [&*proxy.process.id().to_string(), "", &format!("{stray}0000000")] {
         let mut late = redlockd();
         late.env("REDLOCK_NAME", "a").env("REDLOCK_MODE", "exclusive").env("REDLOCK_RUN", run);
-        assert_eq!(late.args(["run", "--server", &url, "-nq", "a", "--", "true"]).status().unwrap().code(), Some(1));
+        assert_eq!(
+            late.args(["run", "--server", &url, "-nq", "a", "--", "true"]).status().unwrap().code(),
+            Some(1)
+        );
     }
     assert_eq!(held.code, 0);
     let tree = ["run", "--server", &url, "--subtree", "//w", "--", "sh", "-c"];
@@ -239,7 +297,10 @@ async fn get_reports_locks_above_and_below_a_path() {
         let request = GetRequest { name: name.to_owned(), slots: 0 };
         proxy.client().await.get(request).await.unwrap().into_inner()
     };
-    let below = [granted(&mut client, request_for("//w/eu/7")).await, granted(&mut client, request_for("//w/us")).await];
+    let below = [
+        granted(&mut client, request_for("//w/eu/7")).await,
+        granted(&mut client, request_for("//w/us")).await,
+    ];
     let top = get("//w").await;
     assert!(matches!(top.state, Some(State::Free(_))), "{top:?}");
     assert_eq!((top.leases_below, top.tree), (2, None));

@@ -22,39 +22,73 @@ async fn release(proxy: &Proxy, lock_id: &str) -> proto::ReleaseOutcome {
 #[tokio::test]
 async fn semaphore_admits_one_holder_per_slot() {
     let cluster = Cluster::start(3);
-    let [proxy, other] = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let [proxy, other] = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let (mut client, mut elsewhere) = (proxy.client().await, other.client().await);
     let mut leases = Vec::new();
     for ttl in [200, 100, 200] {
-        leases.push(granted(&mut client, AcquireRequest { ttl: seconds(ttl), ..semaphore_request(3, "pool") }).await);
+        leases.push(
+            granted(
+                &mut client,
+                AcquireRequest { ttl: seconds(ttl), ..semaphore_request(3, "pool") },
+            )
+            .await,
+        );
     }
     leases.sort_by_key(|lease| lease.slot);
     assert_eq!(leases.iter().map(|lease| lease.slot).collect::<Vec<_>>(), [0, 1, 2]);
     let refused = contended(&mut elsewhere, semaphore_request(3, "pool")).await;
-    assert!(std_duration(refused.retry_after) <= Duration::from_secs(100), "the first of them ends: {refused:?}");
+    assert!(
+        std_duration(refused.retry_after) <= Duration::from_secs(100),
+        "the first of them ends: {refused:?}"
+    );
     // A mutex on the name is a semaphore of one, and a slot is a lock by its own name.
     contended(&mut elsewhere, request_for("pool")).await;
     contended(&mut elsewhere, request_for("pool#2")).await;
-    assert_eq!(granted(&mut elsewhere, semaphore_request(4, "pool")).await.slot, 3, "a greater number counts at once");
+    assert_eq!(
+        granted(&mut elsewhere, semaphore_request(4, "pool")).await.slot,
+        3,
+        "a greater number counts at once"
+    );
 
     let get = |slots| GetRequest { name: "pool".to_owned(), slots };
     let response = elsewhere.get(get(5)).await.unwrap().into_inner();
     assert!(matches!(response.state, Some(State::Free(_))));
     assert_eq!(response.holders.iter().map(|holder| holder.slot).collect::<Vec<_>>(), [0, 1, 2, 3]);
-    assert!(matches!(elsewhere.get(get(4)).await.unwrap().into_inner().state, Some(State::Held(_))));
+    assert!(matches!(
+        elsewhere.get(get(4)).await.unwrap().into_inner().state,
+        Some(State::Held(_))
+    ));
 
     assert_eq!(release(&other, &leases[1].lock_id).await, proto::ReleaseOutcome::Released);
-    let renewed =
-        client.renew(proto::RenewRequest { lock_id: leases[2].lock_id.clone(), ttl: seconds(200), ..Default::default() }).await;
-    assert!(matches!(renewed.unwrap().into_inner().outcome, Some(proto::renew_response::Outcome::Renewed(_))));
-    assert_eq!(granted(&mut client, semaphore_request(3, "pool")).await.slot, 1, "the only one that is free");
+    let renewed = client
+        .renew(proto::RenewRequest {
+            lock_id: leases[2].lock_id.clone(),
+            ttl: seconds(200),
+            ..Default::default()
+        })
+        .await;
+    assert!(matches!(
+        renewed.unwrap().into_inner().outcome,
+        Some(proto::renew_response::Outcome::Renewed(_))
+    ));
+    assert_eq!(
+        granted(&mut client, semaphore_request(3, "pool")).await.slot,
+        1,
+        "the only one that is free"
+    );
 }
 
 /// Covers releases at the waiter's proxy and at another proxy.
 #[tokio::test]
 async fn waiter_gets_any_released_slot() {
     let cluster = Cluster::start(3);
-    let [proxy, other] = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let [proxy, other] = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let mut client = proxy.client().await;
     let long = |slots| AcquireRequest { ttl: seconds(200), ..semaphore_request(slots, "pool") };
     let mut held = Vec::new();
@@ -75,7 +109,9 @@ async fn waiter_gets_any_released_slot() {
         .await;
         let freed = held.remove(3);
         assert_eq!(release(through, &freed.lock_id).await, proto::ReleaseOutcome::Released);
-        let Outcome::Granted(next) = waits.await.unwrap() else { panic!("it waits for longer than that") };
+        let Outcome::Granted(next) = waits.await.unwrap() else {
+            panic!("it waits for longer than that")
+        };
         assert_eq!(next.slot, freed.slot);
         held.push(next);
     }
@@ -87,7 +123,11 @@ async fn retry_keeps_its_slot_when_another_is_free() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let asks = |id: u8, attempt| AcquireRequest { request_id: vec![id; 16].into(), attempt, ..semaphore_request(2, "pool") };
+    let asks = |id: u8, attempt| AcquireRequest {
+        request_id: vec![id; 16].into(),
+        attempt,
+        ..semaphore_request(2, "pool")
+    };
     for (round, wait) in [(0, None), (1, seconds(5))] {
         let other = granted(&mut client, asks(round, 1)).await;
         let ours = granted(&mut client, asks(round + 10, 1)).await;
@@ -106,10 +146,14 @@ async fn retry_keeps_its_slot_when_another_is_free() {
 #[tokio::test]
 async fn concurrent_callers_fill_every_slot() {
     let cluster = Cluster::start(3);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let callers = join_all((0..40).map(|caller| proxies[caller % 2].client())).await;
     let wanted = callers.into_iter().map(|mut client| async move {
-        let request = AcquireRequest { ttl: seconds(200), wait: seconds(1), ..semaphore_request(25, "pool") };
+        let request =
+            AcquireRequest { ttl: seconds(200), wait: seconds(1), ..semaphore_request(25, "pool") };
         match client.acquire(request).await.unwrap().into_inner().outcome.unwrap() {
             Outcome::Granted(granted) => Some(granted.slot),
             Outcome::Contended(_) => None,
@@ -144,7 +188,9 @@ async fn too_many_slots_or_too_long_a_name_is_rejected() {
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
     let long = "x".repeat(509);
-    for (request, field) in [(semaphore_request(1_001, "a"), "slots"), (semaphore_request(2, &long), "name")] {
+    for (request, field) in
+        [(semaphore_request(1_001, "a"), "slots"), (semaphore_request(2, &long), "name")]
+    {
         let status = client.acquire(request).await.unwrap_err();
         assert_eq!(status.code(), tonic::Code::InvalidArgument);
         assert!(status.message().contains(field), "{}", status.message());
@@ -157,16 +203,33 @@ async fn too_many_slots_or_too_long_a_name_is_rejected() {
 async fn cli_acquires_and_shows_semaphore_slots() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let run =
-        |args: &[&str]| -> CommandOutput { redlockd().args(args).args(["--server", &proxy.url()]).output().unwrap().into() };
+    let run = |args: &[&str]| -> CommandOutput {
+        redlockd().args(args).args(["--server", &proxy.url()]).output().unwrap().into()
+    };
     let taken = run(&["acquire", "--slots", "2", "job"]);
     assert!(taken.stdout.contains("  slot           "), "{}", taken.stdout);
     let ran = redlockd()
-        .args(["run", "--server", &proxy.url(), "--slots", "2", "-n", "job", "--", "sh", "-c", "echo $REDLOCK_SLOT"])
+        .args([
+            "run",
+            "--server",
+            &proxy.url(),
+            "--slots",
+            "2",
+            "-n",
+            "job",
+            "--",
+            "sh",
+            "-c",
+            "echo $REDLOCK_SLOT",
+        ])
         .output()
         .unwrap();
     let slot = String::from_utf8(ran.stdout).unwrap();
-    assert!(["0\n", "1\n"].contains(&&*slot) && !taken.stdout.contains(&format!("slot           {slot}")), "{slot:?}");
+    assert!(
+        ["0\n", "1\n"].contains(&&*slot)
+            && !taken.stdout.contains(&format!("slot           {slot}")),
+        "{slot:?}"
+    );
     for wrong in ["0", "1001", "many"] {
         assert_eq!(run(&["get", "--slots", wrong, "job"]).code, 64, "{wrong}");
     }

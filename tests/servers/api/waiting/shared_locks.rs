@@ -6,7 +6,10 @@ use redlockd::proto::get_response::State;
 use redlockd::proto::lock_service_client::LockServiceClient;
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::renew_response::Outcome as Renewal;
-use redlockd::proto::{AcquireRequest, ListRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest, RevokeRequest};
+use redlockd::proto::{
+    AcquireRequest, ListRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest,
+    RevokeRequest,
+};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -23,22 +26,38 @@ fn shared(name: &str) -> AcquireRequest {
 #[tokio::test]
 async fn shared_and_exclusive_holders_exclude_each_other() {
     let cluster = Cluster::start(3);
-    let [proxy, other] = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let [proxy, other] = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let (mut client, mut elsewhere) = (proxy.client().await, other.client().await);
-    let first = granted(&mut client, AcquireRequest { owner: "ann".to_owned(), ..shared("config") }).await;
-    let second =
-        granted(&mut elsewhere, AcquireRequest { ttl: seconds(250), owner: "bob".to_owned(), ..shared("config") }).await;
+    let first =
+        granted(&mut client, AcquireRequest { owner: "ann".to_owned(), ..shared("config") }).await;
+    let second = granted(
+        &mut elsewhere,
+        AcquireRequest { ttl: seconds(250), owner: "bob".to_owned(), ..shared("config") },
+    )
+    .await;
     let refused = contended(&mut client, request_for("config")).await;
     assert_eq!((refused.holders, &*refused.owner), (2, "bob"), "the one who has it longest");
 
     let response = get(&mut elsewhere, "config").await;
     let Some(State::Held(holder)) = response.state else { panic!("{response:?}") };
     assert_eq!((holder.holders, holder.mode()), (2, LockMode::Shared));
-    assert_eq!(response.holders.iter().map(|holder| &*holder.owner).collect::<Vec<_>>(), ["bob", "ann"]);
+    assert_eq!(
+        response.holders.iter().map(|holder| &*holder.owner).collect::<Vec<_>>(),
+        ["bob", "ann"]
+    );
     let listed = client.list(ListRequest::default()).await.unwrap().into_inner().locks;
-    assert_eq!(listed.iter().map(|lock| (&*lock.name, lock.holders, lock.nodes)).collect::<Vec<_>>(), [("config", 2, 3)]);
+    assert_eq!(
+        listed.iter().map(|lock| (&*lock.name, lock.holders, lock.nodes)).collect::<Vec<_>>(),
+        [("config", 2, 3)]
+    );
 
-    assert!(matches!(renew(&mut elsewhere, &first.lock_id, seconds(300)).await, Renewal::Renewed(_)));
+    assert!(matches!(
+        renew(&mut elsewhere, &first.lock_id, seconds(300)).await,
+        Renewal::Renewed(_)
+    ));
     for lock_id in [&second.lock_id, &first.lock_id] {
         contended(&mut client, request_for("config")).await;
         assert_eq!(release(&mut client, lock_id).await, ReleaseOutcome::Released);
@@ -52,7 +71,10 @@ async fn shared_and_exclusive_holders_exclude_each_other() {
 #[tokio::test]
 async fn downgrade_admits_readers_but_no_writer() {
     let cluster = Cluster::start(3);
-    let [proxy, other] = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let [proxy, other] = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let (mut client, mut elsewhere) = (proxy.client().await, other.client().await);
     let alone = granted(&mut client, long("config")).await;
     let waits = |request: AcquireRequest, mut client: LockServiceClient<Channel>| {
@@ -60,8 +82,10 @@ async fn downgrade_admits_readers_but_no_writer() {
         tokio::spawn(async move { granted(&mut client, request).await })
     };
     let until_queued = async |proxy: &Proxy| {
-        until("a queued waiter", || async { (get(&mut proxy.client().await, "config").await.waiters == 1).then_some(()) })
-            .await;
+        until("a queued waiter", || async {
+            (get(&mut proxy.client().await, "config").await.waiters == 1).then_some(())
+        })
+        .await;
     };
     // The reader must be first, because a waiting writer blocks newer readers. The nodes compare
     // waiting times, so the pause gives the reader a lead that covers the delay of a request.
@@ -70,7 +94,8 @@ async fn downgrade_admits_readers_but_no_writer() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     let writer = waits(long("config"), proxy.client().await);
     until_queued(&proxy).await;
-    let renewal = RenewRequest { lock_id: alone.lock_id.clone(), ttl: seconds(200), downgrade: true };
+    let renewal =
+        RenewRequest { lock_id: alone.lock_id.clone(), ttl: seconds(200), downgrade: true };
     for _ in 0..2 {
         // Repeating the downgrade with the same lock ID succeeds.
         let renewed = elsewhere.renew(renewal.clone()).await.unwrap().into_inner().outcome;
@@ -95,24 +120,34 @@ async fn downgraded_lease_has_no_minimum_hold() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let lease = granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("config") }).await;
-    let downgrade_request = RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade: true };
+    let lease =
+        granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("config") }).await;
+    let downgrade_request =
+        RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade: true };
     client.renew(downgrade_request).await.unwrap();
     let release = ReleaseRequest { lock_id: lease.lock_id, keep_for: seconds(100) };
-    assert_eq!(client.release(release).await.unwrap().into_inner().outcome(), ReleaseOutcome::Released);
+    assert_eq!(
+        client.release(release).await.unwrap().into_inner().outcome(),
+        ReleaseOutcome::Released
+    );
     granted(&mut client, request_for("config")).await;
 }
 
 #[tokio::test]
 async fn continuous_readers_do_not_starve_a_writer() {
     let cluster = Cluster::start(3);
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let mut crowd = tokio::task::JoinSet::new();
     for number in 0..6 {
         let mut client = proxies[number % 2].client().await;
         crowd.spawn(async move {
             loop {
-                let lease = granted(&mut client, AcquireRequest { wait: seconds(100), ..shared("config") }).await;
+                let lease =
+                    granted(&mut client, AcquireRequest { wait: seconds(100), ..shared("config") })
+                        .await;
                 tokio::time::sleep(Duration::from_millis(20 + 10 * number as u64)).await;
                 release(&mut client, &lease.lock_id).await;
             }
@@ -120,7 +155,8 @@ async fn continuous_readers_do_not_starve_a_writer() {
     }
     for proxy in proxies.iter().cycle().take(6) {
         let mut client = proxy.client().await;
-        let lease = granted(&mut client, AcquireRequest { wait: seconds(100), ..long("config") }).await;
+        let lease =
+            granted(&mut client, AcquireRequest { wait: seconds(100), ..long("config") }).await;
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
     assert!(crowd.try_join_next().is_none(), "they go on");
@@ -130,15 +166,23 @@ async fn continuous_readers_do_not_starve_a_writer() {
 async fn revoke_targets_one_or_all_shared_holders() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let (mut client, mut operator) = (proxy.client().await, OperatorServiceClient::connect(proxy.url()).await.unwrap());
+    let (mut client, mut operator) =
+        (proxy.client().await, OperatorServiceClient::connect(proxy.url()).await.unwrap());
     let mut leases = Vec::new();
     for owner in ["ann", "bob", "cat"] {
-        leases.push(granted(&mut client, AcquireRequest { owner: owner.to_owned(), ..shared("config") }).await);
+        leases.push(
+            granted(&mut client, AcquireRequest { owner: owner.to_owned(), ..shared("config") })
+                .await,
+        );
     }
     let response = get(&mut client, "config").await.holders;
     let bob = response.iter().find(|holder| holder.owner == "bob").unwrap().lease.clone();
-    let revoke =
-        |if_lease: String| RevokeRequest { name: "config".to_owned(), reason: "test".to_owned(), if_lease, now: false };
+    let revoke = |if_lease: String| RevokeRequest {
+        name: "config".to_owned(),
+        reason: "test".to_owned(),
+        if_lease,
+        now: false,
+    };
     operator.revoke(revoke(bob)).await.unwrap();
     let mut outcomes = Vec::new();
     for lease in &leases {
@@ -165,11 +209,18 @@ async fn shared_mode_rejects_slots_and_keep_for() {
     let mut client = proxy.client().await;
     let status = client.acquire(AcquireRequest { slots: 2, ..shared("a") }).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    assert!(status.message().contains("slots") && status.message().contains("LOCK_MODE_SHARED"), "{}", status.message());
+    assert!(
+        status.message().contains("slots") && status.message().contains("LOCK_MODE_SHARED"),
+        "{}",
+        status.message()
+    );
     let lease = granted(&mut client, shared("a")).await;
     let kept = ReleaseRequest { lock_id: lease.lock_id, keep_for: seconds(5) };
     let status = client.release(kept).await.unwrap_err();
-    assert!(status.code() == Code::InvalidArgument && status.message().contains("keep_for"), "{status:?}");
+    assert!(
+        status.code() == Code::InvalidArgument && status.message().contains("keep_for"),
+        "{status:?}"
+    );
 }
 
 #[tokio::test]

@@ -20,7 +20,10 @@ struct ProxyPair {
 impl ProxyPair {
     async fn start() -> Self {
         let cluster = Cluster::start(5);
-        let (holds, waits) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+        let (holds, waits) = (
+            Proxy::start_all_voting(&cluster, &[]).await,
+            Proxy::start_all_voting(&cluster, &[]).await,
+        );
         Self { cluster, holder_proxy: holds, waiter_proxy: waits }
     }
 
@@ -35,14 +38,24 @@ impl ProxyPair {
     /// Starts a waiter at the waiter's proxy and returns once it is queued.
     async fn wait(&self) -> JoinHandle<Granted> {
         let mut client = self.waiter_proxy.client().await;
-        let request = AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), wait: seconds(250), ..request_for("orders/42") };
+        let request = AcquireRequest {
+            ttl: seconds(LONG_TTL_SECONDS),
+            wait: seconds(250),
+            ..request_for("orders/42")
+        };
         let waiter = tokio::spawn(async move { granted(&mut client, request).await });
-        until("a queued waiter", || async { (self.waiter_proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+        until("a queued waiter", || async {
+            (self.waiter_proxy.metric("redlock_waiters").await == 1.0).then_some(())
+        })
+        .await;
         waiter
     }
 
     async fn release(&self, held: &Granted) {
-        assert_eq!(release(&mut self.holder_proxy.client().await, &held.lock_id).await, ReleaseOutcome::Released);
+        assert_eq!(
+            release(&mut self.holder_proxy.client().await, &held.lock_id).await,
+            ReleaseOutcome::Released
+        );
     }
 
     async fn listening(&self) -> f64 {
@@ -50,7 +63,10 @@ impl ProxyPair {
     }
 
     async fn until_listening(&self, nodes: f64) {
-        until("the proxy to listen, or not", || async { (self.listening().await == nodes).then_some(()) }).await;
+        until("the proxy to listen, or not", || async {
+            (self.listening().await == nodes).then_some(())
+        })
+        .await;
     }
 
     /// Returns how often the first waiter was woken for `cause`.
@@ -83,7 +99,10 @@ async fn release_wakes_a_waiter_at_another_proxy() {
     // The subscriptions stay open only while there are waiters.
     pair.until_listening(0.0).await;
     for node in &pair.cluster.nodes {
-        until("nobody to listen", || async { (node.cli(&["PUBSUB", "CHANNELS"]).is_empty()).then_some(()) }).await;
+        until("nobody to listen", || async {
+            (node.cli(&["PUBSUB", "CHANNELS"]).is_empty()).then_some(())
+        })
+        .await;
     }
 }
 
@@ -101,14 +120,18 @@ async fn release_is_published_without_the_pubsub_permission() {
 #[tokio::test]
 async fn unpublished_release_is_found_by_polling() {
     let pair = ProxyPair::start().await;
-    pair.cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-publish"]), "OK"));
+    pair.cluster
+        .nodes
+        .iter()
+        .for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-publish"]), "OK"));
     let held = pair.take().await;
     let waiter = pair.wait().await;
     pair.until_listening(5.0).await;
     pair.release(&held).await;
     waiter.await.unwrap();
     assert!(pair.wakeups("timer").await >= 1.0);
-    let unpublished = pair.holder_proxy.metric_sum("redlock_node_errors_total", "kind=\"not_published\"").await;
+    let unpublished =
+        pair.holder_proxy.metric_sum("redlock_node_errors_total", "kind=\"not_published\"").await;
     assert!(unpublished >= 3.0, "an operator can see why: {unpublished}");
 }
 
@@ -131,7 +154,10 @@ async fn broken_subscriptions_are_reopened() {
 #[tokio::test]
 async fn waiter_polls_when_subscribe_is_denied() {
     let pair = ProxyPair::start().await;
-    pair.cluster.nodes.iter().for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-subscribe"]), "OK"));
+    pair.cluster
+        .nodes
+        .iter()
+        .for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-subscribe"]), "OK"));
     let held = pair.take().await;
     let waiter = pair.wait().await;
     until("a few looks", || async { (pair.wakeups("timer").await >= 3.0).then_some(()) }).await;
@@ -163,12 +189,19 @@ async fn waiters_back_off_while_the_counter_is_down() {
     let mut waiters = Vec::new();
     for proxy in [&pair.holder_proxy, &pair.waiter_proxy] {
         let mut client = proxy.client().await;
-        let request = AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), wait: seconds(4), ..request_for("orders/42") };
+        let request = AcquireRequest {
+            ttl: seconds(LONG_TTL_SECONDS),
+            wait: seconds(4),
+            ..request_for("orders/42")
+        };
         waiters.push(tokio::spawn(async move { client.acquire(request).await }));
     }
     for waiter in waiters {
         let outcome = waiter.await.unwrap().map(|answer| answer.into_inner().outcome);
-        assert!(!matches!(outcome, Ok(Some(Outcome::Granted(_)))), "there are no tokens: {outcome:?}");
+        assert!(
+            !matches!(outcome, Ok(Some(Outcome::Granted(_)))),
+            "there are no tokens: {outcome:?}"
+        );
     }
     let mut tries = 0.0;
     for proxy in [&pair.holder_proxy, &pair.waiter_proxy] {

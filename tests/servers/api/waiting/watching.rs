@@ -22,13 +22,23 @@ struct WatchFixture {
 impl WatchFixture {
     async fn start() -> Self {
         let cluster = Cluster::start(5);
-        let (acts, watches) = (Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await);
+        let (acts, watches) = (
+            Proxy::start_all_voting(&cluster, &[]).await,
+            Proxy::start_all_voting(&cluster, &[]).await,
+        );
         Self { cluster, acting_proxy: acts, watching_proxy: watches }
     }
 
     /// Starts a watch and waits for its `Complete` event, after which no events are missed.
     async fn watch(&self, scope: Option<Scope>) -> WatchStream {
-        let stream = self.watching_proxy.client().await.watch(WatchRequest { scope }).await.unwrap().into_inner();
+        let stream = self
+            .watching_proxy
+            .client()
+            .await
+            .watch(WatchRequest { scope })
+            .await
+            .unwrap()
+            .into_inner();
         let mut events = WatchStream(stream);
         // On a busy machine, a gap can come first if not all subscriptions start within a second.
         while events.next().await.kind() != Kind::Complete {}
@@ -36,7 +46,8 @@ impl WatchFixture {
     }
 
     async fn take(&self, name: &str, ttl: u64) -> String {
-        let request = AcquireRequest { ttl: seconds(ttl), owner: "somebody".to_owned(), ..request_for(name) };
+        let request =
+            AcquireRequest { ttl: seconds(ttl), owner: "somebody".to_owned(), ..request_for(name) };
         granted(&mut self.acting_proxy.client().await, request).await.lock_id
     }
 
@@ -49,7 +60,11 @@ struct WatchStream(Streaming<WatchResponse>);
 
 impl WatchStream {
     async fn next(&mut self) -> WatchResponse {
-        tokio::time::timeout(TEST_TIMEOUT, self.0.message()).await.expect("an event").unwrap().expect("no end")
+        tokio::time::timeout(TEST_TIMEOUT, self.0.message())
+            .await
+            .expect("an event")
+            .unwrap()
+            .expect("no end")
     }
 
     async fn expect_event(&mut self, kind: Kind, name: &str) -> WatchResponse {
@@ -70,7 +85,10 @@ async fn watch_reports_grants_handovers_releases_and_expiries() {
     watched.take("another", LONG_TTL_SECONDS).await;
     let mut held = watched.take("orders/42", LONG_TTL_SECONDS).await;
     let event = events.expect_event(Kind::Granted, "orders/42").await;
-    assert_eq!((&*event.owner, std_duration(event.ttl)), ("somebody", Duration::from_secs(LONG_TTL_SECONDS)));
+    assert_eq!(
+        (&*event.owner, std_duration(event.ttl)),
+        ("somebody", Duration::from_secs(LONG_TTL_SECONDS))
+    );
 
     let waits = AcquireRequest {
         ttl: seconds(LONG_TTL_SECONDS),
@@ -82,8 +100,10 @@ async fn watch_reports_grants_handovers_releases_and_expiries() {
     let heir = loop {
         let (mut client, waits) = (watched.acting_proxy.client().await, waits.clone());
         let heir = tokio::spawn(async move { granted(&mut client, waits).await });
-        until("somebody to wait", || async { (watched.acting_proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
-            .await;
+        until("somebody to wait", || async {
+            (watched.acting_proxy.metric("redlock_waiters").await == 1.0).then_some(())
+        })
+        .await;
         watched.release_lock(&held).await;
         let (heir, event) = (heir.await.unwrap(), events.next().await);
         if event.kind() == Kind::HandedOver {
@@ -107,13 +127,20 @@ async fn watch_reports_grants_handovers_releases_and_expiries() {
     // Also when somebody else waits for it.
     watched.take("orders/42", 1).await;
     events.expect_event(Kind::Granted, "orders/42").await;
-    let waits = AcquireRequest { ttl: seconds(LONG_TTL_SECONDS), wait: seconds(60), ..request_for("orders/42") };
+    let waits = AcquireRequest {
+        ttl: seconds(LONG_TTL_SECONDS),
+        wait: seconds(60),
+        ..request_for("orders/42")
+    };
     granted(&mut watched.acting_proxy.client().await, waits).await;
     events.expect_event(Kind::Expired, "orders/42").await;
     events.expect_event(Kind::Granted, "orders/42").await;
     assert_eq!(watched.watching_proxy.metric("redlock_watchers").await, 1.0);
     drop(events);
-    until("nobody to watch", || async { (watched.watching_proxy.metric("redlock_watchers").await == 0.0).then_some(()) }).await;
+    until("nobody to watch", || async {
+        (watched.watching_proxy.metric("redlock_watchers").await == 0.0).then_some(())
+    })
+    .await;
     until("nobody to be listened to", || async {
         (watched.watching_proxy.metric_sum("redlock_node_listening", "").await == 0.0).then_some(())
     })
@@ -141,7 +168,9 @@ async fn prefix_watch_reports_only_matching_locks() {
 async fn failed_attempt_is_not_reported() {
     let watched = WatchFixture::start().await;
     let mut events = watched.watch(None).await;
-    watched.cluster.nodes[..3].iter().for_each(|node| assert_eq!(node.cli(&["SET", "lock:lost", "somebody's"]), "OK"));
+    watched.cluster.nodes[..3]
+        .iter()
+        .for_each(|node| assert_eq!(node.cli(&["SET", "lock:lost", "somebody's"]), "OK"));
     contended(&mut watched.acting_proxy.client().await, request_for("lost")).await;
     watched.acting_proxy.idle().await;
     watched.take("won", LONG_TTL_SECONDS).await;
@@ -154,7 +183,8 @@ async fn earlier_lease_is_reported_as_expired_unless_renewed() {
     let renewed = watched.take("renewed", 3).await;
     watched.take("ends", 3).await;
     let mut events = watched.watch(None).await;
-    let outcome = renew(&mut watched.acting_proxy.client().await, &renewed, seconds(LONG_TTL_SECONDS)).await;
+    let outcome =
+        renew(&mut watched.acting_proxy.client().await, &renewed, seconds(LONG_TTL_SECONDS)).await;
     assert!(matches!(outcome, redlockd::proto::renew_response::Outcome::Renewed(_)), "{outcome:?}");
     events.expect_event(Kind::Expired, "ends").await;
     watched.release_lock(&renewed).await;
@@ -182,6 +212,7 @@ async fn invalid_scope_and_shutdown_return_errors() {
     assert_eq!(status.code(), Code::InvalidArgument);
     let mut events = watched.watch(None).await;
     watched.watching_proxy.process.signal(Signal::SIGTERM);
-    let end = tokio::time::timeout(TEST_TIMEOUT, events.0.message()).await.expect("an end").unwrap_err();
+    let end =
+        tokio::time::timeout(TEST_TIMEOUT, events.0.message()).await.expect("an end").unwrap_err();
     assert_eq!(end.code(), Code::Unavailable, "{end:?}");
 }

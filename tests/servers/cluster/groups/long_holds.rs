@@ -15,27 +15,52 @@ async fn assert_hold_is_in_force(proxy: &Proxy) {
     tokio::time::sleep(Duration::from_secs(4)).await;
     let refusal = until("a refusal with the reason", || async {
         match proxy.client().await.acquire(short_request()).await.ok()?.into_inner().outcome? {
-            proto::acquire_response::Outcome::Contended(refusal) => (refusal.reason == "ran today").then_some(refusal),
+            proto::acquire_response::Outcome::Contended(refusal) => {
+                (refusal.reason == "ran today").then_some(refusal)
+            }
             proto::acquire_response::Outcome::Granted(_) => panic!("the hold is lost"),
         }
     })
     .await;
-    assert!((22 * 3_600..=23 * 3_600).contains(&std_duration(refusal.hold_left).as_secs()), "{refusal:?}");
+    assert!(
+        (22 * 3_600..=23 * 3_600).contains(&std_duration(refusal.hold_left).as_secs()),
+        "{refusal:?}"
+    );
 }
 
 #[tokio::test]
 async fn a_hold_of_23_hours_survives_maintenance() {
     let mut world = TwoGroups::new("");
     let proxy = world.proxy(&FLAGS).await;
-    let job = ["run", "eu/report", "--ttl", "3s", "-w", "1m", "--at-most-every", "23h", "--reason", "ran today", "--", "true"];
-    let ran: CommandOutput = redlockd().env("REDLOCKD_SERVER", proxy.url()).args(job).output().unwrap().into();
+    let job = [
+        "run",
+        "eu/report",
+        "--ttl",
+        "3s",
+        "-w",
+        "1m",
+        "--at-most-every",
+        "23h",
+        "--reason",
+        "ran today",
+        "--",
+        "true",
+    ];
+    let ran: CommandOutput =
+        redlockd().env("REDLOCKD_SERVER", proxy.url()).args(job).output().unwrap().into();
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 
     for index in 0..3 {
         world.home.nodes[index].restart_empty();
         let node = &world.home.nodes[index];
-        until("the node to store the hold", || async { node.pttl("eu/report").filter(|ms| *ms > 0) }).await;
-        until("the node to vote", || async { (proxy.nodes().await.groups[0].voting == 3).then_some(()) }).await;
+        until("the node to store the hold", || async {
+            node.pttl("eu/report").filter(|ms| *ms > 0)
+        })
+        .await;
+        until("the node to vote", || async {
+            (proxy.nodes().await.groups[0].voting == 3).then_some(())
+        })
+        .await;
     }
     assert_hold_is_in_force(&proxy).await;
 
@@ -46,12 +71,19 @@ async fn a_hold_of_23_hours_survives_maintenance() {
     world.home.nodes[0].kill();
     assert_hold_is_in_force(&proxy).await;
 
-    until("the migration", || async { (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(()) }).await;
+    until("the migration", || async {
+        (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(())
+    })
+    .await;
     world.home.nodes[1..].iter().for_each(|node| drop(node.cli(&["DEL", "lock:eu/report"])));
     assert_hold_is_in_force(&proxy).await;
 
     assert_eq!(run(&proxy, &["revoke", "eu/report", "--now", "--reason", "run again"]).code, 0);
-    granted(&mut proxy.client().await, proto::AcquireRequest { wait: seconds(120), ..short_request() }).await;
+    granted(
+        &mut proxy.client().await,
+        proto::AcquireRequest { wait: seconds(120), ..short_request() },
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -60,14 +92,24 @@ async fn a_migration_moves_the_holds_of_another_key_prefix() {
     let other = world.proxy(&[&FLAGS[..], &["--nodes-key-prefix", "billing:"]].concat()).await;
     granted(
         &mut other.client().await,
-        proto::AcquireRequest { mode: proto::LockMode::Hold.into(), hold_for: seconds(3_600), ..short_request() },
+        proto::AcquireRequest {
+            mode: proto::LockMode::Hold.into(),
+            hold_for: seconds(3_600),
+            ..short_request()
+        },
     )
     .await;
     let lists_prefix = |node: &Redis| node.cli(&["GET", "redlockd:member"]).contains("billing:");
-    until("the prefix to be stored", || async { world.home.nodes.iter().all(lists_prefix).then_some(()) }).await;
+    until("the prefix to be stored", || async {
+        world.home.nodes.iter().all(lists_prefix).then_some(())
+    })
+    .await;
     drop(other);
     let proxy = world.proxy(&FLAGS).await;
-    until("the migration", || async { (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(()) }).await;
+    until("the migration", || async {
+        (run(&proxy, &["groups", "move", "eu/", "eu"]).code == 0).then_some(())
+    })
+    .await;
     let has_hold = |node: &&Redis| node.cli(&["EXISTS", "billing:eu/report"]) == "1";
     assert!(world.eu.nodes.iter().filter(has_hold).count() >= 2);
 }

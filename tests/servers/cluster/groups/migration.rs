@@ -7,14 +7,20 @@ use super::*;
 impl TwoGroups {
     async fn start_migration(&self, proxy: &Proxy, to: &str) {
         let mut operator = OperatorServiceClient::new(proxy.channel().await);
-        let request = MoveNamesRequest { prefix: "eu/".to_owned(), group: to.to_owned(), ..Default::default() };
+        let request = MoveNamesRequest {
+            prefix: "eu/".to_owned(),
+            group: to.to_owned(),
+            ..Default::default()
+        };
         operator.move_names(request).await.unwrap();
     }
 }
 
 async fn is_migrated_to(proxy: &Proxy, to: &str) -> bool {
     let routes = proxy.nodes().await.routes;
-    routes.iter().any(|route| route.prefix == "eu/" && route.group == to && route.moves_to.is_empty())
+    routes
+        .iter()
+        .any(|route| route.prefix == "eu/" && route.group == to && route.moves_to.is_empty())
 }
 
 #[tokio::test]
@@ -49,7 +55,8 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     assert!(rounds > 1, "it takes as long as the longest lease");
-    until("the first proxy to know", || async { is_migrated_to(&proxy, "eu").await.then_some(()) }).await;
+    until("the first proxy to know", || async { is_migrated_to(&proxy, "eu").await.then_some(()) })
+        .await;
     contended(&mut client, request_for("eu/held")).await;
     assert!(distinct_keys(&world.eu).contains(&"lock:eu/held".to_owned()));
     let next = granted(&mut client, request_for("eu/token")).await;
@@ -60,9 +67,13 @@ async fn migration_loses_no_lease_and_tokens_keep_increasing() {
     world.eu.wait_for_no_keys().await;
 
     // Migrate back.
-    assert_contains(&run(&other, &["groups", "move", "eu/", "default"]).stdout, &["are in group default"]);
+    assert_contains(
+        &run(&other, &["groups", "move", "eu/", "default"]).stdout,
+        &["are in group default"],
+    );
     let mut client = proxy.client().await;
-    until("them to be back", || async { is_migrated_to(&proxy, "default").await.then_some(()) }).await;
+    until("them to be back", || async { is_migrated_to(&proxy, "default").await.then_some(()) })
+        .await;
     assert!(token(&granted(&mut client, request_for("eu/token")).await) > last);
 }
 
@@ -75,10 +86,17 @@ async fn waiters_watches_and_multi_key_leases_survive_a_migration() {
     let lease = holder.lock("a").and("eu/1").ttl(Duration::from_secs(9)).acquire().await.unwrap();
     let (mut client, mut waiter) = (proxy.client().await, proxy.client().await);
     let waiter = tokio::spawn(async move { granted(&mut waiter, waiting_request("eu/1")).await });
-    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) }).await;
+    until("it to wait", || async { (proxy.metric("redlock_waiters").await == 1.0).then_some(()) })
+        .await;
     let scope = Some(proto::watch_request::Scope::Name("eu/1".to_owned()));
     let mut events = client.watch(proto::WatchRequest { scope }).await.unwrap().into_inner();
-    let mut next = async || tokio::time::timeout(TEST_TIMEOUT, events.message()).await.expect("an event").unwrap().unwrap();
+    let mut next = async || {
+        tokio::time::timeout(TEST_TIMEOUT, events.message())
+            .await
+            .expect("an event")
+            .unwrap()
+            .unwrap()
+    };
 
     world.start_migration(&proxy, "eu").await;
     while !next().await.detail.contains("migrated to another group") {}
@@ -96,8 +114,15 @@ async fn an_operator_aborts_a_migration_without_losing_a_lease() {
     let proxy = world.proxy(&[]).await;
     world.start_migration(&proxy, "eu").await;
     let mut client = proxy.client().await;
-    let held = granted(&mut client, proto::AcquireRequest { ttl: seconds(280), ..waiting_request("eu/1") }).await;
-    assert_contains(&run(&proxy, &["groups", "move", "eu/", "default"]).stdout, &["are in group default"]);
+    let held = granted(
+        &mut client,
+        proto::AcquireRequest { ttl: seconds(280), ..waiting_request("eu/1") },
+    )
+    .await;
+    assert_contains(
+        &run(&proxy, &["groups", "move", "eu/", "default"]).stdout,
+        &["are in group default"],
+    );
     drop(world.eu);
     assert!(is_held(&mut client, &held.lock_id).await);
     assert_eq!(release(&mut client, &held.lock_id).await, ReleaseOutcome::Released);
@@ -116,5 +141,7 @@ async fn a_prefix_leaves_a_lost_group_only_by_force() {
     let forced = run(&proxy, &["groups", "move", "eu/", "default", "--force"]);
     assert_contains(&forced.stdout, &["are in group default"]);
     assert_contains(&forced.stderr, &["unless group eu has a quorum, the running leases"]);
-    assert!(token(&granted(&mut proxy.client().await, waiting_request("eu/1")).await) > token(&held));
+    assert!(
+        token(&granted(&mut proxy.client().await, waiting_request("eu/1")).await) > token(&held)
+    );
 }

@@ -5,8 +5,15 @@ use super::*;
 /// Retries a move until it is refused for `reason`, and checks that the prefix still works.
 async fn assert_move_is_refused(proxy: &Proxy, lease: &proto::Granted, reason: &str) {
     until(reason, || async {
-        let request = MoveNamesRequest { prefix: "eu/".to_owned(), group: "eu".to_owned(), ..Default::default() };
-        let error = OperatorServiceClient::new(proxy.channel().await).move_names(request).await.unwrap_err();
+        let request = MoveNamesRequest {
+            prefix: "eu/".to_owned(),
+            group: "eu".to_owned(),
+            ..Default::default()
+        };
+        let error = OperatorServiceClient::new(proxy.channel().await)
+            .move_names(request)
+            .await
+            .unwrap_err();
         assert_eq!(error.code(), Code::Unavailable, "{error:?}");
         error.message().contains(reason).then_some(())
     })
@@ -17,15 +24,22 @@ async fn assert_move_is_refused(proxy: &Proxy, lease: &proto::Granted, reason: &
 }
 
 async fn take_lease(proxy: &Proxy) -> proto::Granted {
-    granted(&mut proxy.client().await, proto::AcquireRequest { ttl: seconds(200), ..request_for("eu/leader") }).await
+    granted(
+        &mut proxy.client().await,
+        proto::AcquireRequest { ttl: seconds(200), ..request_for("eu/leader") },
+    )
+    .await
 }
 
 #[tokio::test]
 async fn a_move_to_quarantined_nodes_is_refused() {
     let world = TwoGroups::with_default_group(Cluster::start(3), "");
     let lease = take_lease(&Proxy::start_all_voting(&world.home, &[]).await).await;
-    let proxy =
-        Proxy::start(&world.home, &["--config", world.file.path().to_str().unwrap(), "--nodes-bootstrap", "wait"]).await;
+    let proxy = Proxy::start(
+        &world.home,
+        &["--config", world.file.path().to_str().unwrap(), "--nodes-bootstrap", "wait"],
+    )
+    .await;
     until("the destination to be quarantined", || async {
         let nodes = proxy.nodes().await.nodes;
         (nodes.iter().filter(|node| node.quarantine_left.is_some()).count() == 3).then_some(())
@@ -41,7 +55,12 @@ async fn a_move_is_refused_while_either_counter_issues_no_token() {
     let lease = take_lease(&proxy).await;
     for counter in [&world.eu.fence, &world.home.fence] {
         counter.cli(&["ACL", "SETUSER", "default", "-set"]);
-        assert_move_is_refused(&proxy, &lease, &format!("{}: the fencing counter issued no token", counter.address())).await;
+        assert_move_is_refused(
+            &proxy,
+            &lease,
+            &format!("{}: the fencing counter issued no token", counter.address()),
+        )
+        .await;
         counter.cli(&["ACL", "SETUSER", "default", "+set"]);
     }
 }
@@ -80,7 +99,11 @@ async fn only_a_move_from_a_lost_group_suggests_force() {
     })
     .await;
     assert_contains(&refusal, &["--force", "running leases"]);
-    assert_eq!(refusal.matches(&format!("{}: ", world.eu.nodes[0].address())).count(), 1, "{refusal}");
+    assert_eq!(
+        refusal.matches(&format!("{}: ", world.eu.nodes[0].address())).count(),
+        1,
+        "{refusal}"
+    );
     let refusal = run(&proxy, &["groups", "move", "us/", "eu"]).stderr;
     assert!(refusal.contains("not ready") && !refusal.contains("--force"), "{refusal}");
 }

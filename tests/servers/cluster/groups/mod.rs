@@ -28,7 +28,11 @@ fn new_cluster() -> Cluster {
 /// Writes a temporary configuration file that defines the group `eu`.
 pub fn group_file(prefixes: &str, urls: &[String], counter: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), format!("[groups.eu]\nprefixes = [{prefixes}]\nnodes.urls = {urls:?}\n{counter}\n")).unwrap();
+    std::fs::write(
+        file.path(),
+        format!("[groups.eu]\nprefixes = [{prefixes}]\nnodes.urls = {urls:?}\n{counter}\n"),
+    )
+    .unwrap();
     file
 }
 
@@ -84,16 +88,32 @@ async fn locks_are_routed_by_longest_prefix() {
     let all = client.list(ListRequest::default()).await.unwrap().into_inner();
     let names: Vec<&str> = all.locks.iter().map(|lock| &*lock.name).collect();
     assert_eq!(names, ["//eu/berlin/1", "eu", "eu/1", "orders/1"]);
-    let first = client.list(ListRequest { page_size: 2, ..Default::default() }).await.unwrap().into_inner();
-    let rest = ListRequest { page_size: 2, page_token: first.next_page_token, ..Default::default() };
+    let first =
+        client.list(ListRequest { page_size: 2, ..Default::default() }).await.unwrap().into_inner();
+    let rest =
+        ListRequest { page_size: 2, page_token: first.next_page_token, ..Default::default() };
     let rest = client.list(rest).await.unwrap().into_inner();
     assert_eq!(rest.locks.iter().map(|lock| &*lock.name).collect::<Vec<_>>(), ["eu/1", "orders/1"]);
-    assert_contains(&run(&proxy, &["list"]).stdout, &["//eu/berlin/1", "\neu/1", "orders/1", "4 locks"]);
-    let held = client.get(GetRequest { name: "eu/1".to_owned(), ..Default::default() }).await.unwrap().into_inner();
-    assert!(matches!(held.state, Some(proto::get_response::State::Held(_))) && held.votes.len() == 3, "{held:?}");
+    assert_contains(
+        &run(&proxy, &["list"]).stdout,
+        &["//eu/berlin/1", "\neu/1", "orders/1", "4 locks"],
+    );
+    let held = client
+        .get(GetRequest { name: "eu/1".to_owned(), ..Default::default() })
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(
+        matches!(held.state, Some(proto::get_response::State::Held(_))) && held.votes.len() == 3,
+        "{held:?}"
+    );
 
     let mode = proto::LockMode::All.into();
-    let two = proto::AcquireRequest { more_names: vec!["eu/2".to_owned()], mode, ..request_for("orders/2") };
+    let two = proto::AcquireRequest {
+        more_names: vec!["eu/2".to_owned()],
+        mode,
+        ..request_for("orders/2")
+    };
     let refused = client.acquire(two).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument, "{refused:?}");
     assert!(refused.message().contains("group eu"), "{refused:?}");
@@ -112,7 +132,13 @@ async fn quorum_loss_in_one_group_does_not_affect_others() {
     let mut client = proxy.client().await;
     world.eu.nodes[..2].iter_mut().for_each(Redis::kill);
     until("the group to be missed", || async {
-        let troubled: Vec<_> = proxy.nodes().await.groups.into_iter().filter(|group| !group.not_ready.is_empty()).collect();
+        let troubled: Vec<_> = proxy
+            .nodes()
+            .await
+            .groups
+            .into_iter()
+            .filter(|group| !group.not_ready.is_empty())
+            .collect();
         matches!(&troubled[..], [group] if group.name == "eu").then_some(())
     })
     .await;
@@ -121,7 +147,12 @@ async fn quorum_loss_in_one_group_does_not_affect_others() {
     let refused = client.acquire(request_for("eu/1")).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused:?}");
     let (status, text) = proxy.http_get("/readyz?verbose").await;
-    assert!(status == 200 && text.contains("group eu: not ready") && text.contains("group default: ready"), "{text}");
+    assert!(
+        status == 200
+            && text.contains("group eu: not ready")
+            && text.contains("group default: ready"),
+        "{text}"
+    );
     assert_contains(
         &run(&proxy, &["nodes"]).stdout,
         &["GROUP default", "3 of 3 nodes can vote", "GROUP eu", "1 of 3 nodes can vote"],
@@ -135,13 +166,17 @@ async fn overview_completes_while_a_group_is_down() {
     let mut world = TwoGroups::new("\"eu/\"");
     let proxy = world.proxy(&[]).await;
     world.eu.nodes.iter_mut().for_each(Redis::kill);
-    let (client, operator) =
-        (proxy.client().await, proto::operator_service_client::OperatorServiceClient::new(proxy.channel().await));
+    let (client, operator) = (
+        proxy.client().await,
+        proto::operator_service_client::OperatorServiceClient::new(proxy.channel().await),
+    );
     until("a whole overview", || async {
         // Acquire again in case the lease has expired.
         client.clone().acquire(request_for("orders/1")).await.ok()?;
-        let overview = operator.clone().overview(proto::OverviewRequest::default()).await.ok()?.into_inner();
-        (!overview.unfinished && overview.locks == 1 && overview.groups_not_ready.len() == 1).then_some(())
+        let overview =
+            operator.clone().overview(proto::OverviewRequest::default()).await.ok()?.into_inner();
+        (!overview.unfinished && overview.locks == 1 && overview.groups_not_ready.len() == 1)
+            .then_some(())
     })
     .await;
 }
@@ -154,7 +189,10 @@ async fn misconfigured_proxies_cannot_grant_another_groups_locks() {
     let proxy = world.proxy(&[]).await;
     let alone = Proxy::start(&world.home, &[]).await;
     let refused = alone.client().await.acquire(request_for("eu/1")).await.unwrap_err();
-    assert!(refused.code() == Code::Unavailable && refused.message().contains("group eu"), "{refused:?}");
+    assert!(
+        refused.code() == Code::Unavailable && refused.message().contains("group eu"),
+        "{refused:?}"
+    );
     granted(&mut alone.client().await, request_for("orders/1")).await;
 
     // This proxy starts only with `--allow-unsafe`.
@@ -176,11 +214,23 @@ async fn misconfigured_proxies_cannot_grant_another_groups_locks() {
 async fn configured_prefix_needs_a_migration_on_an_existing_cluster() {
     let world = TwoGroups::with_default_group(Cluster::start(3), "\"eu/\"");
     let before = Proxy::start_all_voting(&world.home, &[]).await;
-    let held = granted(&mut before.client().await, proto::AcquireRequest { ttl: seconds(280), ..request_for("eu/1") }).await;
-    let proxy = Proxy::start_all_voting(&world.home, &["--config", world.file.path().to_str().unwrap()]).await;
+    let held = granted(
+        &mut before.client().await,
+        proto::AcquireRequest { ttl: seconds(280), ..request_for("eu/1") },
+    )
+    .await;
+    let proxy =
+        Proxy::start_all_voting(&world.home, &["--config", world.file.path().to_str().unwrap()])
+            .await;
     let mut client = proxy.client().await;
-    assert_unavailable(&acquire_error(&mut client, request_for("eu/1")).await, &["redlockd groups move \"eu/\" eu"]);
-    assert_contains(&run(&proxy, &["groups"]).stdout, &["not granted", "the configuration assigns prefix"]);
+    assert_unavailable(
+        &acquire_error(&mut client, request_for("eu/1")).await,
+        &["redlockd groups move \"eu/\" eu"],
+    );
+    assert_contains(
+        &run(&proxy, &["groups"]).stdout,
+        &["not granted", "the configuration assigns prefix"],
+    );
     assert!(is_held(&mut client, &held.lock_id).await);
     granted(&mut client, request_for("orders/1")).await;
 

@@ -31,13 +31,29 @@ struct RegionalProxy {
 
 impl RegionalProxy {
     async fn start(layout: &str, here: char, counter: &str) -> Self {
-        let cluster = Cluster { nodes: layout.chars().map(|_| Redis::start(&[])).collect(), fence: Redis::start(&[]) };
-        let gates = fault_gate::in_front_of_all(cluster.nodes.iter().chain([&cluster.fence]).map(|server| server.port)).await;
+        let cluster = Cluster {
+            nodes: layout.chars().map(|_| Redis::start(&[])).collect(),
+            fence: Redis::start(&[]),
+        };
+        let gates = fault_gate::in_front_of_all(
+            cluster.nodes.iter().chain([&cluster.fence]).map(|server| server.port),
+        )
+        .await;
         let mut urls: Vec<String> = gates.iter().map(FaultGate::url).collect();
         let fence = urls.pop().unwrap();
-        let flags = if counter == "quorum" { ["--fencing-counter", "quorum"] } else { ["--fencing-url", &fence] };
+        let flags = if counter == "quorum" {
+            ["--fencing-counter", "quorum"]
+        } else {
+            ["--fencing-url", &fence]
+        };
         let proxy = Proxy::start_without_counter_server(&urls, &flags).await;
-        let site = Self { proxy, here, regions: layout.chars().chain(['A']).collect(), gates, _cluster: cluster };
+        let site = Self {
+            proxy,
+            here,
+            regions: layout.chars().chain(['A']).collect(),
+            gates,
+            _cluster: cluster,
+        };
         site.cut_off(None).await;
         site
     }
@@ -45,7 +61,8 @@ impl RegionalProxy {
     /// Silently blocks traffic between `region` and the other regions, and waits for the proxy to
     /// notice. `None` heals the partition.
     async fn cut_off(&self, region: Option<char>) {
-        let is_cut = |there: char| there != self.here && [Some(there), Some(self.here)].contains(&region);
+        let is_cut =
+            |there: char| there != self.here && [Some(there), Some(self.here)].contains(&region);
         for (gate, there) in self.gates.iter().zip(&self.regions) {
             gate.set(GateFaults {
                 requests: is_cut(*there),
@@ -74,7 +91,9 @@ impl RegionalProxy {
         }
         for _ in 0..pairs {
             let began = Instant::now();
-            let lease = granted(&mut client, waiting_request(&format!("job/{}", rand::random::<u64>()))).await;
+            let lease =
+                granted(&mut client, waiting_request(&format!("job/{}", rand::random::<u64>())))
+                    .await;
             let got = Instant::now();
             assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
             times[0].push(got - began);
@@ -90,20 +109,30 @@ async fn three_regions_tolerate_one_partition_and_the_isolated_region_cannot_gra
     for (region, least) in [(None, Some(30)), (Some('A'), Some(80)), (Some('B'), None)] {
         site.cut_off(region).await;
         let acquire = site.median_latencies(3).await.map(|[acquire, _]| acquire.as_millis());
-        assert!(acquire >= least && acquire.is_some() == least.is_some(), "without {region:?}: {acquire:?} ms");
+        assert!(
+            acquire >= least && acquire.is_some() == least.is_some(),
+            "without {region:?}: {acquire:?} ms"
+        );
     }
 }
 
 #[tokio::test]
 #[ignore = "make prove-regions runs it"]
 async fn measure_latency_per_region_layout() {
-    println!("| nodes | proxy in | counter | all is well | A cut off | B cut off | C cut off |\n|{}", " --- |".repeat(7));
+    println!(
+        "| nodes | proxy in | counter | all is well | A cut off | B cut off | C cut off |\n|{}",
+        " --- |".repeat(7)
+    );
     for layout in LAYOUTS {
-        for (here, counter) in "ABC".chars().flat_map(|here| [(here, "designated"), (here, "quorum")]) {
+        for (here, counter) in
+            "ABC".chars().flat_map(|here| [(here, "designated"), (here, "quorum")])
+        {
             let (site, mut cells) = (RegionalProxy::start(layout, here, counter).await, Vec::new());
             for region in [None, Some('A'), Some('B'), Some('C')] {
                 site.cut_off(region).await;
-                let cell = |[acquire, release]: [Duration; 2]| format!("{} / {}", acquire.as_millis(), release.as_millis());
+                let cell = |[acquire, release]: [Duration; 2]| {
+                    format!("{} / {}", acquire.as_millis(), release.as_millis())
+                };
                 cells.push(site.median_latencies(15).await.map_or("none".to_owned(), cell));
             }
             println!("| {layout} | {here} | {counter} | {} |", cells.join(" | "));

@@ -14,10 +14,12 @@ use crate::support::clock::FakeWallClock;
 /// Asserts that it does not.
 async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     let clocks: Vec<FakeWallClock> = (0..5).map(|_| FakeWallClock::new()).collect();
-    let nodes = clocks.iter().map(|clock| Redis::start_with_env(&[], &[], clock.environment())).collect();
+    let nodes =
+        clocks.iter().map(|clock| Redis::start_with_env(&[], &[], clock.environment())).collect();
     let cluster = Cluster { nodes, fence: Redis::start(&[]) };
     let flags = max_ttl_flags("30s");
-    let (holder, rival) = (Proxy::start(&cluster, &flags).await, Proxy::start(&cluster, &flags).await);
+    let (holder, rival) =
+        (Proxy::start(&cluster, &flags).await, Proxy::start(&cluster, &flags).await);
     wait_for_voting(&holder, 5).await;
     wait_for_voting(&rival, 5).await;
 
@@ -32,8 +34,9 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
         cluster.nodes[node].resume();
     }
     until("all nodes to answer", || async {
-        let up =
-            |nodes: proto::ListNodesResponse| nodes.nodes.iter().filter(|node| node.state() == proto::NodeState::Up).count();
+        let up = |nodes: proto::ListNodesResponse| {
+            nodes.nodes.iter().filter(|node| node.state() == proto::NodeState::Up).count()
+        };
         (up(holder.nodes().await) == 6 && up(rival.nodes().await) == 6).then_some(())
     })
     .await;
@@ -54,7 +57,10 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     let mut client = rival.client().await;
     while Instant::now() + std::time::Duration::from_secs(2) < ends && tries < 400 {
         let answer = client.acquire(request()).await.map(|answer| answer.into_inner().outcome);
-        assert!(!matches!(answer, Ok(Some(proto::acquire_response::Outcome::Granted(_)))), "two hold it, after {tries} tries");
+        assert!(
+            !matches!(answer, Ok(Some(proto::acquire_response::Outcome::Granted(_)))),
+            "two hold it, after {tries} tries"
+        );
         tries += 1;
     }
     assert!(tries > 20, "{tries} tries only");
@@ -66,7 +72,10 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
         assert!(rival.node(node).await.votes_lost > 0, "it was asked, and did not count");
     }
     load.wait_for_progress().await;
-    println!("{stepped} clocks set: {tries} tries in vain while {} other grants went on", load.end().await);
+    println!(
+        "{stepped} clocks set: {tries} tries in vain while {} other grants went on",
+        load.end().await
+    );
     assert_eq!(rival.nodes().await.voting as usize, 5 - stepped);
 }
 
@@ -85,9 +94,16 @@ impl BackgroundLoad {
         let worker = tokio::spawn(async move {
             while !stopped.load(Ordering::Relaxed) {
                 let Ok(answer) = client.acquire(request_for("load")).await else { continue };
-                if let Some(proto::acquire_response::Outcome::Granted(grant)) = answer.into_inner().outcome {
+                if let Some(proto::acquire_response::Outcome::Granted(grant)) =
+                    answer.into_inner().outcome
+                {
                     counted.fetch_add(1, Ordering::Relaxed);
-                    let _ = client.release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() }).await;
+                    let _ = client
+                        .release(proto::ReleaseRequest {
+                            lock_id: grant.lock_id,
+                            ..Default::default()
+                        })
+                        .await;
                 }
             }
         });
@@ -96,7 +112,10 @@ impl BackgroundLoad {
 
     async fn wait_for_progress(&self) {
         let before = self.grants.load(Ordering::Relaxed);
-        until("grants to go on", || async { (self.grants.load(Ordering::Relaxed) > before + 20).then_some(()) }).await;
+        until("grants to go on", || async {
+            (self.grants.load(Ordering::Relaxed) > before + 20).then_some(())
+        })
+        .await;
     }
 
     async fn end(self) -> usize {

@@ -20,7 +20,9 @@ const CALLERS: usize = 32;
 
 fn wanted_tokens() -> usize {
     let text = std::env::var("TOKENS").ok().filter(|text| !text.is_empty());
-    text.map_or(4_000, |text| text.parse().unwrap_or_else(|_| panic!("TOKENS={text} is not a number")))
+    text.map_or(4_000, |text| {
+        text.parse().unwrap_or_else(|_| panic!("TOKENS={text} is not a number"))
+    })
 }
 
 #[derive(Default)]
@@ -59,7 +61,9 @@ async fn work(
             assert!(issued.tokens.insert(number), "token {number} was handed out twice");
             issued.highest = issued.highest.max(number);
         }
-        let _ = client.release(proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() }).await;
+        let _ = client
+            .release(proto::ReleaseRequest { lock_id: granted.lock_id, ..Default::default() })
+            .await;
     }
 }
 
@@ -69,7 +73,8 @@ async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
     let mut cluster = fresh_cluster(5);
     let proxies = [Proxy::start(&cluster, &[]).await, Proxy::start(&cluster, &[]).await];
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
-    let (issued, stop) = (Arc::new(Mutex::new(IssuedTokens::default())), Arc::new(AtomicBool::new(false)));
+    let (issued, stop) =
+        (Arc::new(Mutex::new(IssuedTokens::default())), Arc::new(AtomicBool::new(false)));
     let mut workers = JoinSet::new();
     for caller in 0..CALLERS {
         workers.spawn(work(caller, clients.clone(), issued.clone(), stop.clone()));
@@ -79,7 +84,12 @@ async fn no_loss_of_counter_data_repeats_or_lowers_a_token() {
     let more = |tokens: usize| {
         let goal = count() + tokens;
         let issued = issued.clone();
-        async move { until("more tokens", || async { (issued.lock().unwrap().tokens.len() >= goal).then_some(()) }).await }
+        async move {
+            until("more tokens", || async {
+                (issued.lock().unwrap().tokens.len() >= goal).then_some(())
+            })
+            .await
+        }
     };
     let step = wanted / 20;
     more(step).await;
@@ -131,7 +141,11 @@ async fn exhaust_block(cluster: &Cluster, proxy: &Proxy) -> u64 {
     let stored = cluster.fence.cli(&["GET", "redlockd:fence:counter"]);
     let words: Vec<&str> = stored.split(' ').collect();
     let end: u64 = words[3].parse().unwrap();
-    cluster.fence.cli(&["SET", "redlockd:fence:counter", &format!("run {} {} {end}", words[1], end - 1)]);
+    cluster.fence.cli(&[
+        "SET",
+        "redlockd:fence:counter",
+        &format!("run {} {} {end}", words[1], end - 1),
+    ]);
     let last = granted(&mut proxy.client().await, request_for("last")).await;
     assert_eq!(token(&last), end);
     end
@@ -171,7 +185,9 @@ async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
         let proxy = [&first, &second][changes % 2];
         match proxy.client().await.acquire(request_for(&format!("a/{changes}"))).await {
             Ok(answer) => {
-                let Some(proto::acquire_response::Outcome::Granted(granted)) = answer.into_inner().outcome else {
+                let Some(proto::acquire_response::Outcome::Granted(granted)) =
+                    answer.into_inner().outcome
+                else {
                     panic!("it is free")
                 };
                 assert!(token(&granted) > last, "{} after {last}", token(&granted));
@@ -181,5 +197,8 @@ async fn two_counter_servers_keep_tokens_increasing_and_are_reported() {
         }
     };
     assert!(changes >= 10, "{changes} changes: {refusal}");
-    assert_unavailable(&refusal, &["no fencing token", "two servers", &cluster.fence.info("run_id"), &other.info("run_id")]);
+    assert_unavailable(
+        &refusal,
+        &["no fencing token", "two servers", &cluster.fence.info("run_id"), &other.info("run_id")],
+    );
 }

@@ -78,7 +78,8 @@ async fn allow_unsafe_disables_the_check() {
 #[tokio::test]
 async fn an_eviction_is_detected_after_the_statistics_were_reset() {
     let mut cluster = Cluster::start(3);
-    cluster.nodes[0] = Redis::start(&[&EVICTING[..], &["--rename-command", "CONFIG", "ADMIN-CONFIG"]].concat());
+    cluster.nodes[0] =
+        Redis::start(&[&EVICTING[..], &["--rename-command", "CONFIG", "ADMIN-CONFIG"]].concat());
     let node = &cluster.nodes[0];
     node.seed_membership(3);
     // Redis 6.2 reveals the reset only by a lower number of processed commands.

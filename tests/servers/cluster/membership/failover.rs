@@ -8,7 +8,10 @@ use crate::support::fault_gate::FaultGate;
 async fn replicate(replica: &Redis, primary: &Redis) {
     primary.cli(&["CONFIG", "SET", "repl-diskless-sync-delay", "0"]);
     replica.cli(&["REPLICAOF", "127.0.0.1", &primary.port.to_string()]);
-    until("the replica to sync", || async { (replica.info("master_link_status") == "up").then_some(()) }).await;
+    until("the replica to sync", || async {
+        (replica.info("master_link_status") == "up").then_some(())
+    })
+    .await;
 }
 
 fn promote(replica: &Redis) {
@@ -40,7 +43,10 @@ async fn a_node_with_stale_data_does_not_vote_before_the_next_probe() {
     let (cluster, replica) = (Cluster::start(3), Redis::start(&[]));
     replicate(&replica, &cluster.nodes[0]).await;
     cluster.nodes[0].seed_membership(3);
-    until("the record to be replicated", || async { (record(&replica) == record(&cluster.nodes[0])).then_some(()) }).await;
+    until("the record to be replicated", || async {
+        (record(&replica) == record(&cluster.nodes[0])).then_some(())
+    })
+    .await;
     let proxy = Proxy::start_all_voting(&cluster, &["--nodes-probe-interval", "1h"]).await;
     promote(&replica);
     hold_on_first(2, &cluster, &proxy, "job").await;
@@ -53,11 +59,17 @@ async fn a_node_with_stale_data_does_not_vote_before_the_next_probe() {
 #[tokio::test]
 async fn a_first_replica_causes_no_recovery() {
     let (cluster, replica) = (Cluster::start(1), Redis::start(&[]));
-    let proxies = [Proxy::start_all_voting(&cluster, &[]).await, Proxy::start_all_voting(&cluster, &[]).await];
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &[]).await,
+        Proxy::start_all_voting(&cluster, &[]).await,
+    ];
     let node = &cluster.nodes[0];
     let before = record(node).unwrap();
     replicate(&replica, node).await;
-    until("the new ID to be recorded", || async { record(node).filter(|record| record.replid != before.replid) }).await;
+    until("the new ID to be recorded", || async {
+        record(node).filter(|record| record.replid != before.replid)
+    })
+    .await;
     for proxy in &proxies {
         wait_for_voting(proxy, 1).await;
     }
@@ -70,8 +82,10 @@ async fn tokens_rise_after_a_failback_of_the_counter() {
     replicate(&replica, &cluster.fence).await;
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     next_token(&proxy).await;
-    until("the block to be replicated", || async { (replica.cli(&["EXISTS", "redlockd:fence:counter"]) == "1").then_some(()) })
-        .await;
+    until("the block to be replicated", || async {
+        (replica.cli(&["EXISTS", "redlockd:fence:counter"]) == "1").then_some(())
+    })
+    .await;
     promote(&replica);
     let mut last = 0;
     for _ in 0..20 {
@@ -97,11 +111,19 @@ async fn the_proxy_leaves_a_demoted_counter() {
 async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, FaultGate, Redis) {
     let (replica, gate) = (Redis::start(&[]), FaultGate::in_front_of(cluster.nodes[0].port).await);
     replicate(&replica, &cluster.nodes[0]).await;
-    cluster.nodes.iter().for_each(|node| node.seed_membership_with_max_ttl(cluster.nodes.len(), 1_000));
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| node.seed_membership_with_max_ttl(cluster.nodes.len(), 1_000));
     let urls = [&[gate.url()], &cluster.urls()[1..]].concat();
-    let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &[&max_ttl_flags("1s"), flags].concat()).await;
+    let proxy =
+        Proxy::start_unready(&urls, &cluster.fence.url(), &[&max_ttl_flags("1s"), flags].concat())
+            .await;
     wait_for_voting(&proxy, u32::try_from(urls.len()).unwrap()).await;
-    until("the record to be replicated", || async { (record(&replica) == record(&cluster.nodes[0])).then_some(()) }).await;
+    until("the record to be replicated", || async {
+        (record(&replica) == record(&cluster.nodes[0])).then_some(())
+    })
+    .await;
     promote(&replica);
     (proxy, gate, replica)
 }
@@ -109,7 +131,8 @@ async fn promote_behind_gate(cluster: &Cluster, flags: &[&str]) -> (Proxy, Fault
 #[tokio::test]
 async fn the_quarantine_of_the_only_node_includes_the_failover_margin() {
     let cluster = Cluster::start(1);
-    let (proxy, gate, replica) = promote_behind_gate(&cluster, &["--nodes-failover-margin", "10m"]).await;
+    let (proxy, gate, replica) =
+        promote_behind_gate(&cluster, &["--nodes-failover-margin", "10m"]).await;
     gate.redirect_to(replica.port);
     let left = std_duration(wait_for_quarantine(&proxy, 0).await.quarantine_left);
     assert!((500..=601).contains(&left.as_secs()), "{left:?}");
@@ -125,9 +148,15 @@ async fn a_promoted_replica_without_the_other_nodes_waits_for_an_operator() {
     let names_command = || run(&proxy, &["nodes"]).stdout.contains("confirm-stopped");
     until("the status to name the command", || async { names_command().then_some(()) }).await;
 
-    assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n3"]).stdout, &["nothing to confirm"]);
+    assert_contains(
+        &run(&proxy, &["nodes", "confirm-stopped", "n3"]).stdout,
+        &["nothing to confirm"],
+    );
     assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n2"]).stderr, &["unreachable"]);
-    assert_contains(&run(&proxy, &["nodes", "confirm-stopped", "n9"]).stderr, &["n9", "n1, n2, n3"]);
+    assert_contains(
+        &run(&proxy, &["nodes", "confirm-stopped", "n9"]).stderr,
+        &["n9", "n1, n2, n3"],
+    );
     assert!(names_command());
     let confirmed = run(&proxy, &["nodes", "confirm-stopped", "n1", "-o", "json"]);
     assert_contains(&confirmed.stdout, &[r#""was_waiting":true"#]);
@@ -143,7 +172,10 @@ async fn a_failback_whose_traces_redis_has_cleared_counts_as_data_loss() {
     node.seed_membership(1);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     assert_contains(&proxy.log(), &["backlog-ttl", "repl-backlog-ttl is 1"]);
-    until("the record to be replicated", || async { (record(&replica) == record(node)).then_some(()) }).await;
+    until("the record to be replicated", || async {
+        (record(&replica) == record(node)).then_some(())
+    })
+    .await;
     promote(&replica);
     granted(&mut proxy.client().await, long_lease("job")).await;
     proxy.process.signal(Signal::SIGSTOP);

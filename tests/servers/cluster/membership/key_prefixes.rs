@@ -9,8 +9,13 @@ const BILLING: [&str; 2] = ["--nodes-key-prefix", "billing:"];
 async fn hold_and_stop(cluster: &Cluster, flags: &[&str], request: proto::AcquireRequest) {
     let proxy = Proxy::start_all_voting(cluster, &[&BILLING, flags].concat()).await;
     granted(&mut proxy.client().await, request).await;
-    let is_stored = |node: &Redis| left_ms(node) > 0 && node.cli(&["GET", "redlockd:member"]).contains("billing:");
-    until("every node to store the lock and its prefix", || async { cluster.nodes.iter().all(is_stored).then_some(()) }).await;
+    let is_stored = |node: &Redis| {
+        left_ms(node) > 0 && node.cli(&["GET", "redlockd:member"]).contains("billing:")
+    };
+    until("every node to store the lock and its prefix", || async {
+        cluster.nodes.iter().all(is_stored).then_some(())
+    })
+    .await;
     proxy.idle().await;
 }
 
@@ -41,8 +46,11 @@ async fn a_rolling_restart_keeps_the_locks_of_a_stopped_proxy_with_another_prefi
     assert_not_granted(&Proxy::start_all_voting(&cluster, &BILLING).await, "job").await;
 
     let (urls, fence) = (cluster.urls().join(","), cluster.fence.url());
-    let check = ["check", "--nodes-urls", &urls, "--nodes-names", &node_names(3), "--fencing-url", &fence];
-    let output = |format| CommandOutput::from(redlockd().args(check).args(["-o", format]).output().unwrap()).stdout;
+    let check =
+        ["check", "--nodes-urls", &urls, "--nodes-names", &node_names(3), "--fencing-url", &fence];
+    let output = |format| {
+        CommandOutput::from(redlockd().args(check).args(["-o", format]).output().unwrap()).stdout
+    };
     assert_contains(&output("text"), &[r#"key prefixes in use: "billing:", "lock:""#]);
     assert_contains(&output("json"), &[r#""key_prefixes":["billing:","lock:"]"#]);
 }
@@ -75,7 +83,17 @@ async fn a_user_without_access_to_the_other_prefix_waits_for_its_leases() {
     let cluster = Cluster::start(3);
     for node in &cluster.nodes {
         node.seed_membership_with_max_ttl(3, 4_000);
-        node.cli(&["ACL", "SETUSER", "shop", "on", ">secret", "~lock:*", "~redlockd:*", "&*", "+@all"]);
+        node.cli(&[
+            "ACL",
+            "SETUSER",
+            "shop",
+            "on",
+            ">secret",
+            "~lock:*",
+            "~redlockd:*",
+            "&*",
+            "+@all",
+        ]);
     }
     let flags = max_ttl_flags("4s");
     hold_and_stop(&cluster, &flags, long_hold()).await;
@@ -88,6 +106,9 @@ async fn a_user_without_access_to_the_other_prefix_waits_for_its_leases() {
     assert!(emptied.elapsed().as_secs() >= 4);
     assert_contains(
         &proxy.log(),
-        &["may not access the key prefix of another proxy", "cannot restore the locks of other proxies"],
+        &[
+            "may not access the key prefix of another proxy",
+            "cannot restore the locks of other proxies",
+        ],
     );
 }

@@ -27,13 +27,15 @@ fn max_ttl_flags(max_ttl: &'static str) -> [&'static str; 4] {
 }
 
 async fn wait_for_voting(proxy: &Proxy, count: u32) {
-    until("the nodes to vote", || async { (proxy.nodes().await.voting == count).then_some(()) }).await;
+    until("the nodes to vote", || async { (proxy.nodes().await.voting == count).then_some(()) })
+        .await;
 }
 
 async fn wait_for_quarantine(proxy: &Proxy, node: usize) -> proto::NodeStatus {
     until("a node to be quarantined", || async {
         let node = proxy.node(node).await;
-        (node.state() == proto::NodeState::Quarantined && node.quarantine_left.is_some()).then_some(node)
+        (node.state() == proto::NodeState::Quarantined && node.quarantine_left.is_some())
+            .then_some(node)
     })
     .await
 }
@@ -44,13 +46,20 @@ fn long_lease(name: &str) -> proto::AcquireRequest {
 }
 
 /// Takes a lock that only the first `copies` nodes store, as if the others had been unreachable.
-async fn hold_on_first(copies: usize, cluster: &Cluster, proxy: &Proxy, name: &str) -> proto::Granted {
+async fn hold_on_first(
+    copies: usize,
+    cluster: &Cluster,
+    proxy: &Proxy,
+    name: &str,
+) -> proto::Granted {
     let grant = granted(&mut proxy.client().await, long_lease(name)).await;
     until("every node to store the lease", || async {
         cluster.nodes.iter().all(|node| node.pttl(name).is_some()).then_some(())
     })
     .await;
-    cluster.nodes[copies..].iter().for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
+    cluster.nodes[copies..]
+        .iter()
+        .for_each(|node| drop(node.cli(&["DEL", &format!("lock:{name}")])));
     grant
 }
 
@@ -58,7 +67,10 @@ async fn assert_not_granted(proxy: &Proxy, name: &str) {
     match proxy.client().await.acquire(long_lease(name)).await {
         Ok(response) => {
             let outcome = response.into_inner().outcome;
-            assert!(matches!(outcome, Some(proto::acquire_response::Outcome::Contended(_))), "{name} has two holders");
+            assert!(
+                matches!(outcome, Some(proto::acquire_response::Outcome::Contended(_))),
+                "{name} has two holders"
+            );
         }
         Err(status) => assert_unavailable(&status, &[]),
     }
@@ -71,7 +83,8 @@ fn record(node: &Redis) -> Option<MembershipRecord> {
 /// Waits until a node from `Cluster::start` has completed its first recovery.
 async fn wait_for_rejoin(node: &Redis) {
     let run_id = node.info("run_id");
-    let is_complete =
-        |record: &MembershipRecord| *record.run_id == run_id && record.id != IncarnationId::NONE && record.joining.is_none();
+    let is_complete = |record: &MembershipRecord| {
+        *record.run_id == run_id && record.id != IncarnationId::NONE && record.joining.is_none()
+    };
     until("the node to rejoin", || async { record(node).filter(is_complete) }).await;
 }

@@ -23,12 +23,17 @@ async fn empty_replacement_server_is_resynced_and_votes() {
     let lasting = |name: &str| proto::AcquireRequest { ttl: seconds(240), ..request_for(name) };
     let held = granted(&mut client, lasting("held")).await;
     let freed = granted(&mut client, lasting("freed")).await;
-    until("the locks on every node", || async { (cluster.keys_on(&[0, 1, 2]).len() == 6).then_some(()) }).await;
+    until("the locks on every node", || async {
+        (cluster.keys_on(&[0, 1, 2]).len() == 6).then_some(())
+    })
+    .await;
 
     gates[0].redirect_to(replacement.port);
     let began = Instant::now();
-    until("it to be seen", || async { proxy.log().contains("recovering: the node had no membership record").then_some(()) })
-        .await;
+    until("it to be seen", || async {
+        proxy.log().contains("recovering: the node had no membership record").then_some(())
+    })
+    .await;
     assert_eq!(release(&mut client, &freed.lock_id).await, proto::ReleaseOutcome::Released);
     wait_for_voting(&proxy, 3).await;
     println!("it votes again after {:?}", began.elapsed());
@@ -40,7 +45,8 @@ async fn empty_replacement_server_is_resynced_and_votes() {
     contended(&mut client, lasting("held")).await;
     cluster.nodes[2].resume();
     assert_eq!(release(&mut client, &held.lock_id).await, proto::ReleaseOutcome::Released);
-    until("it to be free there too", || async { replacement.keys().is_empty().then_some(()) }).await;
+    until("it to be free there too", || async { replacement.keys().is_empty().then_some(()) })
+        .await;
 }
 
 #[tokio::test]
@@ -56,8 +62,10 @@ async fn bootstrapped_cluster_grants_immediately() {
     assert!(token(&granted(&mut second.client().await, request_for("b")).await) > token(&first));
     // A node that loses its data later is resynced from the others.
     cluster.nodes[1].cli(&["FLUSHALL"]);
-    until("it to hold the lock again", || async { (cluster.nodes[1].keys().contains(&"lock:a".to_owned())).then_some(()) })
-        .await;
+    until("it to hold the lock again", || async {
+        (cluster.nodes[1].keys().contains(&"lock:a".to_owned())).then_some(())
+    })
+    .await;
     for proxy in [&proxy, &second] {
         wait_for_voting(proxy, 5).await;
     }
@@ -70,15 +78,23 @@ async fn new_cluster_is_quarantined_without_bootstrap() {
     let began = Instant::now();
     let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &flags).await;
     let status = until("a refusal that includes the reason", || async {
-        let refused =
-            proxy.client().await.acquire(proto::AcquireRequest { ttl: seconds(10), ..request_for("a") }).await.err()?;
+        let refused = proxy
+            .client()
+            .await
+            .acquire(proto::AcquireRequest { ttl: seconds(10), ..request_for("a") })
+            .await
+            .err()?;
         refused.message().contains("quarantined for another").then_some(refused)
     })
     .await;
     assert_unavailable(&status, &["redlockd bootstrap"]);
     proxy.ready().await;
     assert!(began.elapsed() > Duration::from_secs(10));
-    granted(&mut proxy.client().await, proto::AcquireRequest { ttl: seconds(10), ..request_for("a") }).await;
+    granted(
+        &mut proxy.client().await,
+        proto::AcquireRequest { ttl: seconds(10), ..request_for("a") },
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -92,19 +108,30 @@ async fn cluster_that_lost_all_data_reports_the_remaining_quarantine() {
         node.restart();
     }
     // The counter still has its data, so the cluster must not be treated as new.
-    let proxy = Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &["--nodes-bootstrap", "now"]).await;
+    let proxy =
+        Proxy::start_unready(&cluster.urls(), &cluster.fence.url(), &["--nodes-bootstrap", "now"])
+            .await;
     for node in 0..3 {
         wait_for_quarantine(&proxy, node).await;
     }
     let status = acquire_error(&mut proxy.client().await, request_for("a")).await;
     assert_unavailable(&status, &["no quorum"]);
-    let lines: Vec<&str> = status.message().lines().filter(|line| line.contains("quarantined for another")).collect();
+    let lines: Vec<&str> =
+        status.message().lines().filter(|line| line.contains("quarantined for another")).collect();
     assert!(lines.len() >= 2, "as many as it takes to know: {}", status.message());
     let (code, text) = proxy.http_get("/readyz?verbose").await;
     assert_eq!(code, 503);
-    assert_contains(&text, &["0 nodes can vote, 2 are needed; a quorum can vote again in", "quarantined for another"]);
+    assert_contains(
+        &text,
+        &["0 nodes can vote, 2 are needed; a quorum can vote again in", "quarantined for another"],
+    );
     let args = ["check", "--nodes-names", "n1,n2,n3", "--nodes-urls", &cluster.urls().join(",")];
-    let checked: CommandOutput = redlockd().args(args).args(["--fencing-url", &cluster.fence.url()]).output().unwrap().into();
+    let checked: CommandOutput = redlockd()
+        .args(args)
+        .args(["--fencing-url", &cluster.fence.url()])
+        .output()
+        .unwrap()
+        .into();
     assert_eq!(checked.code, 1);
     assert_contains(&checked.stdout, &["quarantined for another"]);
 }

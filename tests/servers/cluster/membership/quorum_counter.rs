@@ -17,9 +17,15 @@ async fn work(proxy: &Proxy, tokens: &mut BTreeMap<String, u64>, rounds: usize) 
     let mut client = proxy.client().await;
     for round in 0..rounds {
         let name = format!("job/{}", round % 7);
-        let request = proto::AcquireRequest { wait: seconds(30), ttl: seconds(2), ..request_for(&name) };
+        let request =
+            proto::AcquireRequest { wait: seconds(30), ttl: seconds(2), ..request_for(&name) };
         let grant = until("a grant", || async {
-            match client.clone().acquire(request.clone()).await.map(|answer| answer.into_inner().outcome) {
+            match client
+                .clone()
+                .acquire(request.clone())
+                .await
+                .map(|answer| answer.into_inner().outcome)
+            {
                 Ok(Some(proto::acquire_response::Outcome::Granted(granted))) => Some(granted),
                 _ => None,
             }
@@ -28,7 +34,9 @@ async fn work(proxy: &Proxy, tokens: &mut BTreeMap<String, u64>, rounds: usize) 
         let number = token(&grant);
         let before = tokens.insert(name.clone(), number).unwrap_or_default();
         assert!(number > before, "{name}: {number} after {before}");
-        let _ = client.release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() }).await;
+        let _ = client
+            .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
+            .await;
     }
 }
 
@@ -58,7 +66,10 @@ async fn any_two_of_five_may_be_dead_from_the_start() {
 #[tokio::test]
 async fn any_two_of_five_may_die_under_load() {
     let mut cluster = fresh_cluster(5);
-    let proxies = [proxy_on(&cluster, &max_ttl_flags("2s")).await, proxy_on(&cluster, &max_ttl_flags("2s")).await];
+    let proxies = [
+        proxy_on(&cluster, &max_ttl_flags("2s")).await,
+        proxy_on(&cluster, &max_ttl_flags("2s")).await,
+    ];
     for proxy in &proxies {
         wait_for_voting(proxy, 5).await;
     }
@@ -84,12 +95,29 @@ async fn counter_type_mismatch_is_refused_and_can_be_migrated() {
     let cluster = fresh_cluster(3);
     let proxy = Proxy::start(&cluster, &max_ttl_flags("3s")).await;
     wait_for_voting(&proxy, 3).await;
-    let before =
-        token(&granted(&mut proxy.client().await, proto::AcquireRequest { ttl: seconds(2), ..request_for("a") }).await);
+    let before = token(
+        &granted(
+            &mut proxy.client().await,
+            proto::AcquireRequest { ttl: seconds(2), ..request_for("a") },
+        )
+        .await,
+    );
     let mut command = redlockd();
-    command.args(["serve", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0", "--nodes-names", "n1,n2,n3"]);
-    let refused: CommandOutput =
-        command.args(["--nodes-urls", &cluster.urls().join(",")]).args(QUORUM).output().unwrap().into();
+    command.args([
+        "serve",
+        "--listen",
+        "127.0.0.1:0",
+        "--metrics-listen",
+        "127.0.0.1:0",
+        "--nodes-names",
+        "n1,n2,n3",
+    ]);
+    let refused: CommandOutput = command
+        .args(["--nodes-urls", &cluster.urls().join(",")])
+        .args(QUORUM)
+        .output()
+        .unwrap()
+        .into();
     assert_eq!(refused.code, 69, "{}", refused.stderr);
     assert_contains(&refused.stderr, &["foreign", "designated", "quorum"]);
     // Follow the error's advice: stop every proxy, delete the membership records and wait out the
@@ -98,7 +126,13 @@ async fn counter_type_mismatch_is_refused_and_can_be_migrated() {
     cluster.nodes.iter().for_each(|node| drop(node.cli(&["DEL", "redlockd:member"])));
     let proxy = proxy_on(&cluster, &max_ttl_flags("3s")).await;
     wait_for_voting(&proxy, 3).await;
-    let after = token(&granted(&mut proxy.client().await, proto::AcquireRequest { ttl: seconds(2), ..request_for("a") }).await);
+    let after = token(
+        &granted(
+            &mut proxy.client().await,
+            proto::AcquireRequest { ttl: seconds(2), ..request_for("a") },
+        )
+        .await,
+    );
     assert!(after > before, "{after} after {before}");
 }
 
@@ -120,7 +154,9 @@ async fn nodes_that_forbid_transactions_count_with_the_script() {
     assert!(cluster.nodes[0].command_count("exec") <= 1, "a denied transaction is not repeated");
 
     // Withdraw the permission from open connections, and then make every quorum depend on them.
-    cluster.nodes[3..].iter().for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-multi"]), "OK"));
+    cluster.nodes[3..]
+        .iter()
+        .for_each(|node| assert_eq!(node.cli(&["ACL", "SETUSER", "default", "-multi"]), "OK"));
     work(&proxy, &mut tokens, 30).await;
     cluster.nodes[..2].iter().for_each(Redis::pause);
     work(&proxy, &mut tokens, 30).await;

@@ -23,10 +23,20 @@ fn lease_for(name: &str, ttl_seconds: u64) -> proto::AcquireRequest {
 }
 
 /// Starts a proxy for the first `nodes` servers of `cluster`, and waits until it can grant locks.
-async fn proxy_for(cluster: &Cluster, nodes: usize, has_quorum_counter: bool, max_ttl: &'static str) -> Proxy {
+async fn proxy_for(
+    cluster: &Cluster,
+    nodes: usize,
+    has_quorum_counter: bool,
+    max_ttl: &'static str,
+) -> Proxy {
     let (urls, fence) = (&cluster.urls()[..nodes], cluster.fence.url());
-    let counter = if has_quorum_counter { ["--fencing-counter", "quorum"] } else { ["--fencing-url", &fence] };
-    let flags = [&["--limits-max-ttl", max_ttl, "--limits-default-ttl", "1s"], &counter[..]].concat();
+    let counter = if has_quorum_counter {
+        ["--fencing-counter", "quorum"]
+    } else {
+        ["--fencing-url", &fence]
+    };
+    let flags =
+        [&["--limits-max-ttl", max_ttl, "--limits-default-ttl", "1s"], &counter[..]].concat();
     let proxy = Proxy::start_without_counter_server(urls, &flags).await;
     proxy.ready().await;
     proxy
@@ -34,8 +44,11 @@ async fn proxy_for(cluster: &Cluster, nodes: usize, has_quorum_counter: bool, ma
 
 /// Returns what `redlockd check` prints for all servers of `cluster` and the default limits.
 fn check_output(cluster: &Cluster) -> String {
-    let (urls, fence, names) = (cluster.urls().join(","), cluster.fence.url(), node_names(cluster.nodes.len()));
-    let checked = redlockd().args(["check", "--nodes-urls", &urls, "--nodes-names", &names, "--fencing-url", &fence]).output();
+    let (urls, fence, names) =
+        (cluster.urls().join(","), cluster.fence.url(), node_names(cluster.nodes.len()));
+    let checked = redlockd()
+        .args(["check", "--nodes-urls", &urls, "--nodes-names", &names, "--fencing-url", &fence])
+        .output();
     CommandOutput::from(checked.unwrap()).stdout
 }
 
@@ -59,12 +72,18 @@ async fn a_rollout_adds_a_node_once_the_last_old_proxy_has_stopped() {
     assert_eq!(stored_nodes(&cluster.nodes[0]), "n1,n2,n3");
 
     old.process.kill();
-    until_within(CHANGE_TIMEOUT, "four nodes to vote", || async { (new.nodes().await.voting == 4).then_some(()) }).await;
+    until_within(CHANGE_TIMEOUT, "four nodes to vote", || async {
+        (new.nodes().await.voting == 4).then_some(())
+    })
+    .await;
     assert!(cluster.nodes.iter().all(|node| stored_nodes(node) == "n1,n2,n3,n4"));
 
     // A proxy that is rolled back counts over the stored list, and so needs all three of its nodes.
     let rolled_back = proxy_for(&cluster, 3, false, MAX_TTL).await;
-    until("the previous list to retire", || async { (rolled_back.nodes().await.quorum == 3).then_some(()) }).await;
+    until("the previous list to retire", || async {
+        (rolled_back.nodes().await.quorum == 3).then_some(())
+    })
+    .await;
     granted(&mut rolled_back.client().await, lease_for("late", 5)).await;
 }
 
@@ -74,15 +93,25 @@ async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
     drop(proxy_for(&cluster, 3, false, MAX_TTL).await);
     let proxy = proxy_for(&cluster, 5, false, MAX_TTL).await;
     until("two nodes on standby", || async {
-        proxy.nodes().await.nodes[3..5].iter().all(|node| node.detail.contains("standby")).then_some(())
+        proxy.nodes().await.nodes[3..5]
+            .iter()
+            .all(|node| node.detail.contains("standby"))
+            .then_some(())
     })
     .await;
-    assert_contains(&run(&proxy, &["groups", "-o", "json"]).stdout, &[r#""nodes":["n1","n2","n3"]"#, r#""max_ttl_ms":5000"#]);
+    assert_contains(
+        &run(&proxy, &["groups", "-o", "json"]).stdout,
+        &[r#""nodes":["n1","n2","n3"]"#, r#""max_ttl_ms":5000"#],
+    );
     let mut client = proxy.client().await;
     granted(&mut client, lease_for("job", 5)).await;
     proxy.idle().await;
     for vote in &get(&mut client, "job").await.votes[3..] {
-        assert_eq!((vote.state(), vote.detail.starts_with("standby")), (proto::NodeVoteState::Unknown, true), "{vote:?}");
+        assert_eq!(
+            (vote.state(), vote.detail.starts_with("standby")),
+            (proto::NodeVoteState::Unknown, true),
+            "{vote:?}"
+        );
     }
 
     cluster.nodes[..2].iter_mut().for_each(Redis::kill);
@@ -94,14 +123,25 @@ async fn standby_nodes_count_neither_in_get_nor_in_quorum_errors() {
 /// Renews one lease until `is_over`. Fails if that lease is denied or lapses.
 async fn keep_one_lease(proxy: &Proxy, is_over: &AtomicBool) {
     let mut client = proxy.client().await;
-    let (mut renewed, lock_id) = (Instant::now(), granted(&mut client, lease_for("leader", 5)).await.lock_id);
+    let (mut renewed, lock_id) =
+        (Instant::now(), granted(&mut client, lease_for("leader", 5)).await.lock_id);
     while !is_over.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let sent = Instant::now();
-        match client.renew(proto::RenewRequest { lock_id: lock_id.clone(), ttl: seconds(5), ..Default::default() }).await {
+        match client
+            .renew(proto::RenewRequest {
+                lock_id: lock_id.clone(),
+                ttl: seconds(5),
+                ..Default::default()
+            })
+            .await
+        {
             Ok(response) => {
                 let outcome = response.into_inner().outcome;
-                assert!(matches!(outcome, Some(proto::renew_response::Outcome::Renewed(_))), "{outcome:?}");
+                assert!(
+                    matches!(outcome, Some(proto::renew_response::Outcome::Renewed(_))),
+                    "{outcome:?}"
+                );
                 renewed = sent;
             }
             Err(status) => assert!(renewed.elapsed() < Duration::from_secs(5), "{status:?}"),
@@ -122,19 +162,28 @@ async fn compete(proxy: &Proxy, grants: &Grants, is_over: &AtomicBool) {
     while !is_over.load(Ordering::Relaxed) {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let sent = Instant::now();
-        let outcome = client.acquire(lease_for("job", 2)).await.map(|response| response.into_inner().outcome);
+        let outcome =
+            client.acquire(lease_for("job", 2)).await.map(|response| response.into_inner().outcome);
         let Ok(Some(proto::acquire_response::Outcome::Granted(grant))) = outcome else { continue };
         let (now, valid_until) = (Instant::now(), sent + std_duration(grant.validity));
         if now < valid_until {
-            let (earlier, ended) = std::mem::replace(&mut *grants.latest.lock().unwrap(), (token(&grant), Some(valid_until)));
-            assert!(token(&grant) > earlier && ended.is_none_or(|ended| ended <= now), "{grant:?} after token {earlier}");
+            let (earlier, ended) = std::mem::replace(
+                &mut *grants.latest.lock().unwrap(),
+                (token(&grant), Some(valid_until)),
+            );
+            assert!(
+                token(&grant) > earlier && ended.is_none_or(|ended| ended <= now),
+                "{grant:?} after token {earlier}"
+            );
             grants.count.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(20)).await;
             let latest = &mut *grants.latest.lock().unwrap();
             latest.1.take_if(|_| latest.0 == token(&grant));
         }
         // A failed release leaves the lock to expire.
-        let _ = client.release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() }).await;
+        let _ = client
+            .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
+            .await;
     }
 }
 
@@ -153,10 +202,15 @@ async fn resize_under_load(has_quorum_counter: bool) {
                 second.nodes().await.nodes.iter().all(has_addresses).then_some(())
             })
             .await;
-            let (before, done) =
-                (grants.count.load(Ordering::Relaxed), run_in_background(&second, &["nodes", "set", list]).await);
+            let (before, done) = (
+                grants.count.load(Ordering::Relaxed),
+                run_in_background(&second, &["nodes", "set", list]).await,
+            );
             assert_eq!(done.code, 0, "{}", done.stderr);
-            assert_contains(&done.stdout, &["step 2, 10s later", &format!("stored node list: {list}\n")]);
+            assert_contains(
+                &done.stdout,
+                &["step 2, 10s later", &format!("stored node list: {list}\n")],
+            );
             assert_eq!(stored_nodes(&cluster.nodes[2]), list);
             assert!(grants.count.load(Ordering::Relaxed) > before);
             if list.len() > "n1,n2,n3".len() {
@@ -165,7 +219,9 @@ async fn resize_under_load(has_quorum_counter: bool) {
         }
         is_over.store(true, Ordering::Relaxed);
     };
-    let competitors = futures::future::join_all([&first, &second, &stray].map(|proxy| compete(proxy, &grants, &is_over)));
+    let competitors = futures::future::join_all(
+        [&first, &second, &stray].map(|proxy| compete(proxy, &grants, &is_over)),
+    );
     let all = async { tokio::join!(operate, keep_one_lease(&first, &is_over), competitors) };
     tokio::time::timeout(2 * CHANGE_TIMEOUT, all).await.expect("the list changes to complete");
 }
@@ -188,11 +244,15 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
     cluster.nodes[3].kill();
     until("one node to be down and two on standby", || async {
         let nodes = proxy.nodes().await.nodes;
-        (nodes[3].state() == proto::NodeState::Down && nodes[1..3].iter().all(|node| node.detail.contains("standby")))
-            .then_some(())
+        (nodes[3].state() == proto::NodeState::Down
+            && nodes[1..3].iter().all(|node| node.detail.contains("standby")))
+        .then_some(())
     })
     .await;
-    assert_contains(&check_output(&cluster), &[" standby\n", "stored node list: n1;", "warning settings"]);
+    assert_contains(
+        &check_output(&cluster),
+        &[" standby\n", "stored node list: n1;", "warning settings"],
+    );
     assert!(!check_output(&cluster).contains("no-marker"));
     let secret_url = cluster.nodes[1].url().replace("redis://", "redis://:hunter2@");
     for (args, code, fragments) in [
@@ -205,12 +265,24 @@ async fn an_invalid_change_or_a_dry_run_changes_nothing() {
         (&["limits", "set", "--max-ttl", "500ms"], 64, &["500ms", "limits.default_ttl"]),
     ] {
         let failed = run(&proxy, args);
-        assert_eq!((failed.code, failed.stderr.contains("hunter2")), (code, false), "{args:?}: {}", failed.stderr);
+        assert_eq!(
+            (failed.code, failed.stderr.contains("hunter2")),
+            (code, false),
+            "{args:?}: {}",
+            failed.stderr
+        );
         assert_contains(&failed.stderr, fragments);
     }
-    let planned = run(&proxy, &["nodes", "set", "n3, n2", &cluster.nodes[0].address(), "--dry-run"]).stdout;
-    assert_eq!(planned, "step 1: add n2\nstep 2, 10s later: add n3\ndry run: nothing was changed\n");
-    assert_contains(&run(&proxy, &["limits", "set", "--max-ttl", "2s", "--dry-run"]).stdout, &["from 5s to 2s"]);
+    let planned =
+        run(&proxy, &["nodes", "set", "n3, n2", &cluster.nodes[0].address(), "--dry-run"]).stdout;
+    assert_eq!(
+        planned,
+        "step 1: add n2\nstep 2, 10s later: add n3\ndry run: nothing was changed\n"
+    );
+    assert_contains(
+        &run(&proxy, &["limits", "set", "--max-ttl", "2s", "--dry-run"]).stdout,
+        &["from 5s to 2s"],
+    );
     assert!(!cluster.nodes[0].cli(&["GET", "redlockd:member"]).contains("pinned"));
 }
 
@@ -221,15 +293,24 @@ async fn lowering_max_ttl_shortens_renewals_and_then_the_stored_value() {
     let mut client = proxy.client().await;
     let held = granted(&mut client, lease_for("held", 10)).await;
     assert_eq!(run(&proxy, &["limits", "set", "--max-ttl", "4s", "--no-wait"]).code, 0);
-    let proto::renew_response::Outcome::Renewed(renewed) = renew(&mut client, &held.lock_id, seconds(10)).await else {
+    let proto::renew_response::Outcome::Renewed(renewed) =
+        renew(&mut client, &held.lock_id, seconds(10)).await
+    else {
         panic!("the lease is lost")
     };
     assert!(std_duration(renewed.validity) <= Duration::from_secs(4));
     let refused = acquire_error(&mut client, lease_for("long", 10)).await;
-    assert_eq!((refused.code(), refused.message().contains("to 4s")), (Code::InvalidArgument, true), "{refused:?}");
+    assert_eq!(
+        (refused.code(), refused.message().contains("to 4s")),
+        (Code::InvalidArgument, true),
+        "{refused:?}"
+    );
 
     let done = run_in_background(&proxy, &["limits", "set", "--max-ttl", "4s"]).await;
     assert_contains(&done.stdout, &["stored max_ttl: 4s\n"]);
     assert!(cluster.nodes.iter().all(|node| record(node).unwrap().max_ttl_ms == 4_000));
-    assert_contains(&check_output(&cluster), &["the set max_ttl is 4s, but the configuration has 5m. Update"]);
+    assert_contains(
+        &check_output(&cluster),
+        &["the set max_ttl is 4s, but the configuration has 5m. Update"],
+    );
 }

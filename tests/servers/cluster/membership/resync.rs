@@ -18,7 +18,12 @@ async fn a_partly_adopted_lease_still_excludes_others_after_a_restart() {
 async fn a_lease_from_the_previous_node_list_survives_a_restart() {
     let (mut cluster, added) = (Cluster::start(3), Redis::start(&[]));
     let old = Proxy::start_all_voting(&cluster, &[]).await;
-    let new = Proxy::start_unready(&[cluster.urls(), vec![added.url()]].concat(), &cluster.fence.url(), &[]).await;
+    let new = Proxy::start_unready(
+        &[cluster.urls(), vec![added.url()]].concat(),
+        &cluster.fence.url(),
+        &[],
+    )
+    .await;
     until("the change to start", || async {
         (run(&new, &["nodes", "set", "n1,n2,n3,n4", "--no-wait"]).code == 0).then_some(())
     })
@@ -38,7 +43,11 @@ async fn resync_removes_released_leases_and_keeps_application_data() {
     let mut cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let anonymous = granted(&mut client, proto::AcquireRequest { owner: String::new(), ..long_lease("released") }).await;
+    let anonymous = granted(
+        &mut client,
+        proto::AcquireRequest { owner: String::new(), ..long_lease("released") },
+    )
+    .await;
     until("the lease on the first node", || async { cluster.nodes[0].pttl("released") }).await;
     cluster.nodes[0].cli(&["SET", "lock:account:17", "five failed logins"]);
     cluster.nodes[1].cli(&["SET", "lock:account:18", "six failed logins"]);
@@ -74,9 +83,13 @@ async fn leases_with_merged_tombstones_stay_released_after_a_restart() {
             async move { release(&mut client, lock_id).await }
         });
         futures::future::join_all(releases).await;
-        let has_all = |node: &Redis| node.cli(&["ZCARD", "redlockd:ended"]).trim() == LEASES.to_string();
+        let has_all =
+            |node: &Redis| node.cli(&["ZCARD", "redlockd:ended"]).trim() == LEASES.to_string();
         until("the tombstones", || async { cluster.nodes.iter().all(has_all).then_some(()) }).await;
-        assert!(cluster.nodes[1].command_count("zadd") - writes_before < LEASES, "no tombstones were merged");
+        assert!(
+            cluster.nodes[1].command_count("zadd") - writes_before < LEASES,
+            "no tombstones were merged"
+        );
         minority.iter().for_each(|node| drop(node.cli(&["EVAL", RESTORE, "0"])));
         assert!(minority.iter().all(|node| node.keys().len() as u64 == LEASES));
 
@@ -98,7 +111,8 @@ async fn a_foreign_key_delays_the_rejoin_until_it_is_deleted() {
     let node = &cluster.nodes[0];
     node.cli(&["SET", "lock:job", "application data"]);
     node.cli(&["DEL", "redlockd:member"]);
-    until("the warning", || async { proxy.log().contains("blocks the resync").then_some(()) }).await;
+    until("the warning", || async { proxy.log().contains("blocks the resync").then_some(()) })
+        .await;
     assert_contains(&proxy.log(), &["lock:job"]);
     assert_eq!(node.value("job"), "application data");
     node.cli(&["DEL", "lock:job"]);
@@ -133,11 +147,17 @@ async fn reads_do_not_trust_nodes_restored_from_a_snapshot() {
         wait_for_quarantine(&proxy, node).await;
     }
     for lock_id in [released.lock_id, valid.lock_id] {
-        assert_unavailable(&client.check(proto::CheckRequest { lock_id }).await.unwrap_err(), &["no vote"]);
+        assert_unavailable(
+            &client.check(proto::CheckRequest { lock_id }).await.unwrap_err(),
+            &["no vote"],
+        );
     }
     let get = proto::GetRequest { name: "job".to_owned(), ..Default::default() };
     assert_unavailable(&client.get(get).await.unwrap_err(), &["no vote"]);
-    assert_unavailable(&client.list(proto::ListRequest::default()).await.unwrap_err(), &["cannot vote, so its list of locks"]);
+    assert_unavailable(
+        &client.list(proto::ListRequest::default()).await.unwrap_err(),
+        &["cannot vote, so its list of locks"],
+    );
 }
 
 #[tokio::test]
@@ -152,7 +172,8 @@ async fn a_full_tombstone_set_drops_all_that_expire_first_and_records_the_overfl
     proxy.idle().await;
     cluster.nodes[2].cli(&["DEL", "lock:a"]);
     release(&mut client, &lease.lock_id).await;
-    let score = |member| cluster.nodes[0].cli(&["ZSCORE", "redlockd:ended", member]).trim().to_owned();
+    let score =
+        |member| cluster.nodes[0].cli(&["ZSCORE", "redlockd:ended", member]).trim().to_owned();
     until("the overflow marker", || async { (!score("overflow").is_empty()).then_some(()) }).await;
     // The new tombstone and the marker replace the nine that expire in the earliest millisecond.
     assert_eq!(cluster.nodes[0].cli(&["ZCARD", "redlockd:ended"]).trim(), "99993");
@@ -178,7 +199,10 @@ async fn every_holder_of_a_shared_lock_with_many_pages_is_copied() {
 #[tokio::test]
 async fn a_user_without_sorted_set_commands_revokes_and_resyncs_without_tombstones() {
     let cluster = Cluster::start(3);
-    cluster.nodes.iter().for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", "-@sortedset"])));
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", "-@sortedset"])));
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     granted(&mut proxy.client().await, long_lease("job")).await;
     assert_contains(&run(&proxy, &["revoke", "job", "--reason", "test"]).stdout, &["job"]);
@@ -193,12 +217,20 @@ async fn a_user_without_sorted_set_commands_revokes_and_resyncs_without_tombston
 async fn a_downgrade_that_the_acl_forbids_keeps_the_exclusive_lease() {
     for denied in ["-zadd", "-zrevrange", "-pexpireat"] {
         let cluster = Cluster::start(3);
-        cluster.nodes.iter().for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", denied])));
+        cluster
+            .nodes
+            .iter()
+            .for_each(|node| drop(node.cli(&["ACL", "SETUSER", "default", denied])));
         let proxy = Proxy::start_all_voting(&cluster, &[]).await;
         let mut client = proxy.client().await;
         let lock_id = granted(&mut client, long_lease("job")).await.lock_id;
-        let downgrade = redlockd::proto::RenewRequest { lock_id, downgrade: true, ..Default::default() };
-        assert_eq!(client.renew(downgrade).await.unwrap_err().code(), tonic::Code::Unavailable, "{denied}");
+        let downgrade =
+            redlockd::proto::RenewRequest { lock_id, downgrade: true, ..Default::default() };
+        assert_eq!(
+            client.renew(downgrade).await.unwrap_err().code(),
+            tonic::Code::Unavailable,
+            "{denied}"
+        );
         proxy.idle().await;
         for node in &cluster.nodes {
             assert_eq!(node.cli(&["TYPE", "lock:job"]).trim(), "string", "{denied}");
@@ -220,7 +252,9 @@ fn denied_commands(node: &Redis) -> u64 {
 /// Returns how many resyncs have read from the node. Each starts with one page of tombstones.
 fn started_resyncs(node: &Redis) -> u64 {
     let stats = node.cli(&["INFO", "commandstats"]);
-    stats.split_once("cmdstat_zrevrange:calls=").map_or(0, |(_, rest)| rest.split(',').next().unwrap().parse().unwrap())
+    stats
+        .split_once("cmdstat_zrevrange:calls=")
+        .map_or(0, |(_, rest)| rest.split(',').next().unwrap().parse().unwrap())
 }
 
 /// Starts a resync of the last node, and waits until it has repeated a request that `failing` denies
@@ -244,7 +278,8 @@ async fn interrupt_resync(cluster: &Cluster, failing: &Redis, rule: &str) {
 async fn a_resync_repeats_failed_reads_and_writes() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let shared = proto::AcquireRequest { mode: proto::LockMode::Shared.into(), ..long_lease("job") };
+    let shared =
+        proto::AcquireRequest { mode: proto::LockMode::Shared.into(), ..long_lease("job") };
     granted(&mut proxy.client().await, shared).await;
     proxy.idle().await;
     for (failing, rule) in [(&cluster.nodes[0], "-scan"), (&cluster.nodes[2], "-zadd")] {

@@ -29,26 +29,43 @@ impl BatchFixture {
 
     /// Returns the number of calls to the first node and the total number of operations in them.
     async fn batch_counts(&self) -> (f64, f64) {
-        let calls = self.proxy.metric_sum("redlock_node_batch_size_count", &self.gates[0].address.to_string()).await;
-        (calls, self.proxy.metric_sum("redlock_node_batch_size_sum", &self.gates[0].address.to_string()).await)
+        let calls = self
+            .proxy
+            .metric_sum("redlock_node_batch_size_count", &self.gates[0].address.to_string())
+            .await;
+        (
+            calls,
+            self.proxy
+                .metric_sum("redlock_node_batch_size_sum", &self.gates[0].address.to_string())
+                .await,
+        )
     }
 
     /// Runs `work` while every node is blocked on an in-flight call, so that its operations are
     /// sent as one batch. `count` is the expected number of operations.
-    async fn as_one_batch<T>(&self, count: RangeInclusive<u32>, work: impl AsyncFnOnce() -> T) -> T {
+    async fn as_one_batch<T>(
+        &self,
+        count: RangeInclusive<u32>,
+        work: impl AsyncFnOnce() -> T,
+    ) -> T {
         self.proxy.idle().await;
         let (calls, operations) = self.batch_counts().await;
         self.gates.iter().for_each(FaultGate::hold_replies);
         let mut client = self.proxy.client().await;
         let plug = tokio::spawn(async move { client.acquire(long_lease_request("plug")).await });
         until("the blocking request to be in flight", || async {
-            self.cluster.nodes.iter().all(|node| node.keys().contains(&"lock:plug".to_owned())).then_some(())
+            self.cluster
+                .nodes
+                .iter()
+                .all(|node| node.keys().contains(&"lock:plug".to_owned()))
+                .then_some(())
         })
         .await;
         let result = work().await;
         let shown = RefCell::new(Vec::new());
         until("all operations to wait", || async {
-            let queued: Vec<u32> = self.proxy.nodes().await.nodes[..5].iter().map(|node| node.queued).collect();
+            let queued: Vec<u32> =
+                self.proxy.nodes().await.nodes[..5].iter().map(|node| node.queued).collect();
             if *shown.borrow() != queued {
                 println!("{queued:?} of {count:?} wait");
                 shown.replace(queued.clone());
@@ -60,7 +77,9 @@ impl BatchFixture {
         let answer = plug.await.unwrap().unwrap().into_inner().outcome.unwrap();
         until("one call to have carried them", || async {
             let (calls_now, operations_now) = self.batch_counts().await;
-            (calls_now >= calls + 2.0 && operations_now >= operations + 1.0 + f64::from(*count.start())).then_some(())
+            (calls_now >= calls + 2.0
+                && operations_now >= operations + 1.0 + f64::from(*count.start()))
+            .then_some(())
         })
         .await;
         let acquire_response::Outcome::Granted(grant) = answer else { panic!("{answer:?}") };
@@ -75,8 +94,10 @@ impl BatchFixture {
     }
 
     async fn spawn_release(&self, lock_id: &str) -> ReleaseTask {
-        let (mut client, request) =
-            (self.proxy.client().await, proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() });
+        let (mut client, request) = (
+            self.proxy.client().await,
+            proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() },
+        );
         tokio::spawn(async move { client.release(request).await })
     }
 
@@ -86,7 +107,8 @@ impl BatchFixture {
         for name in names {
             // A reason makes the proxy write the lease metadata now instead of a second later,
             // which would disturb the operation count in `as_one_batch`.
-            let request = proto::AcquireRequest { reason: "a batch".to_owned(), ..long_lease_request(&name) };
+            let request =
+                proto::AcquireRequest { reason: "a batch".to_owned(), ..long_lease_request(&name) };
             leases.push(granted(&mut client, request).await.lock_id);
         }
         // Wait for the nodes beyond the quorum too.
@@ -130,13 +152,16 @@ async fn wrong_type_key_does_not_affect_the_rest_of_its_batch() {
     let (good, bad, releasing, gets) = scene
         // One of the `Get` calls may add an operation that reads the waiters of other proxies.
         .as_one_batch(10 + 3 + 10 + 3..=10 + 3 + 10 + 3 + 1, async || {
-            let (mut good, mut bad, mut releasing, mut gets) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+            let (mut good, mut bad, mut releasing, mut gets) =
+                (Vec::new(), Vec::new(), Vec::new(), Vec::new());
             for (number, lease) in leases.iter().enumerate() {
                 good.push(scene.spawn_acquire(&format!("new/{number}")).await);
                 if let Some(name) = ["bad/5", "bad/3", "bad/2"].get(number) {
                     bad.push(scene.spawn_acquire(name).await);
                     let (mut client, name) = (scene.proxy.client().await, (*name).to_owned());
-                    gets.push(tokio::spawn(async move { client.get(proto::GetRequest { name, ..Default::default() }).await }));
+                    gets.push(tokio::spawn(async move {
+                        client.get(proto::GetRequest { name, ..Default::default() }).await
+                    }));
                 }
                 releasing.push(scene.spawn_release(lease).await);
             }
@@ -153,7 +178,9 @@ async fn wrong_type_key_does_not_affect_the_rest_of_its_batch() {
     let mut bad = bad.into_iter();
     for _ in 0..2 {
         let outcome = bad.next().unwrap().await.unwrap().unwrap().into_inner().outcome.unwrap();
-        let acquire_response::Outcome::Contended(contended) = outcome else { panic!("{outcome:?}") };
+        let acquire_response::Outcome::Contended(contended) = outcome else {
+            panic!("{outcome:?}")
+        };
         assert_eq!(contended.owner, "");
     }
     // The other three nodes form a quorum despite the bad key.
@@ -165,14 +192,20 @@ async fn wrong_type_key_does_not_affect_the_rest_of_its_batch() {
     scene.release_all(taken).await;
     scene.proxy.idle().await;
     for node in &scene.cluster.nodes {
-        assert!(node.keys().iter().all(|key| node.cli(&["TYPE", key]) == "list"), "{:?}", node.keys());
+        assert!(
+            node.keys().iter().all(|key| node.cli(&["TYPE", key]) == "list"),
+            "{:?}",
+            node.keys()
+        );
         node.cli(&["DEL", "lock:bad/5", "lock:bad/3", "lock:bad/2"]);
     }
     scene.cluster.wait_for_no_keys().await;
 }
 
 fn limit_memory(nodes: &[Redis], bytes: &str) {
-    nodes.iter().for_each(|node| assert_eq!(node.cli(&["CONFIG", "SET", "maxmemory", bytes]), "OK"));
+    nodes
+        .iter()
+        .for_each(|node| assert_eq!(node.cli(&["CONFIG", "SET", "maxmemory", bytes]), "OK"));
 }
 
 #[tokio::test]
@@ -188,17 +221,32 @@ async fn out_of_memory_nodes_refuse_acquires_but_renew_and_release() {
 
     limit_memory(&scene.cluster.nodes[..3], "1");
     for number in 0..10 {
-        let status = client.acquire(long_lease_request(&format!("new/{number}"))).await.unwrap_err();
+        let status =
+            client.acquire(long_lease_request(&format!("new/{number}"))).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         let node_errors = status.get_details_error_info().unwrap().metadata;
-        assert!(scene.gates[..3].iter().all(|gate| node_errors[&gate.address.to_string()].contains("OOM")), "{node_errors:?}");
+        assert!(
+            scene.gates[..3]
+                .iter()
+                .all(|gate| node_errors[&gate.address.to_string()].contains("OOM")),
+            "{node_errors:?}"
+        );
     }
     // The nodes with free memory had voted yes.
     until("what the others had taken to be gone", || async {
-        scene.cluster.nodes.iter().all(|node| node.keys().iter().all(|key| key.starts_with("lock:old/"))).then_some(())
+        scene
+            .cluster
+            .nodes
+            .iter()
+            .all(|node| node.keys().iter().all(|key| key.starts_with("lock:old/")))
+            .then_some(())
     })
     .await;
-    let renewal = proto::RenewRequest { lock_id: leases[0].clone(), ttl: seconds(LONG_TTL_SECONDS), ..Default::default() };
+    let renewal = proto::RenewRequest {
+        lock_id: leases[0].clone(),
+        ttl: seconds(LONG_TTL_SECONDS),
+        ..Default::default()
+    };
     let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
     assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
     scene.release_all(leases).await;
@@ -218,16 +266,22 @@ async fn releases_and_renewals_succeed_in_a_batch_with_out_of_memory_acquires() 
         let (acquiring, releasing, renewing) = scene
             .as_one_batch(10 + releases + renewals..=10 + releases + renewals, async || {
                 limit_memory(&scene.cluster.nodes, "1");
-                let (mut acquiring, mut releasing, mut renewing) = (Vec::new(), Vec::new(), Vec::new());
+                let (mut acquiring, mut releasing, mut renewing) =
+                    (Vec::new(), Vec::new(), Vec::new());
                 for number in 0..10 {
-                    acquiring.push(scene.spawn_acquire(&format!("new/{with_others}/{number}")).await);
+                    acquiring
+                        .push(scene.spawn_acquire(&format!("new/{with_others}/{number}")).await);
                     if with_others {
                         releasing.push(scene.spawn_release(&leases[number]).await);
                     }
                     if number < renewals as usize {
                         let mut client = scene.proxy.client().await;
                         let lock_id = leases[10 + number].clone();
-                        let renewal = proto::RenewRequest { lock_id, ttl: seconds(LONG_TTL_SECONDS), ..Default::default() };
+                        let renewal = proto::RenewRequest {
+                            lock_id,
+                            ttl: seconds(LONG_TTL_SECONDS),
+                            ..Default::default()
+                        };
                         renewing.push(tokio::spawn(async move { client.renew(renewal).await }));
                     }
                 }
@@ -283,16 +337,24 @@ async fn nodes_that_deny_scripts_cannot_vote() {
     allow(false);
     // A plain SET needs no script, so the release is the first operation to fail. It stays queued
     // until scripts are allowed again.
-    let status = client.release(proto::ReleaseRequest { lock_id: held.lock_id, ..Default::default() }).await.unwrap_err();
+    let status = client
+        .release(proto::ReleaseRequest { lock_id: held.lock_id, ..Default::default() })
+        .await
+        .unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-    until("no vote of them", || async { (scene.proxy.nodes().await.voting == 2).then_some(()) }).await;
+    until("no vote of them", || async { (scene.proxy.nodes().await.voting == 2).then_some(()) })
+        .await;
     for number in 0..5 {
-        let status = client.acquire(long_lease_request(&format!("orders/{number}"))).await.unwrap_err();
+        let status =
+            client.acquire(long_lease_request(&format!("orders/{number}"))).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         assert_eq!(status.message().matches("NOPERM").count(), 3, "{}", status.message());
     }
     allow(true);
-    until("every node to be up", || async { (scene.proxy.nodes().await.voting == 5).then_some(()) }).await;
+    until("every node to be up", || async {
+        (scene.proxy.nodes().await.voting == 5).then_some(())
+    })
+    .await;
     scene.proxy.idle().await;
     scene.cluster.wait_for_no_keys().await;
     let grant = granted(&mut client, long_lease_request("orders/0")).await;

@@ -33,7 +33,8 @@ impl GatedCluster {
     /// Waits until the proxy has processed every cancellation sent on `channel`.
     async fn wait_for_cancellations(&self, channel: &Channel) {
         // The stream resets are sent before the second of these calls, and frames arrive in order.
-        let mut operator = proto::operator_service_client::OperatorServiceClient::new(channel.clone());
+        let mut operator =
+            proto::operator_service_client::OperatorServiceClient::new(channel.clone());
         for _ in 0..3 {
             operator.list_nodes(proto::ListNodesRequest {}).await.unwrap();
         }
@@ -79,12 +80,21 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
         let attempts: Vec<_> = (0..40)
             .map(|call| {
                 // Some want the same name.
-                let name = if rng.random_ratio(1, 4) { format!("shared/{}", call % 3) } else { format!("own/{rounds}/{call}") };
-                let (start, cancel_after) = (rng.random_range(0..10_000), rng.random_range(0..20_000));
+                let name = if rng.random_ratio(1, 4) {
+                    format!("shared/{}", call % 3)
+                } else {
+                    format!("own/{rounds}/{call}")
+                };
+                let (start, cancel_after) =
+                    (rng.random_range(0..10_000), rng.random_range(0..20_000));
                 let mut client = LockServiceClient::new(channel.clone());
                 tokio::spawn(async move {
                     sleep(Duration::from_micros(start)).await;
-                    timeout(Duration::from_micros(cancel_after), client.acquire(long_lease_request(&name))).await
+                    timeout(
+                        Duration::from_micros(cancel_after),
+                        client.acquire(long_lease_request(&name)),
+                    )
+                    .await
                 })
             })
             .collect();
@@ -95,7 +105,10 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
                 Err(_) => {}
                 Ok(answer) => {
                     let outcome = answer.unwrap().into_inner().outcome.unwrap();
-                    assert!(matches!(outcome, acquire_response::Outcome::Contended(_)), "{outcome:?}");
+                    assert!(
+                        matches!(outcome, acquire_response::Outcome::Contended(_)),
+                        "{outcome:?}"
+                    );
                     refused += 1;
                 }
             }
@@ -115,7 +128,8 @@ async fn a_thousand_cancelled_acquires_leave_no_keys() {
     gated.proxy.idle().await;
     gated.cluster.wait_for_no_keys().await;
     assert_eq!(gated.proxy.metric("redlock_tasks").await, 0.0);
-    let delivered = gated.proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}").await;
+    let delivered =
+        gated.proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}").await;
     assert_eq!(delivered, 1.0, "only the warm-up was granted");
     println!(
         "{calls} acquires in {rounds} rounds: {} abandoned in the middle, {} requests cancelled, {refused} refused",
@@ -140,9 +154,12 @@ async fn cancellations_leave_keys_only_for_grants_already_sent() {
         }
         let attempts: Vec<_> = (0..10)
             .map(|call| {
-                let (mut client, cancel_after) = (client.clone(), Duration::from_micros(rng.random_range(0..20_000)));
+                let (mut client, cancel_after) =
+                    (client.clone(), Duration::from_micros(rng.random_range(0..20_000)));
                 let name = format!("orders/{round}/{call}");
-                tokio::spawn(async move { timeout(cancel_after, client.acquire(long_lease_request(&name))).await })
+                tokio::spawn(async move {
+                    timeout(cancel_after, client.acquire(long_lease_request(&name))).await
+                })
             })
             .collect();
         sleep(Duration::from_micros(rng.random_range(0..10_000))).await;
@@ -152,9 +169,14 @@ async fn cancellations_leave_keys_only_for_grants_already_sent() {
                 Err(_) => cancelled += 1,
                 Ok(answer) => {
                     let outcome = answer.unwrap().into_inner().outcome.unwrap();
-                    let acquire_response::Outcome::Granted(grant) = outcome else { panic!("{outcome:?}") };
+                    let acquire_response::Outcome::Granted(grant) = outcome else {
+                        panic!("{outcome:?}")
+                    };
                     received += 1;
-                    assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
+                    assert_eq!(
+                        release(&mut client, &grant.lock_id).await,
+                        ReleaseOutcome::Released
+                    );
                 }
             }
         }
@@ -162,7 +184,10 @@ async fn cancellations_leave_keys_only_for_grants_already_sent() {
     gated.wait_for_cancellations(&channel).await;
     gated.proxy.idle().await;
     // The warm-up was granted too.
-    let answered = gated.proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}").await as usize - 1;
+    let answered =
+        gated.proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"granted\"}").await
+            as usize
+            - 1;
     let crossed = answered - received;
     until("no more keys than grants that crossed their cancellation", || async {
         (gated.names_left().len() <= crossed).then_some(())
@@ -192,13 +217,19 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
             let mut client = LockServiceClient::new(channel.clone());
             let cancel_after = Duration::from_millis(rng.random_range(50..1_000));
             waiters.push(tokio::spawn(async move {
-                let request = proto::AcquireRequest { wait: seconds(3_600), ..long_lease_request("orders/42") };
+                let request = proto::AcquireRequest {
+                    wait: seconds(3_600),
+                    ..long_lease_request("orders/42")
+                };
                 timeout(cancel_after, client.acquire(request)).await.is_err()
             }));
         }
         kept.push(channel);
     }
-    until("most of them to wait", || async { (proxy.metric("redlock_waiters").await >= 20.0).then_some(()) }).await;
+    until("most of them to wait", || async {
+        (proxy.metric("redlock_waiters").await >= 20.0).then_some(())
+    })
+    .await;
     for waiter in waiters {
         assert!(waiter.await.unwrap(), "nobody is answered while it is held");
     }
@@ -210,8 +241,13 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
             let channel = Channel::from_shared(url).unwrap().connect().await.unwrap();
             let waiters = (0..25).map(|_| {
                 let mut client = LockServiceClient::new(channel.clone());
-                let request = proto::AcquireRequest { wait: seconds(3_600), ..long_lease_request("orders/42") };
-                async move { timeout(Duration::from_millis(500), client.acquire(request)).await.is_err() }
+                let request = proto::AcquireRequest {
+                    wait: seconds(3_600),
+                    ..long_lease_request("orders/42")
+                };
+                async move {
+                    timeout(Duration::from_millis(500), client.acquire(request)).await.is_err()
+                }
             });
             // The time-out of the outer one comes first: the futures are not dropped before the
             // runtime is.
@@ -222,12 +258,16 @@ async fn disconnected_waiters_leave_no_keys_or_tasks() {
         runtime.shutdown_background();
     });
     tokio::task::spawn_blocking(move || lost.join().unwrap()).await.unwrap();
-    until("nobody to wait", || async { (proxy.metric("redlock_waiters").await == 0.0).then_some(()) }).await;
+    until("nobody to wait", || async {
+        (proxy.metric("redlock_waiters").await == 0.0).then_some(())
+    })
+    .await;
     proxy.idle().await;
     drop(kept);
     assert_eq!(release(&mut holder, &held.lock_id).await, ReleaseOutcome::Released);
     proxy.idle().await;
     cluster.wait_for_no_keys().await;
-    let requests = proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"cancelled\"}").await;
+    let requests =
+        proxy.metric("redlock_requests_total{rpc=\"Acquire\",outcome=\"cancelled\"}").await;
     assert!(requests >= 100.0, "{requests} were cancelled while they waited");
 }

@@ -8,18 +8,27 @@ const MAX_ROUNDS: usize = 20;
 
 /// Returns how many lost connections the proxy has counted for the node behind `gate`.
 async fn lost_connections(proxy: &Proxy, gate: &FaultGate) -> f64 {
-    proxy.metric(&format!("redlock_node_errors_total{{node=\"{}\",kind=\"connection_lost\"}}", gate.address)).await
+    proxy
+        .metric(&format!(
+            "redlock_node_errors_total{{node=\"{}\",kind=\"connection_lost\"}}",
+            gate.address
+        ))
+        .await
 }
 
 async fn wait_for_keys(cluster: &Cluster, nodes: &[usize]) {
-    until("our key on the held nodes", || async { (cluster.keys_on(nodes).len() == nodes.len()).then_some(()) }).await;
+    until("our key on the held nodes", || async {
+        (cluster.keys_on(nodes).len() == nodes.len()).then_some(())
+    })
+    .await;
 }
 
 /// Asserts that no keys remain, all five nodes can vote, and a lock can be acquired and released.
 async fn assert_clean_and_healthy(cluster: &Cluster, proxy: &Proxy) {
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) }).await;
+    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) })
+        .await;
     let mut client = proxy.client().await;
     let grant = granted(&mut client, waiting_request("orders/42")).await;
     assert_eq!(release_with_retries(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
@@ -39,10 +48,17 @@ async fn keys_are_cleaned_up_when_replies_time_out() {
     let late = [0, 1, 2];
     for round in 0..3 {
         late.iter().for_each(|node| gates[*node].hold_replies());
-        let status = client.clone().acquire(long_lease_request(&format!("orders/{round}"))).await.unwrap_err();
+        let status = client
+            .clone()
+            .acquire(long_lease_request(&format!("orders/{round}")))
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         wait_for_keys(&cluster, &late).await;
-        until("no key on the others", || async { cluster.keys_on(&[3, 4]).is_empty().then_some(()) }).await;
+        until("no key on the others", || async {
+            cluster.keys_on(&[3, 4]).is_empty().then_some(())
+        })
+        .await;
         gates.iter().for_each(FaultGate::open);
         assert_clean_and_healthy(&cluster, &proxy).await;
     }
@@ -76,7 +92,8 @@ async fn cleanup_continues_after_a_timed_out_connection_is_replaced() {
             gates.iter().for_each(FaultGate::open);
             let has_arrived = until("the SETs to arrive, or the nodes to be up", || async {
                 let is_up = proxy.nodes().await.voting == 5;
-                let has_arrived = late.iter().any(|node| cluster.nodes[*node].lock_set_count() > before[*node]);
+                let has_arrived =
+                    late.iter().any(|node| cluster.nodes[*node].lock_set_count() > before[*node]);
                 (has_arrived || is_up).then_some(has_arrived)
             })
             .await;
@@ -100,10 +117,13 @@ async fn cleanup_continues_after_a_connection_breaks() {
     for round in 0..MAX_ROUNDS {
         cut.iter().for_each(|node| gates[*node].hold_replies());
         let mut client = proxy.client().await;
-        let attempt = tokio::spawn(async move { client.acquire(long_lease_request(&format!("orders/{round}"))).await });
+        let attempt = tokio::spawn(async move {
+            client.acquire(long_lease_request(&format!("orders/{round}"))).await
+        });
         let has_arrived = until("the SETs to arrive, or to be queued", || async {
             let nodes = proxy.nodes().await.nodes;
-            let is_queued = cut.iter().any(|node| nodes[*node].queued > 0 && nodes[*node].in_flight > 0);
+            let is_queued =
+                cut.iter().any(|node| nodes[*node].queued > 0 && nodes[*node].in_flight > 0);
             let has_arrived = cluster.keys_on(&cut).len() == cut.len();
             (has_arrived || is_queued || attempt.is_finished()).then_some(has_arrived)
         })
@@ -157,8 +177,10 @@ async fn set_lost_with_its_connection_is_not_resent() {
     // One more operation on the new connection has been answered: whatever would have come before
     // it is there.
     let other = granted(&mut client, long_lease_request("orders/43")).await;
-    until("the other key on node 0", || async { cluster.nodes[0].keys().contains(&"lock:orders/43".to_owned()).then_some(()) })
-        .await;
+    until("the other key on node 0", || async {
+        cluster.nodes[0].keys().contains(&"lock:orders/43".to_owned()).then_some(())
+    })
+    .await;
     assert_eq!(cluster.nodes[0].keys(), ["lock:orders/43"]);
     assert_eq!(cluster.nodes[0].lock_set_count(), sets + 1);
     for lease in [grant, other] {
@@ -173,7 +195,8 @@ async fn set_lost_with_its_connection_is_not_resent() {
 async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
     let cluster = Cluster::start(5);
     // Behind a probe that the stopped node does not answer, the SET would never be sent.
-    let proxy = Proxy::start(&cluster, &["--nodes-timeout", "200ms", "--nodes-probe-interval", "1h"]).await;
+    let proxy =
+        Proxy::start(&cluster, &["--nodes-timeout", "200ms", "--nodes-probe-interval", "1h"]).await;
     warm_up(&proxy).await;
     let mut client = proxy.client().await;
     let refusing = [1, 2, 3];
@@ -181,7 +204,13 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
     for (round, wait_for_replacement) in [(0, false), (1, true)] {
         let name = format!("orders/{round}");
         for node in refusing {
-            cluster.nodes[node].cli(&["SET", &format!("lock:{name}"), "somebody else's", "PX", "280000"]);
+            cluster.nodes[node].cli(&[
+                "SET",
+                &format!("lock:{name}"),
+                "somebody else's",
+                "PX",
+                "280000",
+            ]);
         }
         let node = &cluster.nodes[0];
         let (sets, deletes) = (node.lock_set_count(), node.command_count("del"));
@@ -192,7 +221,10 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
             match client.clone().acquire(long_lease_request(&name)).await {
                 Ok(answer) => {
                     let outcome = answer.into_inner().outcome.unwrap();
-                    assert!(matches!(outcome, acquire_response::Outcome::Contended(_)), "{outcome:?}");
+                    assert!(
+                        matches!(outcome, acquire_response::Outcome::Contended(_)),
+                        "{outcome:?}"
+                    );
                     Some(())
                 }
                 Err(status) => {
@@ -203,8 +235,14 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
         })
         .await;
         if wait_for_replacement {
-            let connects = format!("redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}", node.address());
-            until("tries to connect again", || async { (proxy.metric(&connects).await >= 2.0).then_some(()) }).await;
+            let connects = format!(
+                "redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}",
+                node.address()
+            );
+            until("tries to connect again", || async {
+                (proxy.metric(&connects).await >= 2.0).then_some(())
+            })
+            .await;
         }
         node.resume();
         until("the SET to be run and to be undone", || async {
@@ -212,7 +250,10 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
         })
         .await;
         for node in refusing {
-            assert_eq!(cluster.nodes[node].cli(&["GET", &format!("lock:{name}")]), "somebody else's");
+            assert_eq!(
+                cluster.nodes[node].cli(&["GET", &format!("lock:{name}")]),
+                "somebody else's"
+            );
             cluster.nodes[node].cli(&["DEL", &format!("lock:{name}")]);
         }
         assert_clean_and_healthy(&cluster, &proxy).await;
@@ -231,7 +272,9 @@ async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
     for (round, cut) in [(0, false), (1, true)] {
         late.iter().for_each(|node| gates[*node].hold_replies());
         let mut client = proxy.client().await;
-        let attempt = tokio::spawn(async move { client.acquire(long_lease_request(&format!("orders/{round}"))).await });
+        let attempt = tokio::spawn(async move {
+            client.acquire(long_lease_request(&format!("orders/{round}"))).await
+        });
         wait_for_keys(&cluster, &late).await;
         late.iter().for_each(|node| cluster.nodes[*node].pause());
         if cut {
@@ -244,7 +287,10 @@ async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
             Err(status) => assert_eq!(status.code(), Code::Unavailable, "{status:?}"),
             Ok(answer) => {
                 assert!(!cut, "{answer:?}");
-                let Some(acquire_response::Outcome::Granted(grant)) = answer.into_inner().outcome else { panic!("contended") };
+                let Some(acquire_response::Outcome::Granted(grant)) = answer.into_inner().outcome
+                else {
+                    panic!("contended")
+                };
                 late.iter().for_each(|node| cluster.nodes[*node].resume());
                 release_with_retries(&mut proxy.client().await, &grant.lock_id).await;
             }

@@ -24,7 +24,8 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 /// Proxy flags that effectively disable timeouts and background probes.
-const NO_TIMEOUTS: [&str; 6] = ["--nodes-timeout", "30s", "--fencing-timeout", "30s", "--nodes-probe-interval", "1h"];
+const NO_TIMEOUTS: [&str; 6] =
+    ["--nodes-timeout", "30s", "--fencing-timeout", "30s", "--nodes-probe-interval", "1h"];
 
 /// Lease TTL that exceeds `TEST_TIMEOUT`, so that a key that disappears during a test was deleted
 /// and did not expire.
@@ -42,8 +43,12 @@ fn waiting_request(name: &str) -> proto::AcquireRequest {
 }
 
 /// Releases a lease, retrying on `UNAVAILABLE` until a quorum responds.
-async fn release_with_retries(client: &mut LockServiceClient<Channel>, lock_id: &str) -> ReleaseOutcome {
-    let (client, request) = (&*client, proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() });
+async fn release_with_retries(
+    client: &mut LockServiceClient<Channel>,
+    lock_id: &str,
+) -> ReleaseOutcome {
+    let (client, request) =
+        (&*client, proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() });
     until("a release to be answered by a quorum", || async {
         match client.clone().release(request.clone()).await {
             Ok(answer) => Some(answer.into_inner().outcome()),
@@ -98,7 +103,10 @@ async fn warm_up(proxy: &Proxy) {
 
 /// Returns a random number generator and prints its seed. Set `SEED` to reproduce a run.
 fn seeded_rng() -> StdRng {
-    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random::<u64>);
+    let seed = std::env::var("SEED")
+        .ok()
+        .and_then(|seed| seed.parse().ok())
+        .unwrap_or_else(rand::random::<u64>);
     println!("SEED={seed}");
     StdRng::seed_from_u64(seed)
 }

@@ -36,7 +36,8 @@ impl NodeOutage {
 }
 
 async fn all_up(proxy: &Proxy) {
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) }).await;
+    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) })
+        .await;
 }
 
 /// Runs `rounds` acquire/release cycles on each of eight locks, asserting that tokens increase.
@@ -48,7 +49,8 @@ async fn work(proxy: &Proxy, rounds: usize) -> usize {
         tokio::spawn(async move {
             let mut newest = 0;
             for _ in 0..rounds {
-                let grant = granted(&mut client, waiting_request(&format!("orders/{caller}"))).await;
+                let grant =
+                    granted(&mut client, waiting_request(&format!("orders/{caller}"))).await;
                 assert!(token(&grant) > newest, "{} after {newest}", token(&grant));
                 newest = token(&grant);
                 release_with_retries(&mut client, &grant.lock_id).await;
@@ -75,16 +77,28 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
     let lost = proxy.metric_sum("redlock_attempts_total", "no_quorum").await;
     println!("{fault:?}: 320 grants, {lost} tries without a quorum");
     for node in [1, 3] {
-        until("the fault to be seen", || async { (proxy.node(node).await.state() != proto::NodeState::Up).then_some(()) })
-            .await;
+        until("the fault to be seen", || async {
+            (proxy.node(node).await.state() != proto::NodeState::Up).then_some(())
+        })
+        .await;
     }
     let nodes = proxy.nodes().await;
     assert_eq!((nodes.voting, nodes.quorum), (3, 3));
-    assert!(nodes.nodes.iter().all(|node| node.detail.is_empty() == (node.state() == proto::NodeState::Up)), "{nodes:?}");
+    assert!(
+        nodes
+            .nodes
+            .iter()
+            .all(|node| node.detail.is_empty() == (node.state() == proto::NodeState::Up)),
+        "{nodes:?}"
+    );
 
     // A lease from before the outage can be renewed, and one granted during it outlasts it.
     client
-        .renew(proto::RenewRequest { lock_id: before.lock_id.clone(), ttl: seconds(LONG_TTL_SECONDS), ..Default::default() })
+        .renew(proto::RenewRequest {
+            lock_id: before.lock_id.clone(),
+            ttl: seconds(LONG_TTL_SECONDS),
+            ..Default::default()
+        })
         .await
         .unwrap();
     let during = granted(&mut client, waiting_request("taken during the fault")).await;
@@ -98,7 +112,10 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
 
     assert_eq!(work(&proxy, 5).await, 40);
     for lease in [before, during] {
-        assert_eq!(release_with_retries(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
+        assert_eq!(
+            release_with_retries(&mut client, &lease.lock_id).await,
+            ReleaseOutcome::Released
+        );
     }
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
@@ -122,7 +139,11 @@ fn words(status: &Status) -> HashMap<String, String> {
     assert_eq!((info.reason.as_str(), info.domain.as_str()), ("NO_QUORUM", "redlockd"));
     assert!(status.get_details_retry_info().is_some());
     for (node, message) in &info.metadata {
-        assert!(status.message().lines().any(|line| line.trim() == format!("{node}: {message}")), "{}", status.message());
+        assert!(
+            status.message().lines().any(|line| line.trim() == format!("{node}: {message}")),
+            "{}",
+            status.message()
+        );
     }
     info.metadata
 }
@@ -141,13 +162,19 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
     let (refused, counted_yes) = (Cell::new(0), Cell::new(0));
     let seen = RefCell::new(BTreeSet::new());
     until("every dead node to be down", || async {
-        let status = client.clone().acquire(long_lease_request(&format!("orders/{}", refused.get()))).await.unwrap_err();
+        let status = client
+            .clone()
+            .acquire(long_lease_request(&format!("orders/{}", refused.get())))
+            .await
+            .unwrap_err();
         refused.set(refused.get() + 1);
         let words = words(&status);
         assert_eq!(words.len(), 5);
         for node in dead {
             let message = &words[&addresses[node]];
-            let is_expected = ["timeout: ", "down: ", "connection lost: "].iter().any(|kind| message.starts_with(kind));
+            let is_expected = ["timeout: ", "down: ", "connection lost: "]
+                .iter()
+                .any(|kind| message.starts_with(kind));
             assert!(is_expected, "{message}");
             seen.borrow_mut().insert(message.split(':').next().unwrap().to_owned());
         }
@@ -155,21 +182,32 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
         // have been asked.
         let living_words = living.map(|node| words[&addresses[node]].as_str());
         for message in living_words {
-            let is_expected =
-                ["yes", "no answer before the attempt ended", "timeout: "].iter().any(|word| message.starts_with(word));
+            let is_expected = ["yes", "no answer before the attempt ended", "timeout: "]
+                .iter()
+                .any(|word| message.starts_with(word));
             assert!(is_expected, "{message}");
         }
-        counted_yes.set(counted_yes.get() + living_words.iter().filter(|message| **message == "yes").count());
+        counted_yes.set(
+            counted_yes.get() + living_words.iter().filter(|message| **message == "yes").count(),
+        );
         let all_down = dead.iter().all(|node| words[&addresses[*node]].starts_with("down: "));
         (all_down && refused.get() >= 20).then_some(())
     })
     .await;
-    println!("{fault:?}: {} times UNAVAILABLE; the dead nodes' words began with {:?}", refused.get(), seen.borrow());
+    println!(
+        "{fault:?}: {} times UNAVAILABLE; the dead nodes' words began with {:?}",
+        refused.get(),
+        seen.borrow()
+    );
     assert_eq!(proxy.metric_sum("redlock_attempts_total", "\"granted\"").await, 0.0);
-    until("no key on the living", || async { cluster.keys_on(&living).is_empty().then_some(()) }).await;
+    until("no key on the living", || async { cluster.keys_on(&living).is_empty().then_some(()) })
+        .await;
     let cleaned: u64 = living.iter().map(|node| cluster.nodes[*node].command_count("del")).sum();
     if fault == NodeOutage::Stopped {
-        assert!(counted_yes.get() > 0 && cleaned > 0, "the live nodes voted yes before the stopped nodes timed out");
+        assert!(
+            counted_yes.get() > 0 && cleaned > 0,
+            "the live nodes voted yes before the stopped nodes timed out"
+        );
     }
     assert_eq!(proxy.http_get("/readyz").await.0, 503);
 
@@ -207,21 +245,27 @@ async fn killed_majority_grants_nothing_and_leaves_no_keys() {
 async fn reconnecting_to_a_suspended_node_leaks_no_connections() {
     let cluster = Cluster::start(3);
     let proxy = Proxy::start(&cluster, &["--nodes-timeout", "100ms"]).await;
-    until("every node to be up", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
+    until("every node to be up", || async { (proxy.nodes().await.voting == 3).then_some(()) })
+        .await;
     let mut client = proxy.client().await;
     let grant = granted(&mut client, waiting_request("orders/42")).await;
     let before = proxy.descriptors();
 
     cluster.nodes[0].pause();
     release_with_retries(&mut client, &grant.lock_id).await;
-    let connects = format!("redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}", cluster.nodes[0].address());
-    until("eight tries in vain", || async { (proxy.metric(&connects).await >= 8.0).then_some(()) }).await;
+    let connects = format!(
+        "redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}",
+        cluster.nodes[0].address()
+    );
+    until("eight tries in vain", || async { (proxy.metric(&connects).await >= 8.0).then_some(()) })
+        .await;
     // Allow for one connection attempt in progress and for this test's own connections.
     let during = proxy.descriptors();
     assert!(during <= before + 5, "{before} descriptors before, {during} after eight tries");
 
     cluster.nodes[0].resume();
-    until("every node to be up", || async { (proxy.nodes().await.voting == 3).then_some(()) }).await;
+    until("every node to be up", || async { (proxy.nodes().await.voting == 3).then_some(()) })
+        .await;
     cluster.wait_for_no_keys().await;
     until("one connection of the proxy, and redis-cli's own", || async {
         (cluster.nodes[0].cli(&["CLIENT", "LIST"]).lines().count() == 2).then_some(())

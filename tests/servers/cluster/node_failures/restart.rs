@@ -29,9 +29,16 @@ impl BackgroundLoad {
                         ttl: seconds(LONG_TTL_SECONDS),
                         ..Default::default()
                     };
-                    let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
-                    assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
-                    assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
+                    let renewed =
+                        client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
+                    assert!(
+                        matches!(renewed, proto::renew_response::Outcome::Renewed(_)),
+                        "{renewed:?}"
+                    );
+                    assert_eq!(
+                        release(&mut client, &grant.lock_id).await,
+                        ReleaseOutcome::Released
+                    );
                     grants.fetch_add(1, Ordering::Relaxed);
                 }
             }));
@@ -80,11 +87,16 @@ async fn script_cache_flush_fails_no_request() {
         load.wait_for_grants(enough).await;
     }
     let grants = load.end().await;
-    let texts: u64 = servers.iter().map(|server| server.command_count("eval")).sum::<u64>() - texts_before;
+    let texts: u64 =
+        servers.iter().map(|server| server.command_count("eval")).sum::<u64>() - texts_before;
     println!("{grants} grants; the script was sent {texts} times");
     assert!(texts >= 30, "the script was forgotten {texts} times");
     for kind in ["server_error", "connection_lost", "timeout"] {
-        assert_eq!(proxy.metric_sum("redlock_node_errors_total", &format!("\"{kind}\"")).await, 0.0, "{kind}");
+        assert_eq!(
+            proxy.metric_sum("redlock_node_errors_total", &format!("\"{kind}\"")).await,
+            0.0,
+            "{kind}"
+        );
     }
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
@@ -97,7 +109,10 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
     warm_up(&proxy).await;
     let mut client = proxy.client().await;
     let held = granted(&mut client, long_lease_request("held")).await;
-    until("the lease on every node", || async { (cluster.keys_on(&[0, 1, 2, 3, 4]).len() == 5).then_some(()) }).await;
+    until("the lease on every node", || async {
+        (cluster.keys_on(&[0, 1, 2, 3, 4]).len() == 5).then_some(())
+    })
+    .await;
     let before = proxy.nodes().await.nodes;
     assert!(before.iter().all(|node| node.restarts == 0));
 
@@ -115,21 +130,40 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
         println!("{} grants around restart {round}", load.end().await);
         let now = proxy.nodes().await.nodes;
         assert_ne!(now[0].run_id, before[0].run_id);
-        assert!((1..6).all(|node| now[node].run_id == before[node].run_id && now[node].restarts == 0));
-        assert_eq!(proxy.metric_sum("redlock_node_restarts_total", &cluster.nodes[0].address()).await, round as f64);
+        assert!(
+            (1..6).all(|node| now[node].run_id == before[node].run_id && now[node].restarts == 0)
+        );
+        assert_eq!(
+            proxy.metric_sum("redlock_node_restarts_total", &cluster.nodes[0].address()).await,
+            round as f64
+        );
 
         // The restarted node has lost the lease. A renewal restores it.
         let key = "lock:held".to_owned();
         assert!(!cluster.nodes[0].keys().contains(&key));
-        let check = client.check(proto::CheckRequest { lock_id: held.lock_id.clone() }).await.unwrap().into_inner();
-        assert!(matches!(check.outcome, Some(proto::check_response::Outcome::Held(_))), "{check:?}");
+        let check = client
+            .check(proto::CheckRequest { lock_id: held.lock_id.clone() })
+            .await
+            .unwrap()
+            .into_inner();
+        assert!(
+            matches!(check.outcome, Some(proto::check_response::Outcome::Held(_))),
+            "{check:?}"
+        );
         contended(&mut client, long_lease_request("held")).await;
-        let renewal =
-            proto::RenewRequest { lock_id: held.lock_id.clone(), ttl: seconds(LONG_TTL_SECONDS), ..Default::default() };
+        let renewal = proto::RenewRequest {
+            lock_id: held.lock_id.clone(),
+            ttl: seconds(LONG_TTL_SECONDS),
+            ..Default::default()
+        };
         let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
         assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
-        until("the key to be back", || async { cluster.nodes[0].keys().contains(&key).then_some(()) }).await;
-        let values: Vec<String> = cluster.nodes.iter().map(|node| node.cli(&["GET", &key])).collect();
+        until("the key to be back", || async {
+            cluster.nodes[0].keys().contains(&key).then_some(())
+        })
+        .await;
+        let values: Vec<String> =
+            cluster.nodes.iter().map(|node| node.cli(&["GET", &key])).collect();
         assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
         let left: i64 = cluster.nodes[0].cli(&["PTTL", &key]).parse().unwrap();
         assert!((1..=LONG_TTL_SECONDS as i64 * 1_000).contains(&left), "{left}");
@@ -149,7 +183,8 @@ async fn only_releases_are_resent_after_a_reconnect() {
     let node = &cluster.nodes[0];
     for round in 0..3 {
         let old = granted(&mut client, long_lease_request("old")).await;
-        until("the old lease on node 0", || async { (node.keys() == ["lock:old"]).then_some(()) }).await;
+        until("the old lease on node 0", || async { (node.keys() == ["lock:old"]).then_some(()) })
+            .await;
         let sets = node.lock_set_count();
         // Make sure that the in-flight call is not a probe.
         proxy.idle().await;
@@ -157,33 +192,53 @@ async fn only_releases_are_resent_after_a_reconnect() {
         // quorum.
         gates[0].hold_replies();
         let plug = granted(&mut client, long_lease_request("plug")).await;
-        until("the plug on node 0", || async { node.keys().contains(&"lock:plug".to_owned()).then_some(()) }).await;
+        until("the plug on node 0", || async {
+            node.keys().contains(&"lock:plug".to_owned()).then_some(())
+        })
+        .await;
         let mut leases = vec![plug];
         for number in 0..3 {
             leases.push(granted(&mut client, long_lease_request(&format!("new/{number}"))).await);
         }
         assert_eq!(release(&mut client, &old.lock_id).await, ReleaseOutcome::Released);
-        until("three SETs and a release to wait", || async { (proxy.node(0).await.queued >= 4).then_some(()) }).await;
+        until("three SETs and a release to wait", || async {
+            (proxy.node(0).await.queued >= 4).then_some(())
+        })
+        .await;
         assert!(node.keys().contains(&"lock:old".to_owned()));
 
         gates[0].cut();
         gates[0].open();
-        until("the release to come over the new connection", || async { (node.keys() == ["lock:plug"]).then_some(()) }).await;
+        until("the release to come over the new connection", || async {
+            (node.keys() == ["lock:plug"]).then_some(())
+        })
+        .await;
         until("node 0 to be up with nothing waiting", || async {
             let status = proxy.node(0).await;
             (status.state() == proto::NodeState::Up && status.queued == 0).then_some(())
         })
         .await;
         let sentinel = granted(&mut client, long_lease_request("sentinel")).await;
-        until("an operation after that", || async { node.keys().contains(&"lock:sentinel".to_owned()).then_some(()) }).await;
-        assert_eq!(node.lock_set_count(), sets + 2, "the plug's and the sentinel's in round {round}");
+        until("an operation after that", || async {
+            node.keys().contains(&"lock:sentinel".to_owned()).then_some(())
+        })
+        .await;
+        assert_eq!(
+            node.lock_set_count(),
+            sets + 2,
+            "the plug's and the sentinel's in round {round}"
+        );
         assert_eq!(cluster.nodes[1].keys().len(), 5);
         leases.push(sentinel);
         for lease in leases {
             assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
         }
         cluster.wait_for_no_keys().await;
-        assert_eq!(proxy.node(0).await.restarts, 0, "a new connection to the same server is no restart");
+        assert_eq!(
+            proxy.node(0).await.restarts,
+            0,
+            "a new connection to the same server is no restart"
+        );
     }
     proxy.idle().await;
 }

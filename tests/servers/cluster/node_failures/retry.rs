@@ -44,8 +44,11 @@ impl RetryFixture {
     /// attempt and its cleanup reach the nodes. Returns `false` if the attempt did not reach its stall
     /// point, because it had ended or a gate had stalled one of the proxy's background commands.
     async fn run_scenario(&self, held_up: StallPoint, name: &str, request_id: &[u8]) -> bool {
-        let try_number =
-            |attempt| proto::AcquireRequest { request_id: request_id.to_owned().into(), attempt, ..long_lease_request(name) };
+        let try_number = |attempt| proto::AcquireRequest {
+            request_id: request_id.to_owned().into(),
+            attempt,
+            ..long_lease_request(name)
+        };
         let key = format!("lock:{name}");
         let before = self.sets();
         let holds_request = |node: usize| match held_up {
@@ -61,8 +64,12 @@ impl RetryFixture {
         let attempt = tokio::spawn(async move { client.acquire(request).await });
         let is_stalled = until("the first attempt to reach its stall point", || async {
             let requests = self.first.metric("redlock_tasks").await;
-            let arrived =
-                self.sets().iter().zip(&before).enumerate().all(|(node, (now, then))| holds_request(node) || now > then);
+            let arrived = self
+                .sets()
+                .iter()
+                .zip(&before)
+                .enumerate()
+                .all(|(node, (now, then))| holds_request(node) || now > then);
             // The attempt has started, and none of its SETs is still queued, where cancellation
             // would withdraw it.
             let nodes = self.first.nodes().await.nodes;
@@ -73,7 +80,10 @@ impl RetryFixture {
         .await;
         if !is_stalled {
             attempt.abort();
-            until("the attempt to end", || async { (self.first.metric("redlock_tasks").await == 0.0).then_some(()) }).await;
+            until("the attempt to end", || async {
+                (self.first.metric("redlock_tasks").await == 0.0).then_some(())
+            })
+            .await;
             self.gates.iter().for_each(FaultGate::open);
             self.first.idle().await;
             self.cluster.wait_for_no_keys().await;
@@ -89,14 +99,17 @@ impl RetryFixture {
 
         let mut client = self.second.client().await;
         let grant = granted(&mut client, try_number(2)).await;
-        until("the lease on every node", || async { self.values(&key).iter().all(|value| !value.is_empty()).then_some(()) })
-            .await;
+        until("the lease on every node", || async {
+            self.values(&key).iter().all(|value| !value.is_empty()).then_some(())
+        })
+        .await;
         let values = self.values(&key);
         let value = &values[0];
         assert!(values.iter().all(|other| other == value) && value.contains(".2."), "{values:?}");
         // So far, the first attempt has reached only the nodes whose requests were not held back.
         let sets = self.sets();
-        let gets: Vec<u64> = self.cluster.nodes.iter().map(|node| node.command_count("mget")).collect();
+        let gets: Vec<u64> =
+            self.cluster.nodes.iter().map(|node| node.command_count("mget")).collect();
 
         self.gates.iter().for_each(FaultGate::open);
         until("the first try and its clean-up to arrive", || async {
@@ -113,7 +126,15 @@ impl RetryFixture {
         assert_eq!(self.values(&key), values, "the late try changed nothing");
         let check = proto::CheckRequest { lock_id: grant.lock_id.clone() };
         for proxy in [&self.first, &self.second] {
-            let answer = proxy.client().await.check(check.clone()).await.unwrap().into_inner().outcome.unwrap();
+            let answer = proxy
+                .client()
+                .await
+                .check(check.clone())
+                .await
+                .unwrap()
+                .into_inner()
+                .outcome
+                .unwrap();
             assert!(matches!(answer, proto::check_response::Outcome::Held(_)), "{answer:?}");
         }
         // Neither a repeat of the older attempt nor another request can take the lock.
@@ -121,8 +142,11 @@ impl RetryFixture {
         contended(&mut other, try_number(1)).await;
         contended(&mut other, long_lease_request(name)).await;
         assert_eq!(self.values(&key), values);
-        let renewal =
-            proto::RenewRequest { lock_id: grant.lock_id.clone(), ttl: seconds(LONG_TTL_SECONDS), ..Default::default() };
+        let renewal = proto::RenewRequest {
+            lock_id: grant.lock_id.clone(),
+            ttl: seconds(LONG_TTL_SECONDS),
+            ..Default::default()
+        };
         let renewed = client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
         assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
@@ -135,10 +159,15 @@ impl RetryFixture {
 async fn late_first_attempt_does_not_affect_a_retry_at_another_proxy() {
     let scene = RetryFixture::set_up().await;
     let mut rounds = 0..40_u8;
-    for held_up in [StallPoint::BeforeAll, StallPoint::AfterAll, StallPoint::BetweenTwoAndThree].repeat(4) {
+    for held_up in
+        [StallPoint::BeforeAll, StallPoint::AfterAll, StallPoint::BetweenTwoAndThree].repeat(4)
+    {
         loop {
             let round = rounds.next().expect("too few attempts reached their stall point");
-            if scene.run_scenario(held_up, &format!("orders/{held_up:?}/{round}"), &[round; 16]).await {
+            if scene
+                .run_scenario(held_up, &format!("orders/{held_up:?}/{round}"), &[round; 16])
+                .await
+            {
                 break;
             }
         }
@@ -153,8 +182,11 @@ async fn only_the_highest_attempt_of_a_request_holds_the_lock() {
     let proxy = Proxy::start(&cluster, &NO_TIMEOUTS).await;
     warm_up(&proxy).await;
     let mut client = proxy.client().await;
-    let request =
-        |attempt| proto::AcquireRequest { request_id: vec![7; 16].into(), attempt, ..long_lease_request("orders/42") };
+    let request = |attempt| proto::AcquireRequest {
+        request_id: vec![7; 16].into(),
+        attempt,
+        ..long_lease_request("orders/42")
+    };
     let mut leases = Vec::new();
     for attempt in 1..=5 {
         leases.push(granted(&mut client, request(attempt)).await);
@@ -166,7 +198,11 @@ async fn only_the_highest_attempt_of_a_request_holds_the_lock() {
     }
     contended(
         &mut client,
-        proto::AcquireRequest { request_id: vec![8; 16].into(), attempt: 9, ..long_lease_request("orders/42") },
+        proto::AcquireRequest {
+            request_id: vec![8; 16].into(),
+            attempt: 9,
+            ..long_lease_request("orders/42")
+        },
     )
     .await;
     contended(&mut client, request(4)).await;

@@ -47,7 +47,10 @@ impl GrantHistory {
     /// new token must be higher, because it is fetched after the quorum is reached.
     fn granted(&mut self, name: usize, token: u64, before: u64, still_valid: bool) {
         assert!(self.tokens.insert(token), "token {token} was handed out twice");
-        assert!(token > before, "token {token} for a request that was sent when {before} had been received");
+        assert!(
+            token > before,
+            "token {token} for a request that was sent when {before} had been received"
+        );
         self.highest = self.highest.max(token);
         // A response delayed past its lease can arrive after a later grant. Its holder can detect
         // that it has expired.
@@ -71,7 +74,11 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
     let mut client = clients.lock().unwrap()[rng.random_range(0..PROXIES)].clone();
     let required = rng.random_ratio(7, 8);
     let token = if required { TokenRequirement::Required } else { TokenRequirement::BestEffort };
-    let request = proto::AcquireRequest { ttl: millis(TTL_MS), token: token.into(), ..request_for(&format!("orders/{name}")) };
+    let request = proto::AcquireRequest {
+        ttl: millis(TTL_MS),
+        token: token.into(),
+        ..request_for(&format!("orders/{name}"))
+    };
     let before = history.lock().unwrap().highest;
     let sent = Instant::now();
     let answer = client.acquire(request).await;
@@ -85,7 +92,8 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
             }
         },
         Err(status) => {
-            let is_from_proxy = status.message().contains("fencing token") || status.message().contains("quorum");
+            let is_from_proxy =
+                status.message().contains("fencing token") || status.message().contains("quorum");
             {
                 let mut history = history.lock().unwrap();
                 // Either the proxy returned the error, or the proxy was gone.
@@ -103,9 +111,15 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
     {
         let mut history = history.lock().unwrap();
         match grant.fencing.as_ref().unwrap() {
-            Fencing::FencingToken(token) => history.granted(name, *token, before, ends > Instant::now()),
+            Fencing::FencingToken(token) => {
+                history.granted(name, *token, before, ends > Instant::now())
+            }
             Fencing::NoToken(why) => {
-                assert!(!required, "granted without a token ({}) where one was required", why.reason);
+                assert!(
+                    !required,
+                    "granted without a token ({}) where one was required",
+                    why.reason
+                );
                 history.without_token += 1;
             }
         }
@@ -120,7 +134,12 @@ async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex
 }
 
 /// Stops a random proxy with SIGTERM or SIGKILL and starts a replacement.
-async fn replace_proxy(rng: &mut StdRng, cluster: &Cluster, proxies: &mut [Proxy], clients: &ProxyClients) {
+async fn replace_proxy(
+    rng: &mut StdRng,
+    cluster: &Cluster,
+    proxies: &mut [Proxy],
+    clients: &ProxyClients,
+) {
     let index = rng.random_range(0..PROXIES);
     if rng.random() {
         proxies[index].process.signal(Signal::SIGTERM);
@@ -142,7 +161,8 @@ async fn restart_counter(rng: &mut StdRng, cluster: &mut Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_increase_across_counter_and_proxy_restarts() {
-    let wanted: usize = std::env::var("GRANTS").ok().map_or(5_000, |grants| grants.parse().unwrap());
+    let wanted: usize =
+        std::env::var("GRANTS").ok().map_or(5_000, |grants| grants.parse().unwrap());
     let mut rng = seeded_rng();
     let mut cluster = Cluster::start(5);
     let mut proxies = Vec::new();
@@ -155,7 +175,8 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
 
     let callers: Vec<_> = (0..CALLERS)
         .map(|_| {
-            let (clients, history, mut rng) = (clients.clone(), history.clone(), StdRng::seed_from_u64(rng.random()));
+            let (clients, history, mut rng) =
+                (clients.clone(), history.clone(), StdRng::seed_from_u64(rng.random()));
             tokio::spawn(async move {
                 while history.lock().unwrap().grants() < wanted {
                     run_one_cycle(&mut rng, &clients, &history).await;
@@ -169,7 +190,9 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
     let (mut counter_restarts, mut proxy_restarts) = (0, 0);
     for event in 1..events {
         until("progress", || async {
-            let failed = callers.iter().any(|caller| caller.is_finished() && history.lock().unwrap().grants() < wanted);
+            let failed = callers
+                .iter()
+                .any(|caller| caller.is_finished() && history.lock().unwrap().grants() < wanted);
             (failed || history.lock().unwrap().grants() >= wanted * event / events).then_some(())
         })
         .await;
@@ -201,6 +224,10 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
     assert!(history.newest.len() > NAMES / 2);
     // Compare with the value that the counter has stored.
     let stored = cluster.fence.cli(&["GET", "redlockd:fence:counter"]);
-    let counter: u64 = stored.split(' ').nth(2).and_then(|last| last.parse().ok()).unwrap_or_else(|| panic!("{stored}"));
+    let counter: u64 = stored
+        .split(' ')
+        .nth(2)
+        .and_then(|last| last.parse().ok())
+        .unwrap_or_else(|| panic!("{stored}"));
     assert!(counter >= history.highest, "the counter is only at {counter}");
 }

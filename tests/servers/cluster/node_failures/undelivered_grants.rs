@@ -22,7 +22,8 @@ struct ZeroWindowConnection {
 
 async fn connect(proxy: &Proxy) -> ZeroWindowConnection {
     let stream = TcpStream::connect(proxy.grpc).await.unwrap();
-    let (requests, mut connection) = h2::client::Builder::new().initial_window_size(0).handshake(stream).await.unwrap();
+    let (requests, mut connection) =
+        h2::client::Builder::new().initial_window_size(0).handshake(stream).await.unwrap();
     let (room, asked) = oneshot::channel();
     let connection = tokio::spawn(async move {
         tokio::select! {
@@ -35,7 +36,11 @@ async fn connect(proxy: &Proxy) -> ZeroWindowConnection {
 }
 
 /// Sends an `Acquire` request on a new stream.
-async fn send(requests: &SendRequest<Bytes>, proxy: &Proxy, name: &str) -> (ResponseFuture, SendStream<Bytes>) {
+async fn send(
+    requests: &SendRequest<Bytes>,
+    proxy: &Proxy,
+    name: &str,
+) -> (ResponseFuture, SendStream<Bytes>) {
     let head = http::Request::post(format!("{}/redlock.v1.LockService/Acquire", proxy.url()))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -46,7 +51,8 @@ async fn send(requests: &SendRequest<Bytes>, proxy: &Proxy, name: &str) -> (Resp
     body.put_u8(0);
     body.put_u32(u32::try_from(message.len()).unwrap());
     body.put_slice(&message);
-    let (response, mut sender) = requests.clone().ready().await.unwrap().send_request(head, false).unwrap();
+    let (response, mut sender) =
+        requests.clone().ready().await.unwrap().send_request(head, false).unwrap();
     sender.send_data(body.freeze(), true).unwrap();
     (response, sender)
 }
@@ -74,7 +80,11 @@ impl DeliveryFixture {
 
     /// Acquires `count` locks whose response headers arrive but whose bodies are blocked. Returns
     /// once the proxy is idle and the leases are stored.
-    async fn acquire_undelivered(&self, requests: &SendRequest<Bytes>, count: usize) -> Vec<(RecvStream, SendStream<Bytes>)> {
+    async fn acquire_undelivered(
+        &self,
+        requests: &SendRequest<Bytes>,
+        count: usize,
+    ) -> Vec<(RecvStream, SendStream<Bytes>)> {
         let mut streams = Vec::new();
         for number in 0..count {
             let (response, sender) = send(requests, &self.proxy, &format!("orders/{number}")).await;
@@ -98,7 +108,10 @@ async fn unsent_grants_are_released_when_the_stream_is_reset() {
     for (_, sender) in &mut streams[..25] {
         sender.send_reset(Reason::CANCEL);
     }
-    until("25 to be taken back", || async { (scene.abandoned().await == 25.0 && scene.leases() == 25).then_some(()) }).await;
+    until("25 to be taken back", || async {
+        (scene.abandoned().await == 25.0 && scene.leases() == 25).then_some(())
+    })
+    .await;
     scene.proxy.idle().await;
     let kept = scene.cluster.nodes[0].keys();
     assert!((25..50).all(|number| kept.contains(&format!("lock:orders/{number}"))), "{kept:?}");
@@ -115,7 +128,8 @@ async fn unsent_grants_are_released_when_the_connection_closes() {
     // Aborting the task drops the socket without a GOAWAY.
     narrow.connection.abort();
     let _ = narrow.connection.await;
-    until("all to be taken back", || async { (scene.abandoned().await == 20.0).then_some(()) }).await;
+    until("all to be taken back", || async { (scene.abandoned().await == 20.0).then_some(()) })
+        .await;
     scene.cluster.wait_for_no_keys().await;
     scene.proxy.idle().await;
     drop(streams);
@@ -138,7 +152,9 @@ async fn grants_that_are_sent_late_stay_held() {
         let trailers = body.trailers().await.unwrap().unwrap();
         assert_eq!(trailers["grpc-status"], "0");
         let answer = proto::AcquireResponse::decode(&answer[5..]).unwrap();
-        let Some(acquire_response::Outcome::Granted(grant)) = answer.outcome else { panic!("{answer:?}") };
+        let Some(acquire_response::Outcome::Granted(grant)) = answer.outcome else {
+            panic!("{answer:?}")
+        };
         leases.push(grant.lock_id);
         drop(sender);
     }

@@ -51,17 +51,20 @@ impl LeaseSample {
     }
 }
 
-const EXPIRY_TIMES_SCRIPT: &str =
-    "local ends = {} for i, key in ipairs(KEYS) do ends[i] = redis.call('PEXPIRETIME', key) end return ends";
+const EXPIRY_TIMES_SCRIPT: &str = "local ends = {} for i, key in ipairs(KEYS) do ends[i] = redis.call('PEXPIRETIME', key) end return ends";
 
 /// Returns the number of milliseconds by which a quorum's keys outlive each lease, in ascending
 /// order.
 fn margins(cluster: &Cluster, samples: &[LeaseSample]) -> Vec<f64> {
-    let mut args = vec!["EVAL".to_owned(), EXPIRY_TIMES_SCRIPT.to_owned(), samples.len().to_string()];
+    let mut args =
+        vec!["EVAL".to_owned(), EXPIRY_TIMES_SCRIPT.to_owned(), samples.len().to_string()];
     args.extend(samples.iter().map(|sample| sample.key.clone()));
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let ends: Vec<Vec<f64>> =
-        cluster.nodes.iter().map(|node| node.cli(&args).lines().map(|line| line.parse().unwrap()).collect()).collect();
+    let ends: Vec<Vec<f64>> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.cli(&args).lines().map(|line| line.parse().unwrap()).collect())
+        .collect();
     let quorum = cluster.nodes.len() / 2 + 1;
     let mut margins: Vec<f64> = (0..samples.len())
         .map(|index| {
@@ -76,7 +79,8 @@ fn margins(cluster: &Cluster, samples: &[LeaseSample]) -> Vec<f64> {
 }
 
 fn assert_margins(what: &str, margins: &[f64]) {
-    let (least, median, most) = (margins[0], margins[margins.len() / 2], margins[margins.len() - 1]);
+    let (least, median, most) =
+        (margins[0], margins[margins.len() / 2], margins[margins.len() - 1]);
     println!(
         "{what}: keys outlive {} leases by {least:.2} ms at least, {median:.2} in the middle, {most:.2} at most",
         margins.len()
@@ -101,7 +105,8 @@ async fn validity_ends_before_the_keys_expire() {
         let (name, ttl) = (format!("orders/{number}"), rng.random_range(60_000..280_000));
         if rng.random_ratio(1, 3) {
             held_back += 1;
-            let hold = if rng.random() { FaultGate::hold_requests } else { FaultGate::hold_replies };
+            let hold =
+                if rng.random() { FaultGate::hold_requests } else { FaultGate::hold_replies };
             gates.iter().for_each(hold);
             let pause = Duration::from_micros(rng.random_range(0..20_000));
             let gates = gates.clone();
@@ -113,7 +118,14 @@ async fn validity_ends_before_the_keys_expire() {
         let request = proto::AcquireRequest { ttl: millis(ttl), ..request_for(&name) };
         let sent = Instant::now();
         let grant = granted(&mut client, request).await;
-        samples.push(LeaseSample::new(&name, sent, grant.served_for, grant.validity, clocks, grant.lock_id));
+        samples.push(LeaseSample::new(
+            &name,
+            sent,
+            grant.served_for,
+            grant.validity,
+            clocks,
+            grant.lock_id,
+        ));
     }
     assert!(held_back > 50);
     // The unsent SETs of the last grants are no part of any quorum that counted.
@@ -123,10 +135,23 @@ async fn validity_ends_before_the_keys_expire() {
     let mut checked = Vec::new();
     for sample in &samples {
         let sent = Instant::now();
-        let answer = client.check(proto::CheckRequest { lock_id: sample.lock_id.clone() }).await.unwrap().into_inner();
-        let Some(proto::check_response::Outcome::Held(held)) = answer.outcome else { panic!("{answer:?}") };
+        let answer = client
+            .check(proto::CheckRequest { lock_id: sample.lock_id.clone() })
+            .await
+            .unwrap()
+            .into_inner();
+        let Some(proto::check_response::Outcome::Held(held)) = answer.outcome else {
+            panic!("{answer:?}")
+        };
         let name = sample.key.strip_prefix("lock:").unwrap();
-        checked.push(LeaseSample::new(name, sent, held.served_for, held.validity, clocks, sample.lock_id.clone()));
+        checked.push(LeaseSample::new(
+            name,
+            sent,
+            held.served_for,
+            held.validity,
+            clocks,
+            sample.lock_id.clone(),
+        ));
     }
     assert_margins("checked", &margins(&cluster, &checked));
 
@@ -135,11 +160,24 @@ async fn validity_ends_before_the_keys_expire() {
     for sample in &samples {
         let sent = Instant::now();
         let ttl = rng.random_range(1_000..280_000);
-        let request = proto::RenewRequest { lock_id: sample.lock_id.clone(), ttl: millis(ttl), ..Default::default() };
+        let request = proto::RenewRequest {
+            lock_id: sample.lock_id.clone(),
+            ttl: millis(ttl),
+            ..Default::default()
+        };
         let answer = client.renew(request).await.unwrap().into_inner();
-        let Some(proto::renew_response::Outcome::Renewed(lease)) = answer.outcome else { panic!("{answer:?}") };
+        let Some(proto::renew_response::Outcome::Renewed(lease)) = answer.outcome else {
+            panic!("{answer:?}")
+        };
         let name = sample.key.strip_prefix("lock:").unwrap();
-        renewed.push(LeaseSample::new(name, sent, lease.served_for, lease.validity, clocks, sample.lock_id.clone()));
+        renewed.push(LeaseSample::new(
+            name,
+            sent,
+            lease.served_for,
+            lease.validity,
+            clocks,
+            sample.lock_id.clone(),
+        ));
     }
     assert_margins("renewed", &margins(&cluster, &renewed));
     for (before, after) in samples.iter().zip(&renewed) {
@@ -166,7 +204,8 @@ async fn redis_cli_sees_keys_that_live_longer_than_their_leases() {
         let outlive = cluster.nodes.iter().filter(|node| {
             let left: i64 = node.cli(&["PTTL", &format!("lock:{name}")]).parse().unwrap();
             // The key had this left at some moment before now.
-            u64::try_from(left).is_ok_and(|left| Instant::now() + Duration::from_millis(left) >= ends)
+            u64::try_from(left)
+                .is_ok_and(|left| Instant::now() + Duration::from_millis(left) >= ends)
         });
         assert!(outlive.count() >= 2);
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);

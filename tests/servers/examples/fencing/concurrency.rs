@@ -83,7 +83,8 @@ fn in_postgresql_the_highest_token_wins_and_accepted_tokens_increase() {
     let postgres = with_history();
     let writers = shuffled();
     let start = |tokens: &Vec<u64>| {
-        let call = |token: &u64| format!("EXECUTE fenced_write('{NAME}', {token}, 'value-{token}');\n");
+        let call =
+            |token: &u64| format!("EXECUTE fenced_write('{NAME}', {token}, 'value-{token}');\n");
         let calls: String = tokens.iter().map(call).collect();
         spawn_with_input(prepared(&postgres.programs, postgres.socket()).args(["-f", "-"]), &calls)
     };
@@ -96,7 +97,10 @@ fn in_postgresql_the_highest_token_wins_and_accepted_tokens_increase() {
     taken.sort_unstable();
     let history = postgres.sql("SELECT token FROM history ORDER BY number");
     let history: Vec<u64> = history.lines().map(|line| line.parse().unwrap()).collect();
-    assert_eq!(history, taken, "in the order in which they were taken: they rose, and the writers know which ones");
+    assert_eq!(
+        history, taken,
+        "in the order in which they were taken: they rose, and the writers know which ones"
+    );
     let last = (1_u64 << 53) - 1;
     assert_eq!(postgres.sql("SELECT token, value FROM fenced"), format!("{last}|value-{last}"));
     assert!(taken.len() < writers.iter().map(Vec::len).sum(), "nothing came out of order");
@@ -125,11 +129,17 @@ struct OpenTransaction {
 impl OpenTransaction {
     async fn start(postgres: &Postgres, token: u64) -> Self {
         let mut command = prepared(&postgres.programs, postgres.socket());
-        let mut child = command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child =
+            command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut input = child.stdin.take().unwrap();
-        writeln!(input, "BEGIN; EXECUTE fenced_write('{NAME}', {token}, 'value-{token}');").unwrap();
-        wait_for_session(&postgres.programs, postgres.socket(), "state = 'idle in transaction' AND query LIKE 'EXECUTE%'")
-            .await;
+        writeln!(input, "BEGIN; EXECUTE fenced_write('{NAME}', {token}, 'value-{token}');")
+            .unwrap();
+        wait_for_session(
+            &postgres.programs,
+            postgres.socket(),
+            "state = 'idle in transaction' AND query LIKE 'EXECUTE%'",
+        )
+        .await;
         Self { child, input }
     }
 
@@ -155,15 +165,24 @@ async fn wait_for_session(programs: &Path, socket: &Path, what: &str) {
 async fn in_postgresql_a_writer_waits_for_one_that_has_not_committed() {
     let postgres = with_history();
     // The first time there is no row yet.
-    for (open, late, how, taken) in [(10, 9, "COMMIT", false), (12, 11, "ROLLBACK", true), (20, 21, "COMMIT", true)] {
+    for (open, late, how, taken) in
+        [(10, 9, "COMMIT", false), (12, 11, "ROLLBACK", true), (20, 21, "COMMIT", true)]
+    {
         let first = OpenTransaction::start(&postgres, open).await;
         let call = format!("EXECUTE fenced_write('{NAME}', {late}, 'value-{late}')");
         let mut second = prepared(&postgres.programs, postgres.socket());
         let second = second.args(["-c", &call]).stdout(Stdio::piped()).spawn().unwrap();
         wait_for_session(&postgres.programs, postgres.socket(), "wait_event_type = 'Lock'").await;
         assert_eq!(first.end(how), format!("{open}\n"));
-        assert_eq!(output(second), if taken { format!("{late}\n") } else { String::new() }, "{late} after {open}, {how}");
+        assert_eq!(
+            output(second),
+            if taken { format!("{late}\n") } else { String::new() },
+            "{late} after {open}, {how}"
+        );
         let winner = if taken { late } else { open };
-        assert_eq!(postgres.sql("SELECT token, value FROM fenced"), format!("{winner}|value-{winner}"));
+        assert_eq!(
+            postgres.sql("SELECT token, value FROM fenced"),
+            format!("{winner}|value-{winner}")
+        );
     }
 }

@@ -31,14 +31,21 @@ impl HolderProcess {
     fn start(proxy: &Proxy, resources: &RunningResources, guard: WriteCheck) -> Self {
         let mut command = Command::new(env::current_exe().unwrap());
         command.args(["--exact", "examples::fencing::paused::holder", "--ignored", "--nocapture"]);
-        command.env("HOLDER_SERVER", proxy.url()).env("HOLDER_CHECKS", (guard == WriteCheck::Token).to_string());
-        command.env("HOLDER_RESOURCES", resources.all().map(|resource| resource.to_string()).join("\n"));
+        command
+            .env("HOLDER_SERVER", proxy.url())
+            .env("HOLDER_CHECKS", (guard == WriteCheck::Token).to_string());
+        command.env(
+            "HOLDER_RESOURCES",
+            resources.all().map(|resource| resource.to_string()).join("\n"),
+        );
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let (said, lines) = channel();
         let output = BufReader::new(process.stdout());
         std::thread::spawn(move || {
             let lines = output.lines().map_while(Result::ok);
-            lines.filter_map(|line| line.strip_prefix(OUTPUT_PREFIX).map(str::to_owned)).try_for_each(|line| said.send(line))
+            lines
+                .filter_map(|line| line.strip_prefix(OUTPUT_PREFIX).map(str::to_owned))
+                .try_for_each(|line| said.send(line))
         });
         Self { process, lines }
     }
@@ -53,7 +60,11 @@ impl HolderProcess {
         self.process.signal(Signal::SIGSTOP);
         let status = format!("/proc/{}/status", self.process.id());
         until("the holder to stop", || async {
-            fs::read_to_string(&status).unwrap().lines().any(|line| line.starts_with("State:\tT")).then_some(())
+            fs::read_to_string(&status)
+                .unwrap()
+                .lines()
+                .any(|line| line.starts_with("State:\tT"))
+                .then_some(())
         })
         .await;
     }
@@ -75,7 +86,11 @@ impl HolderProcess {
 #[ignore = "the process that the other tests pause"]
 async fn holder() {
     let Ok(server) = env::var("HOLDER_SERVER") else { return };
-    let guard = if env::var("HOLDER_CHECKS").unwrap() == "true" { WriteCheck::Token } else { WriteCheck::None };
+    let guard = if env::var("HOLDER_CHECKS").unwrap() == "true" {
+        WriteCheck::Token
+    } else {
+        WriteCheck::None
+    };
     let resources = env::var("HOLDER_RESOURCES").unwrap();
     let resources: Vec<Resource> = resources.lines().map(|line| line.parse().unwrap()).collect();
     let grant = valid_lease(&mut LockServiceClient::connect(server).await.unwrap()).await;
@@ -95,7 +110,11 @@ async fn holder() {
 async fn valid_lease(client: &mut LockServiceClient<Channel>) -> Granted {
     loop {
         let sent = Instant::now();
-        let grant = granted(client, AcquireRequest { ttl: seconds(1), wait: seconds(60), ..request_for(LOCK) }).await;
+        let grant = granted(
+            client,
+            AcquireRequest { ttl: seconds(1), wait: seconds(60), ..request_for(LOCK) },
+        )
+        .await;
         if Instant::now() < sent + std_duration(grant.served_for) + std_duration(grant.validity) {
             return grant;
         }
@@ -116,8 +135,16 @@ async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
 
     // Granted once the lease is over, and no earlier.
     let longest = seconds(300);
-    let second = granted(&mut client, AcquireRequest { ttl: longest, wait: seconds(60), ..request_for(LOCK) }).await;
-    assert!(token(&second) > first_token.parse().unwrap(), "{} after {first_token}", token(&second));
+    let second = granted(
+        &mut client,
+        AcquireRequest { ttl: longest, wait: seconds(60), ..request_for(LOCK) },
+    )
+    .await;
+    assert!(
+        token(&second) > first_token.parse().unwrap(),
+        "{} after {first_token}",
+        token(&second)
+    );
     assert!(!is_held(&mut client, first_lock_id).await);
     for resource in resources.all() {
         // Always make a fenced write first, because it creates the row.
@@ -127,7 +154,11 @@ async fn run_scenario(guard: WriteCheck) -> [(Resource, String, String); 3] {
             "{resource}"
         );
         if guard == WriteCheck::None {
-            assert_eq!(resource.write(guard, &token(&second).to_string(), "second holder"), AccessResult::Done, "{resource}");
+            assert_eq!(
+                resource.write(guard, &token(&second).to_string(), "second holder"),
+                AccessResult::Done,
+                "{resource}"
+            );
         }
         assert_eq!(resource.value(guard), "second holder", "{resource}");
     }

@@ -27,22 +27,39 @@ impl Postgres {
         let programs = programs();
         let directory = tempfile::tempdir().unwrap();
         if Uid::effective().is_root() {
-            let user = User::from_name(UNPRIVILEGED).unwrap().expect("the user postgres, which Debian's package makes");
+            let user = User::from_name(UNPRIVILEGED)
+                .unwrap()
+                .expect("the user postgres, which Debian's package makes");
             chown(directory.path(), Some(user.uid.as_raw()), Some(user.gid.as_raw())).unwrap();
         }
         let data = directory.path().join("data");
         let mut initdb = unprivileged(&programs.join("initdb"), directory.path());
-        initdb.args(["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync", "-D"]).arg(&data);
+        initdb
+            .args([
+                "--username=postgres",
+                "--auth=trust",
+                "--encoding=UTF8",
+                "--locale=C",
+                "--no-sync",
+                "-D",
+            ])
+            .arg(&data);
         let output = initdb.output().unwrap();
         assert!(output.status.success(), "{initdb:?}: {}", String::from_utf8_lossy(&output.stderr));
 
         let mut command = unprivileged(&programs.join("postgres"), directory.path());
         command.arg("-D").arg(&data).arg("-k").arg(directory.path()).args(["-p", "5432"]);
-        for option in ["listen_addresses=", "fsync=off", "shared_buffers=16MB", "dynamic_shared_memory_type=mmap"] {
+        for option in [
+            "listen_addresses=",
+            "fsync=off",
+            "shared_buffers=16MB",
+            "dynamic_shared_memory_type=mmap",
+        ] {
             command.args(["-c", option]);
         }
         let log = File::create(directory.path().join("log")).unwrap();
-        let process = Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log));
+        let process =
+            Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log));
         let mut postgres = Self { process, programs, directory };
         postgres.wait_until_ready();
         postgres
@@ -69,7 +86,11 @@ impl Postgres {
     /// Runs an SQL statement and returns the output of `psql`.
     pub fn sql(&self, statement: &str) -> String {
         let output = self.psql().args(["-c", statement]).output().unwrap();
-        assert!(output.status.success(), "{statement}: {}", String::from_utf8_lossy(&output.stderr));
+        assert!(
+            output.status.success(),
+            "{statement}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
     }
 }
@@ -94,7 +115,19 @@ pub fn psql(programs: &Path, socket: &Path) -> Command {
     for (name, _) in env::vars().filter(|(name, _)| name.starts_with("PG")) {
         command.env_remove(name);
     }
-    command.args(["--no-psqlrc", "-qAt", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-p", "5432", "-h"]).arg(socket);
+    command
+        .args([
+            "--no-psqlrc",
+            "-qAt",
+            "-v",
+            "ON_ERROR_STOP=1",
+            "-U",
+            "postgres",
+            "-p",
+            "5432",
+            "-h",
+        ])
+        .arg(socket);
     // Suppress the notice that the table already exists.
     command.env("PGOPTIONS", "-c client_min_messages=warning").stdin(Stdio::null());
     command
@@ -114,15 +147,23 @@ fn unprivileged(program: &Path, directory: &Path) -> Command {
 /// Finds the directory of the PostgreSQL programs, on `PATH` or in Debian's newest installed
 /// version.
 fn programs() -> PathBuf {
-    let on_path =
-        env::split_paths(&env::var_os("PATH").unwrap()).map(|folder| folder.join("initdb")).find(|file| file.exists());
-    let version = |bin: &PathBuf| bin.parent().and_then(|folder| folder.file_name()?.to_str()?.parse::<u32>().ok());
+    let on_path = env::split_paths(&env::var_os("PATH").unwrap())
+        .map(|folder| folder.join("initdb"))
+        .find(|file| file.exists());
+    let version = |bin: &PathBuf| {
+        bin.parent().and_then(|folder| folder.file_name()?.to_str()?.parse::<u32>().ok())
+    };
     let debian = || {
         let versions = fs::read_dir("/usr/lib/postgresql").ok()?;
-        let bins = versions.map(|entry| entry.unwrap().path().join("bin")).filter(|bin| bin.join("initdb").exists());
+        let bins = versions
+            .map(|entry| entry.unwrap().path().join("bin"))
+            .filter(|bin| bin.join("initdb").exists());
         bins.max_by_key(version)
     };
     // Resolve symlinks, because the other programs are next to the real `initdb`.
     let beside = |initdb: PathBuf| fs::canonicalize(initdb).unwrap().parent().unwrap().to_owned();
-    on_path.map(beside).or_else(debian).expect("PostgreSQL's initdb, of Debian's package postgresql: make test-all installs it")
+    on_path
+        .map(beside)
+        .or_else(debian)
+        .expect("PostgreSQL's initdb, of Debian's package postgresql: make test-all installs it")
 }

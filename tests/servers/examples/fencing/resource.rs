@@ -68,7 +68,9 @@ impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Redis { port } => write!(f, "redis|{port}"),
-            Self::Postgres { programs, socket } => write!(f, "postgres|{}|{}", programs.display(), socket.display()),
+            Self::Postgres { programs, socket } => {
+                write!(f, "postgres|{}|{}", programs.display(), socket.display())
+            }
             Self::Http { address } => write!(f, "http|{address}"),
         }
     }
@@ -80,7 +82,9 @@ impl FromStr for Resource {
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split('|').collect::<Vec<_>>()[..] {
             ["redis", port] => Ok(Self::Redis { port: port.parse().unwrap() }),
-            ["postgres", programs, socket] => Ok(Self::Postgres { programs: programs.into(), socket: socket.into() }),
+            ["postgres", programs, socket] => {
+                Ok(Self::Postgres { programs: programs.into(), socket: socket.into() })
+            }
             ["http", address] => Ok(Self::Http { address: address.parse().unwrap() }),
             _ => Err(format!("{text:?} is no resource")),
         }
@@ -91,7 +95,9 @@ impl Resource {
     /// Writes on behalf of the holder of a token.
     pub fn write(&self, check: WriteCheck, token: &str, value: &str) -> AccessResult {
         match (self, check) {
-            (Self::Redis { port }, WriteCheck::Token) => parse_script_reply(&eval(*port, "fenced_set.lua", &[token, value])),
+            (Self::Redis { port }, WriteCheck::Token) => {
+                parse_script_reply(&eval(*port, "fenced_set.lua", &[token, value]))
+            }
             (Self::Redis { port }, WriteCheck::None) => {
                 redis_cli(*port, &["HSET", NAME, "value", value]);
                 AccessResult::Done
@@ -101,7 +107,9 @@ impl Resource {
                 run_sql(prepared(programs, socket).args(["-c", &call])).0
             }
             (Self::Postgres { programs, socket }, WriteCheck::None) => {
-                let update = format!("UPDATE fenced SET value = '{value}' WHERE name = '{NAME}' RETURNING name");
+                let update = format!(
+                    "UPDATE fenced SET value = '{value}' WHERE name = '{NAME}' RETURNING name"
+                );
                 run_sql(postgres::psql(programs, socket).args(["-c", &update])).0
             }
             (Self::Http { address }, _) => {
@@ -119,9 +127,10 @@ impl Resource {
                 let reply = eval(*port, "fenced_get.lua", &[token]);
                 (parse_script_reply(&reply), reply.lines().nth(2).unwrap_or_default().to_owned())
             }
-            Self::Postgres { programs, socket } => {
-                run_sql(prepared(programs, socket).args(["-c", &format!("EXECUTE fenced_read('{NAME}', {token})")]))
-            }
+            Self::Postgres { programs, socket } => run_sql(
+                prepared(programs, socket)
+                    .args(["-c", &format!("EXECUTE fenced_read('{NAME}', {token})")]),
+            ),
             Self::Http { address } => {
                 let token = format!("Fencing-Token: {token}\r\n");
                 parse_http_response(&http(*address, "GET", WriteCheck::Token.path(), &token, ""))
@@ -144,7 +153,8 @@ impl Resource {
 
 /// Runs `redis-cli` and returns its output, which has one line per reply element.
 fn redis_cli(port: u16, args: &[&str]) -> String {
-    let output = Command::new("redis-cli").args(["-p", &port.to_string()]).args(args).output().unwrap();
+    let output =
+        Command::new("redis-cli").args(["-p", &port.to_string()]).args(args).output().unwrap();
     String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
 }
 
@@ -180,7 +190,13 @@ fn run_sql(command: &mut Command) -> (AccessResult, String) {
 }
 
 /// Sends an HTTP request and returns the status and body. Each line of `headers` must end in CRLF.
-pub fn http(address: SocketAddr, method: &str, path: &str, headers: &str, body: &str) -> (u16, String) {
+pub fn http(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+    headers: &str,
+    body: &str,
+) -> (u16, String) {
     let length = body.len();
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -217,13 +233,15 @@ impl RunningResources {
         tokio::spawn(async { axum::serve(listener, fenced_http::app().merge(unchecked())).await });
         let resources = Self { redis: Redis::start(&[]), postgres: Postgres::start(), http };
         // Create the table up front, because concurrent attempts to create it would conflict.
-        let made = prepared(&resources.postgres.programs, resources.postgres.socket()).output().unwrap();
+        let made =
+            prepared(&resources.postgres.programs, resources.postgres.socket()).output().unwrap();
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         resources
     }
 
     pub fn all(&self) -> [Resource; 3] {
-        let (programs, socket) = (self.postgres.programs.clone(), self.postgres.socket().to_owned());
+        let (programs, socket) =
+            (self.postgres.programs.clone(), self.postgres.socket().to_owned());
         let postgres = Resource::Postgres { programs, socket };
         [Resource::Redis { port: self.redis.port }, postgres, Resource::Http { address: self.http }]
     }

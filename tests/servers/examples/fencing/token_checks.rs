@@ -13,8 +13,15 @@ async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
     for resource in resources.all() {
         // As strings, 9 sorts after 10. The last three are equal in single precision or in Lua's
         // output.
-        let steps =
-            [(9, true), (10, true), (9, false), (10, true), (MAX_TOKEN - 2, true), (MAX_TOKEN, true), (MAX_TOKEN - 1, false)];
+        let steps = [
+            (9, true),
+            (10, true),
+            (9, false),
+            (10, true),
+            (MAX_TOKEN - 2, true),
+            (MAX_TOKEN, true),
+            (MAX_TOKEN - 1, false),
+        ];
         let mut value = String::new();
         for (step, (token, taken)) in steps.into_iter().enumerate() {
             let text = format!("write {step}");
@@ -36,14 +43,46 @@ async fn a_write_is_accepted_unless_a_higher_token_was_seen() {
 async fn a_fenced_read_blocks_the_writes_of_earlier_holders() {
     let resources = RunningResources::start().await;
     for resource in resources.all() {
-        assert_eq!(resource.read("1"), (AccessResult::Done, String::new()), "{resource}: there is nothing yet");
-        assert_eq!(resource.write(WriteCheck::Token, "1", "first holder"), AccessResult::Done, "{resource}");
-        assert_eq!(resource.read("2"), (AccessResult::Done, "first holder".to_owned()), "{resource}");
-        assert_eq!(resource.write(WriteCheck::Token, "1", "too late"), AccessResult::Refused, "{resource}");
-        assert_eq!(resource.read("1"), (AccessResult::Done, "first holder".to_owned()), "{resource}: they may share the lock");
-        assert_eq!(resource.write(WriteCheck::Token, "1", "still too late"), AccessResult::Refused, "{resource}");
-        assert_eq!(resource.write(WriteCheck::Token, "3", "writer"), AccessResult::Done, "{resource}");
-        assert_eq!(resource.read("2").0, AccessResult::Refused, "{resource}: a later holder has written");
+        assert_eq!(
+            resource.read("1"),
+            (AccessResult::Done, String::new()),
+            "{resource}: there is nothing yet"
+        );
+        assert_eq!(
+            resource.write(WriteCheck::Token, "1", "first holder"),
+            AccessResult::Done,
+            "{resource}"
+        );
+        assert_eq!(
+            resource.read("2"),
+            (AccessResult::Done, "first holder".to_owned()),
+            "{resource}"
+        );
+        assert_eq!(
+            resource.write(WriteCheck::Token, "1", "too late"),
+            AccessResult::Refused,
+            "{resource}"
+        );
+        assert_eq!(
+            resource.read("1"),
+            (AccessResult::Done, "first holder".to_owned()),
+            "{resource}: they may share the lock"
+        );
+        assert_eq!(
+            resource.write(WriteCheck::Token, "1", "still too late"),
+            AccessResult::Refused,
+            "{resource}"
+        );
+        assert_eq!(
+            resource.write(WriteCheck::Token, "3", "writer"),
+            AccessResult::Done,
+            "{resource}"
+        );
+        assert_eq!(
+            resource.read("2").0,
+            AccessResult::Refused,
+            "{resource}: a later holder has written"
+        );
         assert_eq!(resource.read("4"), (AccessResult::Done, "writer".to_owned()), "{resource}");
         assert_eq!(resource.read("3"), (AccessResult::Done, "writer".to_owned()), "{resource}");
         assert_eq!(resource.value(WriteCheck::Token), "writer", "{resource}");
@@ -57,14 +96,20 @@ async fn data_written_before_fenced_reads_existed_still_works() {
     let [redis, postgres, _] = resources.all();
     resources.redis.cli(&["HSET", NAME, "token", "7", "value", "old"]);
     resources.postgres.sql("DROP TABLE fenced");
-    resources.postgres.sql("CREATE TABLE fenced (name text PRIMARY KEY, token bigint NOT NULL, value text)");
+    resources
+        .postgres
+        .sql("CREATE TABLE fenced (name text PRIMARY KEY, token bigint NOT NULL, value text)");
     resources.postgres.sql(&format!("INSERT INTO fenced VALUES ('{NAME}', 7, 'old')"));
     for resource in [redis, postgres] {
         assert_eq!(resource.read("6").0, AccessResult::Refused, "{resource}");
         assert_eq!(resource.read("9"), (AccessResult::Done, "old".to_owned()), "{resource}");
         assert_eq!(resource.read("8"), (AccessResult::Done, "old".to_owned()), "{resource}");
         assert_eq!(resource.read("6").0, AccessResult::Refused, "{resource}");
-        assert_eq!(resource.write(WriteCheck::Token, "8", "late"), AccessResult::Refused, "{resource}");
+        assert_eq!(
+            resource.write(WriteCheck::Token, "8", "late"),
+            AccessResult::Refused,
+            "{resource}"
+        );
         assert_eq!(resource.write(WriteCheck::Token, "9", "new"), AccessResult::Done, "{resource}");
     }
 }
@@ -110,7 +155,10 @@ async fn rejections_report_the_reason_and_the_highest_token() {
     let (status, body) = put("Fencing-Token: 33\r\n");
     assert_eq!((status, &body["error"]), (412, &"stale_token".into()), "{body}");
     assert_eq!((&body["token"], &body["highest"]), (&33.into(), &34.into()), "{body}");
-    assert!(body["message"].as_str().is_some_and(|text| text.contains("33") && text.contains("34")), "{body}");
+    assert!(
+        body["message"].as_str().is_some_and(|text| text.contains("33") && text.contains("34")),
+        "{body}"
+    );
     assert_eq!(served.value(WriteCheck::Token), "value");
 
     // The script also returns the highest token without losing precision.

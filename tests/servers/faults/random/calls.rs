@@ -35,7 +35,10 @@ impl Client {
 
     /// Returns the index and channel of a random proxy other than `but`.
     pub fn random_channel(&mut self, but: Option<usize>) -> (usize, Channel) {
-        let index = (0..PROXIES).filter(|index| Some(*index) != but).choose(&mut self.rng).expect("another proxy");
+        let index = (0..PROXIES)
+            .filter(|index| Some(*index) != but)
+            .choose(&mut self.rng)
+            .expect("another proxy");
         (index, self.channel(index))
     }
 
@@ -54,7 +57,15 @@ impl Client {
         call: impl AsyncFnOnce(Request<M>) -> Result<Response<T>, Status>,
     ) -> Result<(T, Exchange), &'static str> {
         let (timeout_mode, sent) = (self.random_timeout(), Instant::now());
-        let answer = self.call(format!("{what} at proxy {}", proxy + 1), Duration::ZERO, timeout_mode, message, call).await?;
+        let answer = self
+            .call(
+                format!("{what} at proxy {}", proxy + 1),
+                Duration::ZERO,
+                timeout_mode,
+                message,
+                call,
+            )
+            .await?;
         Ok((answer, self.record.exchange(proxy, sent)))
     }
 
@@ -106,7 +117,9 @@ impl Client {
 /// Returns the label under which a gRPC error is counted.
 fn outcome_label(status: &Status) -> &'static str {
     match status.code() {
-        Code::Unavailable if status.message().is_empty() || status.details().is_empty() => "connection lost",
+        Code::Unavailable if status.message().is_empty() || status.details().is_empty() => {
+            "connection lost"
+        }
         Code::Unavailable => "UNAVAILABLE",
         Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
         Code::ResourceExhausted => "RESOURCE_EXHAUSTED",

@@ -24,9 +24,15 @@ fn long_lease(name: &str) -> proto::AcquireRequest {
     proto::AcquireRequest { ttl: seconds(280), wait: seconds(50), ..request_for(name) }
 }
 
-async fn release_with_retries(client: &LockServiceClient<Channel>, lock_id: &str) -> ReleaseOutcome {
+async fn release_with_retries(
+    client: &LockServiceClient<Channel>,
+    lock_id: &str,
+) -> ReleaseOutcome {
     until("a release to be answered by a quorum", || async {
-        let answer = client.clone().release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() }).await;
+        let answer = client
+            .clone()
+            .release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() })
+            .await;
         unless_unavailable(answer).map(|answer| answer.outcome())
     })
     .await
@@ -41,7 +47,8 @@ fn unless_unavailable<T>(answer: Result<tonic::Response<T>, Status>) -> Option<T
 }
 
 async fn all_up(proxy: &Proxy) {
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) }).await;
+    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) })
+        .await;
 }
 
 /// Clients that each acquire and release their own lock until stopped. No call may fail.
@@ -53,7 +60,8 @@ struct BackgroundLoad {
 
 impl BackgroundLoad {
     async fn on(proxy: &Proxy, callers: usize) -> Self {
-        let mut load = Self { stop: Arc::default(), grants: Arc::default(), callers: JoinSet::new() };
+        let mut load =
+            Self { stop: Arc::default(), grants: Arc::default(), callers: JoinSet::new() };
         let client = proxy.client().await;
         for caller in 0..callers {
             let (client, stop, grants) = (client.clone(), load.stop.clone(), load.grants.clone());
@@ -61,7 +69,10 @@ impl BackgroundLoad {
                 let name = format!("load/{caller}");
                 while !stop.load(Ordering::Relaxed) {
                     let grant = granted(&mut client.clone(), long_lease(&name)).await;
-                    assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
+                    assert_eq!(
+                        release_with_retries(&client, &grant.lock_id).await,
+                        ReleaseOutcome::Released
+                    );
                     grants.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -92,7 +103,10 @@ impl BackgroundLoad {
 fn count_sets(node: &Redis) -> usize {
     let log = node.cli(&["SLOWLOG", "GET", "100000"]);
     let lines: Vec<&str> = log.lines().map(str::trim).collect();
-    lines.windows(2).filter(|words| words[0].eq_ignore_ascii_case("SET") && words[1] == "lock:orders/42").count()
+    lines
+        .windows(2)
+        .filter(|words| words[0].eq_ignore_ascii_case("SET") && words[1] == "lock:orders/42")
+        .count()
 }
 
 /// A library that resends a `SET` after a lost reply finds its own value and reports the lock as
@@ -122,11 +136,14 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
         affected.iter().for_each(|node| gates[*node].swallow_next_reply());
         let once = proto::AcquireRequest { wait: None, ..long_lease("orders/42") };
         let answer = client.clone().acquire(once).await;
-        let grant = match answer.as_ref().ok().and_then(|answer| answer.get_ref().outcome.as_ref()) {
+        let grant = match answer.as_ref().ok().and_then(|answer| answer.get_ref().outcome.as_ref())
+        {
             Some(Outcome::Granted(grant)) => Some(grant.lock_id.clone()),
             _ => None,
         };
-        if grant.is_some() || !affected.iter().all(|node| count_sets(&cluster.nodes[*node]) > sets[*node]) {
+        if grant.is_some()
+            || !affected.iter().all(|node| count_sets(&cluster.nodes[*node]) > sets[*node])
+        {
             // The gate dropped a different reply, such as that of a periodic probe or an
             // unsubscribe.
             missed += 1;
@@ -146,7 +163,11 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
         all_up(&proxy).await;
         round += 1;
         for node in affected {
-            assert_eq!(count_sets(&cluster.nodes[node]), sets[node] + 1, "and not by the next connection either");
+            assert_eq!(
+                count_sets(&cluster.nodes[node]),
+                sets[node] + 1,
+                "and not by the next connection either"
+            );
         }
         let grant = granted(&mut client.clone(), long_lease("orders/42")).await;
         assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
@@ -165,8 +186,11 @@ async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys(
         load.assert_progress().await;
         let node = &cluster.nodes[round];
         let label = node.address();
-        let errors =
-            async |kind: &str| proxy.metric(&format!("redlock_node_errors_total{{node=\"{label}\",kind=\"{kind}\"}}")).await;
+        let errors = async |kind: &str| {
+            proxy
+                .metric(&format!("redlock_node_errors_total{{node=\"{label}\",kind=\"{kind}\"}}"))
+                .await
+        };
         let lost = errors("connection_lost").await;
         node.pause();
         // Both the old connection and new ones must fail, although the server's kernel accepts
@@ -203,7 +227,10 @@ async fn the_queue_for_a_paused_node_is_bounded_and_drains() {
     load.assert_progress().await;
     let (node, before) = (&cluster.nodes[0], proxy.resident_kib());
     node.pause();
-    until("a flood to wait for it", || async { (proxy.node(0).await.queued >= FLOOD).then_some(()) }).await;
+    until("a flood to wait for it", || async {
+        (proxy.node(0).await.queued >= FLOOD).then_some(())
+    })
+    .await;
     load.assert_progress().await;
     let (queued, grown) = (proxy.node(0).await.queued, proxy.resident_kib().saturating_sub(before));
     println!("{} grants, {queued} operations queued, {grown} KiB more", load.grants());
@@ -217,7 +244,8 @@ async fn the_queue_for_a_paused_node_is_bounded_and_drains() {
     // The node votes again, so it also stores new locks.
     let client = proxy.client().await;
     let grant = granted(&mut client.clone(), long_lease("afterwards")).await;
-    until("the key on the node", || async { (node.keys() == ["lock:afterwards"]).then_some(()) }).await;
+    until("the key on the node", || async { (node.keys() == ["lock:afterwards"]).then_some(()) })
+        .await;
     assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
 }

@@ -86,7 +86,11 @@ impl Client {
     fn random_request(&mut self) -> proto::AcquireRequest {
         let rng = &mut self.rng;
         let id = rng.random_bool(0.7).then(|| rng.random::<[u8; 16]>().to_vec());
-        let token = if rng.random_bool(0.95) { TokenRequirement::Required } else { TokenRequirement::BestEffort };
+        let token = if rng.random_bool(0.95) {
+            TokenRequirement::Required
+        } else {
+            TokenRequirement::BestEffort
+        };
         let request = proto::AcquireRequest {
             ttl: millis(random_ttl(rng)),
             wait: millis(if rng.random_bool(0.3) { 0 } else { rng.random_range(100..3_000) }),
@@ -114,9 +118,14 @@ impl Client {
                 acquire_in_session((proxy, client), &request).await
             } else {
                 let what = format!("acquire {} ({kind}) at proxy {}", request.name, proxy + 1);
-                let (timeout_mode, message) = (self.random_timeout(), Request::new(request.clone()));
+                let (timeout_mode, message) =
+                    (self.random_timeout(), Request::new(request.clone()));
                 let wait = std_duration(request.wait);
-                let answer = self.call(what, wait, timeout_mode, message, async |message| client.acquire(message).await).await;
+                let answer = self
+                    .call(what, wait, timeout_mode, message, async |message| {
+                        client.acquire(message).await
+                    })
+                    .await;
                 answer.map(|answer| (answer.outcome.expect("an outcome"), None))
             };
             // Only requests for the common names can reveal a conflict between lock types.
@@ -159,7 +168,11 @@ impl Client {
             if lease.given_up || self.stopping.load(Ordering::Relaxed) {
                 break;
             }
-            let revocation = if revoke_at == Some(step) { self.prepare_revocation(&mut lease).await } else { None };
+            let revocation = if revoke_at == Some(step) {
+                self.prepare_revocation(&mut lease).await
+            } else {
+                None
+            };
             if let Some(request) = revocation {
                 let mut operator = self.fork("operator".to_owned());
                 tokio::join!(operator.revoke(lease.first_id, request), self.use_lease(&mut lease));
@@ -170,7 +183,11 @@ impl Client {
         match self.rng.random_range(0..100) {
             0..4 => self.record.count("crashes of clients"),
             4..14 => self.pause_past_the_end(lease).await,
-            14..19 if !lease.request.request_id.is_empty() && !lease.needs_session && !lease.adopting => {
+            14..19
+                if !lease.request.request_id.is_empty()
+                    && !lease.needs_session
+                    && !lease.adopting =>
+            {
                 self.retry_granted_request(lease).await;
             }
             _ => self.release(lease).await,
@@ -195,7 +212,10 @@ impl Client {
     fn write(&mut self, lease: &Lease) {
         let Some(token) = lease.token else { return };
         // A rejected write proves that a conflicting lease has been granted since.
-        let refused = lease.protected.iter().filter(|name| !self.record.write(lease.id, name, token, lease.reads));
+        let refused = lease
+            .protected
+            .iter()
+            .filter(|name| !self.record.write(lease.id, name, token, lease.reads));
         if refused.count() > 0 {
             self.remember_stale_id(lease);
         }
@@ -215,11 +235,23 @@ impl Client {
             return self.renew_in_session(lease, downgrade).await;
         }
         let (ttl, sent) = (random_ttl(&mut self.rng), Instant::now());
-        let Ok((outcome, exchange)) = self.try_renew(lease.id, &lease.lock_id, ttl, downgrade).await else {
-            self.record.count(if downgrade { "downgrades without an answer" } else { "renewals without an answer" });
+        let Ok((outcome, exchange)) =
+            self.try_renew(lease.id, &lease.lock_id, ttl, downgrade).await
+        else {
+            self.record.count(if downgrade {
+                "downgrades without an answer"
+            } else {
+                "renewals without an answer"
+            });
             return false;
         };
-        self.record.observe(lease.first_id, Operation::Renew, exchange, matches!(outcome, Renewed::Renewed(_)), lease.claim());
+        self.record.observe(
+            lease.first_id,
+            Operation::Renew,
+            exchange,
+            matches!(outcome, Renewed::Renewed(_)),
+            lease.claim(),
+        );
         if let Renewed::Renewed(renewed) = outcome {
             let expiry = sent + std_duration(renewed.served_for) + std_duration(renewed.validity);
             // A renewal never shortens the validity.
@@ -246,10 +278,17 @@ impl Client {
         ttl: u64,
         downgrade: bool,
     ) -> Result<(Renewed, Exchange), &'static str> {
-        let message = Request::new(proto::RenewRequest { lock_id: lock_id.to_owned(), ttl: millis(ttl), downgrade });
+        let message = Request::new(proto::RenewRequest {
+            lock_id: lock_id.to_owned(),
+            ttl: millis(ttl),
+            downgrade,
+        });
         let (proxy, mut client) = self.random_proxy(None);
-        let (answer, exchange) =
-            self.exchange(format!("renew lease {id}"), proxy, message, async |message| client.renew(message).await).await?;
+        let (answer, exchange) = self
+            .exchange(format!("renew lease {id}"), proxy, message, async |message| {
+                client.renew(message).await
+            })
+            .await?;
         Ok((answer.outcome.expect("an outcome"), exchange))
     }
 
@@ -271,7 +310,8 @@ impl Client {
     async fn retry_granted_request(&mut self, mut lease: Lease) {
         lease.end_exclusion("asked for again");
         self.record.count("granted requests that were asked again");
-        let request = proto::AcquireRequest { attempt: lease.request.attempt + 1, ..lease.request.clone() };
+        let request =
+            proto::AcquireRequest { attempt: lease.request.attempt + 1, ..lease.request.clone() };
         if let Some(newer) = self.acquire(request).await {
             // The old lease survives if the retry got another slot or the lock is shared.
             if newer.name == lease.name && !lease.reads {
@@ -299,7 +339,8 @@ impl Client {
                     if keep_for.is_zero() {
                         self.remember_stale_id(&lease);
                     }
-                    let kind = if keep_for.is_zero() { EndKind::Release } else { EndKind::MinimumHold };
+                    let kind =
+                        if keep_for.is_zero() { EndKind::Release } else { EndKind::MinimumHold };
                     return self.on_end(lease.first_id, kind, exchange).await;
                 }
                 // Only the first attempt is checked, because a retry may find the key already
@@ -321,7 +362,8 @@ impl Client {
     /// Chooses a minimum hold for some of the leases that allow one, and records it. Returns zero
     /// for a plain release.
     fn start_minimum_hold(&mut self, lease: &Lease) -> Duration {
-        let is_allowed = !lease.reads && !lease.request.subtree && lease.request.more_names.is_empty();
+        let is_allowed =
+            !lease.reads && !lease.request.subtree && lease.request.more_names.is_empty();
         if !is_allowed || !self.rng.random_bool(0.25) {
             return Duration::ZERO;
         }
@@ -330,7 +372,11 @@ impl Client {
         if !lease.end_requested {
             let from = self.record.now();
             let until = self.record.at(lease.valid_until).min(from + keep_for);
-            self.record.state().history.minimum_holds.push(MinimumHold { lease: lease.id, from, until });
+            self.record.state().history.minimum_holds.push(MinimumHold {
+                lease: lease.id,
+                from,
+                until,
+            });
         }
         keep_for
     }
@@ -341,16 +387,24 @@ impl Client {
         lock_id: &str,
         keep_for: Duration,
     ) -> Result<(ReleaseOutcome, Exchange), &'static str> {
-        let message = Request::new(proto::ReleaseRequest { lock_id: lock_id.to_owned(), keep_for: keep_for.try_into().ok() });
+        let message = Request::new(proto::ReleaseRequest {
+            lock_id: lock_id.to_owned(),
+            keep_for: keep_for.try_into().ok(),
+        });
         let (proxy, mut client) = self.random_proxy(None);
-        let (answer, exchange) =
-            self.exchange(format!("release lease {id}"), proxy, message, async |message| client.release(message).await).await?;
+        let (answer, exchange) = self
+            .exchange(format!("release lease {id}"), proxy, message, async |message| {
+                client.release(message).await
+            })
+            .await?;
         Ok((answer.outcome(), exchange))
     }
 
     /// Releases or renews with the lock ID of a lease that has ended, and records the result.
     async fn use_stale_lock_id(&mut self) {
-        let Some((id, lock_id)) = self.stale_ids.iter().choose(&mut self.rng).cloned() else { return };
+        let Some((id, lock_id)) = self.stale_ids.iter().choose(&mut self.rng).cloned() else {
+            return;
+        };
         if self.rng.random_bool(0.5) {
             if let Ok((outcome, _)) = self.try_release(id, &lock_id, Duration::ZERO).await {
                 self.record.stale_id_use(id, "release", outcome == ReleaseOutcome::Released);

@@ -15,8 +15,16 @@ use crate::support::fault_gate::{self, FaultGate, GateFaults};
 use crate::support::{DURABLE, Proxy, Redis, until};
 
 /// The proxy flags. Timeouts are short, so that a proxy detects a fault while it lasts.
-const FLAGS: [&str; 8] =
-    ["--nodes-timeout", "150ms", "--fencing-timeout", "200ms", "--limits-max-ttl", "5s", "--limits-default-ttl", "5s"];
+const FLAGS: [&str; 8] = [
+    "--nodes-timeout",
+    "150ms",
+    "--fencing-timeout",
+    "200ms",
+    "--limits-max-ttl",
+    "5s",
+    "--limits-default-ttl",
+    "5s",
+];
 
 /// The longest lifetime of lease metadata: two minutes plus the lease's TTL.
 const METADATA_TTL_MS: i64 = 120_000 + LONGEST_TTL_MS as i64;
@@ -37,11 +45,14 @@ pub struct Deployment {
 impl Deployment {
     pub async fn start() -> Self {
         let clocks: Vec<FakeWallClock> = (0..NODES).map(|_| FakeWallClock::new()).collect();
-        let nodes = clocks.iter().map(|clock| Redis::start_with_env(&DURABLE, &[], clock.environment()));
-        let servers: Vec<Redis> = nodes.chain(GROUPS.iter().map(|_| Redis::start(&DURABLE))).collect();
+        let nodes =
+            clocks.iter().map(|clock| Redis::start_with_env(&DURABLE, &[], clock.environment()));
+        let servers: Vec<Redis> =
+            nodes.chain(GROUPS.iter().map(|_| Redis::start(&DURABLE))).collect();
         let (mut gates, mut proxies) = (Vec::new(), Vec::new());
         for _ in 0..PROXIES {
-            let before = fault_gate::in_front_of_all(servers.iter().map(|server| server.port)).await;
+            let before =
+                fault_gate::in_front_of_all(servers.iter().map(|server| server.port)).await;
             proxies.push(start_proxy(&before).await);
             gates.push(before);
         }
@@ -49,7 +60,13 @@ impl Deployment {
         let world = Self { servers, clocks, gates, proxies, channels };
         for proxy in &world.proxies {
             until("every node to vote", || async {
-                proxy.nodes().await.groups.iter().all(|group| group.voting == group.nodes).then_some(())
+                proxy
+                    .nodes()
+                    .await
+                    .groups
+                    .iter()
+                    .all(|group| group.voting == group.nodes)
+                    .then_some(())
             })
             .await;
         }
@@ -68,20 +85,34 @@ impl Deployment {
     /// Returns the keys on the nodes that should have expired or been deleted after an idle period.
     pub fn leftovers(&self) -> Vec<(Target, String)> {
         let nodes = self.servers[..NODES].iter().enumerate();
-        nodes.flat_map(|(index, node)| leftovers(node).into_iter().map(move |key| (Target::Node(index), key))).collect()
+        nodes
+            .flat_map(|(index, node)| {
+                leftovers(node).into_iter().map(move |key| (Target::Node(index), key))
+            })
+            .collect()
     }
 
     pub fn begin(&mut self, fault: &PlannedFault) {
         for target in &fault.targets {
             match (fault.kind.what, *target) {
                 (FaultAction::Killed, Target::Proxy(index)) => self.proxies[index].process.kill(),
-                (FaultAction::Paused | FaultAction::StoppedLong, Target::Proxy(index)) => self.signal(index, Signal::SIGSTOP),
+                (FaultAction::Paused | FaultAction::StoppedLong, Target::Proxy(index)) => {
+                    self.signal(index, Signal::SIGSTOP)
+                }
                 (_, Target::Proxy(_)) => unreachable!("{fault:?}"),
                 (FaultAction::Killed | FaultAction::Emptied, server) => self.server(server).kill(),
-                (FaultAction::Paused | FaultAction::StoppedLong, server) => self.server(server).pause(),
-                (FaultAction::ClockForward, Target::Node(index)) => self.clocks[index].set_offset(micros(fault.leap)),
-                (FaultAction::ClockBack, Target::Node(index)) => self.clocks[index].set_offset(-micros(fault.leap)),
-                (_, server) => self.gates_of(server, fault).for_each(|gate| inject_network_fault(gate, fault)),
+                (FaultAction::Paused | FaultAction::StoppedLong, server) => {
+                    self.server(server).pause()
+                }
+                (FaultAction::ClockForward, Target::Node(index)) => {
+                    self.clocks[index].set_offset(micros(fault.leap))
+                }
+                (FaultAction::ClockBack, Target::Node(index)) => {
+                    self.clocks[index].set_offset(-micros(fault.leap))
+                }
+                (_, server) => {
+                    self.gates_of(server, fault).for_each(|gate| inject_network_fault(gate, fault))
+                }
             }
         }
     }
@@ -96,8 +127,12 @@ impl Deployment {
                 (_, Target::Proxy(index)) => self.signal(index, Signal::SIGCONT),
                 (FaultAction::Killed, server) => self.server(server).restart(),
                 (FaultAction::Emptied, server) => self.server(server).restart_empty(),
-                (FaultAction::Paused | FaultAction::StoppedLong, server) => self.server(server).resume(),
-                (FaultAction::ClockForward | FaultAction::ClockBack, Target::Node(index)) => self.clocks[index].set_offset(0),
+                (FaultAction::Paused | FaultAction::StoppedLong, server) => {
+                    self.server(server).resume()
+                }
+                (FaultAction::ClockForward | FaultAction::ClockBack, Target::Node(index)) => {
+                    self.clocks[index].set_offset(0)
+                }
                 (FaultAction::Discarded, server) => self.gates_of(server, fault).for_each(|gate| {
                     gate.reset();
                     gate.open();
@@ -118,7 +153,11 @@ impl Deployment {
     fn gates_of(&self, target: Target, fault: &PlannedFault) -> impl Iterator<Item = &FaultGate> {
         let server = server_index(target);
         let struck = fault.between;
-        let of_proxies = self.gates.iter().enumerate().filter(move |(proxy, _)| struck.is_none_or(|struck| struck == *proxy));
+        let of_proxies = self
+            .gates
+            .iter()
+            .enumerate()
+            .filter(move |(proxy, _)| struck.is_none_or(|struck| struck == *proxy));
         of_proxies.map(move |(_, gates)| &gates[server])
     }
 }
@@ -175,8 +214,17 @@ async fn start_proxy(gates: &[FaultGate]) -> Proxy {
     let [default, eu] = GROUPS.clone().map(|group| &urls[group]);
     // Each proxy reaches the nodes at other addresses, so the nodes need names.
     let names: Vec<String> = (1..=eu.len()).map(|number| format!("eu{number}")).collect();
-    let file = group_file("", eu, &format!("nodes.names = {names:?}\nfencing.url = {:?}", urls[NODES + 1]));
-    Proxy::start_unready(default, &urls[NODES], &[&FLAGS[..], &["--config", file.path().to_str().unwrap()]].concat()).await
+    let file = group_file(
+        "",
+        eu,
+        &format!("nodes.names = {names:?}\nfencing.url = {:?}", urls[NODES + 1]),
+    );
+    Proxy::start_unready(
+        default,
+        &urls[NODES],
+        &[&FLAGS[..], &["--config", file.path().to_str().unwrap()]].concat(),
+    )
+    .await
 }
 
 fn channel(proxy: &Proxy) -> Channel {

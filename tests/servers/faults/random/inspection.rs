@@ -27,7 +27,8 @@ use crate::oracle::history::LeaseId;
 const WRITE_PROBE_PERIOD: Duration = Duration::from_secs(4);
 
 /// The time after a lease's end in which a copy of it can still exist on a node.
-const CHECK_PROBE_PERIOD: Duration = WRITE_PROBE_PERIOD.saturating_add(Duration::from_millis(2 * LONGEST_TTL_MS));
+const CHECK_PROBE_PERIOD: Duration =
+    WRITE_PROBE_PERIOD.saturating_add(Duration::from_millis(2 * LONGEST_TTL_MS));
 
 /// How long a probe waits for its response, so that a paused proxy does not stop the probing.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -48,8 +49,11 @@ impl Client {
     pub async fn check(&mut self, id: LeaseId, lock_id: &str, claim: Option<Claim>) {
         let message = Request::new(proto::CheckRequest { lock_id: lock_id.to_owned() });
         let (proxy, mut client) = self.random_proxy(None);
-        let answer =
-            self.exchange(format!("check lease {id}"), proxy, message, async |message| client.check(message).await).await;
+        let answer = self
+            .exchange(format!("check lease {id}"), proxy, message, async |message| {
+                client.check(message).await
+            })
+            .await;
         if let Ok((answer, exchange)) = answer {
             let held = matches!(answer.outcome.expect("an outcome"), Checked::Held(_));
             self.record.observe(id, Operation::Check, exchange, held, claim);
@@ -62,10 +66,20 @@ impl Client {
         let name = lease.names().choose(&mut self.rng).expect("a name").clone();
         let message = Request::new(proto::GetRequest { name: name.clone(), ..Default::default() });
         let (proxy, mut client) = self.random_proxy(None);
-        let (answer, exchange) =
-            self.exchange(format!("get {name}"), proxy, message, async |message| client.get(message).await).await.ok()?;
+        let (answer, exchange) = self
+            .exchange(format!("get {name}"), proxy, message, async |message| {
+                client.get(message).await
+            })
+            .await
+            .ok()?;
         let state = answer.state.expect("a state");
-        self.record.observe(lease.first_id, Operation::Get, exchange, matches!(state, State::Held(_)), lease.claim());
+        self.record.observe(
+            lease.first_id,
+            Operation::Get,
+            exchange,
+            matches!(state, State::Held(_)),
+            lease.claim(),
+        );
         let State::Held(holder) = state else { return None };
         Some((name, if answer.holders.is_empty() { vec![holder] } else { answer.holders }))
     }
@@ -73,13 +87,24 @@ impl Client {
     /// Sends `List` for one of the lease's names and records the response.
     pub async fn list(&mut self, lease: &Lease) {
         let name = lease.names().choose(&mut self.rng).expect("a name");
-        let message = Request::new(proto::ListRequest { prefix: name.clone(), ..Default::default() });
+        let message =
+            Request::new(proto::ListRequest { prefix: name.clone(), ..Default::default() });
         let (proxy, mut client) = self.random_proxy(None);
-        let answer = self.exchange(format!("list {name}"), proxy, message, async |message| client.list(message).await).await;
+        let answer = self
+            .exchange(format!("list {name}"), proxy, message, async |message| {
+                client.list(message).await
+            })
+            .await;
         if let Ok((page, exchange)) = answer {
             let listed = page.locks.iter().any(|lock| lock.name == *name);
             if listed || page.next_page_token.is_empty() {
-                self.record.observe(lease.first_id, Operation::List, exchange, listed, lease.claim());
+                self.record.observe(
+                    lease.first_id,
+                    Operation::List,
+                    exchange,
+                    listed,
+                    lease.claim(),
+                );
             }
         }
     }
@@ -93,28 +118,43 @@ impl Client {
         }
         let (name, mut holders) = self.get(lease).await?;
         holders.retain(|holder| holder.owner == lease.request.owner);
-        let ([holder], true) = (&holders[..], Instant::now() < lease.valid_until) else { return None };
+        let ([holder], true) = (&holders[..], Instant::now() < lease.valid_until) else {
+            return None;
+        };
         let now = self.rng.random_bool(0.5);
         lease.end_requested = true;
         if now {
             lease.end_exclusion("revocation with `now` requested");
         }
-        Some(proto::RevokeRequest { name, reason: "fault test".to_owned(), if_lease: holder.lease.clone(), now })
+        Some(proto::RevokeRequest {
+            name,
+            reason: "fault test".to_owned(),
+            if_lease: holder.lease.clone(),
+            now,
+        })
     }
 
     /// Sends a revocation after a short random delay, so that it races with the holder's next call.
     pub async fn revoke(&mut self, id: LeaseId, request: proto::RevokeRequest) {
         self.rest(0..4).await;
         let (proxy, channel) = self.random_channel(None);
-        let revoke = async |message| match OperatorServiceClient::new(channel).revoke(message).await {
+        let revoke = async |message| match OperatorServiceClient::new(channel).revoke(message).await
+        {
             // Another lease holds the lock by now, or an adoption has changed the public ID.
-            Err(status) if status.code() == Code::FailedPrecondition => Ok(Response::new(Default::default())),
+            Err(status) if status.code() == Code::FailedPrecondition => {
+                Ok(Response::new(Default::default()))
+            }
             other => other,
         };
-        let answer = self.exchange(format!("revoke lease {id}"), proxy, Request::new(request), revoke).await;
+        let answer =
+            self.exchange(format!("revoke lease {id}"), proxy, Request::new(request), revoke).await;
         match answer.map(|(answer, exchange)| (answer.outcome, exchange)) {
-            Ok((Some(revoke_response::Outcome::Ending(_)), exchange)) => self.on_end(id, EndKind::Revoke, exchange).await,
-            Ok((Some(revoke_response::Outcome::Deleted(_)), exchange)) => self.on_end(id, EndKind::RevokeNow, exchange).await,
+            Ok((Some(revoke_response::Outcome::Ending(_)), exchange)) => {
+                self.on_end(id, EndKind::Revoke, exchange).await
+            }
+            Ok((Some(revoke_response::Outcome::Deleted(_)), exchange)) => {
+                self.on_end(id, EndKind::RevokeNow, exchange).await
+            }
             Ok(_) => self.record.count("revocations that did not find the lease"),
             Err(_) => self.record.count("revocations without an answer"),
         }
@@ -132,16 +172,20 @@ impl Client {
         while !self.stopping.load(Ordering::Relaxed) {
             self.rest(10..50).await;
             let periods = [(WRITE_PROBE_PERIOD, 7), (CHECK_PROBE_PERIOD, 2), (Duration::MAX, 1)];
-            let (period, _) = periods.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("a period");
+            let (period, _) =
+                periods.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("a period");
             let since = self.record.now().saturating_sub(*period);
             let recent = {
                 let state = self.record.state();
                 let ends = &state.leases.ends;
-                ends[ends.partition_point(|end| end.exchange.answered < since)..].choose(&mut self.rng).map(|end| end.lease)
+                ends[ends.partition_point(|end| end.exchange.answered < since)..]
+                    .choose(&mut self.rng)
+                    .map(|end| end.lease)
             };
             if let Some(id) = recent {
                 let probes = [(Probe::Renew, 5), (Probe::Adopt, 1), (Probe::Check, 4)];
-                let (probe, _) = *probes.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("a probe");
+                let (probe, _) =
+                    *probes.choose_weighted(&mut self.rng, |(_, weight)| *weight).expect("a probe");
                 self.probe(id, probe).await;
             }
         }
@@ -153,19 +197,37 @@ impl Client {
             let state = self.record.state();
             (state.leases.leases[&id].lock_ids.clone(), state.first_ends[&id])
         };
-        let lock_id = if self.rng.random_bool(0.8) { lock_ids.last() } else { lock_ids.choose(&mut self.rng) };
+        let lock_id = if self.rng.random_bool(0.8) {
+            lock_ids.last()
+        } else {
+            lock_ids.choose(&mut self.rng)
+        };
         let lock_id = lock_id.expect("a lock ID");
         let may_write = self.record.now() < ended + WRITE_PROBE_PERIOD;
         let call = async {
             match probe {
                 Probe::Renew if may_write => {
-                    if let Ok((outcome, exchange)) = self.try_renew(id, lock_id, LONGEST_TTL_MS, false).await {
-                        self.record.observe(id, Operation::Renew, exchange, matches!(outcome, Renewed::Renewed(_)), None);
+                    if let Ok((outcome, exchange)) =
+                        self.try_renew(id, lock_id, LONGEST_TTL_MS, false).await
+                    {
+                        self.record.observe(
+                            id,
+                            Operation::Renew,
+                            exchange,
+                            matches!(outcome, Renewed::Renewed(_)),
+                            None,
+                        );
                     }
                 }
                 Probe::Adopt if may_write => {
                     if let Some(adoption) = self.try_adopt(lock_id, PROBE_ATTEMPT, None).await {
-                        self.record.observe(id, Operation::Adopt, adoption.exchange, adoption.adopted.is_some(), None);
+                        self.record.observe(
+                            id,
+                            Operation::Adopt,
+                            adoption.exchange,
+                            adoption.adopted.is_some(),
+                            None,
+                        );
                     }
                 }
                 _ => self.check(id, lock_id, None).await,

@@ -72,7 +72,11 @@ impl Lease {
             record.tree(SubtreeGrant { lease: id, top: request.name.clone() });
         }
         if request.slots > 1 {
-            record.slot(SlotGrant { lease: id, semaphore: request.name.clone(), slots: request.slots });
+            record.slot(SlotGrant {
+                lease: id,
+                semaphore: request.name.clone(),
+                slots: request.slots,
+            });
         }
         let info = LeaseInfo {
             name: name.clone(),

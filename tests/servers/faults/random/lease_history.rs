@@ -69,7 +69,13 @@ pub struct Exchange {
 
 impl fmt::Debug for Exchange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at {} from {:.3?} to {:.3?}", Target::Proxy(self.proxy), self.sent, self.answered)
+        write!(
+            f,
+            "at {} from {:.3?} to {:.3?}",
+            Target::Proxy(self.proxy),
+            self.sent,
+            self.answered
+        )
     }
 }
 

@@ -32,16 +32,32 @@ impl Client {
     /// Returns a proxy's route for the prefix, or `None` if the proxy is down or lacks a quorum.
     async fn route(&self, proxy: usize) -> Option<Route> {
         let mut operator = OperatorServiceClient::new(self.channel(proxy));
-        let nodes = timeout(CALL_TIMEOUT, operator.list_nodes(ListNodesRequest {})).await.ok()?.ok()?.into_inner();
+        let nodes = timeout(CALL_TIMEOUT, operator.list_nodes(ListNodesRequest {}))
+            .await
+            .ok()?
+            .ok()?
+            .into_inner();
         let route = nodes.routes.into_iter().find(|route| route.prefix == MIGRATING_PREFIX);
-        (nodes.voting >= nodes.quorum).then(|| route.unwrap_or(Route { group: "default".to_owned(), ..Route::default() }))
+        (nodes.voting >= nodes.quorum)
+            .then(|| route.unwrap_or(Route { group: "default".to_owned(), ..Route::default() }))
     }
 
     /// Sends `MoveNames`, and returns whether the prefix is now migrating to the group `to`.
     async fn move_prefix(&self, proxy: usize, to: &str) -> bool {
-        let request = MoveNamesRequest { prefix: MIGRATING_PREFIX.to_owned(), group: to.to_owned(), ..Default::default() };
-        match timeout(CALL_TIMEOUT, OperatorServiceClient::new(self.channel(proxy)).move_names(request)).await {
-            Ok(Ok(response)) => response.into_inner().route.is_some_and(|route| route.moves_to == to),
+        let request = MoveNamesRequest {
+            prefix: MIGRATING_PREFIX.to_owned(),
+            group: to.to_owned(),
+            ..Default::default()
+        };
+        match timeout(
+            CALL_TIMEOUT,
+            OperatorServiceClient::new(self.channel(proxy)).move_names(request),
+        )
+        .await
+        {
+            Ok(Ok(response)) => {
+                response.into_inner().route.is_some_and(|route| route.moves_to == to)
+            }
             Ok(Err(status)) if status.code() == Code::InvalidArgument => panic!("{status:?}"),
             _ => false,
         }
@@ -65,7 +81,10 @@ impl Client {
     async fn follow_migration(&mut self, proxy: usize, to: &'static str) {
         let started = self.record.now();
         self.record.note(format_args!("migration to {to} started at proxy {}", proxy + 1));
-        let mut abort_at = self.rng.random_bool(0.2).then(|| started + Duration::from_millis(self.rng.random_range(0..5_500)));
+        let mut abort_at = self
+            .rng
+            .random_bool(0.2)
+            .then(|| started + Duration::from_millis(self.rng.random_range(0..5_500)));
         let completed = loop {
             sleep(POLL_INTERVAL).await;
             if abort_at.take_if(|at| *at <= self.record.now()).is_some() {
@@ -80,7 +99,11 @@ impl Client {
             }
         };
         self.record.note(format_args!("migration to {to} completed: {completed:?}"));
-        self.record.state().leases.migrations.push(Migration { to, during: started..self.record.now(), completed });
+        self.record.state().leases.migrations.push(Migration {
+            to,
+            during: started..self.record.now(),
+            completed,
+        });
     }
 
     /// Returns the prefix's group if all proxies agree on it and report no migration.

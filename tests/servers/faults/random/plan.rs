@@ -58,7 +58,17 @@ pub enum FaultAction {
 impl FaultAction {
     pub fn is_network_fault(self) -> bool {
         use FaultAction::*;
-        matches!(self, RequestsHeld | RepliesHeld | BlackHoled | Discarded | Slow | Reset | Refused | ReplySwallowed)
+        matches!(
+            self,
+            RequestsHeld
+                | RepliesHeld
+                | BlackHoled
+                | Discarded
+                | Slow
+                | Reset
+                | Refused
+                | ReplySwallowed
+        )
     }
 
     /// Returns whether the fault deletes keys or makes them expire early. A clock that was stepped
@@ -96,7 +106,13 @@ pub struct FaultKind {
     ms: (u64, u64),
 }
 
-const fn kind(what: FaultAction, whom: FaultScope, class: Assumptions, weight: usize, ms: (u64, u64)) -> FaultKind {
+const fn kind(
+    what: FaultAction,
+    whom: FaultScope,
+    class: Assumptions,
+    weight: usize,
+    ms: (u64, u64),
+) -> FaultKind {
     FaultKind { what, whom, class, weight, ms }
 }
 
@@ -168,7 +184,10 @@ pub enum Target {
 
 impl Target {
     pub fn all() -> impl Iterator<Item = Self> {
-        (0..NODES).map(Self::Node).chain((0..GROUPS.len()).map(Self::Counter)).chain((0..PROXIES).map(Self::Proxy))
+        (0..NODES)
+            .map(Self::Node)
+            .chain((0..GROUPS.len()).map(Self::Counter))
+            .chain((0..PROXIES).map(Self::Proxy))
     }
 }
 
@@ -252,11 +271,20 @@ pub fn plan(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> Vec
         if until > length {
             return planned;
         }
-        let active: Vec<&PlannedFault> = planned.iter().filter(|fault| fault.from <= until && now <= fault.until).collect();
+        let active: Vec<&PlannedFault> =
+            planned.iter().filter(|fault| fault.from <= until && now <= fault.until).collect();
         let is_calm = calm.iter().any(|calm| calm.start < until && now < calm.end);
         if let Some(targets) = targets(rng, kind.whom, &active).filter(|_| !is_calm) {
             let (between, unused) = (Some(rng.random_range(0..PROXIES)), Duration::ZERO);
-            planned.push(PlannedFault { kind, targets, between, delay: unused, leap: unused, from: now, until });
+            planned.push(PlannedFault {
+                kind,
+                targets,
+                between,
+                delay: unused,
+                leap: unused,
+                from: now,
+                until,
+            });
         }
     }
 }
@@ -266,21 +294,47 @@ pub fn plan(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> Vec
 ///
 /// The proxy's releases miss the largest possible minority. Those nodes and the resynced one would
 /// form a quorum for a released lease.
-fn partition_around_data_loss(rng: &mut StdRng, loss: &PlannedFault, planned: &[PlannedFault]) -> Option<PlannedFault> {
-    let (FaultAction::Emptied, &[Target::Node(emptied)]) = (loss.kind.what, &loss.targets[..]) else { return None };
+fn partition_around_data_loss(
+    rng: &mut StdRng,
+    loss: &PlannedFault,
+    planned: &[PlannedFault],
+) -> Option<PlannedFault> {
+    let (FaultAction::Emptied, &[Target::Node(emptied)]) = (loss.kind.what, &loss.targets[..])
+    else {
+        return None;
+    };
     let (from, until) = (loss.from.saturating_sub(BEFORE_DATA_LOSS), loss.until + AFTER_DATA_LOSS);
-    let is_busy =
-        |node: &Target| planned.iter().any(|fault| fault.from <= until && from <= fault.until && fault.targets.contains(node));
+    let is_busy = |node: &Target| {
+        planned
+            .iter()
+            .any(|fault| fault.from <= until && from <= fault.until && fault.targets.contains(node))
+    };
     let group = GROUPS.iter().find(|group| group.contains(&emptied))?;
     let minority = group.len() - majority(group);
-    let targets = group.clone().map(Target::Node).filter(|node| !is_busy(node)).choose_multiple(rng, minority);
+    let targets = group
+        .clone()
+        .map(Target::Node)
+        .filter(|node| !is_busy(node))
+        .choose_multiple(rng, minority);
     let between = Some(rng.random_range(0..PROXIES));
-    (targets.len() == minority).then(|| PlannedFault { kind: &PARTITIONS[0], targets, between, from, until, ..loss.clone() })
+    (targets.len() == minority).then(|| PlannedFault {
+        kind: &PARTITIONS[0],
+        targets,
+        between,
+        from,
+        until,
+        ..loss.clone()
+    })
 }
 
 /// Generates all faults except the partitions. Also returns the calm periods.
-fn plan_faults(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> (Vec<PlannedFault>, Vec<Range<Duration>>) {
-    let fits = |kind: &&FaultKind| assumptions == Assumptions::Guarded || kind.class == Assumptions::Hold;
+fn plan_faults(
+    rng: &mut StdRng,
+    length: Duration,
+    assumptions: Assumptions,
+) -> (Vec<PlannedFault>, Vec<Range<Duration>>) {
+    let fits =
+        |kind: &&FaultKind| assumptions == Assumptions::Guarded || kind.class == Assumptions::Hold;
     let mut planned: Vec<PlannedFault> = Vec::new();
     let mut deck: Vec<&'static FaultKind> = Vec::new();
     let mut now = Duration::from_secs(1);
@@ -293,15 +347,22 @@ fn plan_faults(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> 
         }
         if deck.is_empty() {
             let weight = |kind: &FaultKind| if kind.class == assumptions { kind.weight } else { 1 };
-            deck = KINDS.iter().filter(fits).flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
+            deck = KINDS
+                .iter()
+                .filter(fits)
+                .flat_map(|kind| std::iter::repeat_n(kind, weight(kind)))
+                .collect();
             deck.shuffle(rng);
         }
         let kind = deck.pop().expect("a deck holds cards");
         let targets = loop {
-            let active: Vec<&PlannedFault> = planned.iter().filter(|fault| fault.until > now).collect();
+            let active: Vec<&PlannedFault> =
+                planned.iter().filter(|fault| fault.until > now).collect();
             match targets(rng, kind.whom, &active) {
                 Some(targets) => break targets,
-                None => now = active.iter().map(|fault| fault.until).min().expect("somebody suffers"),
+                None => {
+                    now = active.iter().map(|fault| fault.until).min().expect("somebody suffers")
+                }
             }
         };
         let until = now + Duration::from_millis(rng.random_range(kind.ms.0..=kind.ms.1));
@@ -325,8 +386,9 @@ fn plan_faults(rng: &mut StdRng, length: Duration, assumptions: Assumptions) -> 
 /// Picks targets that have no active fault. Returns `None` if too few are available.
 fn targets(rng: &mut StdRng, whom: FaultScope, active: &[&PlannedFault]) -> Option<Vec<Target>> {
     let busy: Vec<Target> = active.iter().flat_map(|fault| fault.targets.iter().copied()).collect();
-    let free_of =
-        |targets: &mut dyn Iterator<Item = Target>| targets.filter(|target| !busy.contains(target)).collect::<Vec<_>>();
+    let free_of = |targets: &mut dyn Iterator<Item = Target>| {
+        targets.filter(|target| !busy.contains(target)).collect::<Vec<_>>()
+    };
     // The default group stores most of the leases.
     let index = usize::from(rng.random_bool(0.35));
     let group = &GROUPS[index];
@@ -354,10 +416,14 @@ fn plans_cover_the_required_faults_without_overlapping_targets() {
             let length = Duration::from_secs(seconds);
             let plan = plan(&mut StdRng::seed_from_u64(seed), length, assumptions);
             let dealt = |kind: &FaultKind| plan.iter().filter(|fault| fault.kind == kind).count();
-            let guarded: usize = KINDS.iter().filter(|kind| kind.class == Assumptions::Guarded).map(dealt).sum();
+            let guarded: usize =
+                KINDS.iter().filter(|kind| kind.class == Assumptions::Guarded).map(dealt).sum();
             if assumptions == Assumptions::Hold {
                 assert!(
-                    guarded == 0 && KINDS.iter().all(|kind| kind.class == Assumptions::Guarded || dealt(kind) >= 1),
+                    guarded == 0
+                        && KINDS
+                            .iter()
+                            .all(|kind| kind.class == Assumptions::Guarded || dealt(kind) >= 1),
                     "{seed}"
                 );
             } else {
@@ -366,8 +432,11 @@ fn plans_cover_the_required_faults_without_overlapping_targets() {
             assert!(PARTITIONS.iter().map(dealt).sum::<usize>() >= 5, "{seed}");
             for fault in &plan {
                 assert!(fault.from < fault.until && fault.until <= length);
-                let at_once = plan.iter().filter(|other| other.from <= fault.from && fault.from < other.until);
-                let mut targets: Vec<Target> = at_once.flat_map(|other| other.targets.iter().copied()).collect();
+                let at_once = plan
+                    .iter()
+                    .filter(|other| other.from <= fault.from && fault.from < other.until);
+                let mut targets: Vec<Target> =
+                    at_once.flat_map(|other| other.targets.iter().copied()).collect();
                 let all = targets.len();
                 targets.sort();
                 targets.dedup();

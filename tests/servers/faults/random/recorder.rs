@@ -10,10 +10,12 @@ use std::time::Instant;
 
 use redlockd_engine::fencing::Token;
 
-use super::lease_history::{Claim, EndKind, Exchange, LeaseEnd, LeaseHistory, Observation, Operation};
+use super::lease_history::{
+    Claim, EndKind, Exchange, LeaseEnd, LeaseHistory, Observation, Operation,
+};
 use crate::oracle::history::{
-    Call, ExtraKey, Fault, HeldInterval, History, Lease, LeaseId, RunTime, SlotGrant, StaleLockIdUse, SubtreeGrant,
-    ValidityPromise, Write,
+    Call, ExtraKey, Fault, HeldInterval, History, Lease, LeaseId, RunTime, SlotGrant,
+    StaleLockIdUse, SubtreeGrant, ValidityPromise, Write,
 };
 use crate::oracle::resource::FencedRegisters;
 
@@ -54,7 +56,15 @@ impl fmt::Display for LockTypeCounts {
 impl HistoryRecorder {
     pub fn new() -> Self {
         let (leases, first_ends, register, kinds, counts, faults) = Default::default();
-        let inner = RecorderState { history: History::verbose(), leases, first_ends, register, kinds, counts, faults };
+        let inner = RecorderState {
+            history: History::verbose(),
+            leases,
+            first_ends,
+            register,
+            kinds,
+            counts,
+            faults,
+        };
         Self { began: Instant::now(), inner: Arc::new(Mutex::new(inner)) }
     }
 
@@ -118,7 +128,10 @@ impl HistoryRecorder {
         let held = HeldInterval { from: self.at(from), until: self.at(until) };
         let mut inner = self.state();
         let id = inner.history.downgrade(lease, held);
-        inner.history.note(self.now(), format_args!("lease {lease}: goes on as lease {id}, which others may share: {held:?}"));
+        inner.history.note(
+            self.now(),
+            format_args!("lease {lease}: goes on as lease {id}, which others may share: {held:?}"),
+        );
         id
     }
 
@@ -143,9 +156,23 @@ impl HistoryRecorder {
         let shown = Token::new(token).expect("a grant has a good token");
         let mut inner = self.state();
         let at = self.now();
-        let accepted = if reads { inner.register.read(name, shown) } else { inner.register.write(name, shown) };
-        inner.history.note(at, format_args!("lease {lease}: write to {name}, or read ({reads}), accepted: {accepted}"));
-        inner.history.writes.push(Write { at, name: name.to_owned(), lease, token, reads, accepted });
+        let accepted = if reads {
+            inner.register.read(name, shown)
+        } else {
+            inner.register.write(name, shown)
+        };
+        inner.history.note(
+            at,
+            format_args!("lease {lease}: write to {name}, or read ({reads}), accepted: {accepted}"),
+        );
+        inner.history.writes.push(Write {
+            at,
+            name: name.to_owned(),
+            lease,
+            token,
+            reads,
+            accepted,
+        });
         accepted
     }
 
@@ -161,9 +188,25 @@ impl HistoryRecorder {
     }
 
     /// Records a definite response about a lease. See [`Observation`] for the arguments.
-    pub fn observe(&self, lease: LeaseId, operation: Operation, exchange: Exchange, held: bool, claim: Option<Claim>) {
-        self.note(format_args!("lease {lease}: {operation:?} at proxy {}, held: {held}", exchange.proxy + 1));
-        self.state().leases.observations.push(Observation { lease, operation, exchange, held, claim });
+    pub fn observe(
+        &self,
+        lease: LeaseId,
+        operation: Operation,
+        exchange: Exchange,
+        held: bool,
+        claim: Option<Claim>,
+    ) {
+        self.note(format_args!(
+            "lease {lease}: {operation:?} at proxy {}, held: {held}",
+            exchange.proxy + 1
+        ));
+        self.state().leases.observations.push(Observation {
+            lease,
+            operation,
+            exchange,
+            held,
+            claim,
+        });
     }
 
     /// Records a confirmed release or revocation.
@@ -176,13 +219,24 @@ impl HistoryRecorder {
 
     /// Records the lock ID that an adoption gave to a lease.
     pub fn add_lock_id(&self, lease: LeaseId, lock_id: &str) {
-        self.state().leases.leases.get_mut(&lease).expect("a granted lease").lock_ids.push(lock_id.to_owned());
+        self.state()
+            .leases
+            .leases
+            .get_mut(&lease)
+            .expect("a granted lease")
+            .lock_ids
+            .push(lock_id.to_owned());
     }
 
     pub fn stale_id_use(&self, lease: LeaseId, what: &str, worked: bool) {
         let at = self.now();
         self.note(format_args!("lease {lease}: {what} by a dead lock id, worked: {worked}"));
-        self.state().history.stale_id_uses.push(StaleLockIdUse { at, lease, what: what.to_owned(), worked });
+        self.state().history.stale_id_uses.push(StaleLockIdUse {
+            at,
+            lease,
+            what: what.to_owned(),
+            worked,
+        });
     }
 
     pub fn fault(&self, fault: Fault) {

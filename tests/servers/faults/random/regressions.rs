@@ -13,8 +13,10 @@ async fn a_downgraded_lease_is_not_reported_lost_while_one_of_its_nodes_is_unres
     let cluster = Cluster::start(3);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
     let mut client = proxy.client().await;
-    let lease = granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("config") }).await;
-    let renewal = |downgrade| RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade };
+    let lease =
+        granted(&mut client, AcquireRequest { ttl: seconds(200), ..request_for("config") }).await;
+    let renewal =
+        |downgrade| RenewRequest { lock_id: lease.lock_id.clone(), ttl: seconds(200), downgrade };
     let renewed = client.renew(renewal(true)).await.unwrap().into_inner().outcome;
     assert!(matches!(renewed, Some(Renewal::Renewed(_))), "{renewed:?}");
     proxy.idle().await;

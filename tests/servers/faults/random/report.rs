@@ -47,8 +47,10 @@ const COLOURS: [(&str, &str, &str); 6] = [
 
 impl Report<'_> {
     pub fn html(&self) -> String {
-        let mut page =
-            format!("<!doctype html><meta charset=utf-8><title>{0}</title><style>{STYLE}</style><h1>{0}</h1>", self.title);
+        let mut page = format!(
+            "<!doctype html><meta charset=utf-8><title>{0}</title><style>{STYLE}</style><h1>{0}</h1>",
+            self.title
+        );
         self.write_verdict(&mut page);
         page.push_str("<h2>Timeline</h2>");
         self.write_key(&mut page);
@@ -69,7 +71,11 @@ impl Report<'_> {
 
     fn write_verdict(&self, page: &mut String) {
         if self.violations.is_empty() {
-            let _ = write!(page, "<p class=good>No promise was broken. {} leases overlapped.</p>", overlaps(self.history));
+            let _ = write!(
+                page,
+                "<p class=good>No promise was broken. {} leases overlapped.</p>",
+                overlaps(self.history)
+            );
             return;
         }
         let _ = write!(page, "<p class=bad>{} broken promises:</p><ul>", self.violations.len());
@@ -104,8 +110,11 @@ struct Timeline<'a> {
 impl<'a> Timeline<'a> {
     fn of(history: &'a History) -> Self {
         let ends = history.leases.iter().filter_map(|lease| lease.held).map(|held| held.until);
-        let seconds =
-            ends.chain(history.faults.iter().map(|fault| fault.until)).max().unwrap_or(Duration::from_secs(1)).as_secs_f64();
+        let seconds = ends
+            .chain(history.faults.iter().map(|fault| fault.until))
+            .max()
+            .unwrap_or(Duration::from_secs(1))
+            .as_secs_f64();
         let (mut lanes, mut height) = (BTreeMap::new(), AXIS);
         let servers = Target::all().map(|target| (target.to_string(), SERVER_LANE));
         let names = NAMES.iter().chain(&PATHS).map(|name| ((*name).to_owned(), NAME_LANE));
@@ -125,7 +134,12 @@ impl<'a> Timeline<'a> {
     fn labels(&self) -> String {
         let mut drawing = format!("<svg width=80 height={}>", self.height);
         for (lane, (top, tall)) in &self.lanes {
-            let _ = write!(drawing, "<text x=6 y={:.0}>{}</text>", top + tall / 2.0 + 4.0, escape(lane));
+            let _ = write!(
+                drawing,
+                "<text x=6 y={:.0}>{}</text>",
+                top + tall / 2.0 + 4.0,
+                escape(lane)
+            );
         }
         drawing + "</svg>"
     }
@@ -170,7 +184,11 @@ impl<'a> Timeline<'a> {
         let step = if self.scale >= 10.0 { 5 } else { 60 };
         for second in (0..=self.seconds as usize).step_by(step) {
             let x = second as f64 * self.scale;
-            let _ = write!(drawing, "<line class=grid x1={x} x2={x} y1={AXIS} y2=\"{}\" />", self.height);
+            let _ = write!(
+                drawing,
+                "<line class=grid x1={x} x2={x} y1={AXIS} y2=\"{}\" />",
+                self.height
+            );
             let _ = write!(drawing, "<text x={} y=15>{second} s</text>", x + 2.0);
         }
         for (top, _) in self.lanes.values() {
@@ -180,7 +198,12 @@ impl<'a> Timeline<'a> {
 
     fn draw_lease(&self, drawing: &mut String, lease: &Lease, row: usize) {
         let (Some(held), Some((top, tall))) = (lease.held, self.lane(&lease.name)) else { return };
-        let number: usize = lease.client.rsplit(' ').next().and_then(|number| number.parse().ok()).unwrap_or_default();
+        let number: usize = lease
+            .client
+            .rsplit(' ')
+            .next()
+            .and_then(|number| number.parse().ok())
+            .unwrap_or_default();
         let (x, y) = (self.x(held.from), top + 2.0 + row as f64 * (tall / 2.0 - 1.0));
         let _ = write!(
             drawing,
@@ -199,7 +222,10 @@ impl<'a> Timeline<'a> {
     fn draw_fault(&self, drawing: &mut String, fault: &Fault) {
         let Some((top, tall)) = self.lanes.get(&fault.to) else { return };
         let (x, width) = (self.x(fault.from), (self.x(fault.until) - self.x(fault.from)).max(2.0));
-        let (_, colour, _) = COLOURS.iter().find(|(word, _, _)| fault.what.contains(word)).expect("the last fits all");
+        let (_, colour, _) = COLOURS
+            .iter()
+            .find(|(word, _, _)| fault.what.contains(word))
+            .expect("the last fits all");
         let opacity = if fault.to == "clients" { 0.3 } else { 1.0 };
         if fault.what.starts_with("Majority") || fault.what.starts_with("Counter") {
             let _ = write!(

@@ -66,9 +66,11 @@ pub fn random_lock(rng: &mut StdRng) -> AcquireRequest {
     let all = [&NAMES[..], &PATHS[..]].concat();
     // All names of one request must be in the same group.
     let is_migrating = migrates(all.choose(rng).expect("there are names"));
-    let in_one_group: Vec<&str> = all.into_iter().filter(|name| migrates(name) == is_migrating).collect();
+    let in_one_group: Vec<&str> =
+        all.into_iter().filter(|name| migrates(name) == is_migrating).collect();
     let mut names = in_one_group.choose_multiple(rng, MAX_NAMES).map(|name| (*name).to_owned());
-    let mut request = AcquireRequest { name: names.next().expect("there are names"), ..Default::default() };
+    let mut request =
+        AcquireRequest { name: names.next().expect("there are names"), ..Default::default() };
     match rng.random_range(0..10) {
         0 | 1 => {
             request.name = (*SEMAPHORE_NAMES.choose(rng).expect("there are some")).to_owned();
@@ -77,7 +79,8 @@ pub fn random_lock(rng: &mut StdRng) -> AcquireRequest {
         2 | 3 => request.mode = LockMode::Shared.into(),
         4 | 5 => {
             request.more_names = names.take(rng.random_range(1..MAX_NAMES)).collect();
-            request.mode = if rng.random_bool(0.3) { LockMode::Shared } else { LockMode::All }.into();
+            request.mode =
+                if rng.random_bool(0.3) { LockMode::Shared } else { LockMode::All }.into();
         }
         6 | 7 => {
             request.name = (*PATHS.choose(rng).expect("there are paths")).to_owned();
@@ -103,7 +106,10 @@ pub fn requests_for_all_names() -> impl Iterator<Item = AcquireRequest> {
 /// Renames the locks of a request so that only the client with this number uses them.
 pub fn make_private(mut request: AcquireRequest, client: usize) -> AcquireRequest {
     for name in std::iter::once(&mut request.name).chain(&mut request.more_names) {
-        name.insert_str(name.len() - name.trim_start_matches('/').len(), &format!("client{client}-"));
+        name.insert_str(
+            name.len() - name.trim_start_matches('/').len(),
+            &format!("client{client}-"),
+        );
     }
     request
 }
@@ -123,15 +129,19 @@ pub fn slot_name(name: &str, slot: u32) -> String {
 
 /// Returns the resources that a lease protects: its names and, for a subtree, all paths below it.
 pub fn protected(request: &AcquireRequest, slot: u32) -> Vec<String> {
-    let below = PATHS.iter().filter(|path| request.subtree && path.starts_with(&format!("{}/", request.name)));
-    let named = std::iter::once(slot_name(&request.name, slot)).chain(request.more_names.iter().cloned());
+    let below = PATHS
+        .iter()
+        .filter(|path| request.subtree && path.starts_with(&format!("{}/", request.name)));
+    let named =
+        std::iter::once(slot_name(&request.name, slot)).chain(request.more_names.iter().cloned());
     named.chain(below.map(|path| (*path).to_owned())).collect()
 }
 
 /// Returns the keys that a request locks besides its first name, each with whether it is shared.
 pub fn extra_keys(request: &AcquireRequest) -> Vec<(String, bool)> {
     let names = std::iter::once(&request.name).chain(&request.more_names);
-    let names: Vec<LockName> = names.map(|name| LockName::new(name).expect("a good name")).collect();
+    let names: Vec<LockName> =
+        names.map(|name| LockName::new(name).expect("a good name")).collect();
     let mode = if is_shared(request) { HoldMode::Shared } else { HoldMode::Alone };
     let keys = multi_key::required_keys(&names, mode, request.slots.max(1), request.subtree);
     let others = keys.into_iter().filter(|key| key.name != names[0]);

@@ -28,7 +28,8 @@ use crate::oracle::{Assumptions, Violation, check_history, overlaps};
 use crate::support::millis;
 
 /// The time after the last request by which all keys have expired, even after the worst clock step.
-const EXPIRY_WAIT: Duration = MAX_CLOCK_STEP.saturating_add(Duration::from_millis(LONGEST_TTL_MS + 1_000));
+const EXPIRY_WAIT: Duration =
+    MAX_CLOCK_STEP.saturating_add(Duration::from_millis(LONGEST_TTL_MS + 1_000));
 
 /// The extra time allowed for the final acquires. It is generous because speed is not tested.
 const SLACK: Duration = Duration::from_secs(30);
@@ -80,7 +81,8 @@ const COVERAGE_A_MINUTE: &[(&str, f64)] = &[
 ];
 
 /// The additional minimum for runs in which nodes lose their data.
-const DATA_LOSS_COVERAGE_A_MINUTE: (&str, f64) = ("ended: with a node cut off, before a data loss", 5.0);
+const DATA_LOSS_COVERAGE_A_MINUTE: (&str, f64) =
+    ("ended: with a node cut off, before a data loss", 5.0);
 
 /// The number of clients that probe ended leases.
 const PROBING_CLIENTS: usize = 3;
@@ -98,7 +100,9 @@ impl FaultRun {
     /// Runs clients under faults for `length`. Panics if a guarantee is violated.
     pub async fn execute(name: &'static str, assumptions: Assumptions, length: Duration) {
         let seed = match std::env::var("FAULTS_SEED") {
-            Ok(seed) => seed.parse().unwrap_or_else(|_| panic!("FAULTS_SEED={seed} is not a number")),
+            Ok(seed) => {
+                seed.parse().unwrap_or_else(|_| panic!("FAULTS_SEED={seed} is not a number"))
+            }
             Err(_) => rand::random::<u64>(),
         };
         eprintln!("{name}: FAULTS_SEED={seed}, {} s of faults", length.as_secs());
@@ -171,12 +175,18 @@ impl FaultRun {
         let (action, from) = (fault.kind.what, self.record.now());
         let only_proxy = fault.between.filter(|_| action.is_network_fault());
         let faults = &mut self.record.state().leases.faults;
-        faults.push(InjectedFault { action, targets: fault.targets.clone(), only_proxy, during: from..RunTime::MAX });
+        faults.push(InjectedFault {
+            action,
+            targets: fault.targets.clone(),
+            only_proxy,
+            during: from..RunTime::MAX,
+        });
         (faults.len() - 1, from)
     }
 
     fn violations(&self, inner: &RecorderState) -> Vec<Violation> {
-        [check_history(&inner.history, self.assumptions), lease_checks::check(&inner.leases)].concat()
+        [check_history(&inner.history, self.assumptions), lease_checks::check(&inner.leases)]
+            .concat()
     }
 
     /// Prints the progress, and returns whether a guarantee has already been violated.
@@ -204,22 +214,35 @@ impl FaultRun {
     async fn recover(&self, operator: &Client) {
         let asked = Instant::now();
         let due = asked + EXPIRY_WAIT + SLACK;
-        let private = (CLIENTS..CLIENTS + PRIVATE_CLIENTS)
-            .flat_map(|client| requests::requests_for_all_names().map(move |lock| requests::make_private(lock, client)));
+        let private = (CLIENTS..CLIENTS + PRIVATE_CLIENTS).flat_map(|client| {
+            requests::requests_for_all_names().map(move |lock| requests::make_private(lock, client))
+        });
         for (number, lock) in requests::requests_for_all_names().chain(private).enumerate() {
-            let request = proto::AcquireRequest { ttl: millis(LONGEST_TTL_MS), wait: millis(5_000), ..lock };
+            let request =
+                proto::AcquireRequest { ttl: millis(LONGEST_TTL_MS), wait: millis(5_000), ..lock };
             let mut granted = None;
             while granted.is_none() && Instant::now() < due {
                 let mut client = LockServiceClient::new(operator.channel(number % PROXIES));
-                let answer = client.acquire(request.clone()).await.ok().and_then(|answer| answer.into_inner().outcome);
+                let answer = client
+                    .acquire(request.clone())
+                    .await
+                    .ok()
+                    .and_then(|answer| answer.into_inner().outcome);
                 if let Some(Outcome::Granted(lease)) = answer {
                     granted = Some(self.record.now());
                     // If the release fails, the next request waits for the lease to expire.
-                    let _ = client.release(proto::ReleaseRequest { lock_id: lease.lock_id, keep_for: None }).await;
+                    let _ = client
+                        .release(proto::ReleaseRequest { lock_id: lease.lock_id, keep_for: None })
+                        .await;
                 }
             }
             let (asked, due) = (self.record.at(asked), self.record.at(due));
-            self.record.state().history.recoveries.push(RecoveryCheck { name: request.name, asked, granted, due });
+            self.record.state().history.recoveries.push(RecoveryCheck {
+                name: request.name,
+                asked,
+                granted,
+                due,
+            });
         }
     }
 
@@ -231,14 +254,20 @@ impl FaultRun {
 
     fn find_leftovers(&self, world: &Deployment) {
         for (node, key) in world.leftovers() {
-            self.record.state().history.leftovers.push(LeftoverKey { node: node.to_string(), key, excused: None });
+            self.record.state().history.leftovers.push(LeftoverKey {
+                node: node.to_string(),
+                key,
+                excused: None,
+            });
         }
     }
 
     fn conclude(&self) {
         let inner = self.record.state();
-        let (violations, coverage) = (self.violations(&inner), lease_checks::coverage(&inner.leases));
-        let title = format!("{}: {} s of faults, seed {}", self.name, self.length.as_secs(), self.seed);
+        let (violations, coverage) =
+            (self.violations(&inner), lease_checks::coverage(&inner.leases));
+        let title =
+            format!("{}: {} s of faults, seed {}", self.name, self.length.as_secs(), self.seed);
         let figures = self.figures(&inner, &coverage);
         for (caption, rows) in &figures {
             eprintln!("{}: {caption}: {rows:?}", self.name);
@@ -246,14 +275,23 @@ impl FaultRun {
         let report = Report { title, history: &inner.history, figures, violations: &violations };
         let directory = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("faults");
         std::fs::create_dir_all(&directory).unwrap();
-        let page = directory.join(if self.assumptions == Assumptions::Hold { "report.html" } else { "guarded.html" });
+        let page = directory.join(if self.assumptions == Assumptions::Hold {
+            "report.html"
+        } else {
+            "guarded.html"
+        });
         std::fs::write(&page, report.html()).unwrap();
         std::fs::write(page.with_extension("log"), inner.history.lines().join("\n")).unwrap();
         eprintln!("{}: {}", self.name, page.display());
         for violation in &violations {
             eprintln!("{}: {violation}", self.name);
         }
-        assert!(violations.is_empty(), "FAULTS_SEED={}: {} promises broken", self.seed, violations.len());
+        assert!(
+            violations.is_empty(),
+            "FAULTS_SEED={}: {} promises broken",
+            self.seed,
+            violations.len()
+        );
         self.assert_enough_activity(&inner, &coverage);
     }
 
@@ -263,9 +301,14 @@ impl FaultRun {
         coverage: &BTreeMap<String, usize>,
     ) -> Vec<(&'static str, BTreeMap<String, String>)> {
         let (history, tally) = (&inner.history, inner.history.tally());
-        let table = |rows: &[(&str, String)]| rows.iter().map(|(what, value)| ((*what).to_owned(), value.clone())).collect();
+        let table = |rows: &[(&str, String)]| {
+            rows.iter().map(|(what, value)| ((*what).to_owned(), value.clone())).collect()
+        };
         let numbers = |counts: &BTreeMap<String, usize>| {
-            counts.iter().map(|(what, count)| (what.clone(), count.to_string())).collect::<BTreeMap<_, _>>()
+            counts
+                .iter()
+                .map(|(what, count)| (what.clone(), count.to_string()))
+                .collect::<BTreeMap<_, _>>()
         };
         let waited = AcquireLatency::of(history);
         vec![
@@ -285,8 +328,22 @@ impl FaultRun {
                     ("acquire to grant, longest", format!("{:.0} ms", waited.longest)),
                 ]),
             ),
-            ("Kinds", inner.kinds.iter().map(|(kind, tally)| ((*kind).to_owned(), tally.to_string())).collect()),
-            ("Losses", history.losses.iter().map(|(how, count)| ((*how).to_owned(), count.to_string())).collect()),
+            (
+                "Kinds",
+                inner
+                    .kinds
+                    .iter()
+                    .map(|(kind, tally)| ((*kind).to_owned(), tally.to_string()))
+                    .collect(),
+            ),
+            (
+                "Losses",
+                history
+                    .losses
+                    .iter()
+                    .map(|(how, count)| ((*how).to_owned(), count.to_string()))
+                    .collect(),
+            ),
             ("Clients", numbers(&inner.counts)),
             ("Lease checks", numbers(coverage)),
             ("Faults", numbers(&inner.faults)),
@@ -304,16 +361,27 @@ impl FaultRun {
         assert!(!inner.history.stale_id_uses.is_empty(), "nobody used a dead lock id");
         for kind in &KINDS {
             let of_kind = inner.kinds.get(kind.name).copied().unwrap_or_default();
-            assert!(!few(of_kind.grants, kind.grants) && !few(of_kind.refusals, kind.refusals), "{}: {of_kind:?}", kind.name);
+            assert!(
+                !few(of_kind.grants, kind.grants) && !few(of_kind.refusals, kind.refusals),
+                "{}: {of_kind:?}",
+                kind.name
+            );
         }
-        let data_loss = (self.assumptions == Assumptions::Guarded).then_some(&DATA_LOSS_COVERAGE_A_MINUTE);
+        let data_loss =
+            (self.assumptions == Assumptions::Guarded).then_some(&DATA_LOSS_COVERAGE_A_MINUTE);
         for (situation, a_minute) in COVERAGE_A_MINUTE.iter().chain(data_loss) {
-            let (count, minimum) =
-                (coverage.get(*situation).copied().unwrap_or_default(), (a_minute * minutes * share) as usize);
-            assert!(count >= minimum, "{situation:?} occurred {count} times; a meaningful run needs {minimum}");
+            let (count, minimum) = (
+                coverage.get(*situation).copied().unwrap_or_default(),
+                (a_minute * minutes * share) as usize,
+            );
+            assert!(
+                count >= minimum,
+                "{situation:?} occurred {count} times; a meaningful run needs {minimum}"
+            );
         }
         let planned = self.faults.iter().map(|fault| fault.kind.label());
-        let missing: Vec<String> = planned.filter(|kind| !inner.faults.contains_key(kind)).collect();
+        let missing: Vec<String> =
+            planned.filter(|kind| !inner.faults.contains_key(kind)).collect();
         assert!(missing.is_empty(), "planned and not done: {missing:?}");
     }
 }
@@ -342,17 +410,27 @@ struct AcquireLatency {
 impl AcquireLatency {
     fn of(history: &History) -> Self {
         let leases = history.leases.iter();
-        let mut waited: Vec<f64> = leases.map(|lease| (lease.granted_by - lease.not_before).as_secs_f64() * 1_000.0).collect();
+        let mut waited: Vec<f64> = leases
+            .map(|lease| (lease.granted_by - lease.not_before).as_secs_f64() * 1_000.0)
+            .collect();
         waited.sort_by(f64::total_cmp);
-        let part = |part: f64| waited.get((waited.len() as f64 * part) as usize).copied().unwrap_or_default();
-        Self { median: part(0.5), p99: part(0.99), longest: waited.last().copied().unwrap_or_default() }
+        let part = |part: f64| {
+            waited.get((waited.len() as f64 * part) as usize).copied().unwrap_or_default()
+        };
+        Self {
+            median: part(0.5),
+            p99: part(0.99),
+            longest: waited.last().copied().unwrap_or_default(),
+        }
     }
 }
 
 /// Returns the length of the baseline run, from `DURATION`. The default is one minute.
 fn duration() -> Duration {
     let written = std::env::var("DURATION").ok().filter(|text| !text.is_empty());
-    written.map_or(Duration::from_secs(60), |text| humantime::parse_duration(&text).expect("DURATION, such as 30m"))
+    written.map_or(Duration::from_secs(60), |text| {
+        humantime::parse_duration(&text).expect("DURATION, such as 30m")
+    })
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -48,7 +48,9 @@ struct SessionEvent {
 
 impl SessionEvent {
     fn expiry(&self, validity: Option<prost_types::Duration>) -> Instant {
-        self.acked + self.since_ack + validity.map_or(Duration::ZERO, |validity| std_duration(Some(validity)))
+        self.acked
+            + self.since_ack
+            + validity.map_or(Duration::ZERO, |validity| std_duration(Some(validity)))
     }
 }
 
@@ -67,10 +69,12 @@ impl Session {
         wait: Duration,
     ) -> Option<(Self, SessionEvent)> {
         let (requests, messages) = mpsc::unbounded_channel();
-        let messages = futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
-            Some((messages.recv().await?, messages))
-        });
-        let responses = timeout(RESPONSE_TIMEOUT, client.session(messages)).await.ok()?.ok()?.into_inner();
+        let messages =
+            futures::stream::unfold(messages, async |mut messages: mpsc::UnboundedReceiver<_>| {
+                Some((messages.recv().await?, messages))
+            });
+        let responses =
+            timeout(RESPONSE_TIMEOUT, client.session(messages)).await.ok()?.ok()?.into_inner();
         let mut session = Self { proxy, requests: Some(requests), responses, sent: Vec::new() };
         let is_acquire = matches!(message, ClientMessage::Acquire(_));
         session.send(message);
@@ -100,14 +104,19 @@ impl Session {
             match timeout_at(deadline.min(keep_alive).into(), self.responses.message()).await {
                 Ok(Ok(Some(response))) => {
                     let message = response.message.expect("a message");
-                    let is_invalid =
-                        matches!(&message, ProxyMessage::Failed(failed) if failed.code == Code::InvalidArgument as u32);
+                    let is_invalid = matches!(&message, ProxyMessage::Failed(failed) if failed.code == Code::InvalidArgument as u32);
                     assert!(!is_invalid, "a client sent an invalid request: {message:?}");
                     let acked = self.sent[response.acked_seq as usize - 1];
-                    return Ok(SessionEvent { message, acked, since_ack: std_duration(response.since_ack) });
+                    return Ok(SessionEvent {
+                        message,
+                        acked,
+                        since_ack: std_duration(response.since_ack),
+                    });
                 }
                 Ok(_) => return Err(NoResponse::StreamBroken),
-                Err(_) if keep_alive <= deadline => self.send(ClientMessage::KeepAlive(proto::SessionKeepAlive {})),
+                Err(_) if keep_alive <= deadline => {
+                    self.send(ClientMessage::KeepAlive(proto::SessionKeepAlive {}))
+                }
                 Err(_) => return Err(NoResponse::TimedOut),
             }
         }
@@ -149,22 +158,39 @@ pub async fn acquire_in_session(
     proxy: (usize, LockServiceClient<Channel>),
     request: &proto::AcquireRequest,
 ) -> Result<(Outcome, Option<Session>), &'static str> {
-    let message = ClientMessage::Acquire(proto::SessionAcquire { request: Some(request.clone()), max_hold: None });
-    let (session, event) =
-        Session::start(proxy, message, std_duration(request.wait)).await.ok_or("session without a response")?;
+    let message = ClientMessage::Acquire(proto::SessionAcquire {
+        request: Some(request.clone()),
+        max_hold: None,
+    });
+    let (session, event) = Session::start(proxy, message, std_duration(request.wait))
+        .await
+        .ok_or("session without a response")?;
     let served_for = prost_types::Duration::try_from(event.since_ack).ok();
     let outcome = match event.message {
-        ProxyMessage::Granted(proto::SessionGranted { lock_id, fencing, validity, slot, .. }) => {
+        ProxyMessage::Granted(proto::SessionGranted {
+            lock_id, fencing, validity, slot, ..
+        }) => {
             let fencing = fencing.map(|fencing| match fencing {
-                session_granted::Fencing::FencingToken(token) => granted::Fencing::FencingToken(token),
+                session_granted::Fencing::FencingToken(token) => {
+                    granted::Fencing::FencingToken(token)
+                }
                 session_granted::Fencing::NoToken(reason) => granted::Fencing::NoToken(reason),
             });
             return Ok((
-                Outcome::Granted(proto::Granted { lock_id, fencing, validity, served_for, slot, hold_for: None }),
+                Outcome::Granted(proto::Granted {
+                    lock_id,
+                    fencing,
+                    validity,
+                    served_for,
+                    slot,
+                    hold_for: None,
+                }),
                 Some(session),
             ));
         }
-        ProxyMessage::Contended(contended) => Ok((Outcome::Contended(contended.contended.unwrap_or_default()), None)),
+        ProxyMessage::Contended(contended) => {
+            Ok((Outcome::Contended(contended.contended.unwrap_or_default()), None))
+        }
         _ => Err("failed in a session"),
     };
     session.close();
@@ -173,16 +199,31 @@ pub async fn acquire_in_session(
 
 impl Client {
     /// Sends one adoption to a proxy other than `but`. Returns `None` without a definite response.
-    pub async fn try_adopt(&mut self, lock_id: &str, attempt: u32, but: Option<usize>) -> Option<Adoption> {
-        let adopt = proto::SessionAdopt { lock_id: lock_id.to_owned(), ttl: millis(LONGEST_TTL_MS), attempt, max_hold: None };
+    pub async fn try_adopt(
+        &mut self,
+        lock_id: &str,
+        attempt: u32,
+        but: Option<usize>,
+    ) -> Option<Adoption> {
+        let adopt = proto::SessionAdopt {
+            lock_id: lock_id.to_owned(),
+            ttl: millis(LONGEST_TTL_MS),
+            attempt,
+            max_hold: None,
+        };
         let sent = Instant::now();
-        let (session, event) = Session::start(self.random_proxy(but), ClientMessage::Adopt(adopt), Duration::ZERO).await?;
+        let (session, event) =
+            Session::start(self.random_proxy(but), ClientMessage::Adopt(adopt), Duration::ZERO)
+                .await?;
         let exchange = self.record.exchange(session.proxy, sent);
         match &event.message {
-            ProxyMessage::Granted(granted) => {
-                Some(Adoption { exchange, adopted: Some((session, granted.lock_id.clone(), event.expiry(granted.validity))) })
+            ProxyMessage::Granted(granted) => Some(Adoption {
+                exchange,
+                adopted: Some((session, granted.lock_id.clone(), event.expiry(granted.validity))),
+            }),
+            ProxyMessage::Lost(lost) if is_denial(lost) => {
+                Some(Adoption { exchange, adopted: None })
             }
-            ProxyMessage::Lost(lost) if is_denial(lost) => Some(Adoption { exchange, adopted: None }),
             _ => None,
         }
     }
@@ -193,15 +234,28 @@ impl Client {
         for attempt in 1..=ATTEMPTS {
             let claim = lease.claim();
             lease.adopting = true;
-            let Some(Adoption { exchange, adopted }) = self.try_adopt(&lease.lock_id, attempt, previous).await else {
+            let Some(Adoption { exchange, adopted }) =
+                self.try_adopt(&lease.lock_id, attempt, previous).await
+            else {
                 self.record.count("adoptions without an answer");
                 continue;
             };
-            self.record.observe(lease.first_id, Operation::Adopt, exchange, adopted.is_some(), claim);
+            self.record.observe(
+                lease.first_id,
+                Operation::Adopt,
+                exchange,
+                adopted.is_some(),
+                claim,
+            );
             let Some((session, lock_id, expiry)) = adopted else { break };
-            self.record.count(if previous.is_some() { "adopted from another proxy's session" } else { "adopted" });
+            self.record.count(if previous.is_some() {
+                "adopted from another proxy's session"
+            } else {
+                "adopted"
+            });
             self.record.add_lock_id(lease.first_id, &lock_id);
-            (lease.lock_id, lease.adopting, lease.adopted, lease.needs_session) = (lock_id, false, true, true);
+            (lease.lock_id, lease.adopting, lease.adopted, lease.needs_session) =
+                (lock_id, false, true, true);
             lease.set_validity(expiry, "adopted");
             // The previous session releases the old lock ID, which must have no effect.
             if let Some(previous) = lease.session.replace(session) {
@@ -215,19 +269,37 @@ impl Client {
     /// Renews or downgrades a lease through its session. Returns whether a renewal was reported.
     pub async fn renew_in_session(&self, lease: &mut Lease, downgrade: bool) -> bool {
         let Some(session) = &mut lease.session else { return false };
-        session.send(ClientMessage::Renew(proto::SessionRenew { lease: LEASE, ttl: None, downgrade }));
-        let is_response = |message: &ProxyMessage| matches!(message, ProxyMessage::Renewed(_) | ProxyMessage::Failed(_));
-        matches!(self.read_session(lease, RESPONSE_TIMEOUT, is_response).await, Some(ProxyMessage::Renewed(_)))
+        session.send(ClientMessage::Renew(proto::SessionRenew {
+            lease: LEASE,
+            ttl: None,
+            downgrade,
+        }));
+        let is_response = |message: &ProxyMessage| {
+            matches!(message, ProxyMessage::Renewed(_) | ProxyMessage::Failed(_))
+        };
+        matches!(
+            self.read_session(lease, RESPONSE_TIMEOUT, is_response).await,
+            Some(ProxyMessage::Renewed(_))
+        )
     }
 
     /// Releases a lease through its session. Returns `None` without a definite response.
-    pub async fn release_in_session(&self, lease: &mut Lease, keep_for: Duration) -> Option<(ReleaseOutcome, Exchange)> {
+    pub async fn release_in_session(
+        &self,
+        lease: &mut Lease,
+        keep_for: Duration,
+    ) -> Option<(ReleaseOutcome, Exchange)> {
         let session = lease.session.as_mut()?;
         let (proxy, sent) = (session.proxy, Instant::now());
-        session.send(ClientMessage::Release(proto::SessionRelease { lease: LEASE, keep_for: keep_for.try_into().ok() }));
+        session.send(ClientMessage::Release(proto::SessionRelease {
+            lease: LEASE,
+            keep_for: keep_for.try_into().ok(),
+        }));
         let is_response = |message: &ProxyMessage| matches!(message, ProxyMessage::Released(_));
         match self.read_session(lease, RESPONSE_TIMEOUT, is_response).await? {
-            ProxyMessage::Released(released) => Some((released.outcome(), self.record.exchange(proxy, sent))),
+            ProxyMessage::Released(released) => {
+                Some((released.outcome(), self.record.exchange(proxy, sent)))
+            }
             _ => None,
         }
     }
@@ -255,15 +327,33 @@ impl Client {
             let exchange = self.record.exchange(session.proxy, event.acked);
             match &event.message {
                 ProxyMessage::Renewed(renewed) => {
-                    self.record.observe(lease.first_id, Operation::SessionRenew, exchange, true, lease.claim());
-                    lease.set_validity(lease.valid_until.max(event.expiry(renewed.validity)), "renewed in a session");
+                    self.record.observe(
+                        lease.first_id,
+                        Operation::SessionRenew,
+                        exchange,
+                        true,
+                        lease.claim(),
+                    );
+                    lease.set_validity(
+                        lease.valid_until.max(event.expiry(renewed.validity)),
+                        "renewed in a session",
+                    );
                 }
                 ProxyMessage::Lost(lost) => {
                     self.record.count(&format!("lost in a session: {:?}", lost.reason()));
                     if is_denial(lost) {
-                        self.record.observe(lease.first_id, Operation::SessionRenew, exchange, false, lease.claim());
+                        self.record.observe(
+                            lease.first_id,
+                            Operation::SessionRenew,
+                            exchange,
+                            false,
+                            lease.claim(),
+                        );
                     }
-                    lease.set_validity(lease.valid_until.min(event.expiry(lost.validity)), "lost in a session");
+                    lease.set_validity(
+                        lease.valid_until.min(event.expiry(lost.validity)),
+                        "lost in a session",
+                    );
                     (lease.session, lease.given_up) = (None, true);
                 }
                 _ => {}

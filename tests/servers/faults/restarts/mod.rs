@@ -68,13 +68,20 @@ impl RunHistory {
 
 /// Acquires random locks until stopped. Most are released within 20 ms, and one in ten is left to
 /// expire.
-async fn work(number: usize, mut rng: StdRng, mut proxies: Vec<LockServiceClient<Channel>>, record: Arc<RunHistory>) {
+async fn work(
+    number: usize,
+    mut rng: StdRng,
+    mut proxies: Vec<LockServiceClient<Channel>>,
+    record: Arc<RunHistory>,
+) {
     while !record.stopping.load(Ordering::Relaxed) {
         let name = format!("job/{}", rng.random_range(0..NAMES));
         let client = &mut proxies[rng.random_range(0..2)];
         let sent = Instant::now();
-        let request = proto::AcquireRequest { name: name.clone(), ttl: millis(2_000), ..Default::default() };
-        let answer = client.acquire(request).await.ok().and_then(|answer| answer.into_inner().outcome);
+        let request =
+            proto::AcquireRequest { name: name.clone(), ttl: millis(2_000), ..Default::default() };
+        let answer =
+            client.acquire(request).await.ok().and_then(|answer| answer.into_inner().outcome);
         let Some(Outcome::Granted(grant)) = answer else {
             // The lock is held, or too few nodes can vote right now.
             sleep(Duration::from_millis(rng.random_range(1..30))).await;
@@ -88,7 +95,15 @@ async fn work(number: usize, mut rng: StdRng, mut proxies: Vec<LockServiceClient
             let (granted_by, not_before) = (held.from, sent - record.start);
             let client = format!("client {number}");
             let token = Some(token(&grant));
-            history.leases.push(Lease { name, shared: false, client, token, not_before, granted_by, held: Some(held) });
+            history.leases.push(Lease {
+                name,
+                shared: false,
+                client,
+                token,
+                not_before,
+                granted_by,
+                held: Some(held),
+            });
             history.leases.len() - 1
         };
         if rng.random_ratio(1, 10) {
@@ -100,7 +115,9 @@ async fn work(number: usize, mut rng: StdRng, mut proxies: Vec<LockServiceClient
         if let Some(held) = &mut record.history.lock().unwrap().leases[index].held {
             held.until = held.until.min(record.start.elapsed());
         }
-        let _ = client.release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() }).await;
+        let _ = client
+            .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
+            .await;
     }
 }
 
@@ -146,21 +163,39 @@ async fn restart_majority(nodes: &[Arc<Mutex<Redis>>], rng: &mut StdRng) -> usiz
 async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
     let (wanted, seed) = (wanted_restarts(), seed());
     let quarantine_off = std::env::var("MUTANT").is_ok_and(|mutant| mutant == "quarantine-ignored");
-    println!("RESTARTS_SEED={seed}, nodes that lost data {}", if quarantine_off { "vote at once" } else { "wait" });
+    println!(
+        "RESTARTS_SEED={seed}, nodes that lost data {}",
+        if quarantine_off { "vote at once" } else { "wait" }
+    );
     let mut rng = StdRng::seed_from_u64(seed);
-    let cluster = Cluster { nodes: (0..NODES).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&DURABLE) };
+    let cluster = Cluster {
+        nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
+        fence: Redis::start(&DURABLE),
+    };
     let proxies = [Proxy::start(&cluster, &FLAGS).await, Proxy::start(&cluster, &FLAGS).await];
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
-    let nodes: Vec<Arc<Mutex<Redis>>> = cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
-    let record = Arc::new(RunHistory { start: Instant::now(), history: Mutex::default(), stopping: AtomicBool::new(false) });
+    let nodes: Vec<Arc<Mutex<Redis>>> =
+        cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
+    let record = Arc::new(RunHistory {
+        start: Instant::now(),
+        history: Mutex::default(),
+        stopping: AtomicBool::new(false),
+    });
     let mut workers = JoinSet::new();
     for number in 0..CLIENTS {
-        workers.spawn(work(number, StdRng::seed_from_u64(rng.random()), clients.clone(), record.clone()));
+        workers.spawn(work(
+            number,
+            StdRng::seed_from_u64(rng.random()),
+            clients.clone(),
+            record.clone(),
+        ));
     }
     until("first grants", || async { (record.grants() > 20).then_some(()) }).await;
 
     let (mut restarts, mut last_report) = (0, Instant::now());
-    let enough = |restarts| wanted.map_or(record.start.elapsed() > Duration::from_secs(30), |wanted| restarts >= wanted);
+    let enough = |restarts| {
+        wanted.map_or(record.start.elapsed() > Duration::from_secs(30), |wanted| restarts >= wanted)
+    };
     while !enough(restarts) {
         let before = record.grants();
         restarts += restart_majority(&nodes, &mut rng).await;
@@ -168,13 +203,19 @@ async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
         if last_report.elapsed() > Duration::from_secs(10) {
             last_report = Instant::now();
             let (grants, overlaps) = (record.grants(), record.overlaps());
-            println!("{} s: {restarts} restarts, {grants} grants, {overlaps} overlaps", record.start.elapsed().as_secs());
+            println!(
+                "{} s: {restarts} restarts, {grants} grants, {overlaps} overlaps",
+                record.start.elapsed().as_secs()
+            );
         }
     }
     record.stopping.store(true, Ordering::Relaxed);
     workers.join_all().await;
     let (grants, overlaps) = (record.grants(), record.overlaps());
-    println!("{restarts} restarts in {} s, {grants} grants, {overlaps} overlaps", record.start.elapsed().as_secs());
+    println!(
+        "{restarts} restarts in {} s, {grants} grants, {overlaps} overlaps",
+        record.start.elapsed().as_secs()
+    );
     let least = if wanted.is_some() { 40 } else { 10 };
     assert!(restarts >= 6 && grants >= least * restarts, "too little happened");
     if quarantine_off {

@@ -6,15 +6,22 @@ use crate::support::{TEST_TIMEOUT, until_within};
 
 fn number(name: &str, otherwise: usize) -> usize {
     let text = std::env::var(name).ok().filter(|text| !text.is_empty());
-    text.map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
+    text.map_or(otherwise, |text| {
+        text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number"))
+    })
 }
 
 /// Writes `count` one-hour locks directly to a node, as another Redlock library would.
 fn seed_locks(node: &Redis, count: usize) {
-    let script =
-        "for i = ARGV[1], ARGV[2] do redis.call('SET', 'lock:held/' .. i, string.format('%032x', i), 'PX', 3600000) end";
+    let script = "for i = ARGV[1], ARGV[2] do redis.call('SET', 'lock:held/' .. i, string.format('%032x', i), 'PX', 3600000) end";
     for from in (1..=count).step_by(20_000) {
-        node.cli(&["EVAL", script, "0", &from.to_string(), &(from + 19_999).min(count).to_string()]);
+        node.cli(&[
+            "EVAL",
+            script,
+            "0",
+            &from.to_string(),
+            &(from + 19_999).min(count).to_string(),
+        ]);
     }
 }
 
@@ -27,8 +34,20 @@ struct CycleLatencies {
 
 fn format_percentiles(times: &mut [Duration]) -> String {
     times.sort_unstable();
-    let at = |part: f64| times.get((times.len() as f64 * part) as usize).or(times.last()).copied().unwrap_or_default();
-    format!("median {:.1?}, 99 % {:.1?}, longest {:.1?}, of {}", at(0.5), at(0.99), at(1.0), times.len())
+    let at = |part: f64| {
+        times
+            .get((times.len() as f64 * part) as usize)
+            .or(times.last())
+            .copied()
+            .unwrap_or_default()
+    };
+    format!(
+        "median {:.1?}, 99 % {:.1?}, longest {:.1?}, of {}",
+        at(0.5),
+        at(0.99),
+        at(1.0),
+        times.len()
+    )
 }
 
 /// Times sequential acquire/release cycles on uncontended locks until the run stops.
@@ -44,8 +63,12 @@ async fn time_cycles(
         }
         let (began, seating) = (Instant::now(), is_resyncing.load(Ordering::Relaxed));
         let request = proto::AcquireRequest { name: format!("own/{number}"), ..Default::default() };
-        if let Ok(Some(Outcome::Granted(grant))) = client.acquire(request).await.map(|answer| answer.into_inner().outcome) {
-            let _ = client.release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() }).await;
+        if let Ok(Some(Outcome::Granted(grant))) =
+            client.acquire(request).await.map(|answer| answer.into_inner().outcome)
+        {
+            let _ = client
+                .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
+                .await;
             let times = if seating { &mut pairs.during_resync } else { &mut pairs.quiet };
             times.push(began.elapsed());
         }
@@ -57,15 +80,31 @@ async fn time_cycles(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_is_resynced_and_votes_again() {
     let (wanted, locks) = (number("RESTARTS", 5), number("LOCKS", 2_000));
-    let cluster = Cluster { nodes: (0..NODES).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&[]) };
-    let proxies = [Proxy::start_all_voting(&cluster, &FLAGS).await, Proxy::start_all_voting(&cluster, &FLAGS).await];
+    let cluster = Cluster {
+        nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
+        fence: Redis::start(&[]),
+    };
+    let proxies = [
+        Proxy::start_all_voting(&cluster, &FLAGS).await,
+        Proxy::start_all_voting(&cluster, &FLAGS).await,
+    ];
     cluster.nodes.iter().for_each(|node| seed_locks(node, locks));
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
-    let nodes: Vec<Arc<Mutex<Redis>>> = cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
-    let record = Arc::new(RunHistory { start: Instant::now(), history: Mutex::default(), stopping: AtomicBool::new(false) });
+    let nodes: Vec<Arc<Mutex<Redis>>> =
+        cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
+    let record = Arc::new(RunHistory {
+        start: Instant::now(),
+        history: Mutex::default(),
+        stopping: AtomicBool::new(false),
+    });
     let mut workers = JoinSet::new();
     for number in 0..CLIENTS {
-        workers.spawn(work(number, StdRng::seed_from_u64(rand::random()), clients.clone(), record.clone()));
+        workers.spawn(work(
+            number,
+            StdRng::seed_from_u64(rand::random()),
+            clients.clone(),
+            record.clone(),
+        ));
     }
     let is_resyncing = Arc::new(AtomicBool::new(false));
     let timed = tokio::spawn(time_cycles(clients[0].clone(), is_resyncing.clone(), record.clone()));
@@ -84,24 +123,42 @@ async fn restarted_node_is_resynced_and_votes_again() {
             let timeout = TEST_TIMEOUT + Duration::from_millis(locks as u64);
             until_within(timeout, "it to vote again", || async {
                 let all = proxy.nodes().await;
-                (all.nodes[which].restarts == restarts && all.voting as usize == NODES).then_some(())
+                (all.nodes[which].restarts == restarts && all.voting as usize == NODES)
+                    .then_some(())
             })
             .await;
         }
         times.push(began.elapsed());
         is_resyncing.store(false, Ordering::Relaxed);
-        let held = nodes[which].lock().unwrap().cli(&["EVAL", "return #redis.call('KEYS', 'lock:held/*')", "0"]);
-        assert_eq!(held, locks.to_string(), "the node votes, but the resync did not copy every lock");
+        let held = nodes[which].lock().unwrap().cli(&[
+            "EVAL",
+            "return #redis.call('KEYS', 'lock:held/*')",
+            "0",
+        ]);
+        assert_eq!(
+            held,
+            locks.to_string(),
+            "the node votes, but the resync did not copy every lock"
+        );
         until("grants to go on", || async { (record.grants() > before).then_some(()) }).await;
         if last_report.elapsed() > Duration::from_secs(10) {
             last_report = Instant::now();
-            println!("{} s: {} restarts, {} grants", record.start.elapsed().as_secs(), restart + 1, record.grants());
+            println!(
+                "{} s: {} restarts, {} grants",
+                record.start.elapsed().as_secs(),
+                restart + 1,
+                record.grants()
+            );
         }
     }
     record.stopping.store(true, Ordering::Relaxed);
     workers.join_all().await;
     let mut pairs = timed.await.unwrap();
-    println!("{locks} locks held, {wanted} restarts, {} grants, {} overlaps", record.grants(), record.overlaps());
+    println!(
+        "{locks} locks held, {wanted} restarts, {} grants, {} overlaps",
+        record.grants(),
+        record.overlaps()
+    );
     println!("the node votes again after: {}", format_percentiles(&mut times));
     println!("cycles while all nodes vote: {}", format_percentiles(&mut pairs.quiet));
     println!("cycles during a resync: {}", format_percentiles(&mut pairs.during_resync));

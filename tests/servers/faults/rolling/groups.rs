@@ -19,15 +19,27 @@ const PREFIXES: [&str; 3] = ["leader/", "hot/", "job/"];
 
 impl RollingDeployment {
     async fn start_migration(&self, proxy: usize, prefix: &str, to: &str) {
-        let request = MoveNamesRequest { prefix: prefix.to_owned(), group: to.to_owned(), ..Default::default() };
+        let request = MoveNamesRequest {
+            prefix: prefix.to_owned(),
+            group: to.to_owned(),
+            ..Default::default()
+        };
         let operator = OperatorServiceClient::new(self.proxies[proxy].channel().await);
-        until("the move to begin", || async { operator.clone().move_names(request.clone()).await.ok() }).await;
+        until("the move to begin", || async {
+            operator.clone().move_names(request.clone()).await.ok()
+        })
+        .await;
     }
 
     async fn wait_for_migration(&self, prefix: &str, to: &str) {
         for proxy in &self.proxies {
             until("the move to end", || async {
-                proxy.nodes().await.routes.into_iter().find(|route| route.prefix == prefix && route.group == to)
+                proxy
+                    .nodes()
+                    .await
+                    .routes
+                    .into_iter()
+                    .find(|route| route.prefix == prefix && route.group == to)
             })
             .await;
         }
@@ -36,14 +48,22 @@ impl RollingDeployment {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
-    let duration = std::env::var("DURATION").map_or(Duration::ZERO, |text| humantime::parse_duration(&text).unwrap());
-    let cluster = Cluster { nodes: (0..2 * NODES).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&[]) };
+    let duration = std::env::var("DURATION")
+        .map_or(Duration::ZERO, |text| humantime::parse_duration(&text).unwrap());
+    let cluster = Cluster {
+        nodes: (0..2 * NODES).map(|_| Redis::start(&[])).collect(),
+        fence: Redis::start(&[]),
+    };
     let names = fault_gate::in_front_of_all(cluster.nodes.iter().map(|node| node.port)).await;
     let urls: Vec<String> = names.iter().map(FaultGate::url).collect();
     let file = group_file("", &urls[NODES..], "fencing.counter = \"quorum\"");
     let mut proxies = Vec::new();
     for threads in ["1", "2", "3"] {
-        let flags = [&SHORT_TTL_FLAGS[..], &["--config", file.path().to_str().unwrap(), "--threads", threads]].concat();
+        let flags = [
+            &SHORT_TTL_FLAGS[..],
+            &["--config", file.path().to_str().unwrap(), "--threads", threads],
+        ]
+        .concat();
         proxies.push(Proxy::start_unready(&urls[..NODES], &cluster.fence.url(), &flags).await);
     }
     let mut world = RollingDeployment { cluster, proxies, record: RunRecorder::default() };
@@ -51,7 +71,8 @@ async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
     let load = SteadyLoad::start(&world.proxies, &world.record, 100).await;
     let (started, mut moves) = (Instant::now(), 0);
     while moves < 2 || started.elapsed() < duration {
-        let (prefix, to) = (PREFIXES[moves % PREFIXES.len()], ["eu", "default"][moves / PREFIXES.len() % 2]);
+        let (prefix, to) =
+            (PREFIXES[moves % PREFIXES.len()], ["eu", "default"][moves / PREFIXES.len() % 2]);
         world.start_migration(moves % PROXIES, prefix, to).await;
         // A stride of 7 alternates between the groups and eventually reaches every node.
         let (began, index, next) = (Instant::now(), 7 * moves % names.len(), Redis::start(&[]));

@@ -7,7 +7,10 @@ use redlockd::proto::check_response::Outcome as Checked;
 use redlockd::proto::get_response::State;
 use redlockd::proto::operator_service_client::OperatorServiceClient;
 use redlockd::proto::renew_response::Outcome as Renewed;
-use redlockd::proto::{AcquireRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest, RevokeRequest, revoke_response};
+use redlockd::proto::{
+    AcquireRequest, LockMode, ReleaseOutcome, ReleaseRequest, RenewRequest, RevokeRequest,
+    revoke_response,
+};
 
 use crate::api::session::client::RawSession;
 use crate::support::*;
@@ -36,19 +39,37 @@ fn exclusive(name: &str) -> AcquireRequest {
 
 /// Returns one request of each type. The names contain `tag`, so that cases do not interfere.
 fn lock_types(tag: &str) -> Vec<LockType> {
-    let lock = |request, blocks: &[&str]| LockType { request, blocks: blocks.iter().map(ToString::to_string).collect() };
+    let lock = |request, blocks: &[&str]| LockType {
+        request,
+        blocks: blocks.iter().map(ToString::to_string).collect(),
+    };
     let [plain, retryable, shared, first, second, third, fourth] =
-        ["plain", "retryable", "shared", "first", "second", "third", "fourth"].map(|name| format!("{tag}/{name}"));
-    let (path, root, below) = (format!("//{tag}-path/a/b"), format!("//{tag}-tree/a"), format!("//{tag}-tree/a/b"));
+        ["plain", "retryable", "shared", "first", "second", "third", "fourth"]
+            .map(|name| format!("{tag}/{name}"));
+    let (path, root, below) =
+        (format!("//{tag}-path/a/b"), format!("//{tag}-tree/a"), format!("//{tag}-tree/a/b"));
     let (all, shared_mode) = (LockMode::All.into(), LockMode::Shared.into());
     vec![
         lock(exclusive(&plain), &[&plain]),
-        lock(AcquireRequest { request_id: vec![7; 16].into(), attempt: 2, ..exclusive(&retryable) }, &[&retryable]),
+        lock(
+            AcquireRequest { request_id: vec![7; 16].into(), attempt: 2, ..exclusive(&retryable) },
+            &[&retryable],
+        ),
         lock(AcquireRequest { mode: shared_mode, ..exclusive(&shared) }, &[&shared]),
         // The blocked name depends on the granted slot.
         lock(AcquireRequest { slots: 2, ..exclusive(&format!("{tag}/slots")) }, &[]),
-        lock(AcquireRequest { mode: all, more_names: vec![second.clone()], ..exclusive(&first) }, &[&first, &second]),
-        lock(AcquireRequest { mode: shared_mode, more_names: vec![fourth.clone()], ..exclusive(&third) }, &[&third, &fourth]),
+        lock(
+            AcquireRequest { mode: all, more_names: vec![second.clone()], ..exclusive(&first) },
+            &[&first, &second],
+        ),
+        lock(
+            AcquireRequest {
+                mode: shared_mode,
+                more_names: vec![fourth.clone()],
+                ..exclusive(&third)
+            },
+            &[&third, &fourth],
+        ),
         lock(exclusive(&path), &[&path]),
         lock(AcquireRequest { mode: all, subtree: true, ..exclusive(&root) }, &[&root, &below]),
     ]
@@ -83,8 +104,11 @@ impl MixedVersions {
     async fn grant(&self, proxy: &Proxy, lock: &mut LockType) -> String {
         let mut client = proxy.client().await;
         // Occupy slot 0, which is a plain lock, so that the lease gets a numbered slot.
-        let first_slot =
-            if lock.request.slots > 1 { Some(granted(&mut client, exclusive(&lock.request.name)).await) } else { None };
+        let first_slot = if lock.request.slots > 1 {
+            Some(granted(&mut client, exclusive(&lock.request.name)).await)
+        } else {
+            None
+        };
         let lease = granted(&mut client, lock.request.clone()).await;
         if let Some(first_slot) = first_slot {
             lock.blocks = vec![format!("{}#{}", lock.request.name, lease.slot)];
@@ -120,7 +144,10 @@ impl MixedVersions {
 async fn start_old(cluster: &Cluster) -> Proxy {
     let old = Proxy::start_version(&old_version::program(), cluster).await;
     old.ready().await;
-    until("every node to vote", || async { (old.nodes().await.voting as usize == cluster.nodes.len()).then_some(()) }).await;
+    until("every node to vote", || async {
+        (old.nodes().await.voting as usize == cluster.nodes.len()).then_some(())
+    })
+    .await;
     old
 }
 
@@ -130,14 +157,20 @@ async fn apply(change: Change, proxy: &Proxy, lock_id: String) -> (String, Optio
     match change {
         Change::None => (lock_id, None),
         Change::Downgrade => {
-            let request = RenewRequest { lock_id: lock_id.clone(), ttl: seconds(TTL), downgrade: true };
+            let request =
+                RenewRequest { lock_id: lock_id.clone(), ttl: seconds(TTL), downgrade: true };
             let outcome = proxy.client().await.renew(request).await.unwrap().into_inner().outcome;
             assert!(matches!(outcome, Some(Renewed::Renewed(_))), "{outcome:?}");
             (lock_id, None)
         }
         Change::Adopt => {
             let mut session = RawSession::open(proxy).await;
-            let adopt = redlockd::proto::SessionAdopt { lock_id, ttl: seconds(TTL), attempt: 1, max_hold: None };
+            let adopt = redlockd::proto::SessionAdopt {
+                lock_id,
+                ttl: seconds(TTL),
+                attempt: 1,
+                max_hold: None,
+            };
             let lease = session.send(redlockd::proto::session_request::Message::Adopt(adopt));
             (session.granted(lease).await.0.lock_id, Some(session))
         }
@@ -146,7 +179,12 @@ async fn apply(change: Change, proxy: &Proxy, lock_id: String) -> (String, Optio
 
 /// Grants each lock type at `granting` and changes it at `changing`. Then renews, checks and
 /// releases it at `serving`.
-async fn serve_every_type(world: &MixedVersions, tag: &str, change: Change, [granting, changing, serving]: [&Proxy; 3]) {
+async fn serve_every_type(
+    world: &MixedVersions,
+    tag: &str,
+    change: Change,
+    [granting, changing, serving]: [&Proxy; 3],
+) {
     let mut client = serving.client().await;
     for mut lock in lock_types(tag) {
         let is_downgrade = matches!(change, Change::Downgrade);
@@ -154,7 +192,8 @@ async fn serve_every_type(world: &MixedVersions, tag: &str, change: Change, [gra
             continue;
         }
         let case = format!("{change:?} {}", lock.request.name);
-        let (lock_id, _session) = apply(change, changing, world.grant(granting, &mut lock).await).await;
+        let (lock_id, _session) =
+            apply(change, changing, world.grant(granting, &mut lock).await).await;
         let renewal = renew(&mut client, &lock_id, seconds(RENEWED_TTL)).await;
         assert!(matches!(renewal, Renewed::Renewed(_)), "{case}: {renewal:?}");
         for proxy in [serving, granting] {
@@ -164,7 +203,10 @@ async fn serve_every_type(world: &MixedVersions, tag: &str, change: Change, [gra
         }
         if is_downgrade {
             let state = get(&mut client, &lock.blocks[0]).await.state;
-            assert!(matches!(&state, Some(State::Held(holder)) if holder.mode() == LockMode::Shared), "{case}: {state:?}");
+            assert!(
+                matches!(&state, Some(State::Held(holder)) if holder.mode() == LockMode::Shared),
+                "{case}: {state:?}"
+            );
         }
         world.assert_blocked(&lock).await;
         assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released, "{case}");
@@ -190,8 +232,10 @@ async fn leases_of_every_type_renew_and_release_at_the_other_version() {
     for (tag, from, to) in world.directions() {
         serve_every_type(&world, tag, Change::None, [from, from, to]).await;
         for change in [Change::Downgrade, Change::Adopt] {
-            serve_every_type(&world, &format!("{tag}-{change:?}-before"), change, [from, from, to]).await;
-            serve_every_type(&world, &format!("{tag}-{change:?}-after"), change, [from, to, to]).await;
+            serve_every_type(&world, &format!("{tag}-{change:?}-before"), change, [from, from, to])
+                .await;
+            serve_every_type(&world, &format!("{tag}-{change:?}-after"), change, [from, to, to])
+                .await;
         }
     }
 }
@@ -207,16 +251,36 @@ async fn revoked_leases_are_released_at_the_other_version() {
         for (order, revoking, releasing) in [("a", from, to), ("b", to, to), ("c", to, from)] {
             for mut lock in lock_types(&format!("{tag}-{order}")) {
                 let lock_id = world.grant(from, &mut lock).await;
-                let request = RevokeRequest { name: lock.blocks[0].clone(), reason: "test".to_owned(), ..Default::default() };
-                let revoked = OperatorServiceClient::new(revoking.channel().await).revoke(request).await.unwrap().into_inner();
-                assert!(matches!(revoked.outcome, Some(revoke_response::Outcome::Ending(_))), "{revoked:?}");
+                let request = RevokeRequest {
+                    name: lock.blocks[0].clone(),
+                    reason: "test".to_owned(),
+                    ..Default::default()
+                };
+                let revoked = OperatorServiceClient::new(revoking.channel().await)
+                    .revoke(request)
+                    .await
+                    .unwrap()
+                    .into_inner();
+                assert!(
+                    matches!(revoked.outcome, Some(revoke_response::Outcome::Ending(_))),
+                    "{revoked:?}"
+                );
                 world.settle().await;
 
                 let mut client = releasing.client().await;
                 let renewal = renew(&mut client, &lock_id, seconds(TTL)).await;
-                assert!(matches!(renewal, Renewed::Lost(lost) if lost.revoked), "{}: {renewal:?}", lock.request.name);
+                assert!(
+                    matches!(renewal, Renewed::Lost(lost) if lost.revoked),
+                    "{}: {renewal:?}",
+                    lock.request.name
+                );
                 world.assert_blocked(&lock).await;
-                assert_eq!(release(&mut client, &lock_id).await, ReleaseOutcome::Released, "{}", lock.request.name);
+                assert_eq!(
+                    release(&mut client, &lock_id).await,
+                    ReleaseOutcome::Released,
+                    "{}",
+                    lock.request.name
+                );
                 world.assert_free(&lock, &lock_id).await;
             }
         }
@@ -235,16 +299,29 @@ async fn a_minimum_hold_applies_at_both_versions() {
         let allows_hold = |lock: &LockType| lock.request.mode() == LockMode::Unspecified;
         for mut lock in lock_types(tag).into_iter().filter(allows_hold) {
             let lock_id = world.grant(from, &mut lock).await;
-            let request = ReleaseRequest { lock_id: lock_id.clone(), keep_for: KEEP_FOR.try_into().ok() };
+            let request =
+                ReleaseRequest { lock_id: lock_id.clone(), keep_for: KEEP_FOR.try_into().ok() };
             let sent = std::time::Instant::now();
-            assert_eq!(to.client().await.release(request).await.unwrap().into_inner().outcome(), ReleaseOutcome::Released);
+            assert_eq!(
+                to.client().await.release(request).await.unwrap().into_inner().outcome(),
+                ReleaseOutcome::Released
+            );
 
             let mut client = from.client().await;
             let renewal = renew(&mut client, &lock_id, seconds(TTL)).await;
             assert!(matches!(renewal, Renewed::Lost(_)), "{}: {renewal:?}", lock.request.name);
             // The wait is shorter than the TTL, so a grant proves that the release took effect.
-            let next = granted(&mut client, AcquireRequest { wait: seconds(60), ..exclusive(&lock.blocks[0]) }).await;
-            assert!(sent.elapsed() >= KEEP_FOR, "{} was granted after {:?}", lock.blocks[0], sent.elapsed());
+            let next = granted(
+                &mut client,
+                AcquireRequest { wait: seconds(60), ..exclusive(&lock.blocks[0]) },
+            )
+            .await;
+            assert!(
+                sent.elapsed() >= KEEP_FOR,
+                "{} was granted after {:?}",
+                lock.blocks[0],
+                sent.elapsed()
+            );
             release(&mut client, &next.lock_id).await;
             world.assert_free(&lock, &lock_id).await;
         }
@@ -259,17 +336,30 @@ async fn a_long_hold_survives_the_upgrade() {
     }
     let mut world = MixedVersions::start().await;
     for (tag, from, to) in world.directions() {
-        assert_eq!(run(from, &["hold", tag, "--for", "4h", "-w", "1m", "--reason", "freeze"]).code, 0);
+        assert_eq!(
+            run(from, &["hold", tag, "--for", "4h", "-w", "1m", "--reason", "freeze"]).code,
+            0
+        );
         assert_eq!(run(&world.new, &["hold", tag, "--for", "9h", "--replace"]).code, 0);
         assert_contains(&run(to, &["get", tag]).stdout, &["for another 9h", "reason: freeze"]);
     }
-    assert_eq!(run(&world.old, &["hold", "untouched", "--for", "9h", "--reason", "freeze"]).code, 0);
+    assert_eq!(
+        run(&world.old, &["hold", "untouched", "--for", "9h", "--reason", "freeze"]).code,
+        0
+    );
     world.old.process.kill();
     for node in &mut world.cluster.nodes {
         node.restart_empty();
-        until("the node to store the hold", || async { node.pttl("untouched").filter(|ms| *ms > 0) }).await;
-        until("the node to vote", || async { (world.new.nodes().await.voting == 3).then_some(()) }).await;
-        until("the reason", || async { (node.cli(&["KEYS", "redlockd:about:*"]).lines().count() == 3).then_some(()) }).await;
+        until("the node to store the hold", || async {
+            node.pttl("untouched").filter(|ms| *ms > 0)
+        })
+        .await;
+        until("the node to vote", || async { (world.new.nodes().await.voting == 3).then_some(()) })
+            .await;
+        until("the reason", || async {
+            (node.cli(&["KEYS", "redlockd:about:*"]).lines().count() == 3).then_some(())
+        })
+        .await;
     }
     for name in ["old-to-new", "new-to-old", "untouched"] {
         assert_contains(&run(&world.new, &["list", name]).stdout, &["hold until 20", ": freeze"]);
@@ -291,7 +381,11 @@ fn command_counts(node: &Redis) -> BTreeMap<String, u64> {
 ///
 /// Periodic probes and script loading only add commands, so the result is the cheapest of many
 /// cycles.
-async fn commands_per_cycle(node: &Redis, proxy: &Proxy, request: &AcquireRequest) -> BTreeMap<String, u64> {
+async fn commands_per_cycle(
+    node: &Redis,
+    proxy: &Proxy,
+    request: &AcquireRequest,
+) -> BTreeMap<String, u64> {
     let mut client = proxy.client().await;
     let mut cycles = Vec::new();
     for _ in 0..20 {
@@ -302,14 +396,20 @@ async fn commands_per_cycle(node: &Redis, proxy: &Proxy, request: &AcquireReques
         assert_eq!(release(&mut client, &lease.lock_id).await, ReleaseOutcome::Released);
         proxy.idle().await;
         let mut counts = command_counts(node);
-        counts.iter_mut().for_each(|(command, count)| *count -= before.get(command).copied().unwrap_or_default());
+        counts.iter_mut().for_each(|(command, count)| {
+            *count -= before.get(command).copied().unwrap_or_default()
+        });
         // One `INFO` is this test's own.
         counts.entry("info".to_owned()).and_modify(|count| *count -= 1);
         counts.retain(|_, count| *count > 0);
         cycles.push(counts);
     }
-    let complete = cycles.into_iter().filter(|counts| counts.contains_key("set") && counts.contains_key("del"));
-    complete.min_by_key(|counts| counts.values().sum::<u64>()).expect("a cycle in which the node set and deleted the key")
+    let complete = cycles
+        .into_iter()
+        .filter(|counts| counts.contains_key("set") && counts.contains_key("del"));
+    complete
+        .min_by_key(|counts| counts.values().sum::<u64>())
+        .expect("a cycle in which the node set and deleted the key")
 }
 
 #[tokio::test]
@@ -320,13 +420,20 @@ async fn an_uncontended_cycle_needs_no_more_commands_than_before() {
     }
     // Separate clusters keep one proxy's periodic commands out of the other's counts.
     let (old_cluster, new_cluster) = (Cluster::start(3), Cluster::start(3));
-    let (old, new) = (start_old(&old_cluster).await, Proxy::start_all_voting(&new_cluster, &[]).await);
-    for request in [exclusive("plain"), AcquireRequest { request_id: vec![7; 16].into(), ..exclusive("retryable") }] {
+    let (old, new) =
+        (start_old(&old_cluster).await, Proxy::start_all_voting(&new_cluster, &[]).await);
+    for request in [
+        exclusive("plain"),
+        AcquireRequest { request_id: vec![7; 16].into(), ..exclusive("retryable") },
+    ] {
         let before = commands_per_cycle(&old_cluster.nodes[0], &old, &request).await;
         let now = commands_per_cycle(&new_cluster.nodes[0], &new, &request).await;
         println!("{}: commands per cycle: old {before:?}, new {now:?}", request.name);
         // The check for data loss runs at most every 20 ms, so each of these slow cycles includes one.
         let check = now.get("info").map_or(0, |count| *count.min(&2));
-        assert!(now.values().sum::<u64>() - check <= before.values().sum(), "old {before:?}, new {now:?}");
+        assert!(
+            now.values().sum::<u64>() - check <= before.values().sum(),
+            "old {before:?}, new {now:?}"
+        );
     }
 }

@@ -55,14 +55,22 @@ impl SteadyLoad {
         for number in 0..CLIENTS {
             let mut urls: Vec<String> = proxies.iter().map(Proxy::url).collect();
             urls.rotate_left(number % proxies.len());
-            clients.push(Client::builder(urls).owner(format!("client {number}")).connect().await.unwrap());
+            clients.push(
+                Client::builder(urls).owner(format!("client {number}")).connect().await.unwrap(),
+            );
         }
         let mut held = Vec::new();
         for (by, client) in clients.iter().enumerate() {
             for number in 0..LONG_LEASES_PER_CLIENT {
                 let sent = Instant::now();
                 let lease = client.lock(format!("leader/{by}/{number}")).acquire().await.unwrap();
-                held.push(HeldLease { lock_id: lease.lock_id(), lease, sent, got: Instant::now(), by });
+                held.push(HeldLease {
+                    lock_id: lease.lock_id(),
+                    lease,
+                    sent,
+                    got: Instant::now(),
+                    by,
+                });
             }
         }
         let stopping = Arc::new(AtomicBool::new(false));
@@ -87,7 +95,11 @@ impl SteadyLoad {
     /// it.
     pub fn assert_leases_moved(&self) {
         for HeldLease { lease, lock_id, .. } in &self.held {
-            assert!(lease.lock_id() != *lock_id, "{}: its proxy was drained, and it did not move", lease.name());
+            assert!(
+                lease.lock_id() != *lock_id,
+                "{}: its proxy was drained, and it did not move",
+                lease.name()
+            );
         }
     }
 
@@ -95,7 +107,10 @@ impl SteadyLoad {
     /// the long-held leases and shuts the clients down.
     pub async fn end(self) {
         self.assert_leases_held().await;
-        until("somebody to wait for a lock", || async { (self.record.lock().waits() > 0).then_some(()) }).await;
+        until("somebody to wait for a lock", || async {
+            (self.record.lock().waits() > 0).then_some(())
+        })
+        .await;
         self.stopping.store(true, Ordering::Relaxed);
         self.pace.await.unwrap();
         for HeldLease { lease, sent, got, by, .. } in self.held {
@@ -108,7 +123,12 @@ impl SteadyLoad {
     }
 }
 
-async fn keep_pace(pace: u32, clients: Vec<Client>, record: RunRecorder, stopping: Arc<AtomicBool>) {
+async fn keep_pace(
+    pace: u32,
+    clients: Vec<Client>,
+    record: RunRecorder,
+    stopping: Arc<AtomicBool>,
+) {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / pace);
     let mut pairs = JoinSet::new();
     while !stopping.load(Ordering::Relaxed) {
@@ -154,13 +174,30 @@ async fn run_cycle(client: Client, by: usize, record: RunRecorder, due: Instant)
     }
 }
 
-fn record_call(record: &RunRecorder, what: String, sent: Instant, answered: Instant, wait: Duration) {
+fn record_call(
+    record: &RunRecorder,
+    what: String,
+    sent: Instant,
+    answered: Instant,
+    wait: Duration,
+) {
     let (sent, answered) = (record.at(sent), record.at(answered));
-    record.lock().history.calls.push(Call { what, sent, answered: Some(answered), due: sent + wait + TEST_TIMEOUT });
+    record.lock().history.calls.push(Call {
+        what,
+        sent,
+        answered: Some(answered),
+        due: sent + wait + TEST_TIMEOUT,
+    });
 }
 
 /// Records a grant with its current validity, which renewals may later extend.
-fn record_lease(record: &RunRecorder, by: usize, lease: &Lease, sent: Instant, got: Instant) -> LeaseId {
+fn record_lease(
+    record: &RunRecorder,
+    by: usize,
+    lease: &Lease,
+    sent: Instant,
+    got: Instant,
+) -> LeaseId {
     let (not_before, granted_by) = (record.at(sent), record.at(got));
     let held = HeldInterval { from: granted_by, until: record.at(lease.valid_until().into_std()) };
     let lease = history::Lease {

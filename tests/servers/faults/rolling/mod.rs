@@ -27,7 +27,8 @@ const PROXIES: usize = 3;
 
 /// Redis options that fsync every write before replying, even during an AOF rewrite, so that a
 /// restart loses no data.
-const ALWAYS_FSYNC: [&str; 6] = ["--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "no"];
+const ALWAYS_FSYNC: [&str; 6] =
+    ["--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "no"];
 
 /// Number of acquire/release cycles that must complete while a process is down, and again before
 /// the next one stops.
@@ -37,7 +38,9 @@ const CYCLES_PER_PHASE: usize = 50;
 /// `ROLLS` is set.
 fn rolls_and_pace() -> (usize, u32) {
     match std::env::var("ROLLS").ok().filter(|text| !text.is_empty()) {
-        Some(text) => (text.parse().unwrap_or_else(|_| panic!("ROLLS={text} is not a number")), 500),
+        Some(text) => {
+            (text.parse().unwrap_or_else(|_| panic!("ROLLS={text} is not a number")), 500)
+        }
         None => (1, 100),
     }
 }
@@ -58,7 +61,11 @@ impl RollingDeployment {
             proxies.push(match counter {
                 CounterType::Designated => Proxy::start(&cluster, &[]).await,
                 CounterType::Quorum => {
-                    Proxy::start_without_counter_server(&cluster.urls(), &["--fencing-counter", "quorum"]).await
+                    Proxy::start_without_counter_server(
+                        &cluster.urls(),
+                        &["--fencing-counter", "quorum"],
+                    )
+                    .await
                 }
             });
         }
@@ -71,7 +78,10 @@ impl RollingDeployment {
     async fn wait_until_healthy(&self) {
         for proxy in &self.proxies {
             proxy.ready().await;
-            until("every node to vote", || async { (proxy.nodes().await.voting as usize == NODES).then_some(()) }).await;
+            until("every node to vote", || async {
+                (proxy.nodes().await.voting as usize == NODES).then_some(())
+            })
+            .await;
         }
     }
 
@@ -89,13 +99,21 @@ impl RollingDeployment {
     /// Waits until `CYCLES_PER_PHASE` cycles have both started and finished after `since`.
     async fn wait_for_cycles(&self, since: Instant) {
         let what = format!("{CYCLES_PER_PHASE} pairs in full");
-        until(&what, || async { (self.record.pairs_since(since) >= CYCLES_PER_PHASE).then_some(()) }).await;
+        until(&what, || async {
+            (self.record.pairs_since(since) >= CYCLES_PER_PHASE).then_some(())
+        })
+        .await;
     }
 
     async fn restart_proxy(&mut self, index: usize) {
         let began = Instant::now();
         self.proxies[index].process.signal(Signal::SIGTERM);
-        assert_eq!(self.proxies[index].process.wait_for_exit().await.code(), Some(0), "{}", self.proxies[index].log());
+        assert_eq!(
+            self.proxies[index].process.wait_for_exit().await.code(),
+            Some(0),
+            "{}",
+            self.proxies[index].log()
+        );
         self.wait_for_cycles(Instant::now()).await;
         self.proxies[index].restart().await;
         self.finish_restart(format!("proxy {} restarted", index + 1), began).await;
@@ -114,12 +132,21 @@ impl RollingDeployment {
     fn assert_no_violations(&self, restarts: usize) {
         let record = self.record.lock();
         println!("{}", record.summary());
-        assert!(record.failures.is_empty(), "{} calls failed: {:#?}", record.failures.len(), record.failures);
+        assert!(
+            record.failures.is_empty(),
+            "{} calls failed: {:#?}",
+            record.failures.len(),
+            record.failures
+        );
         let found = check_history(&record.history, Assumptions::Hold);
         assert!(found.is_empty(), "{} promises broken: {found:#?}", found.len());
         // Each restart needs one phase of cycles during it and one after it.
         assert_eq!(record.history.faults.len(), restarts);
-        assert!(record.pairs.len() >= restarts * 2 * CYCLES_PER_PHASE, "{} pairs", record.pairs.len());
+        assert!(
+            record.pairs.len() >= restarts * 2 * CYCLES_PER_PHASE,
+            "{} pairs",
+            record.pairs.len()
+        );
     }
 
     /// Waits until the deployment is healthy and another phase of cycles has completed, then
@@ -131,7 +158,12 @@ impl RollingDeployment {
         let made = self.record.pairs_since(began);
         println!("{who}: every node votes after {whole:.1} s; {made} pairs begun and ended since");
         let (from, until) = (self.record.at(began), self.record.now());
-        self.record.lock().history.faults.push(Fault { what: "restart".to_owned(), to: who, from, until });
+        self.record.lock().history.faults.push(Fault {
+            what: "restart".to_owned(),
+            to: who,
+            from,
+            until,
+        });
     }
 }
 

@@ -67,15 +67,24 @@ impl RecordedRun {
         let mut waits = 0;
         for lease in &self.history.leases {
             let end = lease.held.map_or(lease.granted_by, |held| held.until);
-            waits += usize::from(ends.insert(&lease.name, end).is_some_and(|end| lease.not_before < end));
+            waits += usize::from(
+                ends.insert(&lease.name, end).is_some_and(|end| lease.not_before < end),
+            );
         }
         waits
     }
 
     pub fn summary(&self) -> String {
-        let mut times: Vec<Duration> = self.pairs.iter().map(|(begun, ended)| *ended - *begun).collect();
+        let mut times: Vec<Duration> =
+            self.pairs.iter().map(|(begun, ended)| *ended - *begun).collect();
         times.sort_unstable();
-        let of = |part: f64| times.get((times.len() as f64 * part) as usize).or(times.last()).copied().unwrap_or_default();
+        let of = |part: f64| {
+            times
+                .get((times.len() as f64 * part) as usize)
+                .or(times.last())
+                .copied()
+                .unwrap_or_default()
+        };
         let span = self.pairs.last().map_or(0.0, |(_, ended)| ended.as_secs_f64());
         format!(
             "{} restarts in {span:.0} s: {} pairs of {} that were due, {} calls failed; {} waited for somebody else; from due to \

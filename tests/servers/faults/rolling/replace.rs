@@ -16,7 +16,10 @@ struct SimulatedDns {
 impl SimulatedDns {
     async fn of(nodes: &[Redis]) -> Self {
         let ports: Vec<u16> = nodes.iter().map(|node| node.port).collect();
-        Self { moved: fault_gate::in_front_of_all(ports.iter().copied()).await, kept: fault_gate::in_front_of_all(ports).await }
+        Self {
+            moved: fault_gate::in_front_of_all(ports.iter().copied()).await,
+            kept: fault_gate::in_front_of_all(ports).await,
+        }
     }
 
     fn urls(&self, proxy: usize) -> Vec<String> {
@@ -33,7 +36,10 @@ impl SimulatedDns {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replacing_nodes_at_the_same_address_fails_no_call() {
     let (rolls, pace) = rolls_and_pace();
-    let cluster = Cluster { nodes: (0..NODES).map(|_| Redis::start(&[])).collect(), fence: Redis::start(&[]) };
+    let cluster = Cluster {
+        nodes: (0..NODES).map(|_| Redis::start(&[])).collect(),
+        fence: Redis::start(&[]),
+    };
     let names = SimulatedDns::of(&cluster.nodes).await;
     let mut proxies = Vec::new();
     for number in 0..PROXIES {
@@ -52,7 +58,10 @@ async fn replacing_nodes_at_the_same_address_fails_no_call() {
             world.wait_until_connected_to(&next).await;
             old.push(std::mem::replace(&mut world.cluster.nodes[index], next));
             world.finish_restart(format!("node {} replaced", index + 1), began).await;
-            assert!(!world.cluster.nodes[index].keys().is_empty(), "it votes, and holds nothing of what is held all along");
+            assert!(
+                !world.cluster.nodes[index].keys().is_empty(),
+                "it votes, and holds nothing of what is held all along"
+            );
             load.assert_leases_held().await;
         }
     }

@@ -8,8 +8,10 @@ const UNRESTRICTED: &str = "on >password ~* &* +@all";
 /// Starts a server without persistence whose user `proxy` has these ACL rules, also after a
 /// restart. Only the test knows the password of the default user.
 fn start_server(rules: &str) -> Redis {
-    let options: Vec<&str> =
-        ["--requirepass", "admin", "--user", "proxy"].into_iter().chain(rules.split_whitespace()).collect();
+    let options: Vec<&str> = ["--requirepass", "admin", "--user", "proxy"]
+        .into_iter()
+        .chain(rules.split_whitespace())
+        .collect();
     Redis::start_with_client(&options, &["-a", "admin"])
 }
 
@@ -19,9 +21,12 @@ fn proxy_url(server: &Redis) -> String {
 
 impl RollingDeployment {
     async fn start_old(counter: CounterType, [node_rules, counter_rules]: [&str; 2]) -> Self {
-        let cluster =
-            Cluster { nodes: (0..NODES).map(|_| start_server(node_rules)).collect(), fence: start_server(counter_rules) };
-        let (urls, counter_url): (Vec<String>, _) = (cluster.nodes.iter().map(proxy_url).collect(), proxy_url(&cluster.fence));
+        let cluster = Cluster {
+            nodes: (0..NODES).map(|_| start_server(node_rules)).collect(),
+            fence: start_server(counter_rules),
+        };
+        let (urls, counter_url): (Vec<String>, _) =
+            (cluster.nodes.iter().map(proxy_url).collect(), proxy_url(&cluster.fence));
         let flags = match counter {
             CounterType::Designated => ["--fencing-url", &counter_url],
             CounterType::Quorum => ["--fencing-counter", "quorum"],
@@ -42,7 +47,11 @@ impl RollingDeployment {
         let node = &self.cluster.nodes[index];
         self.wait_until_connected_to(node).await;
         self.wait_until_healthy().await;
-        assert!(node.pttl("leader/0/0").is_some(), "node {} votes without a lock that is held", index + 1);
+        assert!(
+            node.pttl("leader/0/0").is_some(),
+            "node {} votes without a lock that is held",
+            index + 1
+        );
         load.assert_leases_held().await;
     }
 }

@@ -21,7 +21,10 @@ impl Run<'_> {
     /// Returns its number. Proxies with two groups always run the repair.
     pub(super) fn start_repairs(&self, running: Option<usize>) -> Option<usize> {
         let proxy = &self.current.proxy;
-        if self.case.kind == Kind::RepairedHold && !self.cluster.world.size.moves && running != Some(proxy.number) {
+        if self.case.kind == Kind::RepairedHold
+            && !self.cluster.world.size.moves
+            && running != Some(proxy.number)
+        {
             tokio::spawn(proxy.coordinator.clone().run_migrations());
         }
         Some(proxy.number)
@@ -29,14 +32,21 @@ impl Run<'_> {
 
     /// Moves the prefix back to the default group, as soon as the proxy allows that.
     pub(super) async fn migrate_back(&mut self) -> Result<(), Vacuous> {
-        let (groups, name) = (self.current.proxy.coordinator.clone(), self.case.kind.holder_request(self.ttl).name);
-        self.cluster.world.shared.sleep(self.ttl.as_duration() + Duration::from_millis(STEP_MS)).await;
+        let (groups, name) =
+            (self.current.proxy.coordinator.clone(), self.case.kind.holder_request(self.ttl).name);
+        self.cluster
+            .world
+            .shared
+            .sleep(self.ttl.as_duration() + Duration::from_millis(STEP_MS))
+            .await;
         groups
             .start_migration(self.case.kind.prefix(), DEFAULT_GROUP)
             .await
             .map_err(|_| "the migration back does not start")?;
         self.current.nodes = (0..self.case.nodes).collect();
-        self.cluster.wait_for("the migration back does not end", || groups.group_of(&name) == DEFAULT_GROUP).await
+        self.cluster
+            .wait_for("the migration back does not end", || groups.group_of(&name) == DEFAULT_GROUP)
+            .await
     }
 
     /// Checks that every node of the serving group stores the same hold or none, and that the other
@@ -50,16 +60,26 @@ impl Run<'_> {
             _ => NodeSet::EMPTY,
         };
         // A node that has executed a failed release refuses a copy (see `docs/lock-types.md`).
-        let released = if self.case.operation == Operation::Release { self.case.reached } else { NodeSet::EMPTY };
+        let released = if self.case.operation == Operation::Release {
+            self.case.reached
+        } else {
+            NodeSet::EMPTY
+        };
         let mut difference = None;
         for _ in 0..CONVERGENCE_STEPS {
-            difference = self.find_difference(self.current.nodes.without(released), other_group.without(self.current.nodes));
+            difference = self.find_difference(
+                self.current.nodes.without(released),
+                other_group.without(self.current.nodes),
+            );
             if difference.is_none() {
                 break;
             }
             self.cluster.sleep_ms(STEP_MS).await;
         }
-        self.probes.report.violations.extend(difference.map(|what| Violation { invariant: "convergence", what }));
+        self.probes
+            .report
+            .violations
+            .extend(difference.map(|what| Violation { invariant: "convergence", what }));
     }
 
     /// Describes a difference between the copies. No repair shortens a key that ends within the longest
@@ -73,7 +93,13 @@ impl Run<'_> {
         }
         let first = serving.iter().find(is_long)?;
         let (value, ends) = copy(first)?;
-        let differs = |site: &usize| copy(*site).is_none_or(|other| other.0 != value || other.1.abs_diff(ends) > END_TOLERANCE);
-        serving.iter().find(differs).map(|site| format!("the nodes {first} and {site} store different copies of a hold"))
+        let differs = |site: &usize| {
+            copy(*site)
+                .is_none_or(|other| other.0 != value || other.1.abs_diff(ends) > END_TOLERANCE)
+        };
+        serving
+            .iter()
+            .find(differs)
+            .map(|site| format!("the nodes {first} and {site} store different copies of a hold"))
     }
 }

@@ -44,17 +44,29 @@ const EXPIRY_MARGIN: Duration = Duration::from_millis(20);
 
 /// Runs a case. With `verbose`, prints every command that the servers receive.
 pub fn execute(case: Case, verbose: bool) -> Report {
-    let pauses = case.operation.is_paused_acquire() || matches!(case.event, Event::Node(_, Fault::RestartDuringPipeline));
+    let pauses = case.operation.is_paused_acquire()
+        || matches!(case.event, Event::Node(_, Fault::RestartDuringPipeline));
     let max_ttl = ttl(if pauses { PAUSED_TTL_MS } else { TTL_MS });
     let moves = matches!(case.event, Event::Migration { .. });
-    let size = WorldConfig { nodes: case.nodes, counter: case.counter, proxies: 0, latency: LATENCY, max_ttl, moves, ..SIZE };
+    let size = WorldConfig {
+        nodes: case.nodes,
+        counter: case.counter,
+        proxies: 0,
+        latency: LATENCY,
+        max_ttl,
+        moves,
+        ..SIZE
+    };
     let (mut report, mut outcome) = (Report::default(), Ok(()));
-    let judged = simulate(super::seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
-        outcome = Run::new(case, &Cluster { world }, &mut report).run().await;
-    });
+    let judged =
+        simulate(super::seed_of(&case), size, Assumptions::Guarded, verbose, async |world| {
+            outcome = Run::new(case, &Cluster { world }, &mut report).run().await;
+        });
     judged.history.lines().iter().for_each(|line| println!("{line}"));
     report.violations.splice(..0, judged.violations);
-    report.violations.extend(outcome.err().map(|what| Violation { invariant: "vacuous", what: what.to_owned() }));
+    report.violations.extend(
+        outcome.err().map(|what| Violation { invariant: "vacuous", what: what.to_owned() }),
+    );
     report
 }
 
@@ -84,7 +96,8 @@ struct Run<'a> {
 impl<'a> Run<'a> {
     fn new(case: Case, cluster: &'a Cluster, report: &'a mut Report) -> Self {
         let [origin, current] = [(); 2].map(|()| cluster.start_proxy((0..case.nodes).collect()));
-        let (probes, ttl) = (Probes { case, cluster, report, holder: None }, cluster.world.size.max_ttl);
+        let (probes, ttl) =
+            (Probes { case, cluster, report, holder: None }, cluster.world.size.max_ttl);
         Self {
             case,
             cluster,
@@ -143,8 +156,13 @@ impl<'a> Run<'a> {
 
     /// Acquires and releases an unrelated lock, so that the designated counter has a block.
     async fn take_token(&self) -> Result<(), Vacuous> {
-        let holder = Holder::acquire(self.origin.proxy.clone(), exclusive("other", "the setup", self.ttl)).await;
-        holder.ok_or("the unrelated lock is not granted")?.release(&self.origin.proxy, Duration::ZERO).await;
+        let holder =
+            Holder::acquire(self.origin.proxy.clone(), exclusive("other", "the setup", self.ttl))
+                .await;
+        holder
+            .ok_or("the unrelated lock is not granted")?
+            .release(&self.origin.proxy, Duration::ZERO)
+            .await;
         self.cluster.settle().await;
         Ok(())
     }
@@ -152,7 +170,11 @@ impl<'a> Run<'a> {
     /// Takes the snapshot, or starts the list change or migration, that is due at `point`.
     async fn pass(&mut self, point: Start) -> Result<(), Vacuous> {
         if let Some((site, fault)) = self.fault() {
-            let due = if let Fault::Restore(start) | Fault::Failover(start) = fault { start } else { Start::BeforeGrant };
+            let due = if let Fault::Restore(start) | Fault::Failover(start) = fault {
+                start
+            } else {
+                Start::BeforeGrant
+            };
             if due == point {
                 self.stale_data = Some(self.cluster.snapshot(site));
             }
@@ -160,7 +182,12 @@ impl<'a> Run<'a> {
         match self.case.event {
             Event::List { change, start, .. } if start == point => self.change_list(change).await?,
             Event::Migration { start, .. } if start == point => {
-                let begun = self.current.proxy.coordinator.start_migration(self.case.kind.prefix(), EU).await;
+                let begun = self
+                    .current
+                    .proxy
+                    .coordinator
+                    .start_migration(self.case.kind.prefix(), EU)
+                    .await;
                 require(begun.is_ok(), "the migration does not start")?;
                 // A lease granted or renewed after this pause outlasts the migration.
                 self.cluster.sleep_ms(2 * STEP_MS).await;
@@ -173,13 +200,18 @@ impl<'a> Run<'a> {
     async fn change_list(&mut self, change: ListChange) -> Result<(), Vacuous> {
         let old = self.current.nodes;
         let nodes = match change {
-            ListChange::Add => old.iter().chain(self.cluster.spare_sites().find(|site| !old.contains(*site))).collect(),
+            ListChange::Add => old
+                .iter()
+                .chain(self.cluster.spare_sites().find(|site| !old.contains(*site)))
+                .collect(),
             ListChange::Remove(node) => old.iter().filter(|site| *site != node).collect(),
         };
         self.previous = Some(std::mem::replace(&mut self.current, self.cluster.start_proxy(nodes)));
         let group = self.current.proxy.coordinator.weakest();
         let names: Vec<Arc<str>> = nodes.iter().map(|site| format!("n{site}").into()).collect();
-        self.cluster.wait_for("the new proxy cannot change the list", || group.plan_nodes(&names).is_ok()).await?;
+        self.cluster
+            .wait_for("the new proxy cannot change the list", || group.plan_nodes(&names).is_ok())
+            .await?;
         group.set_nodes(&names).await.map_err(|_| "the nodes do not store the new list")?;
         self.cluster.wait_for_votes(&self.current).await
     }
@@ -189,7 +221,9 @@ impl<'a> Run<'a> {
         let Case { counter, ahead, event, operation, .. } = self.case;
         let is_counter_fault = matches!(event, Event::Counter(_));
         if counter == FencingCounterKind::Quorum {
-            ahead.iter().for_each(|site| NAMES.iter().for_each(|name| self.cluster.raise_bucket(site, name)));
+            ahead.iter().for_each(|site| {
+                NAMES.iter().for_each(|name| self.cluster.raise_bucket(site, name))
+            });
         } else if !is_counter_fault || operation == Operation::PausedRaise {
             // Other counter faults get no new block: a rollback within one block is harder to
             // detect.
@@ -207,8 +241,12 @@ impl<'a> Run<'a> {
     async fn grant_second_reader(&mut self) -> Result<(), Vacuous> {
         let Case { nodes, kind, .. } = self.case;
         if kind == Kind::TwoReaders {
-            self.origin.restrict((nodes / 2..nodes).chain(self.cluster.spare_sites()).collect(), is_lock_traffic);
-            let reader = Holder::acquire(self.origin.proxy.clone(), kind.holder_request(self.ttl)).await;
+            self.origin.restrict(
+                (nodes / 2..nodes).chain(self.cluster.spare_sites()).collect(),
+                is_lock_traffic,
+            );
+            let reader =
+                Holder::acquire(self.origin.proxy.clone(), kind.holder_request(self.ttl)).await;
             self.second_reader = Some(reader.ok_or("the second reader is not granted")?);
             self.cluster.settle().await;
         }
@@ -218,18 +256,20 @@ impl<'a> Run<'a> {
     async fn grant(&mut self) -> Result<(), Vacuous> {
         let Case { nodes, kind, holders, operation, reached, .. } = self.case;
         let acquire = || Holder::acquire(self.origin.proxy.clone(), kind.holder_request(self.ttl));
-        self.origin.restrict(holders.iter().chain(self.cluster.spare_sites()).collect(), is_lock_traffic);
+        self.origin
+            .restrict(holders.iter().chain(self.cluster.spare_sites()).collect(), is_lock_traffic);
         match operation {
             Operation::PausedVote => self.origin.stall(reached, is_lock_traffic),
-            Operation::PausedRaise => {
-                self.origin.stall(reached, |op| matches!(op, Op::RaiseBucket { .. } | Op::RaiseBlock { .. }))
-            }
+            Operation::PausedRaise => self
+                .origin
+                .stall(reached, |op| matches!(op, Op::RaiseBucket { .. } | Op::RaiseBlock { .. })),
             _ => {
                 let holder = acquire().await.ok_or("the lease is not granted")?;
                 self.cluster.settle().await;
                 let value = holder.id.value.as_str().as_bytes();
-                let stored: NodeSet =
-                    (0..nodes).filter(|site| self.cluster.locks(*site).iter().any(|lock| lock.0 == value)).collect();
+                let stored: NodeSet = (0..nodes)
+                    .filter(|site| self.cluster.locks(*site).iter().any(|lock| lock.0 == value))
+                    .collect();
                 self.probes.holder = Some(holder);
                 return require(stored == holders, "the lease is on the wrong nodes");
             }
@@ -251,7 +291,9 @@ impl<'a> Run<'a> {
         let copies = if let Event::Migration { copies, .. } = event { copies } else { 0 };
         let targets = reached.iter().chain(self.cluster.spare_sites().take(copies)).collect();
         // Reads reach every node, because a revocation first has to find the lease.
-        self.origin.restrict(targets, |op| is_lock_traffic(op) && !matches!(op, Op::Inspect { .. } | Op::Look { .. }));
+        self.origin.restrict(targets, |op| {
+            is_lock_traffic(op) && !matches!(op, Op::Inspect { .. } | Op::Look { .. })
+        });
         let before: Vec<_> = (0..nodes).map(|site| self.cluster.locks(site)).collect();
         let (proxy, groups) = (&self.origin.proxy, &self.origin.proxy.coordinator);
         proxy.shared.note(format_args!("sweep: {operation:?}"));
@@ -268,19 +310,28 @@ impl<'a> Run<'a> {
                 }
             }
             Operation::Revoke | Operation::RevokeNow => {
-                let mode = if operation == Operation::Revoke { RevokeMode::RunsOut } else { RevokeMode::Now };
+                let mode = if operation == Operation::Revoke {
+                    RevokeMode::RunsOut
+                } else {
+                    RevokeMode::Now
+                };
                 if mode == RevokeMode::Now {
                     holder.stop_relying();
                 }
                 let lease = lease_id(holder.id.value.as_str().as_bytes());
                 let revoked = groups.revoke(&holder.id.name, Some(lease), mode).await;
-                holder.has_ended = matches!(revoked, Ok(RevokeOutcome::Ending(_) | RevokeOutcome::Deleted(_)));
+                holder.has_ended =
+                    matches!(revoked, Ok(RevokeOutcome::Ending(_) | RevokeOutcome::Deleted(_)));
             }
-            Operation::MinimumHold if self.case.kind.is_hold() => holder.release(proxy, 3 * MINIMUM_HOLD).await,
+            Operation::MinimumHold if self.case.kind.is_hold() => {
+                holder.release(proxy, 3 * MINIMUM_HOLD).await
+            }
             Operation::MinimumHold => holder.release(proxy, MINIMUM_HOLD).await,
             Operation::Release => holder.release(proxy, Duration::ZERO).await,
             Operation::RivalLeftover => {
-                self.origin.stall(NodeSet::EMPTY, |op| matches!(op, Op::Release { .. } | Op::Leave { .. }));
+                self.origin.stall(NodeSet::EMPTY, |op| {
+                    matches!(op, Op::Release { .. } | Op::Leave { .. })
+                });
                 Holder::acquire(proxy.clone(), self.case.rival_request(self.ttl)).await;
             }
         }
@@ -290,9 +341,13 @@ impl<'a> Run<'a> {
         }
         proxy.kill();
         self.cluster.settle().await;
-        let changed: NodeSet = (0..nodes).filter(|site| self.cluster.locks(*site) != before[*site]).collect();
+        let changed: NodeSet =
+            (0..nodes).filter(|site| self.cluster.locks(*site) != before[*site]).collect();
         require(changed.is_subset(reached), "the operation changes a node that it must not reach")?;
-        require(operation == Operation::None || changed != NodeSet::EMPTY, "the operation changes nothing")
+        require(
+            operation == Operation::None || changed != NodeSet::EMPTY,
+            "the operation changes nothing",
+        )
     }
 
     async fn complete_event(&mut self) -> Result<(), Vacuous> {
@@ -311,7 +366,9 @@ impl<'a> Run<'a> {
                     self.previous.take().unwrap().proxy.kill();
                 }
             }
-            Event::Migration { end: MigrationEnd::Commit | MigrationEnd::Abort, .. } => self.finish_migration().await?,
+            Event::Migration { end: MigrationEnd::Commit | MigrationEnd::Abort, .. } => {
+                self.finish_migration().await?
+            }
             _ => {}
         }
         Ok(())
@@ -329,7 +386,8 @@ impl<'a> Run<'a> {
         }
         if site != self.cluster.counter_site() {
             // The resync may have ended during the probes.
-            let is_detected = || !self.current.all_nodes_vote() || self.cluster.incarnation(site) > incarnation;
+            let is_detected =
+                || !self.current.all_nodes_vote() || self.cluster.incarnation(site) > incarnation;
             self.cluster.wait_for("the data loss is not detected", is_detected).await?;
         }
         self.cluster.wait_for_votes(&self.current).await?;
@@ -342,14 +400,19 @@ impl<'a> Run<'a> {
 
     async fn finish_migration(&mut self) -> Result<(), Vacuous> {
         let name = self.case.kind.holder_request(self.ttl).name;
-        let group = if matches!(self.case.event, Event::Migration { end: MigrationEnd::Abort, .. }) {
+        let group = if matches!(self.case.event, Event::Migration { end: MigrationEnd::Abort, .. })
+        {
             self.cluster.spare_sites().for_each(|site| self.cluster.world.stop_server(site));
             DEFAULT_GROUP
         } else {
             self.current.nodes = self.cluster.spare_sites().collect();
             EU
         };
-        self.cluster.wait_for("the migration does not end", || self.current.proxy.coordinator.group_of(&name) == group).await
+        self.cluster
+            .wait_for("the migration does not end", || {
+                self.current.proxy.coordinator.group_of(&name) == group
+            })
+            .await
     }
 
     /// Completes the paused acquire, and releases the second reader.
@@ -384,7 +447,9 @@ impl<'a> Run<'a> {
 
     /// Waits until the lease is about to expire. Returns `false` if there is no valid lease.
     async fn approach_expiry(&self) -> bool {
-        let Some(holder) = self.probes.holder.as_ref().filter(|holder| holder.is_valid()) else { return false };
+        let Some(holder) = self.probes.holder.as_ref().filter(|holder| holder.is_valid()) else {
+            return false;
+        };
         self.cluster.world.shared.time.until(holder.valid_until() - EXPIRY_MARGIN).await;
         true
     }
@@ -392,18 +457,23 @@ impl<'a> Run<'a> {
     /// Grants the lock through the nodes with the lowest counters, so that there is a token to
     /// compare.
     async fn grant_successor(&mut self) -> Result<(), Vacuous> {
-        if matches!(self.case.event, Event::Migration { .. }) && self.case.kind != Kind::ReturningHold {
+        if matches!(self.case.event, Event::Migration { .. })
+            && self.case.kind != Kind::ReturningHold
+        {
             self.finish_migration().await?;
         }
         let is_free = || self.current.nodes.iter().all(|site| self.cluster.locks(site).is_empty());
         self.cluster.wait_for("the lock never expires", is_free).await?;
         if let Some(data) = self.superseded_counter.take() {
             // Models a proxy that still reaches a replaced counter. Only the nodes can reveal that.
-            self.cluster.world.shared.state().sites[self.cluster.counter_site()].server.restore(data);
+            self.cluster.world.shared.state().sites[self.cluster.counter_site()]
+                .server
+                .restore(data);
         }
         // A stale counter may fail a request before the proxy has reconnected to it.
         for _ in 0..3 {
-            if self.probes.try_rival(&self.current, self.probes.weakest_quorum(&self.current)).await {
+            if self.probes.try_rival(&self.current, self.probes.weakest_quorum(&self.current)).await
+            {
                 return Ok(());
             }
             self.cluster.sleep_ms(RECONNECT_MS).await;

@@ -15,7 +15,11 @@ impl Run<'_> {
         self.cluster.wait_for_votes(&third).await.map(|()| third)
     }
 
-    async fn restart_and_wait_for_detection(&mut self, site: usize, detector: &Endpoint) -> Result<(), Vacuous> {
+    async fn restart_and_wait_for_detection(
+        &mut self,
+        site: usize,
+        detector: &Endpoint,
+    ) -> Result<(), Vacuous> {
         self.cluster.inject(site, Fault::RestartEmpty, self.stale_data.take().unwrap());
         self.cluster.sleep_ms(RECONNECT_MS).await;
         require(!detector.all_nodes_vote(), "the data loss is not detected")
@@ -29,7 +33,8 @@ impl Run<'_> {
             self.cluster.now() + Duration::from_millis(RECONNECT_MS / 2);
         self.restart_and_wait_for_detection(site, &current).await?;
         third.edit_lines(|other, line| line.interrupts_pipelines = other == site);
-        let rival = tokio::spawn(Holder::acquire(third.proxy.clone(), self.case.rival_request(self.ttl)));
+        let rival =
+            tokio::spawn(Holder::acquire(third.proxy.clone(), self.case.rival_request(self.ttl)));
         self.cluster.settle().await;
         third.proxy.extend_deadlines(self.cluster.world.size.node_timeout);
         self.cluster.wait_for_votes(&current).await?;
@@ -76,7 +81,8 @@ impl Run<'_> {
         };
         let rivals = async {
             while self.cluster.now() < end {
-                Holder::acquire(self.current.proxy.clone(), self.case.rival_request(ttl(500))).await;
+                Holder::acquire(self.current.proxy.clone(), self.case.rival_request(ttl(500)))
+                    .await;
                 self.cluster.sleep_ms(RECONNECT_MS).await;
             }
         };

@@ -21,11 +21,21 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
         coordinator.wait_queues.abandon(name, &request);
     }
     let key = KeyRequest::from(AcquireSpec { request: Some(request), ..spec.spec.clone() });
-    matches!(query_slots(coordinator, &key).await, SlotAvailability::Ours(_) | SlotAvailability::Unknown)
+    matches!(
+        query_slots(coordinator, &key).await,
+        SlotAvailability::Ours(_) | SlotAvailability::Unknown
+    )
 }
 
 /// Returns the result for a request none of whose attempts holds the lock.
 pub(super) fn not_granted() -> AcquireFailure {
     let (retry_after, line) = (Duration::ZERO, QueuePosition::default());
-    AcquireFailure::Contended { owner: None, retry_after, settled: false, sharers: 0, line, name: None }
+    AcquireFailure::Contended {
+        owner: None,
+        retry_after,
+        settled: false,
+        sharers: 0,
+        line,
+        name: None,
+    }
 }

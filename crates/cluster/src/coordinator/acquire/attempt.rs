@@ -65,7 +65,9 @@ pub(crate) async fn finish(
     let outcome = match &result {
         AttemptResult::Granted(_) => AttemptOutcome::Granted,
         AttemptResult::Failed(AcquireFailure::Contended { .. }) => AttemptOutcome::Contended,
-        AttemptResult::Failed(AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_)) => AttemptOutcome::NoQuorum,
+        AttemptResult::Failed(AcquireFailure::NoQuorum(_) | AcquireFailure::NoToken(_)) => {
+            AttemptOutcome::NoQuorum
+        }
         AttemptResult::Failed(AcquireFailure::TooLate { .. }) => AttemptOutcome::TooLate,
         // A full queue, overload or deadlock fails a request outside of any attempt.
         AttemptResult::Failed(
@@ -120,13 +122,20 @@ pub(crate) fn start_attempt(
 ) -> Arc<VoteCollector> {
     match order {
         FanOutOrder::AllAtOnce => {
-            let ballot = prepare(coordinator, spec, slot, AcquireRound::new(coordinator.quorum()), 0);
+            let ballot =
+                prepare(coordinator, spec, slot, AcquireRound::new(coordinator.quorum()), 0);
             ballot.request_votes(0..coordinator.links.len());
             ballot
         }
         FanOutOrder::OneFirst => {
             let first = coordinator.first_node(&slot);
-            let ballot = prepare(coordinator, spec, slot, AcquireRound::one_first(coordinator.quorum(), first), 0);
+            let ballot = prepare(
+                coordinator,
+                spec,
+                slot,
+                AcquireRound::one_first(coordinator.quorum(), first),
+                0,
+            );
             ballot.request_votes([first]);
             ballot
         }
@@ -196,13 +205,18 @@ fn evaluate_votes(
     result: VoteResult,
 ) -> AttemptResult {
     let token = match result {
-        VoteResult::Lost(loss) => return AttemptResult::Failed(failure_from_loss(coordinator, ballot, loss)),
+        VoteResult::Lost(loss) => {
+            return AttemptResult::Failed(failure_from_loss(coordinator, ballot, loss));
+        }
         VoteResult::Quorum(Err(why)) if spec.token_required => {
             let node = match &coordinator.counter {
                 FencingCounter::Designated(fence) => fence.link().address().clone(),
                 FencingCounter::Quorum => "quorum counter".into(),
             };
-            return AttemptResult::Failed(AcquireFailure::NoToken(NodeDiagnostic { node, said: why.to_string() }));
+            return AttemptResult::Failed(AcquireFailure::NoToken(NodeDiagnostic {
+                node,
+                said: why.to_string(),
+            }));
         }
         VoteResult::Quorum(token) => token,
     };
@@ -212,7 +226,10 @@ fn evaluate_votes(
     // Read the clock after the last reply that the grant needs, including the token.
     let now = coordinator.env.now();
     match ballot.validity(now) {
-        None => AttemptResult::Failed(AcquireFailure::TooLate { elapsed: now - ballot.started, ttl: spec.ttl }),
+        None => AttemptResult::Failed(AcquireFailure::TooLate {
+            elapsed: now - ballot.started,
+            ttl: spec.ttl,
+        }),
         Some(left) => {
             coordinator.metrics.granted(left.as_duration(), spec.ttl.as_duration());
             AttemptResult::Granted(Grant::new(ballot.clone(), token))
@@ -222,28 +239,48 @@ fn evaluate_votes(
 
 /// Returns a failure if the lock `name` has moved to another group of nodes and so cannot be
 /// acquired in this group.
-pub(super) fn routing_failure(coordinator: &Coordinator, spec: &AcquireSpec, name: &LockName) -> Option<AcquireFailure> {
-    (!coordinator.serves_name(name, spec.half != GroupMigrationRole::Whole))
-        .then(|| AcquireFailure::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string())))
+pub(super) fn routing_failure(
+    coordinator: &Coordinator,
+    spec: &AcquireSpec,
+    name: &LockName,
+) -> Option<AcquireFailure> {
+    (!coordinator.serves_name(name, spec.half != GroupMigrationRole::Whole)).then(|| {
+        AcquireFailure::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string()))
+    })
 }
 
-fn failure_from_loss(coordinator: &Coordinator, ballot: &VoteCollector, loss: QuorumFailure) -> AcquireFailure {
+fn failure_from_loss(
+    coordinator: &Coordinator,
+    ballot: &VoteCollector,
+    loss: QuorumFailure,
+) -> AcquireFailure {
     let state = ballot.lock();
     match loss {
-        QuorumFailure::NoQuorum => AcquireFailure::NoQuorum(coordinator.no_quorum(state.round.report())),
+        QuorumFailure::NoQuorum => {
+            AcquireFailure::NoQuorum(coordinator.no_quorum(state.round.report()))
+        }
         QuorumFailure::Contended => {
             // Keys without an expiry, or a split vote, give no retry time. Fall back to a backoff.
             let retry_after = match state.round.free_in_ms() {
                 Some(ms) => Duration::from_millis(ms),
                 None => RETRY.delay(1, coordinator.env.random()),
             };
-            coordinator.lease_cache.confirm(&ballot.name, ballot.started, |value| state.round.is_refused_for(value));
+            coordinator
+                .lease_cache
+                .confirm(&ballot.name, ballot.started, |value| state.round.is_refused_for(value));
             if state.round.is_refused_by_minimum_hold() {
                 coordinator.hold_hints.insert(&ballot.name);
             }
             let settled = state.round.is_settled();
             let (owner, sharers) = (state.round.holder(), state.round.sharers());
-            AcquireFailure::Contended { owner, retry_after, settled, sharers, line: QueuePosition::default(), name: None }
+            AcquireFailure::Contended {
+                owner,
+                retry_after,
+                settled,
+                sharers,
+                line: QueuePosition::default(),
+                name: None,
+            }
         }
     }
 }

@@ -70,7 +70,10 @@ async fn wait_for_permit<'a>(
 ) -> Result<SemaphorePermit<'a>, AcquireFailure> {
     let (attempts, began) = (&coordinator.attempts, coordinator.now());
     let left = spec.deadline.map(|deadline| deadline.saturating_duration_since(began));
-    let before = attempts.backlog().join(weight, left).map_err(|expected| AcquireFailure::Overloaded { expected })?;
+    let before = attempts
+        .backlog()
+        .join(weight, left)
+        .map_err(|expected| AcquireFailure::Overloaded { expected })?;
     let _guard = AttemptQueueGuard { attempts, weight };
     tokio::select! {
         biased;

@@ -11,7 +11,10 @@ use tokio_util::task::TaskTracker;
 ///
 /// The work starts in the caller's task and moves to a new task on drop. `tasks` tracks the work
 /// throughout.
-pub(in crate::coordinator) async fn run_to_completion(tasks: &TaskTracker, work: BoxFuture<'static, ()>) {
+pub(in crate::coordinator) async fn run_to_completion(
+    tasks: &TaskTracker,
+    work: BoxFuture<'static, ()>,
+) {
     let _counted = tasks.token();
     let mut guard = SpawnOnDrop { tasks, runtime: Handle::current(), work: None };
     guard.work.insert(work).await;

@@ -96,7 +96,11 @@ impl Grant {
     /// Marks the lease as received by the client, so that it is no longer released on drop.
     ///
     /// `token` and `observer` may be those of an enclosing grant.
-    pub(crate) fn mark_delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>) {
+    pub(crate) fn mark_delivered(
+        &self,
+        token: Option<Token>,
+        observer: Option<&dyn LeaseObserver>,
+    ) {
         self.delivered.store(true, Ordering::Relaxed);
         self.locks.delivered(token, observer);
     }

@@ -42,8 +42,10 @@ impl Coordinator {
     ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
         let parts = |id: &LockId| id.parts().unwrap_or_else(|| vec![id.clone()]);
         let (parts, previous_parts) = (parts(id), parts(before));
-        let writes =
-            parts.iter().zip(&previous_parts).map(|(part, before)| self.store_migrating_key(part, before, ttl, received));
+        let writes = parts
+            .iter()
+            .zip(&previous_parts)
+            .map(|(part, before)| self.store_migrating_key(part, before, ttl, received));
         let tokens = join_all(writes).await.into_iter().collect::<Result<Vec<_>, _>>()?;
         let highest = match tokens.iter().cloned().collect::<Result<Vec<Token>, NodeErrorKind>>() {
             Ok(tokens) => tokens.into_iter().max().ok_or(NodeErrorKind::NotAwaited),
@@ -120,15 +122,21 @@ impl Coordinator {
     /// Updates the cluster membership data that is stored on one node. Returns whether the node
     /// confirmed the change.
     pub async fn change_record(&self, node: NodeIndex, change: MembershipRecordChange) -> bool {
-        ask(&self.links[node], Op::Record { key: RECORD_KEY.into(), change }, &*self.env).await.0 == Reply::Yes
+        ask(&self.links[node], Op::Record { key: RECORD_KEY.into(), change }, &*self.env).await.0
+            == Reply::Yes
     }
 
     /// Returns an upper bound on all fencing tokens that this group has issued.
     pub async fn token_upper_bound(&self) -> Result<u64, NoQuorum> {
         let FencingCounter::Designated(fence) = &self.counter else {
-            let (mut counters, mut read) = (NodeTokenCounters::default(), VoteTally::new(self.quorum(), ()));
+            let (mut counters, mut read) =
+                (NodeTokenCounters::default(), VoteTally::new(self.quorum(), ()));
             for (node, link) in self.links.iter().enumerate() {
-                read.record(node, (), counters.read(link, &*self.env).await.ok().and_then(|metadata| metadata.vote));
+                read.record(
+                    node,
+                    (),
+                    counters.read(link, &*self.env).await.ok().and_then(|metadata| metadata.vote),
+                );
             }
             return if read.has_quorum(|()| true) {
                 Ok(counters.highest())
@@ -155,7 +163,12 @@ impl Coordinator {
             return fence.raise_above(above).await.map_err(counter_error);
         }
         let fan_out = Arc::new(FanOut::new(LeaseRound::new(self.quorum())));
-        let op = Op::LiftCounters { key: COUNTERS_KEY.into(), mark: "".into(), base: above, numbers: "".into() };
+        let op = Op::LiftCounters {
+            key: COUNTERS_KEY.into(),
+            mark: "".into(),
+            base: above,
+            numbers: "".into(),
+        };
         self.broadcast(&fan_out, self.now(), op);
         match fan_out.answer().await {
             LeaseVerdict::Held => Ok(()),
@@ -165,5 +178,8 @@ impl Coordinator {
 }
 
 fn counter_error(why: impl ToString) -> NoQuorum {
-    NoQuorum { needed: 1, nodes: vec![NodeDiagnostic { node: "fencing counter".into(), said: why.to_string() }] }
+    NoQuorum {
+        needed: 1,
+        nodes: vec![NodeDiagnostic { node: "fencing counter".into(), said: why.to_string() }],
+    }
 }

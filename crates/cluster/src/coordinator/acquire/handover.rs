@@ -52,16 +52,25 @@ pub(crate) fn hand_over(
     handovers: u32,
     release: &Arc<impl ReplyHandler + 'static>,
 ) -> Arc<VoteCollector> {
-    let ballot = prepare(coordinator, spec, name.clone(), AcquireRound::new(coordinator.quorum()), handovers);
+    let ballot = prepare(
+        coordinator,
+        spec,
+        name.clone(),
+        AcquireRound::new(coordinator.quorum()),
+        handovers,
+    );
     let (key, wake) = (coordinator.key(name), coordinator.wake_up());
     let (old, new) = (old.clone(), ballot.value.clone());
     let op = Arc::new(Op::HandOver { key, old, new, ttl: spec.ttl, bucket: ballot.bucket, wake });
-    let release: Arc<dyn ReplyHandler> = match coordinator.current_tracing_handler(release, ballot.started) {
-        None => release.clone(),
-        Some(listener) => listener,
-    };
-    let reply_to = ballot.with_tracing(Arc::new(HandoverReplyHandler { ballot: ballot.clone(), release }));
-    let post = |link: &Arc<NodeLink>| link.post_acquire(op.clone(), reply_to.clone(), ballot.started);
+    let release: Arc<dyn ReplyHandler> =
+        match coordinator.current_tracing_handler(release, ballot.started) {
+            None => release.clone(),
+            Some(listener) => listener,
+        };
+    let reply_to =
+        ballot.with_tracing(Arc::new(HandoverReplyHandler { ballot: ballot.clone(), release }));
+    let post =
+        |link: &Arc<NodeLink>| link.post_acquire(op.clone(), reply_to.clone(), ballot.started);
     ballot.store_release_permits(coordinator.links.iter().map(post).enumerate().collect());
     ballot
 }

@@ -42,7 +42,11 @@ pub(crate) async fn run(
         return drop(answer.send(Err(abandon::not_granted())));
     }
     let may_skip_queue = spec.bundle.is_none() && (spec.is_retry() || !spec.about.holds.is_empty());
-    let early = if may_skip_queue { Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await } else { None };
+    let early = if may_skip_queue {
+        Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await
+    } else {
+        None
+    };
     let outcome = if let Some(grant) = early {
         Some(Ok(grant))
     } else if let Some(keys) = &spec.bundle {
@@ -77,18 +81,27 @@ async fn skip_queue(
 ) -> Option<Grant> {
     let would_queue = || !spec.wait.is_zero() && coordinator.wait_queues.has_waiters(&spec.name);
     // A semaphore's retry must also not take a second slot.
-    if spec.is_retry() && (spec.slots > 1 || (would_queue() && !mutant!("retry-waits-in-queue"))) && !spec.passes_writers() {
+    if spec.is_retry()
+        && (spec.slots > 1 || (would_queue() && !mutant!("retry-waits-in-queue")))
+        && !spec.passes_writers()
+    {
         return semaphore::reclaim_previous_slot(coordinator, spec, answer).await;
     }
     let wait_ends = spec.wait_ends(coordinator.drift());
-    for failures in (1..).take_while(|_| spec.passes_writers() && would_queue() && coordinator.now() < wait_ends) {
+    for failures in (1..)
+        .take_while(|_| spec.passes_writers() && would_queue() && coordinator.now() < wait_ends)
+    {
         match no_wait::acquire(coordinator, spec, answer).await? {
             Ok(grant) => return Some(grant),
             Err(failure) if failure.is_final() || failure.shows_holder() => break,
             Err(_) => {
                 coordinator
                     .env
-                    .sleep_until(wait_ends.min(coordinator.now() + RETRY.delay(failures, coordinator.env.random())))
+                    .sleep_until(
+                        wait_ends.min(
+                            coordinator.now() + RETRY.delay(failures, coordinator.env.random()),
+                        ),
+                    )
                     .await
             }
         }

@@ -26,7 +26,8 @@ use tokio::time::Instant;
 use super::attempt;
 use super::grant::{Grant, GrantedLocks};
 use super::request::{
-    AcquireFailure, AcquireSpec, CallerInfo, GroupMigrationRole, KeyRequest, LeaseRequestContext, QueuePosition, digest,
+    AcquireFailure, AcquireSpec, CallerInfo, GroupMigrationRole, KeyRequest, LeaseRequestContext,
+    QueuePosition, digest,
 };
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
@@ -74,7 +75,11 @@ impl AcquiredKey {
     }
 
     fn as_held(&self) -> HeldLease {
-        HeldLease { lease: lease_id(self.id.value.as_str().as_bytes()), name: self.id.name.clone(), mode: self.id.mode }
+        HeldLease {
+            lease: lease_id(self.id.value.as_str().as_bytes()),
+            name: self.id.name.clone(),
+            mode: self.id.mode,
+        }
     }
 }
 
@@ -124,7 +129,8 @@ impl GrantedLocks for MultiKeyGrant {
         if let Some(observer) = observer {
             let (now, owner) = (self.coordinator.now(), self.spec.owner.as_ref());
             let waited = now.saturating_duration_since(self.spec.received);
-            let event = LeaseEvent::Granted { ttl: self.spec.ttl, owner, waited, handed_over: false };
+            let event =
+                LeaseEvent::Granted { ttl: self.spec.ttl, owner, waited, handed_over: false };
             self.coordinator.record_event(&id, event, now, observer);
         }
     }
@@ -160,7 +166,8 @@ fn caller_info_for_key(spec: &AcquireSpec, mode: HoldMode) -> Arc<CallerInfo> {
 }
 
 fn is_slot_of(name: &LockName, semaphore: &LockName) -> bool {
-    name == semaphore || slot_of(name.as_str()).is_some_and(|(first, _)| first == semaphore.as_str())
+    name == semaphore
+        || slot_of(name.as_str()).is_some_and(|(first, _)| first == semaphore.as_str())
 }
 
 /// Returns the request ID and attempt number with which each of `keys` is requested.
@@ -180,11 +187,15 @@ pub(super) async fn run(
     keys: &[KeyToLock],
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
-    let (request, wait_ends) = (request_of_keys(spec, keys), spec.wait_ends(coordinator.settings.drift));
+    let (request, wait_ends) =
+        (request_of_keys(spec, keys), spec.wait_ends(coordinator.settings.drift));
     let requested: Vec<&LockName> = spec.names().collect();
-    let by_name: Vec<LeaseKey> = requested.iter().map(|_| LeaseKey::from_nonce(coordinator.env.secret())).collect();
-    let lease_keys = keys.iter().map(|key| sole_owner(key, &requested).map(|name| by_name[name])).collect();
-    let acquisition = MultiKeyAcquisition { coordinator, spec, keys, lease_keys, request, wait_ends };
+    let by_name: Vec<LeaseKey> =
+        requested.iter().map(|_| LeaseKey::from_nonce(coordinator.env.secret())).collect();
+    let lease_keys =
+        keys.iter().map(|key| sole_owner(key, &requested).map(|name| by_name[name])).collect();
+    let acquisition =
+        MultiKeyAcquisition { coordinator, spec, keys, lease_keys, request, wait_ends };
     tokio::select! {
         biased;
         () = answer.closed() => None,
@@ -208,15 +219,28 @@ struct MultiKeyAcquisition<'a> {
 
 impl MultiKeyAcquisition<'_> {
     async fn acquire_all(&self) -> Result<Grant, AcquireFailure> {
-        let (mut kept, mut failures, mut retries) =
-            (Vec::new(), 0, SplitRetries { keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(), all: MAX_SPLIT_RETRIES });
+        let (mut kept, mut failures, mut retries) = (
+            Vec::new(),
+            0,
+            SplitRetries {
+                keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(),
+                all: MAX_SPLIT_RETRIES,
+            },
+        );
         loop {
             let (started, sleeps) = (self.coordinator.now(), self.coordinator.suspend_count());
             let failure = match self.try_all(&mut kept).await {
                 Ok(()) => match self.common_token(&kept).await {
                     Ok(token) => {
-                        let (coordinator, spec) = (self.coordinator.clone(), self.spec.spec.clone());
-                        let grant = MultiKeyGrant { coordinator, spec, parts: kept, started, suspend_count: sleeps };
+                        let (coordinator, spec) =
+                            (self.coordinator.clone(), self.spec.spec.clone());
+                        let grant = MultiKeyGrant {
+                            coordinator,
+                            spec,
+                            parts: kept,
+                            started,
+                            suspend_count: sleeps,
+                        };
                         let now = self.coordinator.now();
                         if grant.validity(now).is_some() {
                             return Ok(Grant::new(Arc::new(grant), token));
@@ -229,10 +253,21 @@ impl MultiKeyAcquisition<'_> {
                 },
                 Err(failure) => failure,
             };
-            let has_migrated = || attempt::routing_failure(self.coordinator, self.spec, &self.spec.name).is_some();
-            let is_over = || self.spec.wait.is_zero() || self.coordinator.now() >= self.wait_ends || has_migrated();
+            let has_migrated =
+                || attempt::routing_failure(self.coordinator, self.spec, &self.spec.name).is_some();
+            let is_over = || {
+                self.spec.wait.is_zero()
+                    || self.coordinator.now() >= self.wait_ends
+                    || has_migrated()
+            };
             if failure.is_final() || is_over() {
-                self.prepare_retry(failure, &mut kept, &mut retries, self.coordinator.now() - started).await?;
+                self.prepare_retry(
+                    failure,
+                    &mut kept,
+                    &mut retries,
+                    self.coordinator.now() - started,
+                )
+                .await?;
                 continue;
             }
             // A caller that has waited in a queue does not compete with simultaneous ones.
@@ -242,7 +277,10 @@ impl MultiKeyAcquisition<'_> {
             } else {
                 failures += 1;
                 let pause = RETRY.delay(failures, self.coordinator.env.random());
-                self.coordinator.env.sleep_until((self.coordinator.now() + pause).min(self.wait_ends)).await;
+                self.coordinator
+                    .env
+                    .sleep_until((self.coordinator.now() + pause).min(self.wait_ends))
+                    .await;
             }
         }
     }
@@ -267,14 +305,18 @@ impl MultiKeyAcquisition<'_> {
             }
         }
         // The competitor may have been refused by a kept key. Only the one with the earlier key retries.
-        let is_contested =
-            |key: &AcquiredKey| key.id.mode == HoldMode::Alone || is_requested(&key.id.name, key.id.mode, self.spec.mode);
-        let may_be_split = matches!(failure, AcquireFailure::Contended { .. }) && kept.iter().any(is_contested);
+        let is_contested = |key: &AcquiredKey| {
+            key.id.mode == HoldMode::Alone
+                || is_requested(&key.id.name, key.id.mode, self.spec.mode)
+        };
+        let may_be_split =
+            matches!(failure, AcquireFailure::Contended { .. }) && kept.iter().any(is_contested);
         if !may_be_split || retries.all == 0 || mutant!("split-keys-are-contended") {
             return Err(failure);
         }
         kept.clear();
-        let delay = retry_delay(round_trip, MAX_SPLIT_RETRIES - retries.all, self.coordinator.env.random());
+        let delay =
+            retry_delay(round_trip, MAX_SPLIT_RETRIES - retries.all, self.coordinator.env.random());
         retries.all -= 1;
         self.coordinator.env.sleep_until(self.coordinator.now() + delay).await;
         Ok(())
@@ -310,8 +352,12 @@ impl MultiKeyAcquisition<'_> {
     async fn try_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
         let missing = &self.keys[kept.len()..];
         // A retry of one key would keep the later ones from their competitors for too long.
-        let request = |index| KeyRequest { retries_split_vote: false, ..self.key_request(index, Duration::ZERO) };
-        let takes = (kept.len()..self.keys.len()).map(|index| acquire(self.coordinator, request(index)));
+        let request = |index| KeyRequest {
+            retries_split_vote: false,
+            ..self.key_request(index, Duration::ZERO)
+        };
+        let takes =
+            (kept.len()..self.keys.len()).map(|index| acquire(self.coordinator, request(index)));
         let (renewed, taken) = join(self.renew(kept), join_all(takes)).await;
         renewed?;
         for (key, taken) in missing.iter().zip(taken) {
@@ -330,9 +376,14 @@ impl MultiKeyAcquisition<'_> {
         if mutant!("bundle-trusts-what-it-kept") {
             return Ok(());
         }
-        let demand =
-            LeaseRequestContext { received: self.coordinator.now(), is_half: self.spec.half != GroupMigrationRole::Whole };
-        let renewals = join_all(kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, demand))).await;
+        let demand = LeaseRequestContext {
+            received: self.coordinator.now(),
+            is_half: self.spec.half != GroupMigrationRole::Whole,
+        };
+        let renewals = join_all(
+            kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, demand)),
+        )
+        .await;
         let lost = renewals.iter().position(|lease| lease.as_ref().is_ok_and(|lease| !lease.held));
         if let Some(lost) = lost {
             let name = kept[lost].id.name.clone();
@@ -340,7 +391,10 @@ impl MultiKeyAcquisition<'_> {
             return Err(contended_on(&name));
         }
         // A key whose renewal had no quorum may still be held, so keep it.
-        renewals.into_iter().find_map(Result::err).map_or(Ok(()), |no_quorum| Err(AcquireFailure::NoQuorum(no_quorum)))
+        renewals
+            .into_iter()
+            .find_map(Result::err)
+            .map_or(Ok(()), |no_quorum| Err(AcquireFailure::NoQuorum(no_quorum)))
     }
 
     /// Waits for the first key that is not acquired yet. Meanwhile, renews the acquired keys every
@@ -350,11 +404,14 @@ impl MultiKeyAcquisition<'_> {
         let mut request = self.key_request(kept.len(), self.wait_ends - self.spec.received);
         if !kept.is_empty() {
             // Other callers may be waiting for the kept keys, so deadlock detection must see them.
-            Arc::make_mut(&mut request.spec.about).holds.extend(kept.iter().map(AcquiredKey::as_held));
+            Arc::make_mut(&mut request.spec.about)
+                .holds
+                .extend(kept.iter().map(AcquiredKey::as_held));
         }
         let mut waiting = acquire(self.coordinator, request);
         loop {
-            let renewal = (!kept.is_empty()).then(|| self.coordinator.now() + self.spec.ttl.as_duration() / 3);
+            let renewal = (!kept.is_empty())
+                .then(|| self.coordinator.now() + self.spec.ttl.as_duration() / 3);
             tokio::select! {
                 biased;
                 got = &mut waiting => {
@@ -377,19 +434,25 @@ impl MultiKeyAcquisition<'_> {
     ///
     /// The inner error means that the lease can be granted without a token. The outer error fails
     /// the attempt.
-    async fn common_token(&self, kept: &[AcquiredKey]) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
-        let tokens: Result<Vec<Token>, NodeErrorKind> = kept.iter().map(|part| part.token.clone()).collect();
+    async fn common_token(
+        &self,
+        kept: &[AcquiredKey],
+    ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
+        let tokens: Result<Vec<Token>, NodeErrorKind> =
+            kept.iter().map(|part| part.token.clone()).collect();
         let highest = match tokens {
             Ok(tokens) => tokens.into_iter().max(),
             Err(why) => return Ok(Err(why)),
         };
         let Some(highest) = highest else { return Ok(Err(NodeErrorKind::NotAwaited)) };
-        let keys = kept.iter().filter_map(|part| Some((&part.id, *part.token.as_ref().ok()?))).collect();
-        if mutant!("bundle-token-is-not-told") || self.coordinator.raise_keys_to(keys, highest).await {
+        let keys =
+            kept.iter().filter_map(|part| Some((&part.id, *part.token.as_ref().ok()?))).collect();
+        if mutant!("bundle-token-is-not-told")
+            || self.coordinator.raise_keys_to(keys, highest).await
+        {
             return Ok(Ok(highest));
         }
-        let reason =
-            "all locks of the request were granted, but their common fencing token could not be stored on a quorum of nodes";
+        let reason = "all locks of the request were granted, but their common fencing token could not be stored on a quorum of nodes";
         if !self.spec.token_required {
             return Ok(Err(NodeErrorKind::ServerError(reason.into())));
         }
@@ -414,14 +477,24 @@ fn with_contended_name(mut failure: AcquireFailure, key: &LockName) -> AcquireFa
 fn contended_on(key: &LockName) -> AcquireFailure {
     let (retry_after, line) = (Duration::from_millis(1), QueuePosition::default());
     with_contended_name(
-        AcquireFailure::Contended { owner: None, retry_after, settled: false, sharers: 0, line, name: None },
+        AcquireFailure::Contended {
+            owner: None,
+            retry_after,
+            settled: false,
+            sharers: 0,
+            line,
+            name: None,
+        },
         key,
     )
 }
 
 /// Acquires one key like an ordinary request. Boxed because single-key and multi-key acquisition
 /// are mutually recursive.
-fn acquire(coordinator: &Arc<Coordinator>, spec: KeyRequest) -> BoxFuture<'static, Result<Grant, AcquireFailure>> {
+fn acquire(
+    coordinator: &Arc<Coordinator>,
+    spec: KeyRequest,
+) -> BoxFuture<'static, Result<Grant, AcquireFailure>> {
     let coordinator = coordinator.clone();
     Box::pin(async move { coordinator.acquire_key(spec).await })
 }

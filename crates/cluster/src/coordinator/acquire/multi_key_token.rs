@@ -31,9 +31,17 @@ impl Coordinator {
         match &self.counter {
             FencingCounter::Quorum => own == highest || self.raise_bucket_to(id, highest).await,
             // The key's voters already store the end of its own token's block.
-            FencingCounter::Designated(_) if own.get().div_ceil(BLOCK_SIZE) == highest.get().div_ceil(BLOCK_SIZE) => true,
+            FencingCounter::Designated(_)
+                if own.get().div_ceil(BLOCK_SIZE) == highest.get().div_ceil(BLOCK_SIZE) =>
+            {
+                true
+            }
             FencingCounter::Designated(counter) => {
-                let owner = counter.link().status().probe.map_or_else(|| "none".into(), |probe| probe.run_id);
+                let owner = counter
+                    .link()
+                    .status()
+                    .probe
+                    .map_or_else(|| "none".into(), |probe| probe.run_id);
                 Box::pin(self.raise_ceiling_to(id, highest, &owner)).await
             }
         }
@@ -47,14 +55,21 @@ impl Coordinator {
     async fn raise_ceiling_to(&self, id: &LockId, token: Token, owner: &Arc<str>) -> bool {
         let raise_and_check = |node: usize| async move {
             let (link, env) = (&self.links[node], &*self.env);
-            ask(link, Op::RaiseBlock { key: BLOCK_KEY.into(), end: token.get(), owner: owner.clone() }, env).await;
+            ask(
+                link,
+                Op::RaiseBlock { key: BLOCK_KEY.into(), end: token.get(), owner: owner.clone() },
+                env,
+            )
+            .await;
             // A second call, because a reply reports the ceiling as it was before its batch.
             (node, ask(link, Op::check(id.mode, self.key(&id.name), id.value.clone()), env).await)
         };
         let mut replies: FuturesUnordered<_> = (0..self.links.len()).map(raise_and_check).collect();
         let mut round = LeaseRound::new(self.quorum());
         while let Some((node, (reply, metadata))) = replies.next().await {
-            let vote = metadata.and_then(|metadata| metadata.vote).filter(|vote| vote.block_end >= token.get());
+            let vote = metadata
+                .and_then(|metadata| metadata.vote)
+                .filter(|vote| vote.block_end >= token.get());
             if let Some(verdict) = round.record(node, reply, vote) {
                 return verdict == LeaseVerdict::Held;
             }

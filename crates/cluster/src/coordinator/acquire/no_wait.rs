@@ -23,13 +23,20 @@ pub(super) async fn acquire(
         Ok(permit) => permit,
         Err(failure) => return Some(Err(failure)),
     };
-    let mut votes = start_attempt(coordinator, spec, semaphore::first_slot(coordinator, spec, None), FanOutOrder::AllAtOnce);
+    let mut votes = start_attempt(
+        coordinator,
+        spec,
+        semaphore::first_slot(coordinator, spec, None),
+        FanOutOrder::AllAtOnce,
+    );
     let mut result = semaphore::finish(coordinator, spec, &mut votes, answer).await;
     drop(permit);
     if !is_unsettled(&result, &votes) || mutant!("split-vote-is-contended") {
         return result.outcome();
     }
-    if let (AttemptResult::Failed(AcquireFailure::Contended { settled, .. }), false) = (&mut result, spec.retries_split_vote) {
+    if let (AttemptResult::Failed(AcquireFailure::Contended { settled, .. }), false) =
+        (&mut result, spec.retries_split_vote)
+    {
         *settled = false;
         return result.outcome();
     }
@@ -42,7 +49,9 @@ pub(super) async fn acquire(
 /// The slots of a semaphore can appear taken while their votes are split, so the attempt on one of
 /// them must agree.
 fn is_unsettled(result: &AttemptResult, votes: &VoteCollector) -> bool {
-    let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = result else { return false };
+    let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = result else {
+        return false;
+    };
     !settled || !votes.lock().round.is_settled()
 }
 
@@ -66,7 +75,11 @@ async fn retry(
             () = coordinator.env.sleep_until(coordinator.now() + delay) => {}
         }
         let is_full = matches!(&result, AttemptResult::Failed(failure) if failure.shows_holder());
-        let step = retries.next(&votes.lock().round, coordinator.now() - refused_at, spec.slots > 1 && !is_full);
+        let step = retries.next(
+            &votes.lock().round,
+            coordinator.now() - refused_at,
+            spec.slots > 1 && !is_full,
+        );
         result = match step {
             SplitVoteStep::Contended => break,
             SplitVoteStep::Unsettled => {
@@ -76,10 +89,14 @@ async fn retry(
             // Trying other slots now could take the votes that the winner of the first node needs.
             SplitVoteStep::RetryOneFirst => {
                 votes = start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::OneFirst);
-                semaphore::as_one_slot(spec, attempt::finish(coordinator, spec, votes.clone(), answer).await)
+                semaphore::as_one_slot(
+                    spec,
+                    attempt::finish(coordinator, spec, votes.clone(), answer).await,
+                )
             }
             SplitVoteStep::RetryAll => {
-                votes = start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::AllAtOnce);
+                votes =
+                    start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::AllAtOnce);
                 semaphore::finish(coordinator, spec, &mut votes, answer).await
             }
         };

@@ -34,12 +34,18 @@ type QueueSnapshot = (LockName, usize, Vec<Arc<Waiter>>);
 impl LocalWaitQueues {
     /// Returns the queues with long-waiting callers, and whether any of those callers could be
     /// deadlocked. `wall_ms` is the current time in Unix milliseconds.
-    pub(crate) fn long_waits(&self, now: Instant, wall_ms: u64) -> (Vec<wait_report::ReportedQueue>, bool) {
+    pub(crate) fn long_waits(
+        &self,
+        now: Instant,
+        wall_ms: u64,
+    ) -> (Vec<wait_report::ReportedQueue>, bool) {
         let (any_holds_locks, mut may_deadlock) = (self.holding.load(Ordering::Relaxed) > 0, false);
-        let may_block_others =
-            |waiter: &Arc<Waiter>| holds_locks(waiter) && waiter.spec.total_wait(now) >= HOLDER_REPORT_THRESHOLD;
+        let may_block_others = |waiter: &Arc<Waiter>| {
+            holds_locks(waiter) && waiter.spec.total_wait(now) >= HOLDER_REPORT_THRESHOLD
+        };
         let some = self.snapshot(|first, all| {
-            let blocks_others = any_holds_locks && all.iter().any(|waiter| may_block_others(&waiter.wakes));
+            let blocks_others =
+                any_holds_locks && all.iter().any(|waiter| may_block_others(&waiter.wakes));
             may_deadlock |= blocks_others;
             blocks_others || first.spec.total_wait(now) >= REPORT_THRESHOLD
         });
@@ -78,12 +84,21 @@ impl LocalWaitQueues {
 
     /// Fails the waiter that was chosen to break the deadlock `cycle`.
     pub(crate) fn refuse(&self, victim: &DeadlockParticipant, cycle: &Arc<DeadlockCycle>) {
-        let is_victim = |waiter: &&Arc<Waiter>| waiter.spec.about.holds.contains(&victim.holds) && waiter.spec.about.refuses;
-        let waiters =
-            self.snapshot(|_, _| true).into_iter().filter(|(name, _, _)| *name == victim.wants).flat_map(|(_, _, some)| some);
+        let is_victim = |waiter: &&Arc<Waiter>| {
+            waiter.spec.about.holds.contains(&victim.holds) && waiter.spec.about.refuses
+        };
+        let waiters = self
+            .snapshot(|_, _| true)
+            .into_iter()
+            .filter(|(name, _, _)| *name == victim.wants)
+            .flat_map(|(_, _, some)| some);
         for waiter in waiters.collect::<Vec<_>>().iter().filter(is_victim) {
             // A caller who may not see all locks gets only its own part of the cycle.
-            let seen = if waiter.spec.about.sees_all { cycle.clone() } else { Arc::new(DeadlockCycle(vec![victim.clone()])) };
+            let seen = if waiter.spec.about.sees_all {
+                cycle.clone()
+            } else {
+                Arc::new(DeadlockCycle(vec![victim.clone()]))
+            };
             waiter.refuse(seen);
         }
     }
@@ -93,7 +108,11 @@ fn holds_locks(waiter: &Waiter) -> bool {
     !waiter.spec.about.holds.is_empty()
 }
 
-fn build_report(lines: Vec<QueueSnapshot>, now: Instant, wall_ms: u64) -> Vec<wait_report::ReportedQueue> {
+fn build_report(
+    lines: Vec<QueueSnapshot>,
+    now: Instant,
+    wall_ms: u64,
+) -> Vec<wait_report::ReportedQueue> {
     let waiter = |waiter: &Arc<Waiter>| {
         let AcquireSpec { owner, received, wait, mode, slots, about, .. } = &*waiter.spec;
         let waited = waiter.spec.total_wait(now);

@@ -112,7 +112,13 @@ pub(crate) struct KeyRequest {
 
 impl KeyRequest {
     pub(crate) fn new(spec: AcquireSpec, options: AcquireOptions) -> Self {
-        Self { spec, lease_key: None, waited: options.waited, abandon: options.abandon, retries_split_vote: true }
+        Self {
+            spec,
+            lease_key: None,
+            waited: options.waited,
+            abandon: options.abandon,
+            retries_split_vote: true,
+        }
     }
 
     /// Returns the time that the caller has waited at `now`, including its earlier attempts.
@@ -146,7 +152,8 @@ impl AcquireSpec {
     /// Returns whether the caller requests a shared key that it already holds. It may then pass
     /// waiting writers, because they are waiting for it.
     pub(crate) fn passes_writers(&self) -> bool {
-        let is_held = || self.about.holds.iter().any(|held| held.name == self.name && held.mode == self.mode);
+        let is_held =
+            || self.about.holds.iter().any(|held| held.name == self.name && held.mode == self.mode);
         self.mode == HoldMode::Shared && is_held() && !mutant!("holder-waits-for-writer")
     }
 
@@ -244,6 +251,9 @@ pub(crate) fn request_hash(spec: &AcquireSpec) -> Option<u128> {
 /// Hashes two byte strings to 128 bits. A length prefix keeps the boundary between them
 /// unambiguous.
 pub(crate) fn digest([first, second]: [&[u8]; 2]) -> u128 {
-    let digest = Sha256::new().chain_update((first.len() as u64).to_be_bytes()).chain_update(first).chain_update(second);
+    let digest = Sha256::new()
+        .chain_update((first.len() as u64).to_be_bytes())
+        .chain_update(first)
+        .chain_update(second);
     digest.finalize().iter().take(16).fold(0_u128, |number, byte| number << 8 | u128::from(*byte))
 }

@@ -35,7 +35,8 @@ const YIELD_DELAY: Backoff = Backoff::new(Duration::from_millis(20), Duration::f
 ///
 /// It lets the release reach the other nodes. Jitter keeps the notified proxies from retrying at
 /// the same instant.
-const RELEASE_PROPAGATION_DELAY: Backoff = Backoff::new(Duration::from_millis(3), Duration::from_millis(3));
+const RELEASE_PROPAGATION_DELAY: Backoff =
+    Backoff::new(Duration::from_millis(3), Duration::from_millis(3));
 
 /// The maximum number of consecutive acquire attempts that contact one node before the other nodes.
 ///
@@ -81,7 +82,12 @@ pub(crate) async fn wait(
             .as_ref()
             .and_then(|outcome| outcome.as_ref().err())
             .map_or("the caller cancelled the wait".to_owned(), failure_summary);
-        coordinator.record_refusal(name.as_ref().unwrap_or(&spec.name), spec.owner.as_ref(), waited, &why);
+        coordinator.record_refusal(
+            name.as_ref().unwrap_or(&spec.name),
+            spec.owner.as_ref(),
+            waited,
+            &why,
+        );
     }
     outcome
 }
@@ -89,13 +95,17 @@ pub(crate) async fn wait(
 /// Returns a short description of a failed wait for the lock history.
 fn failure_summary(failure: &AcquireFailure) -> String {
     match failure {
-        AcquireFailure::Contended { owner: Some(owner), .. } => return format!("the lock was held by {}", owner.as_str()),
+        AcquireFailure::Contended { owner: Some(owner), .. } => {
+            return format!("the lock was held by {}", owner.as_str());
+        }
         AcquireFailure::Contended { .. } => "the lock was held by another caller",
         AcquireFailure::LineFull(_) => "the wait queue was full",
         AcquireFailure::Overloaded { .. } => "the proxy was overloaded",
         AcquireFailure::NoQuorum(_) => "too few nodes replied to reach a quorum",
         AcquireFailure::NoToken(_) => "no fencing token was available",
-        AcquireFailure::TooLate { .. } => "the nodes replied so late that too little of the lease's TTL remained",
+        AcquireFailure::TooLate { .. } => {
+            "the nodes replied so late that too little of the lease's TTL remained"
+        }
         AcquireFailure::Deadline => "the request deadline expired",
         AcquireFailure::Circle(_) => "the request was aborted to break a deadlock",
         AcquireFailure::Draining => "the proxy shut down",
@@ -242,12 +252,22 @@ impl RetrySchedule {
     }
 
     /// Schedules the next attempt after a failure.
-    fn on_failure(&mut self, failure: &AcquireFailure, coordinator: &Coordinator, spec: &KeyRequest) {
+    fn on_failure(
+        &mut self,
+        failure: &AcquireFailure,
+        coordinator: &Coordinator,
+        spec: &KeyRequest,
+    ) {
         self.failures += 1;
         let failures = if self.one_first == 0 { self.failures } else { self.one_first };
         self.not_before = None;
         self.retry_in(
-            pause(failure, failures, coordinator.receives_all_releases(&spec.name), coordinator.env.random()),
+            pause(
+                failure,
+                failures,
+                coordinator.receives_all_releases(&spec.name),
+                coordinator.env.random(),
+            ),
             coordinator,
         );
         if !matches!(failure, AcquireFailure::Contended { .. }) {
@@ -271,7 +291,11 @@ impl RetrySchedule {
     ///
     /// After a failure, attempts ask one node first to avoid split votes (protocol section 3).
     fn next_order(&mut self) -> FanOutOrder {
-        self.one_first = if self.failures == 0 { 0 } else { (self.one_first + 1) % (MAX_ONE_FIRST_ATTEMPTS + 1) };
+        self.one_first = if self.failures == 0 {
+            0
+        } else {
+            (self.one_first + 1) % (MAX_ONE_FIRST_ATTEMPTS + 1)
+        };
         if self.one_first == 0 { FanOutOrder::AllAtOnce } else { FanOutOrder::OneFirst }
     }
 }
@@ -284,7 +308,8 @@ fn pause(failure: &AcquireFailure, failures: u32, is_subscribed: bool, random: u
         AcquireFailure::Contended { retry_after, settled, .. } => {
             // Poll slowly only if a quorum reported the holder. One node's refusal shows little
             // about the others, and a split vote publishes no release.
-            let delay = if *settled && is_subscribed { FALLBACK_POLL } else { RETRY }.delay(failures, random);
+            let delay = if *settled && is_subscribed { FALLBACK_POLL } else { RETRY }
+                .delay(failures, random);
             delay.min(*retry_after + Duration::from_millis(1))
         }
         _ => RETRY.delay(failures, random),
@@ -346,7 +371,8 @@ fn next(
         }
         WakeReason::RemoteRelease { from_first_node: at_the_first, after_others } => {
             let at_once = at_the_first && !after_others;
-            let delay = if at_once { Duration::ZERO } else { RELEASE_PROPAGATION_DELAY.delay(1, random()) };
+            let delay =
+                if at_once { Duration::ZERO } else { RELEASE_PROPAGATION_DELAY.delay(1, random()) };
             schedule.failures = schedule.failures.max(1);
             schedule.retry_within(delay, coordinator);
             (Some(WakeCause::Told), None)
@@ -384,7 +410,12 @@ fn next(
 /// attempt would fail.
 ///
 /// Called when the waiter has just reached the head of the queue.
-fn reuse_last_refusal(coordinator: &Coordinator, spec: &KeyRequest, line: &WaitQueueGuard, schedule: &mut RetrySchedule) {
+fn reuse_last_refusal(
+    coordinator: &Coordinator,
+    spec: &KeyRequest,
+    line: &WaitQueueGuard,
+    schedule: &mut RetrySchedule,
+) {
     if schedule.next_try.is_none()
         && !schedule.is_over(coordinator)
         && let Some(refusal) = line.last_refusal().filter(|refusal| refusal.applies_to(spec))
@@ -420,7 +451,14 @@ mod tests {
     use super::*;
 
     fn contended(settled: bool, retry_after: Duration) -> AcquireFailure {
-        AcquireFailure::Contended { owner: None, retry_after, settled, sharers: 0, line: QueuePosition::default(), name: None }
+        AcquireFailure::Contended {
+            owner: None,
+            retry_after,
+            settled,
+            sharers: 0,
+            line: QueuePosition::default(),
+            name: None,
+        }
     }
 
     #[test]
@@ -432,7 +470,11 @@ mod tests {
             // After a split vote or a single node's refusal, no release may ever be published.
             assert!(pause(&contended(false, long), 1, true, random) <= ms(10));
             assert!(pause(&contended(true, long), 1, false, random) <= ms(10));
-            assert_eq!(pause(&contended(true, ms(3)), 9, true, random), ms(4), "the pause is capped at the lease's expiry");
+            assert_eq!(
+                pause(&contended(true, ms(3)), 9, true, random),
+                ms(4),
+                "the pause is capped at the lease's expiry"
+            );
             assert!(pause(&AcquireFailure::Draining, 9, true, random) <= ms(250));
         }
     }

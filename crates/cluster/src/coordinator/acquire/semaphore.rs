@@ -28,12 +28,21 @@ const MAX_SLOT_ATTEMPTS: u32 = 4;
 ///
 /// With a request ID the arbitrary choice is deterministic, so a duplicate request meets its own
 /// value.
-pub(super) fn first_slot(coordinator: &Coordinator, spec: &KeyRequest, freed: Option<u32>) -> LockName {
+pub(super) fn first_slot(
+    coordinator: &Coordinator,
+    spec: &KeyRequest,
+    freed: Option<u32>,
+) -> LockName {
     if spec.slots == 1 {
         return spec.name.clone();
     }
-    let any = || request_hash(spec).map_or_else(|| coordinator.env.random(), |hash| hash as u64) % u64::from(spec.slots);
-    let known = freed.filter(|slot| *slot < spec.slots).or_else(|| coordinator.wait_queues.take_spare(&spec.name, spec.slots));
+    let any = || {
+        request_hash(spec).map_or_else(|| coordinator.env.random(), |hash| hash as u64)
+            % u64::from(spec.slots)
+    };
+    let known = freed
+        .filter(|slot| *slot < spec.slots)
+        .or_else(|| coordinator.wait_queues.take_spare(&spec.name, spec.slots));
     // The cast is lossless: the value is below `spec.slots`.
     slot_name(&spec.name, known.unwrap_or_else(|| any() as u32))
 }
@@ -46,7 +55,8 @@ pub(super) async fn reclaim_previous_slot(
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Grant> {
     let SlotAvailability::Ours(slot) = query_slots(coordinator, spec).await else { return None };
-    let ballot = start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
+    let ballot =
+        start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
     match attempt::finish(coordinator, spec, ballot, answer).await {
         AttemptResult::Granted(grant) => Some(grant),
         _ => None,
@@ -91,7 +101,11 @@ async fn try_other_slots(
 ) -> AttemptResult {
     let mut result = as_one_slot(spec, result);
     for _ in 0..MAX_SLOT_ATTEMPTS {
-        let AttemptResult::Failed(AcquireFailure::Contended { settled, retry_after, .. }) = &mut result else { return result };
+        let AttemptResult::Failed(AcquireFailure::Contended { settled, retry_after, .. }) =
+            &mut result
+        else {
+            return result;
+        };
         let slot = match query_slots(coordinator, spec).await {
             SlotAvailability::Ours(slot) => slot,
             // Truncating the random number is harmless, because there are few slots.
@@ -103,8 +117,10 @@ async fn try_other_slots(
             }
             SlotAvailability::Unknown => return result,
         };
-        *ballot = start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-        result = as_one_slot(spec, attempt::finish(coordinator, spec, ballot.clone(), answer).await);
+        *ballot =
+            start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
+        result =
+            as_one_slot(spec, attempt::finish(coordinator, spec, ballot.clone(), answer).await);
     }
     result
 }

@@ -19,7 +19,9 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::grant::GrantedLocks;
-use super::request::{AcquireFailure, CallerInfo, GroupMigrationRole, KeyRequest, QueuePosition, request_hash};
+use super::request::{
+    AcquireFailure, CallerInfo, GroupMigrationRole, KeyRequest, QueuePosition, request_hash,
+};
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::token::designated_counter::{IssuedToken, TokenReceiver};
@@ -104,24 +106,35 @@ impl VoteCollector {
             HoldMode::Shared => Op::Join { key, value, ttl, waited_ms: self.waited_ms(), bucket },
         });
         let reply_to = self.with_tracing(self.clone());
-        let post = |node: NodeIndex| (node, links[node].post_acquire(op.clone(), reply_to.clone(), self.started));
+        let post = |node: NodeIndex| {
+            (node, links[node].post_acquire(op.clone(), reply_to.clone(), self.started))
+        };
         self.store_release_permits(nodes.into_iter().map(post).collect());
     }
 
     /// Returns the wait time with which a reader competes against waiting writers.
     fn waited_ms(&self) -> u64 {
-        if self.passes_writers { u32::MAX.into() } else { whole_millis(self.started - self.received + self.waited) }
+        if self.passes_writers {
+            u32::MAX.into()
+        } else {
+            whole_millis(self.started - self.received + self.waited)
+        }
     }
 
     /// Copies the lease of a migrating lock to all nodes of the lock's new group.
     ///
     /// The copy replaces the lease's previous value, `before`.
     pub(super) fn post_migration_copy(self: &Arc<Self>, before: &LockValue) {
-        let (key, value, before) = (self.coordinator.key(&self.name), self.value.clone(), before.clone());
-        let op = Op::Half { key, value, before, ttl: self.ttl, bucket: self.bucket, mode: self.mode };
+        let (key, value, before) =
+            (self.coordinator.key(&self.name), self.value.clone(), before.clone());
+        let op =
+            Op::Half { key, value, before, ttl: self.ttl, bucket: self.bucket, mode: self.mode };
         let reply_to = self.with_tracing(self.clone());
         let op = Arc::new(op);
-        self.coordinator.links.iter().for_each(|link| link.post(op.clone(), reply_to.clone(), self.started));
+        self.coordinator
+            .links
+            .iter()
+            .for_each(|link| link.post(op.clone(), reply_to.clone(), self.started));
     }
 
     pub(super) fn with_tracing(&self, reply_to: Arc<dyn ReplyHandler>) -> Arc<dyn ReplyHandler> {
@@ -202,8 +215,13 @@ impl VoteCollector {
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
             FencingTokenVerdict::Tell(nodes) => {
-                let (now, end, owner) = (self.coordinator.env.now(), minted.block_end, minted.owner.clone());
-                let acks = Arc::new(TokenBlockAckCollector { ballot: self.clone(), minted, missing: Mutex::new(nodes.len()) });
+                let (now, end, owner) =
+                    (self.coordinator.env.now(), minted.block_end, minted.owner.clone());
+                let acks = Arc::new(TokenBlockAckCollector {
+                    ballot: self.clone(),
+                    minted,
+                    missing: Mutex::new(nodes.len()),
+                });
                 for node in nodes {
                     let op = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
                     self.coordinator.links[node].post(op, acks.clone(), now);
@@ -219,7 +237,8 @@ impl VoteCollector {
             QuorumTokenStep::Token(number) => {
                 let out_of_range = || {
                     NodeErrorKind::ServerError(
-                        format!("the fencing counter value {number} is not a valid fencing token").into(),
+                        format!("the fencing counter value {number} is not a valid fencing token")
+                            .into(),
                     )
                 };
                 self.coordinator.metrics.tokens(1, number);
@@ -235,7 +254,11 @@ impl VoteCollector {
                 for (node, token) in nodes {
                     let (key, value) = (self.coordinator.key(&self.name), self.value.clone());
                     let op = Op::RaiseBucket { key, value, bucket, token };
-                    self.coordinator.links[node].post(op, Arc::new(CounterRaiseReplyHandler(self.clone())), now);
+                    self.coordinator.links[node].post(
+                        op,
+                        Arc::new(CounterRaiseReplyHandler(self.clone())),
+                        now,
+                    );
                 }
             }
         }
@@ -264,7 +287,8 @@ impl VoteCollector {
         let (releases, publish_release): (Vec<(NodeIndex, Option<QueuePermit>)>, bool) = {
             let state = &mut *self.lock();
             let nodes = state.round.give_up();
-            let releases = nodes.into_iter().map(|node| (node, state.release_permits[node].take())).collect();
+            let releases =
+                nodes.into_iter().map(|node| (node, state.release_permits[node].take())).collect();
             state.release_permits.fill_with(|| None);
             // Publish a release only if others could have seen the lock as held. Otherwise failed
             // attempts would wake each other forever.
@@ -276,7 +300,8 @@ impl VoteCollector {
         }
         let now = coordinator.env.now();
         let wake = publish_release.then(|| coordinator.wake_up());
-        let op = Arc::new(Op::release(self.mode, coordinator.key(&self.name), self.value.clone(), wake));
+        let op =
+            Arc::new(Op::release(self.mode, coordinator.key(&self.name), self.value.clone(), wake));
         let cleanup = Arc::new(RollbackReplyHandler(self.clone()));
         for (node, place) in releases {
             let (link, op, cleanup) = (&coordinator.links[node], op.clone(), cleanup.clone());
@@ -296,7 +321,8 @@ impl GrantedLocks for VoteCollector {
     }
 
     fn lock_id(&self, token: Option<Token>) -> LockId {
-        let first = || slot_of(self.name.as_str()).and_then(|(semaphore, _)| LockName::new(semaphore).ok());
+        let first =
+            || slot_of(self.name.as_str()).and_then(|(semaphore, _)| LockName::new(semaphore).ok());
         let misnamed = if mutant!("slot-is-called-like-its-semaphore") { first() } else { None };
         LockId {
             name: misnamed.unwrap_or_else(|| self.name.clone()),
@@ -312,7 +338,8 @@ impl GrantedLocks for VoteCollector {
         let id = self.lock_id(token);
         if let Some(observer) = observer {
             let now = self.coordinator.env.now();
-            let (ttl, owner, waited) = (self.ttl, self.owner.as_ref(), now.saturating_duration_since(self.received));
+            let (ttl, owner, waited) =
+                (self.ttl, self.owner.as_ref(), now.saturating_duration_since(self.received));
             let event = LeaseEvent::Granted { ttl, owner, waited, handed_over: self.is_handover() };
             self.coordinator.record_event(&id, event, now, observer);
         }
@@ -328,7 +355,14 @@ impl GrantedLocks for VoteCollector {
         let ends = self.started + self.ttl.as_duration();
         let retry_after = ends.saturating_duration_since(self.coordinator.env.now());
         let (owner, line) = (self.owner.clone(), QueuePosition::default());
-        AcquireFailure::Contended { owner, retry_after, settled: true, sharers: 0, line, name: None }
+        AcquireFailure::Contended {
+            owner,
+            retry_after,
+            settled: true,
+            sharers: 0,
+            line,
+            name: None,
+        }
     }
 
     fn abandon(&self) {
@@ -357,8 +391,13 @@ impl ReplyHandler for VoteCollector {
         let vote = metadata.and_then(|metadata| metadata.vote);
         let step = {
             let state = &mut *self.lock();
-            if let Reply::Counted { number } | Reply::HandedOver { number: Some(number), no_vote: None, .. } = reply {
-                state.counts.iter_mut().for_each(|counts| counts.record_grant(node, number, counter_proof(metadata)));
+            if let Reply::Counted { number }
+            | Reply::HandedOver { number: Some(number), no_vote: None, .. } = reply
+            {
+                state
+                    .counts
+                    .iter_mut()
+                    .for_each(|counts| counts.record_grant(node, number, counter_proof(metadata)));
             }
             state.round.record(node, reply, vote)
         };
@@ -370,7 +409,11 @@ impl ReplyHandler for VoteCollector {
 ///
 /// The proof shows that the node was allowed to vote when it updated its fencing token counter.
 fn counter_proof(metadata: Option<ReplyMetadata>) -> Option<MembershipProof> {
-    if mutant!("raise-ignores-incarnation") { Some(MembershipProof::default()) } else { metadata?.vote }
+    if mutant!("raise-ignores-incarnation") {
+        Some(MembershipProof::default())
+    } else {
+        metadata?.vote
+    }
 }
 
 /// The reply handler for a request that raises a node's fencing token counter to the token being
@@ -380,7 +423,8 @@ struct CounterRaiseReplyHandler(Arc<VoteCollector>);
 impl ReplyHandler for CounterRaiseReplyHandler {
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
         let vote = counter_proof(metadata).filter(|_| reply == Reply::Yes);
-        let count = self.0.lock().counts.as_mut().and_then(|counts| counts.record_raise(node, vote));
+        let count =
+            self.0.lock().counts.as_mut().and_then(|counts| counts.record_raise(node, vote));
         if let Some(count) = count {
             self.0.advance_quorum_counter(count);
         }
@@ -424,8 +468,12 @@ impl ReplyHandler for TokenBlockAckCollector {
         *missing = if matches!(verdict, FencingTokenVerdict::Tell(_)) { *missing - 1 } else { 0 };
         if *missing == 0 {
             drop((missing, state));
-            if matches!(verdict, FencingTokenVerdict::LeftBehind { .. }) && mutant!("later-block-fails-the-grant") {
-                return self.ballot.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError("mutant".into()))));
+            if matches!(verdict, FencingTokenVerdict::LeftBehind { .. })
+                && mutant!("later-block-fails-the-grant")
+            {
+                return self.ballot.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(
+                    "mutant".into(),
+                ))));
             }
             self.ballot.validate_token(self.minted.clone());
         }
@@ -457,7 +505,8 @@ pub(crate) fn prepare(
     round: AcquireRound,
     handovers: u32,
 ) -> Arc<VoteCollector> {
-    let bucket = matches!(coordinator.counter, FencingCounter::Quorum).then(|| bucket(slot.as_str()));
+    let bucket =
+        matches!(coordinator.counter, FencingCounter::Quorum).then(|| bucket(slot.as_str()));
     let no_places = || std::iter::repeat_with(|| None).take(coordinator.links.len()).collect();
     Arc::new_cyclic(|this| VoteCollector {
         name: slot,
@@ -465,9 +514,11 @@ pub(crate) fn prepare(
         owner: spec.owner.clone(),
         value: match &spec.half {
             GroupMigrationRole::Second(value) => value.clone(),
-            GroupMigrationRole::Whole | GroupMigrationRole::First => {
-                LockValue::with_head(nonce(coordinator, spec), request_key(coordinator, spec), spec.owner.as_ref())
-            }
+            GroupMigrationRole::Whole | GroupMigrationRole::First => LockValue::with_head(
+                nonce(coordinator, spec),
+                request_key(coordinator, spec),
+                spec.owner.as_ref(),
+            ),
         },
         ttl: spec.ttl,
         min_validity_ms: spec.min_validity_ms,
@@ -503,7 +554,9 @@ pub(super) fn whole_millis(duration: Duration) -> u64 {
 fn nonce(coordinator: &Coordinator, spec: &KeyRequest) -> u128 {
     match spec.lease_key {
         // Later attempts get later versions, so that a resync never prefers a failed attempt.
-        Some(lease_key) => lease_key.nonce(coordinator.next_try_number.fetch_add(1, Ordering::Relaxed) as u32),
+        Some(lease_key) => {
+            lease_key.nonce(coordinator.next_try_number.fetch_add(1, Ordering::Relaxed) as u32)
+        }
         None => coordinator.env.secret(),
     }
 }

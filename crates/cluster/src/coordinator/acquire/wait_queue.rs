@@ -197,7 +197,11 @@ pub(crate) struct LocalWaitQueues {
 
 impl LocalWaitQueues {
     pub(crate) fn new(max_waiters: usize, now: Instant) -> Self {
-        Self { queues: Mutex::new(WaitQueues::new(max_waiters)), epoch: now, holding: AtomicUsize::new(0) }
+        Self {
+            queues: Mutex::new(WaitQueues::new(max_waiters)),
+            epoch: now,
+            holding: AtomicUsize::new(0),
+        }
     }
 
     pub(super) fn queues(&self) -> MutexGuard<'_, WaitQueues<Arc<Waiter>, LastAcquireFailure>> {
@@ -208,11 +212,17 @@ impl LocalWaitQueues {
     ///
     /// `limit_reached` means that local waiters have received the lock too many times in a row, so
     /// other proxies go first.
-    pub(crate) fn on_release(&self, name: &LockName, limit_reached: bool) -> ReleaseAction<Arc<Waiter>> {
+    pub(crate) fn on_release(
+        &self,
+        name: &LockName,
+        limit_reached: bool,
+    ) -> ReleaseAction<Arc<Waiter>> {
         let limit_reached = limit_reached && !mutant!("handovers-without-limit");
         let mut lines = self.queues();
         let (mut next, mut slot) = (lines.on_release(name, 0, limit_reached), 0);
-        if let (ReleaseAction::Empty, Some((semaphore, of_it))) = (&next, semaphore_of(&lines, name)) {
+        if let (ReleaseAction::Empty, Some((semaphore, of_it))) =
+            (&next, semaphore_of(&lines, name))
+        {
             (next, slot) = (lines.on_release(&semaphore, of_it, limit_reached), of_it);
         }
         if let ReleaseAction::Yields(recipient) = &next {
@@ -234,9 +244,11 @@ impl LocalWaitQueues {
 
     /// Ends the waits for `name` that belong to earlier attempts of a request.
     pub(super) fn abandon(&self, name: &LockName, (id, attempt): &(Vec<u8>, u32)) {
-        let is_earlier =
-            |waiter: &&Arc<Waiter>| waiter.spec.request.as_ref().is_some_and(|other| other.0 == *id && other.1 < *attempt);
-        let earlier: Vec<Arc<Waiter>> = self.queues().waiters(name).filter(is_earlier).cloned().collect();
+        let is_earlier = |waiter: &&Arc<Waiter>| {
+            waiter.spec.request.as_ref().is_some_and(|other| other.0 == *id && other.1 < *attempt)
+        };
+        let earlier: Vec<Arc<Waiter>> =
+            self.queues().waiters(name).filter(is_earlier).cloned().collect();
         for waiter in earlier {
             waiter.wake_state().is_abandoned = true;
             waiter.woken.notify_one();
@@ -314,7 +326,10 @@ impl LocalWaitQueues {
 /// Splits the lock name of a semaphore slot into the semaphore's name and the slot index.
 ///
 /// Returns `None` without parsing if the wait queues are idle.
-fn semaphore_of(lines: &WaitQueues<Arc<Waiter>, LastAcquireFailure>, name: &LockName) -> Option<(LockName, u32)> {
+fn semaphore_of(
+    lines: &WaitQueues<Arc<Waiter>, LastAcquireFailure>,
+    name: &LockName,
+) -> Option<(LockName, u32)> {
     if lines.is_idle() {
         return None;
     }
@@ -347,14 +362,23 @@ pub(crate) struct WaitQueueGuard {
 impl WaitQueueGuard {
     /// Joins the wait queue for `spec.name`, behind all callers that have waited longer. Fails if the
     /// queue is full.
-    pub(crate) fn join(coordinator: &Arc<Coordinator>, spec: &KeyRequest) -> Result<Self, QueueFull> {
-        let waiter = Arc::new(Waiter { spec: spec.clone(), woken: Notify::new(), wake_state: Mutex::default() });
+    pub(crate) fn join(
+        coordinator: &Arc<Coordinator>,
+        spec: &KeyRequest,
+    ) -> Result<Self, QueueFull> {
+        let waiter = Arc::new(Waiter {
+            spec: spec.clone(),
+            woken: Notify::new(),
+            wake_state: Mutex::default(),
+        });
         let (ticket, is_first) = {
             let mut lines = coordinator.wait_queues.queues();
             let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap_or(i64::MAX);
             let since_us =
-                micros(coordinator.now().saturating_duration_since(coordinator.wait_queues.epoch)) - micros(spec.waited);
-            let ticket = lines.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
+                micros(coordinator.now().saturating_duration_since(coordinator.wait_queues.epoch))
+                    - micros(spec.waited);
+            let ticket =
+                lines.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
             (ticket, lines.len(&spec.name) == 1)
         };
         if !spec.about.holds.is_empty() {
@@ -402,7 +426,11 @@ impl WaitQueueGuard {
     /// Skips slots that another waiter is taking, and marks this waiter as having an attempt in
     /// flight.
     pub(crate) fn try_spare(&self) -> Option<u32> {
-        if self.waiter.spec.slots > 1 { self.queues().try_spare(self.name(), self.ticket) } else { None }
+        if self.waiter.spec.slots > 1 {
+            self.queues().try_spare(self.name(), self.ticket)
+        } else {
+            None
+        }
     }
 
     /// Takes the detected deadlock, if this waiter's request was chosen to fail in order to break
@@ -445,9 +473,15 @@ impl WaitQueueGuard {
     /// Contention and quorum failures are stored for later waiters. Other failures are specific to
     /// this request.
     pub(crate) fn failed(&self, failure: &AcquireFailure) {
-        let is_news = matches!(failure, AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_));
+        let is_news =
+            matches!(failure, AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_));
         let AcquireSpec { slots, mode, .. } = *self.waiter.spec;
-        let news = is_news.then(|| LastAcquireFailure { failure: failure.clone(), slots, mode, at: self.coordinator.now() });
+        let news = is_news.then(|| LastAcquireFailure {
+            failure: failure.clone(),
+            slots,
+            mode,
+            at: self.coordinator.now(),
+        });
         self.queues().on_failure(self.name(), self.ticket, news);
     }
 
@@ -459,7 +493,12 @@ impl WaitQueueGuard {
         let (waiting, at) = (&self.coordinator.wait_queues, self.coordinator.now());
         let AcquireSpec { slots, mode, .. } = *self.waiter.spec;
         let keeps_others_out = slots == 1 && mode == HoldMode::Alone;
-        let news = keeps_others_out.then(|| LastAcquireFailure { failure: grant.contention_error(), slots, mode, at });
+        let news = keeps_others_out.then(|| LastAcquireFailure {
+            failure: grant.contention_error(),
+            slots,
+            mode,
+            at,
+        });
         self.queues().on_grant(self.name(), self.ticket, news, at - waiting.epoch);
     }
 }
@@ -502,12 +541,20 @@ mod tests {
     #[test]
     fn with_three_proxies_the_ones_that_were_skipped_go_first() {
         let mut heard = RemoteReleaseTracker::default();
-        assert!(heard.record("b.1") && !heard.record("b.1"), "every node publishes the same release");
+        assert!(
+            heard.record("b.1") && !heard.record("b.1"),
+            "every node publishes the same release"
+        );
         assert!(!heard.should_yield(), "only one other proxy competes");
-        let mut heard = RemoteReleaseTracker { proxies: heard.proxies, ..RemoteReleaseTracker::default() };
+        let mut heard =
+            RemoteReleaseTracker { proxies: heard.proxies, ..RemoteReleaseTracker::default() };
         assert!(heard.record("c.1") && heard.should_yield(), "proxy b has waited longer");
         assert!(heard.record("b.2") && !heard.should_yield(), "this proxy was skipped once");
-        let mut heard = RemoteReleaseTracker { proxies: heard.proxies, ..RemoteReleaseTracker::default() };
-        assert!(heard.record("b.3") && heard.should_yield(), "the other proxies are known from earlier releases");
+        let mut heard =
+            RemoteReleaseTracker { proxies: heard.proxies, ..RemoteReleaseTracker::default() };
+        assert!(
+            heard.record("b.3") && heard.should_yield(),
+            "the other proxies are known from earlier releases"
+        );
     }
 }

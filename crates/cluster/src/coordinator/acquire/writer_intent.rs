@@ -49,7 +49,10 @@ impl<'a> WaitingWriterMarker<'a> {
         let is_exclusive = self.spec.mode == HoldMode::Alone && self.spec.slots == 1;
         match &self.marker {
             None if *sharers > 0 && is_exclusive && !mutant!("nobody-goes-first") => {
-                self.marker = Some((format!("{:016x}", self.coordinator.env.random()).into(), self.coordinator.now()));
+                self.marker = Some((
+                    format!("{:016x}", self.coordinator.env.random()).into(),
+                    self.coordinator.now(),
+                ));
                 self.refresh();
             }
             Some(_) if *sharers == 0 => self.clear(),
@@ -80,7 +83,8 @@ impl<'a> WaitingWriterMarker<'a> {
 
     fn post(&self, waiter_id: &Arc<str>, ttl: Duration) {
         let now = self.coordinator.now();
-        let (key, waited_ms) = (self.coordinator.key(&self.spec.name), whole_millis(self.spec.total_wait(now)));
+        let (key, waited_ms) =
+            (self.coordinator.key(&self.spec.name), whole_millis(self.spec.total_wait(now)));
         let op = Op::GoFirst { key, who: waiter_id.clone(), waited_ms, ms: whole_millis(ttl) };
         self.coordinator.broadcast(&Arc::new(DiscardReplyHandler), now, op);
     }

@@ -12,7 +12,9 @@ use redlockd_engine::lease::LockValue;
 /// the lease. Releases also run first within a batch. A repair sent then would leave the key in
 /// place until its TTL ends.
 #[derive(Default)]
-pub(in crate::coordinator) struct InFlightRenewals(Mutex<BTreeMap<LockValue, InFlightRenewalCount>>);
+pub(in crate::coordinator) struct InFlightRenewals(
+    Mutex<BTreeMap<LockValue, InFlightRenewalCount>>,
+);
 
 struct InFlightRenewalCount {
     renewals: usize,
@@ -25,7 +27,10 @@ impl InFlightRenewals {
     }
 
     pub(super) fn begin(&self, value: &LockValue) {
-        self.in_flight().entry(value.clone()).or_insert(InFlightRenewalCount { renewals: 0, released: false }).renewals += 1;
+        self.in_flight()
+            .entry(value.clone())
+            .or_insert(InFlightRenewalCount { renewals: 0, released: false })
+            .renewals += 1;
     }
 
     pub(super) fn end(&self, value: &LockValue) {

@@ -8,7 +8,8 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use redlockd_engine::lease::{HoldMode, LockValue};
 use redlockd_engine::lease_machine::{
-    Action, GroupRole, KeyMachine, LeaseEntry, LeaseOperation, NodeRequest, NodeResponse, Outcome, Step, Verdict,
+    Action, GroupRole, KeyMachine, LeaseEntry, LeaseOperation, NodeRequest, NodeResponse, Outcome,
+    Step, Verdict,
 };
 use redlockd_engine::quorum::NodeIndex;
 use redlockd_engine::reply::Reply;
@@ -119,19 +120,30 @@ fn has_quorum_or_verdict(machine: &KeyMachine) -> bool {
 impl KeyDriver {
     /// Sends the first requests of `operation` for the single-key lock ID `id`.
     pub(super) fn start(id: LockId, operation: LeaseOperation, groups: KeyGroups<'_>) -> Arc<Self> {
-        let KeyGroups { serving, destination, is_migrating, may_receive_copies, is_applied, uses_previous_list } = groups;
+        let KeyGroups {
+            serving,
+            destination,
+            is_migrating,
+            may_receive_copies,
+            is_applied,
+            uses_previous_list,
+        } = groups;
         if operation.ttl().is_some() {
             serving.renewals.begin(operation.new_value(&id.value));
         } else if operation.ends_lease() {
             serving.renewals.mark_released(&id.value);
         }
-        let handovers = (operation.ends_lease() || matches!(operation, LeaseOperation::Downgrade(_)))
-            .then(|| serving.lease_cache.remove(&id))
-            .flatten();
+        let handovers = (operation.ends_lease()
+            || matches!(operation, LeaseOperation::Downgrade(_)))
+        .then(|| serving.lease_cache.remove(&id))
+        .flatten();
         let entry = LeaseEntry {
             value: id.value.clone(),
             mode: id.mode,
-            serving: uses_previous_list.then(|| serving.previous_quorum()).flatten().unwrap_or_else(|| serving.quorum()),
+            serving: uses_previous_list
+                .then(|| serving.previous_quorum())
+                .flatten()
+                .unwrap_or_else(|| serving.quorum()),
             destination: destination.map(|group| group.quorum()),
             may_receive_copies,
         };
@@ -149,7 +161,12 @@ impl KeyDriver {
             destination: destination.cloned(),
             is_migrating,
             trace: Trace::current(),
-            state: Mutex::new(DriverState { machine, yielding: None, others_wait: false, is_deleted_in_destination: false }),
+            state: Mutex::new(DriverState {
+                machine,
+                yielding: None,
+                others_wait: false,
+                is_deleted_in_destination: false,
+            }),
             applied: Notify::new(),
             finished: Notify::new(),
             this: this.clone(),
@@ -199,12 +216,17 @@ impl KeyDriver {
     pub(super) fn applied_in(&self) -> Option<Arc<Coordinator>> {
         let state = self.state.lock();
         // An operation without its tombstone is undecided, although a quorum has applied it.
-        let is_undecided =
-            state.machine.verdict().is_some_and(|verdict| verdict.outcome == Outcome::Undecided(GroupRole::Serving));
+        let is_undecided = state
+            .machine
+            .verdict()
+            .is_some_and(|verdict| verdict.outcome == Outcome::Undecided(GroupRole::Serving));
         if state.machine.is_applied() && !is_undecided {
             return Some(self.serving.clone());
         }
-        let has_quorum = state.machine.verdict().is_some_and(|verdict| matches!(verdict.outcome, Outcome::NotHeld(_)));
+        let has_quorum = state
+            .machine
+            .verdict()
+            .is_some_and(|verdict| matches!(verdict.outcome, Outcome::NotHeld(_)));
         self.destination.clone().filter(|_| has_quorum && state.is_deleted_in_destination)
     }
 
@@ -212,13 +234,18 @@ impl KeyDriver {
     pub(super) fn no_quorum(&self, role: GroupRole) -> NoQuorum {
         let mut error = self.group(role).no_quorum(self.inspect(KeyMachine::report));
         if role == GroupRole::Destination {
-            error.nodes.iter_mut().for_each(|node| node.said.push_str(" (in the destination group of a running migration)"));
+            error.nodes.iter_mut().for_each(|node| {
+                node.said.push_str(" (in the destination group of a running migration)")
+            });
         }
         error
     }
 
     fn group(&self, role: GroupRole) -> &Arc<Coordinator> {
-        self.destination.as_ref().filter(|_| role == GroupRole::Destination).unwrap_or(&self.serving)
+        self.destination
+            .as_ref()
+            .filter(|_| role == GroupRole::Destination)
+            .unwrap_or(&self.serving)
     }
 
     fn record(&self, step: Step, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
@@ -226,11 +253,17 @@ impl KeyDriver {
         if state.yielding.is_some() && step == Step::Primary {
             state.others_wait |= self.notified_other_proxies(node, &reply);
         }
-        if step == Step::Destination && matches!(state.machine.operation(), LeaseOperation::Release(_)) {
+        if step == Step::Destination
+            && matches!(state.machine.operation(), LeaseOperation::Release(_))
+        {
             state.is_deleted_in_destination |= matches!(reply, Reply::Yes | Reply::Released { .. });
         }
-        let (was_finished, had_quorum) = (state.machine.verdict().is_some(), has_quorum_or_verdict(&state.machine));
-        let (proof, node_us) = (metadata.and_then(|metadata| metadata.vote), metadata.map(|metadata| metadata.time.micros));
+        let (was_finished, had_quorum) =
+            (state.machine.verdict().is_some(), has_quorum_or_verdict(&state.machine));
+        let (proof, node_us) = (
+            metadata.and_then(|metadata| metadata.vote),
+            metadata.map(|metadata| metadata.time.micros),
+        );
         state.machine.record(step, NodeResponse { node, reply, proof, node_us }, &mut actions);
         let is_finishing = !was_finished && state.machine.verdict().is_some();
         let has_new_quorum = !had_quorum && has_quorum_or_verdict(&state.machine);
@@ -252,7 +285,11 @@ impl KeyDriver {
 
     /// Returns whether the release notification on `node` may have reached another proxy.
     fn notified_other_proxies(&self, node: NodeIndex, reply: &Reply) -> bool {
-        let is_subscribed = || self.serving.links[node].subscription().is_subscribed(self.serving.wake_channel(&self.id.name));
+        let is_subscribed = || {
+            self.serving.links[node]
+                .subscription()
+                .is_subscribed(self.serving.wake_channel(&self.id.name))
+        };
         match reply {
             Reply::Released { heard: Some(heard) } => *heard > u32::from(is_subscribed()),
             // The subscriber count is unknown, so assume that other proxies are waiting.
@@ -268,31 +305,53 @@ impl KeyDriver {
                 let Some(this) = self.this.upgrade() else { return };
                 self.send(step.group(), &Arc::new(StepHandler(this, step)), request);
             }
-            Action::Notify(role, request) => self.send(role, &Arc::new(DiscardReplyHandler), request),
+            Action::Notify(role, request) => {
+                self.send(role, &Arc::new(DiscardReplyHandler), request)
+            }
             Action::Repair { node, mode, ends_at_us } => {
                 let value = self.inspect(KeyMachine::new_value);
-                let op = Op::repair(mode, self.key.clone(), value.clone(), NodeTimestamp { micros: ends_at_us });
-                let post = || self.serving.links[node].post(op, Arc::new(DiscardReplyHandler), self.serving.now());
+                let op = Op::repair(
+                    mode,
+                    self.key.clone(),
+                    value.clone(),
+                    NodeTimestamp { micros: ends_at_us },
+                );
+                let post = || {
+                    self.serving.links[node].post(
+                        op,
+                        Arc::new(DiscardReplyHandler),
+                        self.serving.now(),
+                    )
+                };
                 self.serving.renewals.unless_released(&value, post);
             }
             Action::WakeWaiters => self.serving.wait_queues.on_freed(&self.id.name),
         }
     }
 
-    fn send(&self, role: GroupRole, reply_to: &Arc<impl ReplyHandler + 'static>, request: NodeRequest) {
+    fn send(
+        &self,
+        role: GroupRole,
+        reply_to: &Arc<impl ReplyHandler + 'static>,
+        request: NodeRequest,
+    ) {
         let group = self.group(role);
-        let key = if role == GroupRole::Serving { self.key.clone() } else { group.key(&self.id.name) };
+        let key =
+            if role == GroupRole::Serving { self.key.clone() } else { group.key(&self.id.name) };
         group.broadcast_traced(&self.trace, reply_to, group.now(), self.to_op(request, group, key));
     }
 
     fn to_op(&self, request: NodeRequest, group: &Coordinator, key: Key) -> Op {
-        let (value, new) = (self.id.value.clone(), || -> LockValue { self.inspect(KeyMachine::new_value) });
+        let (value, new) =
+            (self.id.value.clone(), || -> LockValue { self.inspect(KeyMachine::new_value) });
         match request {
             NodeRequest::Check => Op::Check { key, value },
             NodeRequest::Renew(ttl) => Op::renew(HoldMode::Alone, key, value, ttl),
             NodeRequest::RenewShared(ttl) => Op::renew(HoldMode::Shared, key, value, ttl),
             NodeRequest::Adopt(mode, ttl) => Op::adopt(mode, key, value, new(), ttl),
-            NodeRequest::Copy(mode, ttl) => Op::Half { key, value: new(), before: value, ttl, bucket: None, mode },
+            NodeRequest::Copy(mode, ttl) => {
+                Op::Half { key, value: new(), before: value, ttl, bucket: None, mode }
+            }
             NodeRequest::Revoke => Op::Revoke { key, old: value, new: new() },
             NodeRequest::Release => Op::release(HoldMode::Alone, key, value, Some(group.wake_up())),
             NodeRequest::Leave => Op::release(HoldMode::Shared, key, value, Some(group.wake_up())),
@@ -308,9 +367,13 @@ impl KeyDriver {
     fn release_or_hand_over(self: &Arc<Self>, handovers: Option<u32>) {
         let (coordinator, LockId { name, value, .. }) = (&self.serving, &self.id);
         let handovers = handovers.unwrap_or_else(|| coordinator.random_handover_count());
-        let heads = match coordinator.wait_queues.on_release(name, handovers >= coordinator.settings.handover_limit) {
+        let heads = match coordinator
+            .wait_queues
+            .on_release(name, handovers >= coordinator.settings.handover_limit)
+        {
             ReleaseAction::Heir(recipient) => {
-                let attempt = hand_over(coordinator, &recipient.spec, (name, value), handovers + 1, self);
+                let attempt =
+                    hand_over(coordinator, &recipient.spec, (name, value), handovers + 1, self);
                 return wait_queue::deliver_handover(&recipient, attempt);
             }
             ReleaseAction::Yields(head) => {

@@ -144,10 +144,24 @@ impl Coordinator {
         let adopted = |key: &LockId| {
             // The cast is lossless, because the limit is below 2^64.
             let try_number = (self.env.secret() % ADOPTION_TRY_LIMIT) as u64;
-            let value = key.value.adopted(AcquireAttemptId { request: adoption_request_hash(&key.value), attempt, try_number });
-            LockId { value: if mutant!("adoption-keeps-the-old-value") { key.value.clone() } else { value }, ..key.clone() }
+            let value = key.value.adopted(AcquireAttemptId {
+                request: adoption_request_hash(&key.value),
+                attempt,
+                try_number,
+            });
+            LockId {
+                value: if mutant!("adoption-keeps-the-old-value") {
+                    key.value.clone()
+                } else {
+                    value
+                },
+                ..key.clone()
+            }
         };
-        let new = old.parts().map_or_else(|| adopted(&old), |keys| old.with_parts(keys.iter().map(adopted).collect()));
+        let new = old.parts().map_or_else(
+            || adopted(&old),
+            |keys| old.with_parts(keys.iter().map(adopted).collect()),
+        );
         LeaseAdoption { old, new, ttl }
     }
 
@@ -158,7 +172,11 @@ impl Coordinator {
 
     /// Releases a lease but keeps the lock unavailable to other callers for `keep_for`. The lock
     /// never stays unavailable past the lease's original expiry.
-    pub async fn release_and_keep(self: &Arc<Self>, id: &LockId, keep_for: Duration) -> Result<ReleaseOutcome, NoQuorum> {
+    pub async fn release_and_keep(
+        self: &Arc<Self>,
+        id: &LockId,
+        keep_for: Duration,
+    ) -> Result<ReleaseOutcome, NoQuorum> {
         let run = self.start(id, LeaseRequest::Release(ReleasedBy::Holder, keep_for), false);
         run.release_outcome(run.verdict().await)
     }
@@ -167,7 +185,10 @@ impl Coordinator {
     ///
     /// The client may have moved to another session. If the lease was revoked before it could be
     /// adopted there, the client may still rely on it.
-    pub async fn release_unless_revoked(self: &Arc<Self>, id: &LockId) -> Result<ReleaseOutcome, NoQuorum> {
+    pub async fn release_unless_revoked(
+        self: &Arc<Self>,
+        id: &LockId,
+    ) -> Result<ReleaseOutcome, NoQuorum> {
         let run = self.start(id, LeaseRequest::Release(ReleasedBy::Session, Duration::ZERO), false);
         run.release_outcome(run.verdict().await)
     }
@@ -179,7 +200,12 @@ impl Coordinator {
     }
 
     /// Starts a request whose keys are all in this group.
-    pub(crate) fn start(self: &Arc<Self>, id: &LockId, request: LeaseRequest<'_>, is_migrating: bool) -> LeaseRun {
+    pub(crate) fn start(
+        self: &Arc<Self>,
+        id: &LockId,
+        request: LeaseRequest<'_>,
+        is_migrating: bool,
+    ) -> LeaseRun {
         LeaseRun::start(id, request, |_| KeyGroups { is_migrating, ..KeyGroups::only(self) })
     }
 
@@ -202,7 +228,10 @@ impl Coordinator {
 
     /// Returns the stored `max_ttl` in milliseconds.
     fn max_ttl_ms(&self) -> u64 {
-        self.links.first().and_then(|link| link.stored_max_ttl()).map_or(Ttl::LONGEST.as_millis(), ceil_millis)
+        self.links
+            .first()
+            .and_then(|link| link.stored_max_ttl())
+            .map_or(Ttl::LONGEST.as_millis(), ceil_millis)
     }
 
     /// Builds the operation that stores a tombstone for `value` under the Redis key `key`.
@@ -210,7 +239,11 @@ impl Coordinator {
     /// A leftover copy lasts for up to the longest lease, and a renewal that was in flight can extend
     /// it once. The tombstone lasts for both.
     pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
-        Op::add_tombstones(kind.member(&key, value).into(), 2 * ceil_millis(self.longest_lease()), pack([&key]))
+        Op::add_tombstones(
+            kind.member(&key, value).into(),
+            2 * ceil_millis(self.longest_lease()),
+            pack([&key]),
+        )
     }
 }
 

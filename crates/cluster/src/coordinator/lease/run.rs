@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::lease_machine::{KeyMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict};
+use redlockd_engine::lease_machine::{
+    KeyMachine, LeaseOperation, Loss, Outcome, ReleasedBy, Verdict,
+};
 use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::{self, RequestTimeSpent, ceil_millis};
@@ -41,7 +43,13 @@ impl LeaseRequest<'_> {
     }
 
     /// Returns the operation for `key`, which is key number `index` of `lease`.
-    fn operation(self, lease: &LockId, index: usize, key: &LockId, group: &Coordinator) -> LeaseOperation {
+    fn operation(
+        self,
+        lease: &LockId,
+        index: usize,
+        key: &LockId,
+        group: &Coordinator,
+    ) -> LeaseOperation {
         match self {
             Self::Check => LeaseOperation::Check,
             Self::Renew(ttl) => LeaseOperation::Renew(ttl),
@@ -53,9 +61,13 @@ impl LeaseRequest<'_> {
             Self::Revoke => LeaseOperation::Revoke,
             Self::Delete => LeaseOperation::Delete,
             // Only the requested name gets the minimum hold. Its ancestors are released.
-            Self::Release(_, hold) if !hold.is_zero() && key.mode == HoldMode::Alone && key.name == lease.name => {
+            Self::Release(_, hold)
+                if !hold.is_zero() && key.mode == HoldMode::Alone && key.name == lease.name =>
+            {
                 let ms = ceil_millis(hold);
-                LeaseOperation::MinimumHold(ms + if mutant!("kept-without-drift") { 0 } else { group.drift().drift_ms(ms) })
+                LeaseOperation::MinimumHold(
+                    ms + if mutant!("kept-without-drift") { 0 } else { group.drift().drift_ms(ms) },
+                )
             }
             Self::Release(by, _) => LeaseOperation::Release(by),
         }
@@ -73,7 +85,11 @@ pub(crate) struct LeaseRun {
 
 impl LeaseRun {
     /// Starts `request`. `groups_of` returns the groups that store the key with a given index.
-    pub(crate) fn start<'a>(lease: &LockId, request: LeaseRequest<'_>, groups_of: impl Fn(usize) -> KeyGroups<'a>) -> Self {
+    pub(crate) fn start<'a>(
+        lease: &LockId,
+        request: LeaseRequest<'_>,
+        groups_of: impl Fn(usize) -> KeyGroups<'a>,
+    ) -> Self {
         let serving = groups_of(0).serving;
         let (started, suspend_count) = (serving.now(), serving.suspend_count());
         let start = |(index, key): (usize, LockId)| {
@@ -114,7 +130,8 @@ impl LeaseRun {
     async fn combined_verdict(&self) -> Verdict {
         let mut verdict = self.first.verdict().await;
         for key in &self.rest {
-            verdict = verdict.and(key.verdict().await, key.inspect(|machine| machine.operation().ends_lease()));
+            verdict = verdict
+                .and(key.verdict().await, key.inspect(|machine| machine.operation().ends_lease()));
         }
         verdict
     }
@@ -126,9 +143,12 @@ impl LeaseRun {
 
     /// Returns whether the request found the lease, or the replies that left this undecided.
     pub(crate) fn is_held(&self, verdict: Verdict) -> Result<bool, NoQuorum> {
-        let Outcome::Undecided(role) = verdict.outcome else { return Ok(verdict.outcome == Outcome::Held) };
-        let is_cause =
-            |key: &&Arc<KeyDriver>| key.inspect(KeyMachine::verdict).is_some_and(|own| own.outcome == verdict.outcome);
+        let Outcome::Undecided(role) = verdict.outcome else {
+            return Ok(verdict.outcome == Outcome::Held);
+        };
+        let is_cause = |key: &&Arc<KeyDriver>| {
+            key.inspect(KeyMachine::verdict).is_some_and(|own| own.outcome == verdict.outcome)
+        };
         Err(self.keys().find(is_cause).unwrap_or(&self.first).no_quorum(role))
     }
 
@@ -145,13 +165,23 @@ impl LeaseRun {
     }
 
     /// Returns the response to a check, renewal, downgrade or adoption that arrived at `received`.
-    pub(crate) fn status(&self, verdict: Verdict, received: Instant) -> Result<LeaseStatus, NoQuorum> {
-        let (coordinator, ttl) = (&self.first.serving, self.first.inspect(|machine| machine.operation().ttl()));
+    pub(crate) fn status(
+        &self,
+        verdict: Verdict,
+        received: Instant,
+    ) -> Result<LeaseStatus, NoQuorum> {
+        let (coordinator, ttl) =
+            (&self.first.serving, self.first.inspect(|machine| machine.operation().ttl()));
         let now = coordinator.now();
-        let (spent, drift) = (RequestTimeSpent::between(received, self.started, now), coordinator.drift());
+        let (spent, drift) =
+            (RequestTimeSpent::between(received, self.started, now), coordinator.drift());
         let remaining = || {
             // The key of a long hold outlasts the quarantine, which protects only leases.
-            let longest_ms = if mutant!("hold-is-reported-as-validity") { u64::MAX } else { coordinator.max_ttl_ms() };
+            let longest_ms = if mutant!("hold-is-reported-as-validity") {
+                u64::MAX
+            } else {
+                coordinator.max_ttl_ms()
+            };
             verdict.left_ms.and_then(|ms| validity::remaining(ms.min(longest_ms), spent, drift))
         };
         let status = |held, validity| LeaseStatus {
@@ -160,18 +190,18 @@ impl LeaseRun {
             validity,
             served_for: now - received,
         };
-        let is_held =
-            match coordinator.suspend_count() == self.suspend_count {
-                true => self.is_held(verdict),
-                false => Err(coordinator
-                    .no_quorum_for("the reply was discarded because the proxy's host was suspended during the request")),
-            };
+        let is_held = match coordinator.suspend_count() == self.suspend_count {
+            true => self.is_held(verdict),
+            false => Err(coordinator.no_quorum_for(
+                "the reply was discarded because the proxy's host was suspended during the request",
+            )),
+        };
         let Some(ttl) = ttl else {
             let remaining = remaining();
             if is_held == Ok(true) && remaining.is_none() && verdict.destination_ms == Some(0) {
-                return Err(
-                    coordinator.no_quorum_for("the lock is migrating, and the destination group does not confirm the lease")
-                );
+                return Err(coordinator.no_quorum_for(
+                    "the lock is migrating, and the destination group does not confirm the lease",
+                ));
             }
             return is_held.map(|_| status(remaining.is_some(), remaining));
         };
@@ -191,7 +221,9 @@ impl LeaseRun {
 
     /// Returns the error for a check that found the lease, but could confirm no remaining time.
     pub(crate) fn no_time_confirmed(&self) -> NoQuorum {
-        self.first.serving.no_quorum_for("a quorum stores the lease, but for less time than the check took; retry")
+        self.first.serving.no_quorum_for(
+            "a quorum stores the lease, but for less time than the check took; retry",
+        )
     }
 
     /// Returns whether any key that the lock ID has as exclusive turned out to be downgraded.
@@ -200,18 +232,26 @@ impl LeaseRun {
     }
 
     fn on_extended(&self, key: &KeyDriver, ttl: Ttl) {
-        let (coordinator, id) = (&key.serving, LockId { value: key.inspect(KeyMachine::new_value), ..key.id.clone() });
+        let (coordinator, id) =
+            (&key.serving, LockId { value: key.inspect(KeyMachine::new_value), ..key.id.clone() });
         if !is_shared(key) {
-            let handovers = coordinator.lease_cache.handovers(&key.id).unwrap_or_else(|| coordinator.random_handover_count());
+            let handovers = coordinator
+                .lease_cache
+                .handovers(&key.id)
+                .unwrap_or_else(|| coordinator.random_handover_count());
             let ends = self.started + ttl.as_duration();
             // Do not cache a released lease, or other callers would be refused.
-            coordinator
-                .renewals
-                .unless_released(&id.value, || coordinator.cache_lease(&id, self.started, ends, handovers, None));
-        } else if key.inspect(|machine| matches!(machine.operation(), LeaseOperation::Downgrade(_))) {
+            coordinator.renewals.unless_released(&id.value, || {
+                coordinator.cache_lease(&id, self.started, ends, handovers, None)
+            });
+        } else if key.inspect(|machine| matches!(machine.operation(), LeaseOperation::Downgrade(_)))
+        {
             coordinator.wait_queues.on_freed(&id.name);
         }
-        let left_ms = key.inspect(KeyMachine::verdict).and_then(|verdict| verdict.left_ms).unwrap_or_default();
+        let left_ms = key
+            .inspect(KeyMachine::verdict)
+            .and_then(|verdict| verdict.left_ms)
+            .unwrap_or_default();
         let before = Some(&key.id.value).filter(|before| **before != id.value);
         coordinator.refresh_metadata(&id, (ttl, Duration::from_millis(left_ms)), before);
     }
@@ -245,7 +285,9 @@ impl LeaseRun {
         metrics.lease_lost(match loss {
             Loss::Revoked => LossReason::Revoked,
             Loss::Adopted => LossReason::Adopted,
-            Loss::Missing if self.keys().any(|key| is_adopted_by_older_proxy(key)) => LossReason::Adopted,
+            Loss::Missing if self.keys().any(|key| is_adopted_by_older_proxy(key)) => {
+                LossReason::Adopted
+            }
             Loss::Missing => LossReason::NotHeldByQuorum,
         });
     }
@@ -259,8 +301,12 @@ fn is_shared(key: &KeyDriver) -> bool {
 fn is_adopted_by_older_proxy(key: &KeyDriver) -> bool {
     let request = adoption_request_hash(&key.id.value);
     let value = |reply: &Reply| match reply {
-        Reply::Other(stored) => LockValue::parse(std::str::from_utf8(stored.value.as_deref()?).ok()?),
+        Reply::Other(stored) => {
+            LockValue::parse(std::str::from_utf8(stored.value.as_deref()?).ok()?)
+        }
         _ => None,
     };
-    key.inspect(|machine| machine.replies().filter_map(value).any(|value| value.is_for_request(request)))
+    key.inspect(|machine| {
+        machine.replies().filter_map(value).any(|value| value.is_for_request(request))
+    })
 }

@@ -130,13 +130,19 @@ impl NodeLockScan<'_> {
 
     /// Runs the scan to its end and adds the locks to `page`. Returns the node's vote if it had one
     /// throughout.
-    async fn fill(mut self, page: &mut NodeLockPage, started: Instant) -> Result<Option<MembershipProof>, NodeErrorKind> {
+    async fn fill(
+        mut self,
+        page: &mut NodeLockPage,
+        started: Instant,
+    ) -> Result<Option<MembershipProof>, NodeErrorKind> {
         let (mut proof, mut vote) = (ScanEligibility::default(), None);
         while let Some(step) = self.next().await? {
             vote = proof.extend(self.node, step.metadata.vote);
             let asked_ms = step.sent_ms(started);
             for (key, stored) in step.locks {
-                let Some(name) = key.strip_prefix(&*self.coordinator.settings.key_prefix) else { continue };
+                let Some(name) = key.strip_prefix(&*self.coordinator.settings.key_prefix) else {
+                    continue;
+                };
                 if !page.needs_all_holders(name, &stored) {
                     page.put(name, stored, asked_ms);
                     continue;
@@ -157,11 +163,17 @@ impl NodeLockScan<'_> {
         let Some(from) = self.cursor.take() else { return Ok(None) };
         let step = self
             .coordinator
-            .scan_step(self.node, Op::Scan { key: self.key.clone(), from, all: false }, self.retry_timeout)
+            .scan_step(
+                self.node,
+                Op::Scan { key: self.key.clone(), from, all: false },
+                self.retry_timeout,
+            )
             .await?;
         // A cursor is not valid across a server restart.
         if self.coordinator.node_run_id(self.node) != self.run_id {
-            return Err(NodeErrorKind::ConnectionLost("the node restarted while its locks were being scanned".into()));
+            return Err(NodeErrorKind::ConnectionLost(
+                "the node restarted while its locks were being scanned".into(),
+            ));
         }
         self.cursor = Some(step.next.clone()).filter(|next| **next != *"0");
         self.retry_timeout = SCAN_RETRY_TIMEOUT;
@@ -195,10 +207,17 @@ impl Coordinator {
         shard_for: impl Fn(&LockName) -> &'a Self,
     ) -> Result<LockListPage, NoQuorum> {
         let (started, empty) = (self.env.now(), NodeLockPage::new(spec).on_host(host));
-        let (pages, quorum) = self.scan_all_nodes(&empty, started, |node| self.start_scan(node, spec.prefix.as_str())).await?;
+        let (pages, quorum) = self
+            .scan_all_nodes(&empty, started, |node| self.start_scan(node, spec.prefix.as_str()))
+            .await?;
         let page = LockPage::merge(&pages, spec.size, quorum);
-        let spent = RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
-        let held = page.listed.into_iter().map(|listed| shard_for(&listed.name).listed_lock(listed, spent)).collect();
+        let spent =
+            RequestTimeSpent { elapsed: self.env.now() - started, ..RequestTimeSpent::default() };
+        let held = page
+            .listed
+            .into_iter()
+            .map(|listed| shard_for(&listed.name).listed_lock(listed, spent))
+            .collect();
         Ok(LockListPage { held, next_after: page.next_after })
     }
 
@@ -211,7 +230,13 @@ impl Coordinator {
         scan_of: impl Fn(NodeIndex) -> NodeLockScan<'a>,
     ) -> Result<(Vec<NodeLockPage>, Quorum), NoQuorum> {
         let (quorum, nodes) = (self.quorum(), 0..self.links.len());
-        let message = |node| if quorum.includes(node) { "the lock scan of this node has not finished" } else { NOT_LISTED };
+        let message = |node| {
+            if quorum.includes(node) {
+                "the lock scan of this node has not finished"
+            } else {
+                NOT_LISTED
+            }
+        };
         let mut messages: Vec<String> = nodes.map(|node| message(node).to_owned()).collect();
         let scan_node = |node| {
             let (scan, mut page) = (scan_of(node), empty.clone());
@@ -223,11 +248,16 @@ impl Coordinator {
         while let Some((node, result)) = scans.next().await {
             match result {
                 Ok((page, vote)) => {
-                    if vote.is_some() { SCAN_COMPLETED } else { SCAN_HAS_NO_VOTE }.clone_into(&mut messages[node]);
+                    if vote.is_some() { SCAN_COMPLETED } else { SCAN_HAS_NO_VOTE }
+                        .clone_into(&mut messages[node]);
                     complete.record(
                         node,
                         (),
-                        if mutant!("list-counts-non-voters") { Some(MembershipProof::default()) } else { vote },
+                        if mutant!("list-counts-non-voters") {
+                            Some(MembershipProof::default())
+                        } else {
+                            vote
+                        },
                     );
                     pages.push((node, page));
                 }
@@ -244,7 +274,10 @@ impl Coordinator {
         if !quorum.reached(voters.count()) {
             return Err(self.no_quorum(messages));
         }
-        pages.iter_mut().filter(|(node, _)| !voters.has(*node)).for_each(|(_, page)| page.mark_as_non_voting());
+        pages
+            .iter_mut()
+            .filter(|(node, _)| !voters.has(*node))
+            .for_each(|(_, page)| page.mark_as_non_voting());
         Ok((pages.into_iter().map(|(_, page)| page).collect(), quorum))
     }
 
@@ -266,14 +299,25 @@ impl Coordinator {
     }
 
     /// Runs one scan step, retrying after timeouts for up to `retry_timeout`.
-    async fn scan_step(&self, node: NodeIndex, op: Op, retry_timeout: Duration) -> Result<ScanBatch, NodeErrorKind> {
+    async fn scan_step(
+        &self,
+        node: NodeIndex,
+        op: Op,
+        retry_timeout: Duration,
+    ) -> Result<ScanBatch, NodeErrorKind> {
         let retry_until = self.env.now() + retry_timeout;
         loop {
             match self.send_paced(node, op.clone()).await {
-                (Reply::Scanned { next, locks }, Some(heard)) => return Ok(ScanBatch { next, locks, metadata: heard }),
-                (Reply::Unknown(NodeError { kind: NodeErrorKind::Timeout(_) | NodeErrorKind::Silent, .. }), _)
-                    if self.env.now() < retry_until =>
-                {
+                (Reply::Scanned { next, locks }, Some(heard)) => {
+                    return Ok(ScanBatch { next, locks, metadata: heard });
+                }
+                (
+                    Reply::Unknown(NodeError {
+                        kind: NodeErrorKind::Timeout(_) | NodeErrorKind::Silent,
+                        ..
+                    }),
+                    _,
+                ) if self.env.now() < retry_until => {
                     self.env.sleep_until(self.env.now() + SCAN_RETRY_INTERVAL).await;
                 }
                 (Reply::Unknown(NodeError { kind, .. }), _) => return Err(kind),
@@ -297,9 +341,17 @@ impl Coordinator {
         answer
     }
 
-    pub(super) fn listed_lock(&self, listed: LockListingEntry, spent: RequestTimeSpent) -> ListedLock {
+    pub(super) fn listed_lock(
+        &self,
+        listed: LockListingEntry,
+        spent: RequestTimeSpent,
+    ) -> ListedLock {
         let LockListingEntry { name, value, ends_ms, nodes, sharers } = listed;
-        let left = validity::remaining(ends_ms.unwrap_or(Ttl::LONGEST.as_millis()), spent, self.settings.drift);
+        let left = validity::remaining(
+            ends_ms.unwrap_or(Ttl::LONGEST.as_millis()),
+            spent,
+            self.settings.drift,
+        );
         ListedLock {
             lease: lease_id(&value),
             revoked: LockValue::revoked_lease(&value).is_some(),

@@ -31,16 +31,21 @@ impl Coordinator {
         started: Instant,
     ) -> Result<(Vec<LockListingEntry>, bool), NoQuorum> {
         // The size of a scan step bounds these pages.
-        let empty = NodeLockPage::new(&LockPageQuery { size: usize::MAX, ..spec.clone() }).on_host(host);
+        let empty =
+            NodeLockPage::new(&LockPageQuery { size: usize::MAX, ..spec.clone() }).on_host(host);
         let (quorum, nodes) = (self.quorum(), 0..self.links.len());
-        progress.discard_stale(&nodes.clone().map(|node| self.process_hash(node)).collect::<Vec<_>>());
-        let (mut failed, mut messages) = (NodeSet::default(), vec![SCAN_COMPLETED.to_owned(); nodes.len()]);
+        progress
+            .discard_stale(&nodes.clone().map(|node| self.process_hash(node)).collect::<Vec<_>>());
+        let (mut failed, mut messages) =
+            (NodeSet::default(), vec![SCAN_COMPLETED.to_owned(); nodes.len()]);
         let mut listed = Vec::new();
         for _ in 0..MAX_STEPS_PER_PAGE {
             if progress.is_complete(quorum) || listed.len() >= spec.size {
                 break;
             }
-            let Some((node, cursor)) = progress.next_step(quorum, failed) else { return Err(self.no_quorum(messages)) };
+            let Some((node, cursor)) = progress.next_step(quorum, failed) else {
+                return Err(self.no_quorum(messages));
+            };
             match self.advance_scan(spec, progress, node, cursor).await {
                 Ok(step) => listed.extend(self.resolve_batch(step, &empty, started).await?),
                 Err(message) => {
@@ -66,10 +71,18 @@ impl Coordinator {
     ) -> Result<ScanBatch, String> {
         let mut scan = self.start_scan(node, spec.prefix.as_str());
         if cursor != 0 {
-            (scan.cursor, scan.retry_timeout) = (Some(cursor.to_string().into()), SCAN_RETRY_TIMEOUT);
+            (scan.cursor, scan.retry_timeout) =
+                (Some(cursor.to_string().into()), SCAN_RETRY_TIMEOUT);
         }
-        let step = scan.next().await.and_then(|step| step.ok_or(NodeErrorKind::NotAwaited)).map_err(|why| why.to_string())?;
-        let next = step.next.parse().map_err(|_| format!("the server returned the invalid SCAN cursor {:?}", step.next))?;
+        let step = scan
+            .next()
+            .await
+            .and_then(|step| step.ok_or(NodeErrorKind::NotAwaited))
+            .map_err(|why| why.to_string())?;
+        let next = step
+            .next
+            .parse()
+            .map_err(|_| format!("the server returned the invalid SCAN cursor {:?}", step.next))?;
         let process = self.process_hash(node).unwrap_or_default();
         match progress.advance(self.quorum(), node, process, next, step.metadata.vote) {
             true => Ok(step),
@@ -85,7 +98,8 @@ impl Coordinator {
         started: Instant,
     ) -> Result<Vec<LockListingEntry>, NoQuorum> {
         let candidates = step.locks.into_iter().filter(|(key, stored)| {
-            key.strip_prefix(&*self.settings.key_prefix).is_some_and(|name| empty.is_candidate(name, stored))
+            key.strip_prefix(&*self.settings.key_prefix)
+                .is_some_and(|name| empty.is_candidate(name, stored))
         });
         let keys: Vec<Key> = candidates.map(|(key, _)| key).collect();
         if keys.is_empty() {
@@ -96,7 +110,8 @@ impl Coordinator {
         let (pages, quorum) = match self.scan_all_nodes(empty, started, read).await {
             Ok(scanned) => scanned,
             Err(_) => {
-                let retrying = |node| NodeLockScan { retry_timeout: SCAN_RETRY_TIMEOUT, ..read(node) };
+                let retrying =
+                    |node| NodeLockScan { retry_timeout: SCAN_RETRY_TIMEOUT, ..read(node) };
                 self.scan_all_nodes(empty, started, retrying).await?
             }
         };

@@ -25,17 +25,26 @@ enum QuarantineStage {
 
 impl NodeRecovery {
     fn reachable_nodes(&self) -> NodeSet {
-        self.membership.quorum().members().filter(|node| self.links[*node].is_up()).fold(NodeSet::default(), NodeSet::with)
+        self.membership
+            .quorum()
+            .members()
+            .filter(|node| self.links[*node].is_up())
+            .fold(NodeSet::default(), NodeSet::with)
     }
 
     /// Starts copying the holds to each node that has entered a quarantine, and repeats this when other
     /// nodes become reachable. Those nodes may be the next to restart.
     pub(super) fn save_holds(self: &Arc<Self>) {
-        if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")].contains(&true) {
+        if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")]
+            .contains(&true)
+        {
             return;
         }
         for recovering in self.membership.quarantined_nodes() {
-            let (progress, copy) = (&self.nodes[recovering.node], Some((recovering.mark.clone(), self.reachable_nodes())));
+            let (progress, copy) = (
+                &self.nodes[recovering.node],
+                Some((recovering.mark.clone(), self.reachable_nodes())),
+            );
             if *progress.saved_holds.lock() == copy || progress.busy.swap(true, Ordering::Relaxed) {
                 continue;
             }
@@ -56,7 +65,10 @@ impl NodeRecovery {
 
     /// Copies the holds to a node whose quarantine has ended. Otherwise the nodes that lost their data
     /// would outvote the ones that kept it.
-    pub(super) async fn restore_holds(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
+    pub(super) async fn restore_holds(
+        &self,
+        recovering: &RecoveringNode,
+    ) -> Result<(), RecoveryError> {
         let restored = self.copy_holds(recovering, QuarantineStage::Over).await?;
         if restored > 0 {
             let link = &self.links[recovering.node];
@@ -71,9 +83,15 @@ impl NodeRecovery {
     /// can vote. Returns the number of holds.
     ///
     /// This covers every key prefix, unless the Redis user may access only this proxy's own.
-    async fn copy_holds(&self, recovering: &RecoveringNode, stage: QuarantineStage) -> Result<u64, NodeErrorKind> {
+    async fn copy_holds(
+        &self,
+        recovering: &RecoveringNode,
+        stage: QuarantineStage,
+    ) -> Result<u64, NodeErrorKind> {
         match self.copy_holds_under(recovering, stage, "").await {
-            Err(why) if is_denied(&why) => self.copy_holds_under(recovering, stage, &self.key_prefix).await,
+            Err(why) if is_denied(&why) => {
+                self.copy_holds_under(recovering, stage, &self.key_prefix).await
+            }
             outcome => outcome,
         }
     }
@@ -84,8 +102,10 @@ impl NodeRecovery {
         stage: QuarantineStage,
         prefix: &str,
     ) -> Result<u64, NodeErrorKind> {
-        let (target, condition) =
-            (NodeSet::default().with(recovering.node), CopyCondition::Recovering(recovering.mark.clone()));
+        let (target, condition) = (
+            NodeSet::default().with(recovering.node),
+            CopyCondition::Recovering(recovering.mark.clone()),
+        );
         let nodes = (self.membership.quorum(), self.reachable_nodes().with(recovering.node));
         let store = HoldStore::open(&self.links, &*self.env, prefix, nodes).await?;
         let hold_of = |reading: &KeyReading<'_>| match stage {
@@ -96,12 +116,19 @@ impl NodeRecovery {
         for names in store.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = store.keys(names);
             let readings = store.read(&keys).await?;
-            let goals = Vec::from_iter(readings.iter().map(|reading| store.goal(hold_of(reading), Some(reading))));
-            for (outcome, goal) in
-                store.copy(&store, target, &keys, &readings, &goals, &condition).await.into_iter().zip(&goals)
+            let goals = Vec::from_iter(
+                readings.iter().map(|reading| store.goal(hold_of(reading), Some(reading))),
+            );
+            for (outcome, goal) in store
+                .copy(&store, target, &keys, &readings, &goals, &condition)
+                .await
+                .into_iter()
+                .zip(&goals)
             {
                 // Without an error, a failure means that another program's key is in the way.
-                restored += outcome.error.map_or(Ok(u64::from(goal.hold.is_some() && outcome.failures == 0)), Err)?;
+                restored += outcome
+                    .error
+                    .map_or(Ok(u64::from(goal.hold.is_some() && outcome.failures == 0)), Err)?;
             }
         }
         Ok(restored)

@@ -111,7 +111,8 @@ impl NodeRecovery {
         counter: FencingCounterKind,
         key_prefix: &str,
     ) -> Arc<Self> {
-        let nodes = std::iter::repeat_with(RecoveryProgress::default).take(quorum.nodes()).collect();
+        let nodes =
+            std::iter::repeat_with(RecoveryProgress::default).take(quorum.nodes()).collect();
         Arc::new(Self { links, membership, env, counter, key_prefix: key_prefix.into(), nodes })
     }
 
@@ -120,7 +121,11 @@ impl NodeRecovery {
     /// Also detects the end of a rollout that changes a stored setting, and synchronizes the nodes' fencing
     /// token counters before the node list changes.
     pub async fn run(self: Arc<Self>) {
-        join(self.recover_nodes(), rollout_detection::run(&self.membership, &self.links, &*self.env)).await;
+        join(
+            self.recover_nodes(),
+            rollout_detection::run(&self.membership, &self.links, &*self.env),
+        )
+        .await;
     }
 
     async fn recover_nodes(self: &Arc<Self>) {
@@ -132,8 +137,15 @@ impl NodeRecovery {
                 }
             }
             self.save_holds();
-            let error =
-                counter_sync::run(&self.membership, &self.links, self.counter, &self.key_prefix, &*self.env).await.err();
+            let error = counter_sync::run(
+                &self.membership,
+                &self.links,
+                self.counter,
+                &self.key_prefix,
+                &*self.env,
+            )
+            .await
+            .err();
             if let Some(why) = error.as_ref().filter(|_| error != last_error) {
                 warn!(%why, "cannot copy the fencing counters and long holds before the node list changes; retrying");
             }
@@ -143,7 +155,8 @@ impl NodeRecovery {
     }
 
     async fn recover_node(self: Arc<Self>, recovering: RecoveringNode) {
-        let (node, address, began) = (&self.nodes[recovering.node], self.links[recovering.node].address(), self.env.now());
+        let (node, address, began) =
+            (&self.nodes[recovering.node], self.links[recovering.node].address(), self.env.now());
         let why = match self.try_rejoin(&recovering).await {
             Ok(Some(locks)) => {
                 info!(node = %address, locks, took = ?(self.env.now() - began), "node joined the cluster and can vote");
@@ -167,16 +180,23 @@ impl NodeRecovery {
 
     /// Restores a recovering node's data and lets it vote again. Returns the number of locks
     /// copied, or `None` if the node must wait longer.
-    async fn try_rejoin(&self, recovering: &RecoveringNode) -> Result<Option<usize>, RecoveryError> {
+    async fn try_rejoin(
+        &self,
+        recovering: &RecoveringNode,
+    ) -> Result<Option<usize>, RecoveryError> {
         let locks = match recovering.care {
             RecoveryAction::Lengthen { ms, over } => {
                 let extended = self.extend_locks(recovering, ms).await?;
                 // Keys expire early until the scan reaches them, so the wait counts from its end.
                 let now = self.env.now();
-                if !over || (now < extended + Duration::from_millis(ms) && self.membership.may_lack_leases(recovering, now)) {
+                if !over
+                    || (now < extended + Duration::from_millis(ms)
+                        && self.membership.may_lack_leases(recovering, now))
+                {
                     return Ok(None);
                 }
-                self.write_ballot(recovering, BallotAction::ClockStep(&recovering.mark), None).await?;
+                self.write_ballot(recovering, BallotAction::ClockStep(&recovering.mark), None)
+                    .await?;
                 0
             }
             RecoveryAction::Teach(sources) => {
@@ -199,7 +219,11 @@ impl NodeRecovery {
                 0
             }
         };
-        let now_us = if recovering.care == RecoveryAction::Counters { latest_time(&self.links, &*self.env).await } else { 0 };
+        let now_us = if recovering.care == RecoveryAction::Counters {
+            latest_time(&self.links, &*self.env).await
+        } else {
+            0
+        };
         self.admit(recovering, now_us).await?;
         Ok(Some(locks))
     }
@@ -212,8 +236,9 @@ impl NodeRecovery {
     fn required_block_end(&self, least_us: u64) -> Option<Arc<str>> {
         let known = TokenBlockEnd::parse(&self.membership.latest_block());
         let latest = known.as_ref().map_or(0, |end| end.number);
-        let counts =
-            self.counter == FencingCounterKind::Designated && latest.max(least_us) > 0 && !mutant!("newcomers-know-no-block");
+        let counts = self.counter == FencingCounterKind::Designated
+            && latest.max(least_us) > 0
+            && !mutant!("newcomers-know-no-block");
         counts.then(|| match known {
             Some(end) if end.number >= least_us => end.to_string().into(),
             known => format!("{least_us} {}", known.map_or("none".into(), |end| end.owner)).into(),
@@ -227,7 +252,8 @@ impl NodeRecovery {
                 .membership
                 .admission(recovering.node, &recovering.mark, lift)
                 .ok_or(RecoveryError::RecoverySuperseded(RecoverySuperseded))?;
-            let reply = self.ask(recovering.node, Op::Record { key: RECORD_KEY.into(), change }).await.0;
+            let reply =
+                self.ask(recovering.node, Op::Record { key: RECORD_KEY.into(), change }).await.0;
             self.membership.request_probe(recovering.node);
             // `Absent` means that another proxy changed the membership record concurrently. Retry
             // after the next batch has read the new record.
@@ -244,7 +270,11 @@ impl NodeRecovery {
 
     /// Extends the TTL of every lock on the node by `ms`, to compensate for a forward jump of its
     /// clock. Returns the time at which this finished.
-    async fn extend_locks(&self, recovering: &RecoveringNode, ms: u64) -> Result<Instant, RecoveryError> {
+    async fn extend_locks(
+        &self,
+        recovering: &RecoveringNode,
+        ms: u64,
+    ) -> Result<Instant, RecoveryError> {
         let lengthened = &self.nodes[recovering.node].extension;
         let earlier = lengthened.lock().clone();
         if let Some((_, finished)) = earlier.filter(|(mark, _)| *mark == recovering.mark) {
@@ -259,7 +289,12 @@ impl NodeRecovery {
         Ok(finished)
     }
 
-    async fn extend_prefix(&self, recovering: &RecoveringNode, prefix: &Key, ms: u64) -> Result<(), RecoveryError> {
+    async fn extend_prefix(
+        &self,
+        recovering: &RecoveringNode,
+        prefix: &Key,
+        ms: u64,
+    ) -> Result<(), RecoveryError> {
         let mut from = Arc::from("0");
         while !mutant!("locks-are-not-lengthened") {
             let (key, mark) = (prefix.clone(), recovering.mark.clone());
@@ -280,7 +315,9 @@ impl NodeRecovery {
         prefix: &Key,
         outcome: Result<T, RecoveryError>,
     ) -> Result<T, RecoveryError> {
-        if *prefix == self.key_prefix || !matches!(&outcome, Err(RecoveryError::Node(why)) if is_denied(why)) {
+        if *prefix == self.key_prefix
+            || !matches!(&outcome, Err(RecoveryError::Node(why)) if is_denied(why))
+        {
             return outcome;
         }
         let (node, prefix) = (self.links[recovering.node].address(), text::visible(prefix));
@@ -294,18 +331,32 @@ impl NodeRecovery {
 
     /// Copies the ballot of a migration. Unless every source has that ballot, the recovering node
     /// gets none, because the sources may then lack rounds that it had stored.
-    async fn copy_ballot(&self, recovering: &RecoveringNode, sources: NodeSet) -> Result<(), RecoveryError> {
+    async fn copy_ballot(
+        &self,
+        recovering: &RecoveringNode,
+        sources: NodeSet,
+    ) -> Result<(), RecoveryError> {
         let mut ballots = Vec::new();
         for source in sources.iter() {
-            let (reply, metadata) = self.ask(source, BallotAction::Read.to_op(0, Ballot::default())).await;
-            let Some((number, ballot, _)) = Ballot::from_reply(&reply) else { return Err(unexpected(reply)) };
+            let (reply, metadata) =
+                self.ask(source, BallotAction::Read.to_op(0, Ballot::default())).await;
+            let Some((number, ballot, _)) = Ballot::from_reply(&reply) else {
+                return Err(unexpected(reply));
+            };
             verify_source(recovering, metadata)?;
             ballots.push(Some((number, ballot)).filter(|_| !mutant!("ballot-is-not-resynced")));
         }
         let merge = |one: Option<(u64, Ballot)>, other: Option<(u64, Ballot)>| {
-            one.zip(other).filter(|(one, other)| one.0 == other.0).map(|(one, other)| (one.0, one.1.merge(other.1)))
+            one.zip(other)
+                .filter(|(one, other)| one.0 == other.0)
+                .map(|(one, other)| (one.0, one.1.merge(other.1)))
         };
-        self.write_ballot(recovering, BallotAction::Resync(&recovering.mark), ballots.into_iter().reduce(merge).flatten()).await
+        self.write_ballot(
+            recovering,
+            BallotAction::Resync(&recovering.mark),
+            ballots.into_iter().reduce(merge).flatten(),
+        )
+        .await
     }
 
     async fn write_ballot(
@@ -325,7 +376,11 @@ impl NodeRecovery {
     /// nodes in `sources`.
     ///
     /// Every quorum that stored a token includes at least one of those nodes.
-    async fn copy_counters(&self, recovering: &RecoveringNode, sources: NodeSet) -> Result<(), RecoveryError> {
+    async fn copy_counters(
+        &self,
+        recovering: &RecoveringNode,
+        sources: NodeSet,
+    ) -> Result<(), RecoveryError> {
         if self.counter != FencingCounterKind::Quorum {
             return Ok(());
         }
@@ -348,7 +403,8 @@ impl NodeRecovery {
         let mut counters = NodeTokenCounters::default();
         // The cluster may have used the designated counter, whose blocks can be ahead of the
         // clocks.
-        let block_end = TokenBlockEnd::parse(&self.membership.latest_block()).map_or(0, |end| end.number);
+        let block_end =
+            TokenBlockEnd::parse(&self.membership.latest_block()).map_or(0, |end| end.number);
         for link in &self.links {
             // Skip nodes that do not reply.
             if let Ok(metadata) = counters.read(link, &*self.env).await {
@@ -358,8 +414,13 @@ impl NodeRecovery {
         self.write_counters(recovering, &counters).await
     }
 
-    async fn write_counters(&self, recovering: &RecoveringNode, counters: &NodeTokenCounters) -> Result<(), RecoveryError> {
-        let given = counters.write_to(&self.links[recovering.node], &recovering.mark, &*self.env).await?;
+    async fn write_counters(
+        &self,
+        recovering: &RecoveringNode,
+        counters: &NodeTokenCounters,
+    ) -> Result<(), RecoveryError> {
+        let given =
+            counters.write_to(&self.links[recovering.node], &recovering.mark, &*self.env).await?;
         if given { Ok(()) } else { Err(RecoveryError::RecoverySuperseded(RecoverySuperseded)) }
     }
 }
@@ -369,9 +430,13 @@ impl NodeRecovery {
 /// The healthy node is one from which data is being copied. The healthy node must have recorded the
 /// new incarnation ID. Otherwise its vote could still form a quorum with a vote that the recovering
 /// node lost.
-fn verify_source(recovering: &RecoveringNode, metadata: Option<ReplyMetadata>) -> Result<(), RecoveryError> {
+fn verify_source(
+    recovering: &RecoveringNode,
+    metadata: Option<ReplyMetadata>,
+) -> Result<(), RecoveryError> {
     let names = metadata.and_then(|metadata| metadata.vote).map(|vote| vote.names);
-    let does = names.is_some_and(|names| names.get(recovering.node) == recovering.number) || mutant!("newcomers-are-not-named");
+    let does = names.is_some_and(|names| names.get(recovering.node) == recovering.number)
+        || mutant!("newcomers-are-not-named");
     does.then_some(()).ok_or_else(|| {
         NodeErrorKind::ServerError(
             "a node lost its cluster membership while its data was being copied to a recovering node".into(),

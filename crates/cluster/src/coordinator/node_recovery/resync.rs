@@ -20,7 +20,10 @@ use redlockd_engine::tombstone::Tombstones;
 use redlockd_engine::vote_tally::ScanEligibility;
 use tracing::warn;
 
-use super::{NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, check_recovery_reply, unexpected, verify_source};
+use super::{
+    NodeRecovery, RETRY_DELAY, RecoveryError, RecoverySuperseded, check_recovery_reply, unexpected,
+    verify_source,
+};
 use crate::coordinator::hold_repair::{index_page, is_denied};
 use crate::node::{Key, Op, ReplyMetadata, lua_scripts};
 
@@ -85,11 +88,16 @@ trait PageHandler: FnMut(Vec<(Key, StoredLock)>) {}
 impl<F: FnMut(Vec<(Key, StoredLock)>)> PageHandler for F {}
 
 fn add_locks(held: &mut SourceNodeLocks, source: NodeIndex, locks: Vec<(Key, StoredLock)>) {
-    locks.into_iter().for_each(|(key, stored)| held.add(source, key, &stored, Ttl::LONGEST.as_millis()));
+    locks
+        .into_iter()
+        .for_each(|(key, stored)| held.add(source, key, &stored, Ttl::LONGEST.as_millis()));
 }
 
 /// Runs `plan` on a blocking thread if it processes many values, and otherwise directly.
-async fn compute<T: Send + 'static>(values: usize, plan: impl FnOnce() -> T + Send + 'static) -> Result<T, RecoveryError> {
+async fn compute<T: Send + 'static>(
+    values: usize,
+    plan: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, RecoveryError> {
     if values <= MAX_INLINE_VALUES {
         return Ok(plan());
     }
@@ -104,13 +112,17 @@ impl<'a> Resync<'a> {
         recovering: &'a RecoveringNode,
         sources: NodeSet,
     ) -> Result<usize, RecoveryError> {
-        let quorum =
-            recovery.membership.resync_quorum(sources).ok_or(RecoveryError::RecoverySuperseded(super::RecoverySuperseded))?;
+        let quorum = recovery
+            .membership
+            .resync_quorum(sources)
+            .ok_or(RecoveryError::RecoverySuperseded(super::RecoverySuperseded))?;
         let (incarnations, tombstones, large_keys) = Default::default();
-        let mut resync = Self { recovery, recovering, sources, quorum, incarnations, tombstones, large_keys };
+        let mut resync =
+            Self { recovery, recovering, sources, quorum, incarnations, tombstones, large_keys };
         let mut holds = HoldIndex::default();
         resync.tombstones = Arc::new(resync.copy_tombstones(&mut holds).await?);
-        let (prefixes, mut locks) = (recovery.membership.prefixes_to_recover(&recovery.key_prefix), 0);
+        let (prefixes, mut locks) =
+            (recovery.membership.prefixes_to_recover(&recovery.key_prefix), 0);
         for prefix in &prefixes {
             let mut outcome = resync.copy_locks(prefix).await;
             if matches!(&outcome, Err(RecoveryError::Node(why)) if is_denied(why))
@@ -167,10 +179,16 @@ impl<'a> Resync<'a> {
             let page;
             (page, cursor) = index_page(self.request(source, Op::read_hold_index(from)).await?)?;
             for (member, ms) in &page {
-                if long_hold::is_tombstone(member) { tombstones.add(member) } else { holds.add(source, member, *ms) }
+                if long_hold::is_tombstone(member) {
+                    tombstones.add(member)
+                } else {
+                    holds.add(source, member, *ms)
+                }
             }
             if !page.is_empty() && !mutant!("hold-index-is-not-resynced") {
-                check_recovery_reply(self.request(self.recovering.node, Op::update_hold_index(&page)).await?)?;
+                check_recovery_reply(
+                    self.request(self.recovering.node, Op::update_hold_index(&page)).await?,
+                )?;
             }
         }
         Ok(())
@@ -210,15 +228,27 @@ impl<'a> Resync<'a> {
         };
         let (reply, metadata) = self.retry(send).await?;
         if node != self.recovering.node {
-            let vote =
-                self.incarnations.lock().entry(node).or_default().extend(node, metadata.and_then(|metadata| metadata.vote));
-            verify_source(self.recovering, metadata.map(|metadata| ReplyMetadata { vote, ..metadata }))?;
+            let vote = self
+                .incarnations
+                .lock()
+                .entry(node)
+                .or_default()
+                .extend(node, metadata.and_then(|metadata| metadata.vote));
+            verify_source(
+                self.recovering,
+                metadata.map(|metadata| ReplyMetadata { vote, ..metadata }),
+            )?;
         }
         Ok(reply)
     }
 
     fn no_locks(&self, seed: HashSeed) -> SourceNodeLocks {
-        SourceNodeLocks::with_tombstones(self.sources.count(), self.quorum, seed, self.tombstones.clone())
+        SourceNodeLocks::with_tombstones(
+            self.sources.count(),
+            self.quorum,
+            seed,
+            self.tombstones.clone(),
+        )
     }
 
     async fn copy_locks(&self, prefix: &str) -> Result<usize, RecoveryError> {
@@ -233,13 +263,19 @@ impl<'a> Resync<'a> {
         }
         let mut blocked = self.resync_keys(found, held).await?;
         if let Some(key) = blocked.first() {
-            let (node, key, keys) = (self.recovery.links[self.recovering.node].address(), text::visible(key), blocked.len());
+            let (node, key, keys) = (
+                self.recovery.links[self.recovering.node].address(),
+                text::visible(key),
+                blocked.len(),
+            );
             warn!(%node, %key, keys, "another program's key blocks the resync of locks to a recovering node; the node rejoins when the \
                  conflict ends, or after max_ttl");
         }
         // The other program could delete its key later, which would leave the lease without a
         // quorum.
-        while !blocked.is_empty() && self.recovery.membership.may_lack_leases(self.recovering, self.recovery.env.now()) {
+        while !blocked.is_empty()
+            && self.recovery.membership.may_lack_leases(self.recovering, self.recovery.env.now())
+        {
             self.recovery.env.sleep_until(self.recovery.env.now() + RETRY_DELAY).await;
             let held = self.read_keys(&blocked).await?;
             blocked = self.resync_keys(ResyncState::new(seed), held).await?;
@@ -251,8 +287,14 @@ impl<'a> Resync<'a> {
     /// between.
     ///
     /// Returns the keys that could not be written because another program uses them.
-    async fn resync_keys(&self, mut found: ResyncState, held: SourceNodeLocks) -> Result<Vec<Key>, RecoveryError> {
-        let parts = held.into_chunks(RESYNC_BATCH_SIZE).map(|part| self.resync_batch(found.take(part.names()), part));
+    async fn resync_keys(
+        &self,
+        mut found: ResyncState,
+        held: SourceNodeLocks,
+    ) -> Result<Vec<Key>, RecoveryError> {
+        let parts = held
+            .into_chunks(RESYNC_BATCH_SIZE)
+            .map(|part| self.resync_batch(found.take(part.names()), part));
         stream::iter(parts).buffer_unordered(MAX_CONCURRENT_BATCHES).try_concat().await
     }
 
@@ -262,7 +304,11 @@ impl<'a> Resync<'a> {
     /// Returns the keys that could not be written because another program uses them. The sources
     /// can change during a resync. Rereading per batch converges, whereas a full rescan of a
     /// million locks would find many new changes each time.
-    async fn resync_batch(&self, mut resync: ResyncState, mut held: SourceNodeLocks) -> Result<Vec<Key>, RecoveryError> {
+    async fn resync_batch(
+        &self,
+        mut resync: ResyncState,
+        mut held: SourceNodeLocks,
+    ) -> Result<Vec<Key>, RecoveryError> {
         let names: Vec<Key> = held.names().cloned().collect();
         let mut blocked = BTreeSet::new();
         for reading in 0..=MAX_RESYNC_PASSES {
@@ -291,7 +337,11 @@ impl<'a> Resync<'a> {
     ///
     /// This runs before the source nodes are read, so that a lock which they also hold at that time
     /// is not deleted.
-    async fn scan_existing_locks(&self, prefix: &str, seed: HashSeed) -> Result<ResyncState, RecoveryError> {
+    async fn scan_existing_locks(
+        &self,
+        prefix: &str,
+        seed: HashSeed,
+    ) -> Result<ResyncState, RecoveryError> {
         let mut resync = ResyncState::new(seed);
         self.scan(self.recovering.node, prefix, |locks| {
             locks.into_iter().for_each(|(key, stored)| resync.record_existing(key, &stored));
@@ -300,13 +350,23 @@ impl<'a> Resync<'a> {
         Ok(resync)
     }
 
-    async fn read_all(&self, prefix: &str, seed: HashSeed) -> Result<SourceNodeLocks, RecoveryError> {
+    async fn read_all(
+        &self,
+        prefix: &str,
+        seed: HashSeed,
+    ) -> Result<SourceNodeLocks, RecoveryError> {
         let held = Mutex::new(self.no_locks(seed));
-        try_join_all(self.sources.iter().map(|source| self.read_one(source, prefix, &held))).await?;
+        try_join_all(self.sources.iter().map(|source| self.read_one(source, prefix, &held)))
+            .await?;
         Ok(held.into_inner())
     }
 
-    async fn read_one(&self, source: NodeIndex, prefix: &str, held: &Mutex<SourceNodeLocks>) -> Result<(), RecoveryError> {
+    async fn read_one(
+        &self,
+        source: NodeIndex,
+        prefix: &str,
+        held: &Mutex<SourceNodeLocks>,
+    ) -> Result<(), RecoveryError> {
         self.scan(source, prefix, |locks| {
             let mut held = held.lock();
             add_locks(&mut held, source, locks);
@@ -316,7 +376,12 @@ impl<'a> Resync<'a> {
     }
 
     /// Reads all locks under `prefix` on `node`, and passes each reply to `on_page`.
-    async fn scan(&self, node: NodeIndex, prefix: &str, mut on_page: impl PageHandler) -> Result<(), RecoveryError> {
+    async fn scan(
+        &self,
+        node: NodeIndex,
+        prefix: &str,
+        mut on_page: impl PageHandler,
+    ) -> Result<(), RecoveryError> {
         let mut from = Arc::from("0");
         loop {
             let (next, locks) = self.request_locks(node, Op::scan_prefix(prefix, &from)).await?;
@@ -324,7 +389,8 @@ impl<'a> Resync<'a> {
             let is_truncated = |holders: &&[(Key, StoredLock)]| {
                 holders.len() >= HOLDER_PAGE_SIZE && holders.len() < holders[0].1.sharers as usize
             };
-            let truncated: Vec<Key> = by_key.filter(is_truncated).map(|holders| holders[0].0.clone()).collect();
+            let truncated: Vec<Key> =
+                by_key.filter(is_truncated).map(|holders| holders[0].0.clone()).collect();
             on_page(locks);
             for key in truncated {
                 self.large_keys.lock().insert(key.clone());
@@ -338,10 +404,16 @@ impl<'a> Resync<'a> {
     }
 
     /// Reads the holders of a large shared lock on `node`, and passes each reply to `on_page`.
-    async fn scan_holders(&self, node: NodeIndex, key: &Key, on_page: &mut impl PageHandler) -> Result<(), RecoveryError> {
+    async fn scan_holders(
+        &self,
+        node: NodeIndex,
+        key: &Key,
+        on_page: &mut impl PageHandler,
+    ) -> Result<(), RecoveryError> {
         let mut from = None;
         loop {
-            let (next, locks) = self.request_locks(node, Op::scan_holders(key.clone(), from)).await?;
+            let (next, locks) =
+                self.request_locks(node, Op::scan_holders(key.clone(), from)).await?;
             on_page(locks);
             if &*next == "0" {
                 return Ok(());
@@ -359,7 +431,10 @@ impl<'a> Resync<'a> {
 
     /// Rereads the keys for which the healthy nodes store different values, until the nodes agree
     /// or `CONFLICT_TIMEOUT` passes.
-    async fn await_conflicts(&self, mut held: SourceNodeLocks) -> Result<SourceNodeLocks, RecoveryError> {
+    async fn await_conflicts(
+        &self,
+        mut held: SourceNodeLocks,
+    ) -> Result<SourceNodeLocks, RecoveryError> {
         let env = &self.recovery.env;
         let (ends, mut is_reread) = (env.now() + CONFLICT_TIMEOUT, false);
         loop {
@@ -378,11 +453,15 @@ impl<'a> Resync<'a> {
     /// Reads the current values of the keys `names` from the healthy nodes in `sources`.
     async fn read_keys(&self, names: &[Key]) -> Result<SourceNodeLocks, RecoveryError> {
         let mut held = self.no_locks(HashSeed::default());
-        let (large, small): (Vec<Key>, Vec<Key>) = names.iter().cloned().partition(|key| self.large_keys.lock().contains(key));
-        for (key, source) in
-            large.iter().flat_map(|key| self.sources.iter().map(move |source| (key, source))).collect::<Vec<_>>()
+        let (large, small): (Vec<Key>, Vec<Key>) =
+            names.iter().cloned().partition(|key| self.large_keys.lock().contains(key));
+        for (key, source) in large
+            .iter()
+            .flat_map(|key| self.sources.iter().map(move |source| (key, source)))
+            .collect::<Vec<_>>()
         {
-            self.scan_holders(source, key, &mut |locks| add_locks(&mut held, source, locks)).await?;
+            self.scan_holders(source, key, &mut |locks| add_locks(&mut held, source, locks))
+                .await?;
         }
         for part in small.chunks(RESYNC_BATCH_SIZE) {
             let keys = lua_scripts::pack(part);
@@ -404,7 +483,10 @@ impl<'a> Resync<'a> {
         let write = |(key, lesson): (Key, ResyncOp)| async move {
             match self
                 .recovery
-                .ask(self.recovering.node, Op::Teach { key: key.clone(), mark: self.recovering.mark.clone(), lesson })
+                .ask(
+                    self.recovering.node,
+                    Op::Teach { key: key.clone(), mark: self.recovering.mark.clone(), lesson },
+                )
                 .await
                 .0
             {
@@ -416,7 +498,9 @@ impl<'a> Resync<'a> {
         let mut blocked = Vec::new();
         for batch in writes.chunks(2 * RESYNC_BATCH_SIZE) {
             // Repeat the whole batch, because holders must be added before others are removed.
-            let send = || async { join_all(batch.iter().cloned().map(write)).await.into_iter().flatten().collect() };
+            let send = || async {
+                join_all(batch.iter().cloned().map(write)).await.into_iter().flatten().collect()
+            };
             blocked.extend(self.retry::<Vec<Key>, _>(send).await?);
         }
         Ok(blocked)

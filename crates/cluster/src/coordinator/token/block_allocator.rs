@@ -53,7 +53,11 @@ impl TokenBlockAllocator {
         if !has_matching_quorum(&replies, |_| true) {
             return Err(self.no_quorum("read"));
         }
-        let latest = heard().filter_map(|heard| heard.vote).map(|vote| vote.block_end).max().unwrap_or_default();
+        let latest = heard()
+            .filter_map(|heard| heard.vote)
+            .map(|vote| vote.block_end)
+            .max()
+            .unwrap_or_default();
         let now_us = heard().map(|heard| heard.time.micros).max().unwrap_or_default();
         Ok(next_block(latest, now_us))
     }
@@ -64,7 +68,8 @@ impl TokenBlockAllocator {
     /// `owner` is the Redis run ID of the counter server that will issue the tokens.
     pub async fn take(&self, end: u64, owner: &Arc<str>) -> Result<bool, NodeErrorKind> {
         let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() };
-        let taken: fn(&Reply) -> bool = |reply| *reply == Reply::Yes || mutant!("a-block-needs-no-quorum");
+        let taken: fn(&Reply) -> bool =
+            |reply| *reply == Reply::Yes || mutant!("a-block-needs-no-quorum");
         let answers = self.ask_all(raise, taken).await;
         if has_matching_quorum(&answers, taken) {
             return Ok(true);
@@ -80,7 +85,9 @@ impl TokenBlockAllocator {
     /// Raises the end of the latest token block to at least `end`.
     pub async fn raise(&self, end: u64, owner: &Arc<str>) -> Result<(), NodeErrorKind> {
         let knows: fn(&Reply) -> bool = |reply| matches!(reply, Reply::Yes | Reply::Other(_));
-        let answers = self.ask_all(Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() }, knows).await;
+        let answers = self
+            .ask_all(Op::RaiseBlock { key: BLOCK_KEY.into(), end, owner: owner.clone() }, knows)
+            .await;
         if has_matching_quorum(&answers, knows) { Ok(()) } else { Err(self.no_quorum("raised")) }
     }
 
@@ -103,7 +110,8 @@ impl TokenBlockAllocator {
     /// Returns once `accepts` is true for a quorum of replies, or all nodes have replied or timed
     /// out.
     async fn ask_all(&self, op: Op, accepts: fn(&Reply) -> bool) -> TokenBlockReplies {
-        let poll = TokenBlockReplyCollector { answers: VoteTally::new(self.quorum(), None), accepts };
+        let poll =
+            TokenBlockReplyCollector { answers: VoteTally::new(self.quorum(), None), accepts };
         let question = Arc::new(FanOut::new(poll));
         post_to_all(&self.links, &question, self.env.now(), op);
         question.answer().await
@@ -128,11 +136,21 @@ struct TokenBlockReplyCollector {
 impl QuorumReplyCounter for TokenBlockReplyCollector {
     type Outcome = TokenBlockReplies;
 
-    fn on_reply(&mut self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) -> Option<TokenBlockReplies> {
+    fn on_reply(
+        &mut self,
+        node: NodeIndex,
+        reply: Reply,
+        metadata: Option<ReplyMetadata>,
+    ) -> Option<TokenBlockReplies> {
         if self.answers[node].is_none() {
-            self.answers.record(node, Some((reply, metadata)), metadata.and_then(|metadata| metadata.vote));
+            self.answers.record(
+                node,
+                Some((reply, metadata)),
+                metadata.and_then(|metadata| metadata.vote),
+            );
         }
-        let is_over = has_matching_quorum(&self.answers, self.accepts) || self.answers.replies().all(Option::is_some);
+        let is_over = has_matching_quorum(&self.answers, self.accepts)
+            || self.answers.replies().all(Option::is_some);
         is_over.then(|| self.answers.clone())
     }
 }

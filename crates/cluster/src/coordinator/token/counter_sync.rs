@@ -34,8 +34,9 @@ pub(crate) async fn run(
     if !mutant!("list-change-drops-holds") {
         // Like a token, a hold from before the previous change may be on only half of the list.
         let nodes = (handoff.quorum(), handoff.nodes);
-        let repair =
-            |prefix| async move { HoldStore::open(links, env, prefix, nodes).await?.repair(|_| GroupPart::Undecided).await };
+        let repair = |prefix| async move {
+            HoldStore::open(links, env, prefix, nodes).await?.repair(|_| GroupPart::Undecided).await
+        };
         match repair("").await {
             // The Redis user may not access the key prefixes of other proxies.
             Err(why) if is_denied(&why) => repair(key_prefix).await?,
@@ -51,7 +52,9 @@ pub(crate) async fn run(
         for link in &links {
             counters.write_to(link, &Arc::default(), env).await?;
         }
-    } else if let Some(TokenBlockEnd { number, owner }) = TokenBlockEnd::parse(&membership.latest_block()) {
+    } else if let Some(TokenBlockEnd { number, owner }) =
+        TokenBlockEnd::parse(&membership.latest_block())
+    {
         // Each node's block was read together with the record that made the handoff due.
         for link in &links {
             let raise = Op::RaiseBlock { key: BLOCK_KEY.into(), end: number, owner: owner.clone() };

@@ -130,7 +130,10 @@ impl DesignatedCounter {
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,
     ) -> Arc<Self> {
-        let state = TokenBlockState { allowance: TokenReservationLimiter::new(Duration::ZERO), resolved_at: None };
+        let state = TokenBlockState {
+            allowance: TokenReservationLimiter::new(Duration::ZERO),
+            resolved_at: None,
+        };
         Arc::new(Self {
             link,
             blocks,
@@ -172,7 +175,9 @@ impl DesignatedCounter {
             let error = self.probe().await.err().map(|why| (why, self.blocks.has_quorum()));
             let node = self.link.address();
             match error.as_ref().filter(|_| error != last_error) {
-                Some((why, true)) => warn!(%node, %why, "the fencing counter is unavailable; retrying"),
+                Some((why, true)) => {
+                    warn!(%node, %why, "the fencing counter is unavailable; retrying")
+                }
                 Some((why, false)) => {
                     info!(%node, %why, "the fencing counter is waiting for a quorum of lock nodes that can vote")
                 }
@@ -190,7 +195,9 @@ impl DesignatedCounter {
             match self.ask_counter(Op::Inspect { key: self.key.clone() }).await.0 {
                 Reply::Absent => return true,
                 // A proxy that uses storage format 1 may have left a `new` marker in the key.
-                Reply::Other(stored) => return stored.value.is_some_and(|value| value.starts_with(b"new ")),
+                Reply::Other(stored) => {
+                    return stored.value.is_some_and(|value| value.starts_with(b"new "));
+                }
                 _ => self.env.sleep_until(self.env.now() + RETRY_INTERVAL).await,
             }
         }
@@ -212,7 +219,8 @@ impl DesignatedCounter {
     async fn fetch_tokens(&self, count: usize) -> Result<TokenBatch, NodeErrorKind> {
         let mut tries = 0;
         while tries < MAX_FETCH_ATTEMPTS {
-            let run_id = match self.ask_counter(Op::Tokens { key: self.key.clone(), count }).await.0 {
+            let run_id = match self.ask_counter(Op::Tokens { key: self.key.clone(), count }).await.0
+            {
                 Reply::Tokens { last, block_end, run_id } if self.is_current_block(block_end) => {
                     return Ok(TokenBatch { last, block_end, owner: run_id });
                 }
@@ -223,7 +231,11 @@ impl DesignatedCounter {
                     continue;
                 }
                 Reply::Unknown(NodeError { kind, .. }) => return Err(kind),
-                _ => return Err(NodeErrorKind::ServerError("unexpected reply type from the Redis server".into())),
+                _ => {
+                    return Err(NodeErrorKind::ServerError(
+                        "unexpected reply type from the Redis server".into(),
+                    ));
+                }
             };
             if let Some(batch) = self.install_block(&run_id, count).await? {
                 return Ok(batch);
@@ -231,11 +243,14 @@ impl DesignatedCounter {
             tries += 1;
             self.blocks.pause().await;
         }
-        Err(NodeErrorKind::ServerError("the fencing counter repeatedly lost its reserved range of tokens".into()))
+        Err(NodeErrorKind::ServerError(
+            "the fencing counter repeatedly lost its reserved range of tokens".into(),
+        ))
     }
 
     fn is_current_block(&self, block_end: u64) -> bool {
-        block_end >= self.min_block_end.load(Ordering::Relaxed) || mutant!("later-blocks-are-not-seen")
+        block_end >= self.min_block_end.load(Ordering::Relaxed)
+            || mutant!("later-blocks-are-not-seen")
     }
 
     fn is_reconnecting(&self) -> bool {
@@ -247,7 +262,11 @@ impl DesignatedCounter {
     ///
     /// Both happen in one call. Returns `None` if the caller should retry. A range is sent only
     /// once, because installing it twice would issue duplicate tokens.
-    async fn install_block(&self, run_id: &Arc<str>, count: usize) -> Result<Option<TokenBatch>, NodeErrorKind> {
+    async fn install_block(
+        &self,
+        run_id: &Arc<str>,
+        count: usize,
+    ) -> Result<Option<TokenBatch>, NodeErrorKind> {
         let Ok(_one) = self.renewal.try_lock() else { return Ok(None) };
         let taken = self.min_block_end.load(Ordering::Relaxed);
         let end = if mutant!("a-block-is-given-again") && taken > 0 {
@@ -258,8 +277,10 @@ impl DesignatedCounter {
         };
         self.metrics.block();
         self.min_block_end.fetch_max(end, Ordering::Relaxed);
-        let replid = self.link.status().probe.map(|probe| probe.replication.replid).unwrap_or_default();
-        match self.ask_counter(Op::GiveBlock { key: self.key.clone(), count, end, replid }).await.0 {
+        let replid =
+            self.link.status().probe.map(|probe| probe.replication.replid).unwrap_or_default();
+        match self.ask_counter(Op::GiveBlock { key: self.key.clone(), count, end, replid }).await.0
+        {
             Reply::Tokens { last, block_end, run_id } => {
                 info!(node = %self.link.address(), end, "the fencing counter started a new range of tokens");
                 Ok(Some(TokenBatch { last, block_end, owner: run_id }))
@@ -281,7 +302,9 @@ impl DesignatedCounter {
     }
 
     fn rate_limit_error(&self, ours: &str, after: Duration) -> NodeErrorKind {
-        let other = TokenBlockEnd::parse(&self.membership.latest_block()).map(|latest| latest.owner).unwrap_or_default();
+        let other = TokenBlockEnd::parse(&self.membership.latest_block())
+            .map(|latest| latest.owner)
+            .unwrap_or_default();
         NodeErrorKind::ServerError(
             format!(
                 "the fencing counter reserved new token ranges too often; the next one is allowed in {:.0} s. \
@@ -320,7 +343,8 @@ impl DesignatedCounter {
     /// `later` is the end of the newer range, which shows that another counter has taken over. The
     /// counter's hostname is resolved again.
     pub fn on_stale_block(&self, later: u64) {
-        if self.min_block_end.fetch_max(later, Ordering::Relaxed) < later && !self.is_reconnecting() {
+        if self.min_block_end.fetch_max(later, Ordering::Relaxed) < later && !self.is_reconnecting()
+        {
             self.state().resolved_at = Some(self.env.now());
             warn!(node = %self.link.address(), "another fencing counter has reserved a newer range of tokens; resolving the counter's hostname again");
             self.link.request_reconnect();
@@ -357,7 +381,11 @@ impl DesignatedCounter {
         };
         if !receivers.is_empty() {
             let op = Op::Tokens { key: self.key.clone(), count: tokens_to_request(&receivers) };
-            let to = TokenRequest { fence: self.clone(), receivers: Mutex::new(receivers), overlaps: AtomicBool::new(false) };
+            let to = TokenRequest {
+                fence: self.clone(),
+                receivers: Mutex::new(receivers),
+                overlaps: AtomicBool::new(false),
+            };
             self.link.post(op, Arc::new(to), self.env.now());
         }
     }
@@ -400,14 +428,19 @@ impl DesignatedCounter {
         receivers.iter().for_each(|to| to.on_token(Err(why.clone())));
     }
 
-    fn distribute(&self, TokenBatch { last, block_end, owner }: &TokenBatch, mut receivers: Vec<Arc<dyn TokenReceiver>>) {
+    fn distribute(
+        &self,
+        TokenBatch { last, block_end, owner }: &TokenBatch,
+        mut receivers: Vec<Arc<dyn TokenReceiver>>,
+    ) {
         if mutant!("token-before-quorum") {
             let mut queue = self.queue();
             let late = queue.waiting.len().min(MUTANT_SPARE_TOKENS);
             receivers.extend(queue.waiting.drain(..late));
         }
         let Some(tokens) = fencing::token_range(*last, receivers.len()) else {
-            let why = format!("the fencing counter value {last} does not yield valid fencing tokens");
+            let why =
+                format!("the fencing counter value {last} does not yield valid fencing tokens");
             return self.fail(&receivers, &NodeErrorKind::ServerError(why.into()));
         };
         self.metrics.tokens(receivers.len(), *last);
@@ -448,7 +481,10 @@ impl ReplyHandler for TokenRequest {
             self.overlaps.store(true, Ordering::Relaxed);
             queue.in_flight = false;
         }
-        (more > 0).then(|| Op::Tokens { key: self.fence.key.clone(), count: tokens_to_request(&receivers) })
+        (more > 0).then(|| Op::Tokens {
+            key: self.fence.key.clone(),
+            count: tokens_to_request(&receivers),
+        })
     }
 
     fn on_reply(&self, _: NodeIndex, reply: Reply, _: Option<ReplyMetadata>) {
@@ -458,7 +494,9 @@ impl ReplyHandler for TokenRequest {
             return;
         }
         let (fence, overlaps) = (&self.fence, self.overlaps.load(Ordering::Relaxed));
-        let retry = |receivers| if overlaps { fence.requeue(receivers) } else { fence.retry_in_task(receivers) };
+        let retry = |receivers| {
+            if overlaps { fence.requeue(receivers) } else { fence.retry_in_task(receivers) }
+        };
         match reply {
             Reply::Tokens { last, block_end, run_id } if fence.is_current_block(block_end) => {
                 fence.distribute(&TokenBatch { last, block_end, owner: run_id }, receivers);
@@ -466,7 +504,10 @@ impl ReplyHandler for TokenRequest {
             Reply::Tokens { .. } | Reply::NoBlock { .. } => return retry(receivers),
             Reply::Unknown(_) if fence.is_reconnecting() => return retry(receivers),
             Reply::Unknown(NodeError { kind, .. }) => fence.fail(&receivers, &kind),
-            _ => fence.fail(&receivers, &NodeErrorKind::ServerError("unexpected reply type from the Redis server".into())),
+            _ => fence.fail(
+                &receivers,
+                &NodeErrorKind::ServerError("unexpected reply type from the Redis server".into()),
+            ),
         }
         if !overlaps {
             fence.finish_request();

@@ -41,7 +41,11 @@ impl NodeTokenCounters {
     /// of each.
     ///
     /// The returned metadata has a vote only if one voting incarnation of the node sent all parts.
-    pub(crate) async fn read(&mut self, link: &NodeLink, env: &dyn Env) -> Result<ReplyMetadata, NodeErrorKind> {
+    pub(crate) async fn read(
+        &mut self,
+        link: &NodeLink,
+        env: &dyn Env,
+    ) -> Result<ReplyMetadata, NodeErrorKind> {
         let (mut from, mut proof) = (Arc::from("0"), ScanEligibility::default());
         loop {
             match ask(link, Op::TellCounters { key: COUNTERS_KEY.into(), from }, env).await {
@@ -73,15 +77,32 @@ impl NodeTokenCounters {
     ///
     /// Returns `Ok(false)` if the node is no longer in the recovery `recovery_id`. An empty ID
     /// skips that check.
-    pub(crate) async fn write_to(&self, link: &NodeLink, recovery_id: &Arc<str>, env: &dyn Env) -> Result<bool, NodeErrorKind> {
+    pub(crate) async fn write_to(
+        &self,
+        link: &NodeLink,
+        recovery_id: &Arc<str>,
+        env: &dyn Env,
+    ) -> Result<bool, NodeErrorKind> {
         let left_out = mutant!("counters-are-not-brought-up");
-        let pairs = self.numbers.iter().filter(|_| !left_out).map(|(bucket, number)| format!("{bucket}={number}"));
+        let pairs = self
+            .numbers
+            .iter()
+            .filter(|_| !left_out)
+            .map(|(bucket, number)| format!("{bucket}={number}"));
         let pairs: Vec<String> = pairs.collect();
         // Every call carries the base. Without any buckets, send one call for the base alone.
         let parts = pairs.chunks(BUCKETS_PER_CALL).chain(pairs.is_empty().then_some(&[][..]));
         for part in parts {
-            let (key, recovery_id, numbers) = (COUNTERS_KEY.into(), recovery_id.clone(), part.join(",").into());
-            match ask(link, Op::LiftCounters { key, mark: recovery_id, base: self.base, numbers }, env).await.0 {
+            let (key, recovery_id, numbers) =
+                (COUNTERS_KEY.into(), recovery_id.clone(), part.join(",").into());
+            match ask(
+                link,
+                Op::LiftCounters { key, mark: recovery_id, base: self.base, numbers },
+                env,
+            )
+            .await
+            .0
+            {
                 Reply::Yes => {}
                 Reply::Absent => return Ok(false),
                 Reply::Unknown(NodeError { kind, .. }) => return Err(kind),

@@ -69,7 +69,9 @@ impl NodeLink {
     pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
         if mutant!("error-is-refusal") {
             let refusal = Reply::Other(StoredLock::default());
-            batch.iter().for_each(|entry| entry.reply_to.on_reply(self.index, refusal.clone(), None));
+            batch
+                .iter()
+                .for_each(|entry| entry.reply_to.on_reply(self.index, refusal.clone(), None));
         }
         self.fail_batch(batch, &NodeErrorKind::ServerError(error), true);
     }
@@ -115,8 +117,13 @@ impl NodeLink {
     ) -> Result<(), Arc<str>> {
         match self.bounded_call(connection, closed, &[]).await {
             Ok(_) => {
-                let releases: Vec<QueuedOp> = batch.into_iter().filter_map(QueuedOp::into_release).collect();
-                if releases.is_empty() { Ok(()) } else { self.bisect_releases(connection, closed, releases).await }
+                let releases: Vec<QueuedOp> =
+                    batch.into_iter().filter_map(QueuedOp::into_release).collect();
+                if releases.is_empty() {
+                    Ok(())
+                } else {
+                    self.bisect_releases(connection, closed, releases).await
+                }
             }
             Err(error) => {
                 self.requeue_releases(batch);
@@ -150,7 +157,8 @@ impl NodeLink {
                     return Err(why);
                 }
                 Err(refused) if part.len() < 2 => {
-                    self.observer.on_error(NodeErrorKind::ServerError(refused.to_string().into()).label());
+                    self.observer
+                        .on_error(NodeErrorKind::ServerError(refused.to_string().into()).label());
                 }
                 Err(_) => {
                     let rest = part.split_off(part.len() / 2);
@@ -206,7 +214,10 @@ impl NodeLink {
             finished = self.wait_for(call, self.env.now(), on_timeout) => finished,
             why = closed => return Err(ConnectionError::Closed(why)),
         };
-        if was_up && stage == CallTimeoutState::Overdue && !matches!(outcome, Err(ConnectionError::Closed(_))) {
+        if was_up
+            && stage == CallTimeoutState::Overdue
+            && !matches!(outcome, Err(ConnectionError::Closed(_)))
+        {
             self.set_reach(Reachability::Up);
         }
         outcome
@@ -244,7 +255,8 @@ impl NodeLink {
     fn is_data_loss_check_due(&self, ops: &[&Op], now: Instant) -> bool {
         let last_check = &mut self.state().last_check;
         let grants = |op: &&Op| op.granted_ttl().is_some() || matches!(op, Op::Tokens { .. });
-        let is_due = last_check.is_none_or(|last| now >= last + DATA_LOSS_CHECK_INTERVAL) && ops.iter().any(grants);
+        let is_due = last_check.is_none_or(|last| now >= last + DATA_LOSS_CHECK_INTERVAL)
+            && ops.iter().any(grants);
         if is_due {
             *last_check = Some(now);
         }
@@ -298,7 +310,9 @@ impl NodeLink {
         });
         let time = votes_within.chain([self.timing.call]).min();
         match (self.state().round_trip, time) {
-            (Some(took), Some(time)) if MAX_ROUND_TRIPS * took <= time => BatchRoundTripLimit::RoundTrips,
+            (Some(took), Some(time)) if MAX_ROUND_TRIPS * took <= time => {
+                BatchRoundTripLimit::RoundTrips
+            }
             _ => BatchRoundTripLimit::OneRoundTrip,
         }
     }

@@ -55,7 +55,8 @@ impl NodeLink {
         self.state().in_flight = 0;
         // The remaining replies must not count, because the reason may be a failover.
         drop(open.calls);
-        let unanswered: Vec<QueuedOp> = open.sent.into_iter().flat_map(SentBatch::into_entries).collect();
+        let unanswered: Vec<QueuedOp> =
+            open.sent.into_iter().flat_map(SentBatch::into_entries).collect();
         self.fail_batch(&unanswered, &NodeErrorKind::ConnectionLost(why.clone()), true);
         self.requeue_releases(unanswered);
         self.requeue_releases(open.rejected);
@@ -78,7 +79,8 @@ impl NodeLink {
         loop {
             let is_distant = connection.allows_overlap() && latency.is_distant();
             self.is_distant.store(is_distant, Ordering::Relaxed);
-            let may_send = open.sent.is_empty() || (is_distant && open.rejected.is_empty() && !self.is_suspended());
+            let may_send = open.sent.is_empty()
+                || (is_distant && open.rejected.is_empty() && !self.is_suspended());
             let next_batch = async {
                 match is_distant {
                     true => self.next_overlapping_batch(&open.sent, &latency).await,
@@ -122,7 +124,13 @@ impl NodeLink {
     /// Delivers the result of the call at `index`, and removes its batch from those in flight.
     ///
     /// Fails if the connection is no longer usable. The batch then stays in `open`.
-    fn finish_call(&self, open: &mut OpenBatches<'_>, index: usize, result: CallResult, now: Instant) -> Result<(), Arc<str>> {
+    fn finish_call(
+        &self,
+        open: &mut OpenBatches<'_>,
+        index: usize,
+        result: CallResult,
+        now: Instant,
+    ) -> Result<(), Arc<str>> {
         let result = match result {
             Ok(replies) => Ok(replies),
             Err(ConnectionError::Server(error)) => Err(error),
@@ -147,7 +155,11 @@ impl NodeLink {
     ///
     /// If any of its operations must wait, the whole batch waits. Sending only the operations before
     /// that one would make the batches ever smaller while clients reuse their keys.
-    async fn next_overlapping_batch(&self, sent: &[SentBatch], latency: &NetworkLatency) -> Vec<QueuedOp> {
+    async fn next_overlapping_batch(
+        &self,
+        sent: &[SentBatch],
+        latency: &NetworkLatency,
+    ) -> Vec<QueuedOp> {
         let Some(latest) = sent.last() else { return self.mailbox.next_batch(MAX_BATCH).await };
         let operations = sent.iter().map(|batch| batch.entries.len()).sum();
         let Some(pause) = latency.pause(sent.len(), operations) else { return pending().await };
@@ -158,9 +170,13 @@ impl NodeLink {
             self.mailbox.wait_for_len(1).await;
             // Let the other ready tasks add their operations to this batch.
             tokio::task::yield_now().await;
-            let keys = KeysInFlight::of(sent.iter().flat_map(|batch| batch.entries.iter()).map(|entry| &*entry.op));
+            let keys = KeysInFlight::of(
+                sent.iter().flat_map(|batch| batch.entries.iter()).map(|entry| &*entry.op),
+            );
             let ignores_keys = mutant!("batches-overlap-on-one-key");
-            match keys.and_then(|keys| self.mailbox.take_if_all(MAX_BATCH, |op| keys.allows(op) || ignores_keys)) {
+            match keys.and_then(|keys| {
+                self.mailbox.take_if_all(MAX_BATCH, |op| keys.allows(op) || ignores_keys)
+            }) {
                 None => return pending().await,
                 // All its entries were cancelled.
                 Some(batch) if batch.is_empty() => {}

@@ -17,7 +17,9 @@ use tokio::time::Instant;
 use crate::node::announcements::Announcer;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 use crate::node::membership::{ClockEstimate, MembershipHandle};
-use crate::node::operation_queue::{DiscardReplyHandler, OperationQueue, QueuePermit, Reachability, ReplyHandler};
+use crate::node::operation_queue::{
+    DiscardReplyHandler, OperationQueue, QueuePermit, Reachability, ReplyHandler,
+};
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
@@ -41,7 +43,8 @@ pub const STALL_GRACE: Duration = Duration::from_millis(10);
 
 /// The backoff between connection attempts. The maximum is low enough that a recovered node is used
 /// again within a second.
-const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(800));
+const RECONNECT_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(50), Duration::from_millis(800));
 
 /// The shorter interval between node health checks, used while any node in the group is recovering
 /// from data loss.
@@ -219,8 +222,12 @@ impl NodeLink {
         membership: Option<MembershipHandle>,
     ) -> Self {
         let mailbox = OperationQueue::new(index, timing.places, timing.release_lives);
-        let change = Arc::new(MembershipUpdateHandler { in_flight: AtomicBool::new(false), membership: membership.clone() });
-        let (state, subscription, consecutive_timeouts) = (Mutex::default(), Subscription::default(), AtomicU32::new(0));
+        let change = Arc::new(MembershipUpdateHandler {
+            in_flight: AtomicBool::new(false),
+            membership: membership.clone(),
+        });
+        let (state, subscription, consecutive_timeouts) =
+            (Mutex::default(), Subscription::default(), AtomicU32::new(0));
         Self {
             index,
             address,
@@ -252,7 +259,8 @@ impl NodeLink {
     ///
     /// The proxy is subscribed only while clients are waiting for or watching locks.
     pub async fn run_subscription(&self, handler: &dyn MessageHandler) {
-        let timing = SubscriptionTimeouts { connect: self.timing.connect, answer: self.timing.replace };
+        let timing =
+            SubscriptionTimeouts { connect: self.timing.connect, answer: self.timing.replace };
         self.subscription.run(&*self.node, &*self.env, timing, handler).await;
     }
 
@@ -278,13 +286,24 @@ impl NodeLink {
 
     /// Queues an operation that acquires a lock, and reserves queue capacity for releasing the lock
     /// later. See [`OperationQueue::post_acquire`].
-    pub fn post_acquire(&self, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) -> Option<QueuePermit> {
+    pub fn post_acquire(
+        &self,
+        op: impl Into<Arc<Op>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) -> Option<QueuePermit> {
         self.mailbox.post_acquire(op, reply_to, now)
     }
 
     /// Queues an operation, using the queue space that `permit` has reserved. See
     /// [`OperationQueue::post_reserved`].
-    pub fn post_reserved(&self, permit: QueuePermit, op: impl Into<Arc<Op>>, reply_to: Arc<dyn ReplyHandler>, now: Instant) {
+    pub fn post_reserved(
+        &self,
+        permit: QueuePermit,
+        op: impl Into<Arc<Op>>,
+        reply_to: Arc<dyn ReplyHandler>,
+        now: Instant,
+    ) {
         self.mailbox.post_reserved(permit, op, reply_to, now);
     }
 
@@ -292,16 +311,28 @@ impl NodeLink {
     pub fn status(&self) -> LinkStatus {
         let now = self.env.now();
         let vote_status = self.membership.as_ref().map(|membership| membership.vote_status(now));
-        let wall_us = self.env.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        let clock = self.membership.as_ref().map(|membership| membership.clock(now, wall_us)).unwrap_or_default();
+        let wall_us =
+            self.env.wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        let clock = self
+            .membership
+            .as_ref()
+            .map(|membership| membership.clock(now, wall_us))
+            .unwrap_or_default();
         let state = self.state();
-        let since = state.last_reply.zip(state.probed).map(|(heard, probed)| heard - probed).unwrap_or_default();
+        let since = state
+            .last_reply
+            .zip(state.probed)
+            .map(|(heard, probed)| heard - probed)
+            .unwrap_or_default();
         LinkStatus {
             vote_status,
             clock,
             votes_lost: state.votes_lost,
             reach: self.mailbox.reach(),
-            probe: state.probe.clone().map(|probe| ServerInfo { uptime: probe.uptime + since, ..probe }),
+            probe: state
+                .probe
+                .clone()
+                .map(|probe| ServerInfo { uptime: probe.uptime + since, ..probe }),
             round_trip: state.round_trip,
             queued: self.mailbox.len(),
             in_flight: state.in_flight,
@@ -339,7 +370,9 @@ impl NodeLink {
 
     /// Returns whether the server responds, accepts writes and, if it is a lock node, may vote.
     pub fn can_serve(&self) -> bool {
-        self.is_up() && self.writes.refused().is_none() && self.membership.as_ref().is_none_or(MembershipHandle::may_vote)
+        self.is_up()
+            && self.writes.refused().is_none()
+            && self.membership.as_ref().is_none_or(MembershipHandle::may_vote)
     }
 
     /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
@@ -389,7 +422,9 @@ impl NodeLink {
         let now = self.env.now();
         if self.mailbox.reach() != reach {
             self.observer.on_reach(&reach);
-            self.membership.iter().for_each(|membership| membership.on_reach(reach == Reachability::Up, now));
+            self.membership
+                .iter()
+                .for_each(|membership| membership.on_reach(reach == Reachability::Up, now));
         }
         self.mailbox.set_reach(reach, now);
     }
@@ -422,8 +457,15 @@ impl NodeLink {
     async fn open(&self) -> Result<Box<dyn Connection>, Reachability> {
         let started = self.env.now();
         let opening = async {
-            let connection = self.node.connect().await.map_err(|error| Reachability::Down(error.to_string().into()))?;
-            let probe = connection.probe().await.map_err(|error| Reachability::Down(error.to_string().into()))?;
+            let connection = self
+                .node
+                .connect()
+                .await
+                .map_err(|error| Reachability::Down(error.to_string().into()))?;
+            let probe = connection
+                .probe()
+                .await
+                .map_err(|error| Reachability::Down(error.to_string().into()))?;
             Ok((connection, probe))
         };
         let (connection, probe) = tokio::select! {
@@ -434,7 +476,9 @@ impl NodeLink {
                 return Err(Reachability::Down(format!("the Redis connection attempt timed out after {ms} ms").into()));
             }
         };
-        self.membership.iter().for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
+        self.membership
+            .iter()
+            .for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
         self.validate_server(&probe, self.env.now() - started)?;
         Ok(connection)
     }
@@ -477,12 +521,21 @@ impl NodeLink {
     /// ones are due.
     fn queue_probe(&self) -> BoxFuture<'static, ()> {
         let now = self.env.now();
-        if let Some(op) = self.writes.due(now, self.membership.is_some() || self.writes.tests_acquires(), || self.env.secret())
+        if let Some(op) =
+            self.writes.due(now, self.membership.is_some() || self.writes.tests_acquires(), || {
+                self.env.secret()
+            })
         {
             self.mailbox.post(op, self.writes.clone(), now);
         }
-        let Some(membership) = &self.membership else { return self.env.sleep_until(now + self.timing.look) };
-        self.mailbox.post(Op::Replication { key: RECORD_KEY.into() }, Arc::new(DiscardReplyHandler), now);
+        let Some(membership) = &self.membership else {
+            return self.env.sleep_until(now + self.timing.look);
+        };
+        self.mailbox.post(
+            Op::Replication { key: RECORD_KEY.into() },
+            Arc::new(DiscardReplyHandler),
+            now,
+        );
         if membership.may_be_new() {
             self.mailbox.post(
                 Op::Inspect { key: COUNTERS_KEY.into() },
@@ -494,8 +547,11 @@ impl NodeLink {
         for op in self.announcer.due(now, self.timing.look, || membership.settings_in_use()) {
             self.mailbox.post(op, Arc::new(DiscardReplyHandler), now);
         }
-        let pause =
-            if membership.has_recovering_nodes() { self.timing.look.min(RECOVERY_PROBE_INTERVAL) } else { self.timing.look };
+        let pause = if membership.has_recovering_nodes() {
+            self.timing.look.min(RECOVERY_PROBE_INTERVAL)
+        } else {
+            self.timing.look
+        };
         self.env.sleep_until(now + pause)
     }
 }

@@ -75,7 +75,11 @@ impl NetworkLatency {
         }
         // At most one immediate call per millisecond of latency, which bounds the rate of calls.
         let immediate = self.round_trip().as_millis().min(MAX_IMMEDIATE_CALLS.into());
-        Some(if (calls as u128) < immediate { Duration::ZERO } else { self.round_trip() / MAX_IMMEDIATE_CALLS })
+        Some(if (calls as u128) < immediate {
+            Duration::ZERO
+        } else {
+            self.round_trip() / MAX_IMMEDIATE_CALLS
+        })
     }
 }
 
@@ -161,15 +165,27 @@ mod tests {
         assert!(after([10; 100]).is_distant());
         assert!(!after([10; 99]).is_distant(), "less than a second");
         assert!(!after([500; 15]).is_distant(), "too few calls");
-        assert!(!after([10; 50].into_iter().chain([1]).chain([10; 99])).is_distant(), "one fast call");
-        assert!(!after([10; 100].into_iter().chain([1])).is_distant(), "a fast call counts at once");
-        assert!(after([1; 1_000].into_iter().chain([10; 100])).is_distant(), "the network has become slower");
+        assert!(
+            !after([10; 50].into_iter().chain([1]).chain([10; 99])).is_distant(),
+            "one fast call"
+        );
+        assert!(
+            !after([10; 100].into_iter().chain([1])).is_distant(),
+            "a fast call counts at once"
+        );
+        assert!(
+            after([1; 1_000].into_iter().chain([10; 100])).is_distant(),
+            "the network has become slower"
+        );
     }
 
     #[test]
     fn calls_beyond_the_first_few_are_spread_over_a_round_trip() {
         let (far, near) = (after([16; 100]), after([2; 500]));
-        assert_eq!([7, 8, 15, 16].map(|calls| far.pause(calls, 1)), [Some(Duration::ZERO), Some(2 * MS), Some(2 * MS), None]);
+        assert_eq!(
+            [7, 8, 15, 16].map(|calls| far.pause(calls, 1)),
+            [Some(Duration::ZERO), Some(2 * MS), Some(2 * MS), None]
+        );
         assert_eq!([1, 2].map(|calls| near.pause(calls, 1)), [Some(Duration::ZERO), Some(MS / 4)]);
         assert_eq!(far.pause(2, MAX_BATCH + 1), None);
     }

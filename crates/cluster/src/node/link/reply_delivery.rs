@@ -29,9 +29,19 @@ impl NodeLink {
         (known.round_trip, known.last_reply) = (Some(now - sent_at), Some(now));
     }
 
-    pub(super) fn deliver(&self, batch: &[QueuedOp], replies: BatchReplies, sent_at: Instant, now: Instant) {
+    pub(super) fn deliver(
+        &self,
+        batch: &[QueuedOp],
+        replies: BatchReplies,
+        sent_at: Instant,
+        now: Instant,
+    ) {
         let eligibility = self.evaluate_batch(&replies, sent_at, now);
-        let heard = ReplyMetadata { time: replies.time, sent: sent_at, vote: eligibility.vote.as_ref().ok().copied() };
+        let heard = ReplyMetadata {
+            time: replies.time,
+            sent: sent_at,
+            vote: eligibility.vote.as_ref().ok().copied(),
+        };
         for (entry, mut reply) in batch.iter().zip(replies.replies) {
             if let Some(status) = eligibility.rejection(&entry.op, entry.reply_to.is_half()) {
                 if let (VoteStatus::Elsewhere, Some(membership)) = (status, &self.membership) {
@@ -59,8 +69,8 @@ impl NodeLink {
     fn discard_vote(&self, op: &Op, reply: Reply, status: &VoteStatus) -> Reply {
         let kind = NodeErrorKind::NoVote(status.clone());
         // A downgraded lease is confirmed with its value, so that the reply shows its mode.
-        let confirms_downgraded =
-            matches!(op, Op::Renew { .. } | Op::Adopt { .. }) && matches!(&reply, Reply::Other(stored) if stored.sharers > 0);
+        let confirms_downgraded = matches!(op, Op::Renew { .. } | Op::Adopt { .. })
+            && matches!(&reply, Reply::Other(stored) if stored.sharers > 0);
         match reply {
             _ if confirms_downgraded => Reply::Unknown(NodeError { kind, may_have_landed: true }),
             Reply::HandedOver { released, number, no_vote } => {
@@ -74,9 +84,10 @@ impl NodeLink {
                 Reply::Unknown(NodeError { kind, may_have_landed: true })
             }
             // A node gets its fencing counters when it rejoins, so its status is the real cause.
-            Reply::Unknown(NodeError { kind: NodeErrorKind::ServerError(error), may_have_landed })
-                if error.contains("NOCOUNTERS") =>
-            {
+            Reply::Unknown(NodeError {
+                kind: NodeErrorKind::ServerError(error),
+                may_have_landed,
+            }) if error.contains("NOCOUNTERS") => {
                 Reply::Unknown(NodeError { kind, may_have_landed })
             }
             reply => reply,
@@ -92,8 +103,15 @@ impl NodeLink {
     ///
     /// The decision uses the cluster membership data and the clock readings that the node returned.
     /// Also queues an update of the node's membership record if one is due.
-    fn evaluate_batch(&self, replies: &BatchReplies, sent_at: Instant, now: Instant) -> VoteEligibility {
-        let Some(membership) = self.membership.as_ref() else { return VoteEligibility::for_counter_server(replies) };
+    fn evaluate_batch(
+        &self,
+        replies: &BatchReplies,
+        sent_at: Instant,
+        now: Instant,
+    ) -> VoteEligibility {
+        let Some(membership) = self.membership.as_ref() else {
+            return VoteEligibility::for_counter_server(replies);
+        };
         let eligibility = membership.on_batch(replies, sent_at, now);
         self.must_reconnect.store(eligibility.must_reconnect, Ordering::Relaxed);
         let no_vote = eligibility.vote.as_ref().err();
@@ -101,7 +119,8 @@ impl NodeLink {
             let mut known = self.state();
             let same = match (&known.no_vote, no_vote) {
                 (Some(before), Some(after)) => {
-                    discriminant(before) == discriminant(after) && before.awaits_old_server() == after.awaits_old_server()
+                    discriminant(before) == discriminant(after)
+                        && before.awaits_old_server() == after.awaits_old_server()
                 }
                 (before, after) => before.is_none() && after.is_none(),
             };
@@ -116,12 +135,21 @@ impl NodeLink {
             && let Some(change) = membership.due_change(now, || self.env.secret())
         {
             self.change.in_flight.store(true, Ordering::Relaxed);
-            self.mailbox.post(Op::Record { key: RECORD_KEY.into(), change }, self.change.clone(), now);
+            self.mailbox.post(
+                Op::Record { key: RECORD_KEY.into(), change },
+                self.change.clone(),
+                now,
+            );
         }
         eligibility
     }
 
-    pub(super) fn fail_batch(&self, batch: &[QueuedOp], kind: &NodeErrorKind, may_have_landed: bool) {
+    pub(super) fn fail_batch(
+        &self,
+        batch: &[QueuedOp],
+        kind: &NodeErrorKind,
+        may_have_landed: bool,
+    ) {
         self.failed_calls.fetch_add(1, Ordering::Relaxed);
         for entry in batch {
             self.observer.on_error(kind.label());

@@ -7,15 +7,19 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::Reply;
 
 use super::{
-    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands, ScriptEvalMode,
-    has_other_identity, is_plain_set,
+    LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands,
+    ScriptEvalMode, has_other_identity, is_plain_set,
 };
 use crate::node::counted_acquire::{self, AcquireResult, bucket_of};
-use crate::node::lua_scripts::{self, HEAD_KEYS, LuaScriptOperation, RECORD_KEY, RespValue, Script, ScriptArg};
+use crate::node::lua_scripts::{
+    self, HEAD_KEYS, LuaScriptOperation, RECORD_KEY, RespValue, Script, ScriptArg,
+};
 use crate::node::resp::{self, RespReply};
 use crate::node::script_replies::{self, server_error};
 use crate::node::server_info::parse_replication;
-use crate::node::{BatchReplies, ConnectionError, NodeTimestamp, Op, PubSubChannel, WAITERS, WATCHERS};
+use crate::node::{
+    BatchReplies, ConnectionError, NodeTimestamp, Op, PubSubChannel, WAITERS, WATCHERS,
+};
 
 /// The progress of one batch across its round trips.
 pub(super) struct BatchProgress<'a> {
@@ -34,9 +38,22 @@ pub(super) struct BatchProgress<'a> {
 }
 
 impl<'a> BatchProgress<'a> {
-    pub(super) fn new(planner: &'a PipelinePlanner, batch: &'a [&'a Op], round_trip: RoundTripCommands) -> Self {
+    pub(super) fn new(
+        planner: &'a PipelinePlanner,
+        batch: &'a [&'a Op],
+        round_trip: RoundTripCommands,
+    ) -> Self {
         let replies = std::iter::repeat_with(|| None).take(batch.len()).collect();
-        Self { planner, batch, replies, state: None, earlier: Vec::new(), round_trip, sequence: 0, raises: Vec::new() }
+        Self {
+            planner,
+            batch,
+            replies,
+            state: None,
+            earlier: Vec::new(),
+            round_trip,
+            sequence: 0,
+            raises: Vec::new(),
+        }
     }
 
     /// Numbers the next round trip and returns how many commands it has. Zero means that the batch
@@ -49,8 +66,17 @@ impl<'a> BatchProgress<'a> {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         for (indexes, by) in &self.round_trip.free {
             let releases = self.ops(indexes);
-            let args = lua_scripts::encode_releases(&releases, self.planner.has_waiters.load(Ordering::Relaxed));
-            write_script(out, &self.planner.scripts.free, *by, releases.iter().map(|op| &**op.key()), &args);
+            let args = lua_scripts::encode_releases(
+                &releases,
+                self.planner.has_waiters.load(Ordering::Relaxed),
+            );
+            write_script(
+                out,
+                &self.planner.scripts.free,
+                *by,
+                releases.iter().map(|op| &**op.key()),
+                &args,
+            );
         }
         if self.round_trip.is_transaction {
             resp::write_command(out, &["MULTI"]);
@@ -64,7 +90,12 @@ impl<'a> BatchProgress<'a> {
             let run_id = self.planner.monitor.run_id.get().map_or("", |run_id| &**run_id);
             let mut args = lua_scripts::encode(run_id, self.planner.is_lock_node, &asked);
             if !self.planner.is_lock_node
-                && let Some(replid) = self.planner.monitor.replid.get().filter(|_| !mutant!("counter-ignores-replication-id"))
+                && let Some(replid) = self
+                    .planner
+                    .monitor
+                    .replid
+                    .get()
+                    .filter(|_| !mutant!("counter-ignores-replication-id"))
             {
                 lua_scripts::bind_counter(&mut args, replid);
             }
@@ -97,11 +128,16 @@ impl<'a> BatchProgress<'a> {
     }
 
     /// Processes the responses of one round trip, and plans the next one if it is needed.
-    pub(super) fn process_replies(&mut self, answers: Vec<RespReply>) -> Result<(), ConnectionError> {
+    pub(super) fn process_replies(
+        &mut self,
+        answers: Vec<RespReply>,
+    ) -> Result<(), ConnectionError> {
         let round_trip = std::mem::take(&mut self.round_trip);
         let mut answers = answers.into_iter();
         let mut next = || {
-            answers.next().unwrap_or_else(|| Err("the Redis server sent fewer replies than the pipeline had commands".into()))
+            answers.next().unwrap_or_else(|| {
+                Err("the Redis server sent fewer replies than the pipeline had commands".into())
+            })
         };
         let mut retries = Vec::new();
         for (indexes, by) in round_trip.free {
@@ -109,12 +145,20 @@ impl<'a> BatchProgress<'a> {
         }
         if round_trip.is_transaction {
             let acquires = &self.batch[round_trip.sets.clone()];
-            let answers = std::iter::repeat_with(&mut next).take(counted_acquire::command_count(acquires));
+            let answers =
+                std::iter::repeat_with(&mut next).take(counted_acquire::command_count(acquires));
             let results = counted_acquire::decode(&self.planner.counting, acquires, answers)?;
-            retries
-                .extend(round_trip.sets.clone().zip(results).filter_map(|(index, result)| self.process_counted(index, result)));
+            retries.extend(
+                round_trip
+                    .sets
+                    .clone()
+                    .zip(results)
+                    .filter_map(|(index, result)| self.process_counted(index, result)),
+            );
         } else {
-            retries.extend(round_trip.sets.clone().filter_map(|index| self.process_set(index, next())));
+            retries.extend(
+                round_trip.sets.clone().filter_map(|index| self.process_set(index, next())),
+            );
         }
         if let Some((steps, by)) = round_trip.script {
             retries.extend(self.process_script(steps, by, next())?);
@@ -126,7 +170,9 @@ impl<'a> BatchProgress<'a> {
                 retries.extend(
                     round_trip
                         .sets
-                        .filter(|index| matches!(self.replies[*index], Some(Reply::Yes | Reply::Counted { .. })))
+                        .filter(|index| {
+                            matches!(self.replies[*index], Some(Reply::Yes | Reply::Counted { .. }))
+                        })
                         .map(LuaOperationIndex::PublishGrant),
                 );
             }
@@ -161,8 +207,12 @@ impl<'a> BatchProgress<'a> {
         match answer {
             Ok(raw) => {
                 self.planner.release_script_cached.store(true, Ordering::Relaxed);
-                let replies = script_replies::decode_free(&self.ops(&indexes), raw).map_err(ConnectionError::Server)?;
-                indexes.into_iter().zip(replies).for_each(|(index, reply)| self.replies[index] = Some(reply));
+                let replies = script_replies::decode_free(&self.ops(&indexes), raw)
+                    .map_err(ConnectionError::Server)?;
+                indexes
+                    .into_iter()
+                    .zip(replies)
+                    .for_each(|(index, reply)| self.replies[index] = Some(reply));
                 Ok(Vec::new())
             }
             Err(error) if is_script_missing(&error, by) => {
@@ -172,14 +222,21 @@ impl<'a> BatchProgress<'a> {
             }
             // Redis checks key permissions before it runs a script. Retry each release separately,
             // so that one forbidden key does not fail the others.
-            Err(error) if error.starts_with("NOPERM") && error.contains("permissions to access") => {
+            Err(error)
+                if error.starts_with("NOPERM") && error.contains("permissions to access") =>
+            {
                 match indexes[..] {
                     [index] => self.replies[index] = Some(server_error(error.to_string())),
-                    _ => self.round_trip.free.extend(indexes.into_iter().map(|index| (vec![index], by))),
+                    _ => self
+                        .round_trip
+                        .free
+                        .extend(indexes.into_iter().map(|index| (vec![index], by))),
                 }
                 Ok(Vec::new())
             }
-            Err(error) if error.starts_with("UNCHANGED ") => Ok(indexes.into_iter().map(LuaOperationIndex::Run).collect()),
+            Err(error) if error.starts_with("UNCHANGED ") => {
+                Ok(indexes.into_iter().map(LuaOperationIndex::Run).collect())
+            }
             Err(error) => Err(ConnectionError::Server(resp::format_error(&error))),
         }
     }
@@ -199,16 +256,36 @@ impl<'a> BatchProgress<'a> {
 
     /// Processes the result of an acquire that was sent in a transaction. Returns the operation that
     /// the script must run next, if any.
-    fn process_counted(&mut self, index: usize, result: AcquireResult) -> Option<LuaOperationIndex> {
+    fn process_counted(
+        &mut self,
+        index: usize,
+        result: AcquireResult,
+    ) -> Option<LuaOperationIndex> {
         let (reply, next) = match (result, self.batch[index]) {
             (AcquireResult::Set, _) => (Reply::Yes, None),
             (AcquireResult::Counted(number), _) => (Reply::Counted { number }, None),
-            (AcquireResult::BelowBase(token), Op::Acquire { key, value, bucket: Some(bucket), .. }) => {
-                self.raises.push((index, Op::RaiseBucket { key: key.clone(), value: value.clone(), bucket: *bucket, token }));
+            (
+                AcquireResult::BelowBase(token),
+                Op::Acquire { key, value, bucket: Some(bucket), .. },
+            ) => {
+                self.raises.push((
+                    index,
+                    Op::RaiseBucket {
+                        key: key.clone(),
+                        value: value.clone(),
+                        bucket: *bucket,
+                        token,
+                    },
+                ));
                 // The reply is replaced if the raise fails.
-                (Reply::Counted { number: token }, Some(LuaOperationIndex::Raise(self.raises.len() - 1)))
+                (
+                    Reply::Counted { number: token },
+                    Some(LuaOperationIndex::Raise(self.raises.len() - 1)),
+                )
             }
-            (AcquireResult::BelowBase(_), _) => (server_error("an acquire without a bucket was counted".to_owned()), None),
+            (AcquireResult::BelowBase(_), _) => {
+                (server_error("an acquire without a bucket was counted".to_owned()), None)
+            }
             (AcquireResult::NotSet, _) => return Some(LuaOperationIndex::Run(index)),
             (AcquireResult::Failed(error), _) => (server_error(error), None),
         };
@@ -228,23 +305,34 @@ impl<'a> BatchProgress<'a> {
         match answer {
             Ok(RespValue::List(entries)) => {
                 let BatchReplies { time, record, block, replies, .. } =
-                    script_replies::decode(&self.asked(&steps), entries).map_err(ConnectionError::Server)?;
+                    script_replies::decode(&self.asked(&steps), entries)
+                        .map_err(ConnectionError::Server)?;
                 for (step, reply) in steps.into_iter().zip(replies) {
                     match (step, reply) {
-                        (LuaOperationIndex::PublishGrant(_), _) | (LuaOperationIndex::Raise(_), Reply::Yes) => {}
+                        (LuaOperationIndex::PublishGrant(_), _)
+                        | (LuaOperationIndex::Raise(_), Reply::Yes) => {}
                         (LuaOperationIndex::Raise(raise), reply) => {
-                            let error = format!("cannot raise the fencing token counter above its base: {reply:?}");
+                            let error = format!(
+                                "cannot raise the fencing token counter above its base: {reply:?}"
+                            );
                             self.replies[self.raises[raise].0] = Some(server_error(error));
                         }
                         (LuaOperationIndex::Run(index), reply) => {
-                            if let (Some(bucket), Reply::Counted { .. }) = (bucket_of(self.batch[index]), &reply) {
+                            if let (Some(bucket), Reply::Counted { .. }) =
+                                (bucket_of(self.batch[index]), &reply)
+                            {
                                 self.planner.counting.lock().mark_initialized(bucket);
                             }
                             self.replies[index] = Some(reply);
                         }
                     }
                 }
-                self.record_snapshot(NodeSnapshot { round_trip: self.sequence, record, block, time })?;
+                self.record_snapshot(NodeSnapshot {
+                    round_trip: self.sequence,
+                    record,
+                    block,
+                    time,
+                })?;
                 Ok(Vec::new())
             }
             Err(error) if is_script_missing(&error, by) => {
@@ -253,15 +341,19 @@ impl<'a> BatchProgress<'a> {
                 Ok(steps)
             }
             Err(error) => Err(ConnectionError::Server(resp::format_error(&error))),
-            Ok(_) => Err(ConnectionError::Server("the reply from the Lua batch script is not a list".into())),
+            Ok(_) => Err(ConnectionError::Server(
+                "the reply from the Lua batch script is not a list".into(),
+            )),
         }
     }
 
-    fn process_state(&mut self, [heads, time, listeners]: [RespReply; LOOK]) -> Result<(), ConnectionError> {
+    fn process_state(
+        &mut self,
+        [heads, time, listeners]: [RespReply; LOOK],
+    ) -> Result<(), ConnectionError> {
         let text = |raw: Option<&RespValue>| match raw {
-            Some(RespValue::Bytes(text)) => {
-                str::from_utf8(text).map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from)
-            }
+            Some(RespValue::Bytes(text)) => str::from_utf8(text)
+                .map_or_else(|_| String::from_utf8_lossy(text).into(), Arc::from),
             // A key of another type counts as a missing record.
             _ => "".into(),
         };
@@ -276,12 +368,16 @@ impl<'a> BatchProgress<'a> {
             Ok(_) => None,
             Err(error) => return Err(ConnectionError::Server(resp::format_error(&error))),
         };
-        let time = time.ok_or_else(|| ConnectionError::Server("the node's reply to TIME is malformed".into()))?;
+        let time = time.ok_or_else(|| {
+            ConnectionError::Server("the node's reply to TIME is malformed".into())
+        })?;
         self.record_snapshot(NodeSnapshot { round_trip: self.sequence, record, block, time })?;
         // As in `listeners.lua`: without PUBSUB permission, assume waiters but no watchers.
         let (has_watchers, has_waiters) = match &listeners {
             Ok(RespValue::List(list)) => match list[..] {
-                [_, RespValue::Integer(watchers), _, RespValue::Integer(waiters)] => (watchers > 0, waiters > 0),
+                [_, RespValue::Integer(watchers), _, RespValue::Integer(waiters)] => {
+                    (watchers > 0, waiters > 0)
+                }
                 _ => (false, true),
             },
             _ => (false, true),
@@ -306,7 +402,12 @@ impl<'a> BatchProgress<'a> {
 
     pub(super) fn finish(self) -> Result<BatchReplies, ConnectionError> {
         let replies = self.replies.into_iter().collect::<Option<Vec<Reply>>>();
-        let mut acquires = self.batch.iter().zip(replies.iter().flatten()).filter(|(op, _)| is_plain_set(op)).peekable();
+        let mut acquires = self
+            .batch
+            .iter()
+            .zip(replies.iter().flatten())
+            .filter(|(op, _)| is_plain_set(op))
+            .peekable();
         if acquires.peek().is_some() {
             let refused = acquires.any(|(_, reply)| matches!(reply, Reply::Other(_)));
             self.planner.refused.store(refused, Ordering::Relaxed);
@@ -317,7 +418,9 @@ impl<'a> BatchProgress<'a> {
                 let NodeSnapshot { record, block, time, .. } = snapshot;
                 Ok(BatchReplies { time, earlier: self.earlier, record, block, replies })
             }
-            _ => Err(ConnectionError::Server("the server did not reply to every operation in the batch".into())),
+            _ => Err(ConnectionError::Server(
+                "the server did not reply to every operation in the batch".into(),
+            )),
         }
     }
 }
@@ -342,7 +445,11 @@ fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
             resp::write_bulk_string(&mut tail, b"PX");
             resp::write_number(&mut tail, ttl.as_millis());
         }
-        out.extend_from_slice(if over_anything { b"*5\r\n$3\r\nSET\r\n" } else { b"*6\r\n$3\r\nSET\r\n" });
+        out.extend_from_slice(if over_anything {
+            b"*5\r\n$3\r\nSET\r\n"
+        } else {
+            b"*6\r\n$3\r\nSET\r\n"
+        });
         resp::write_bulk_string(out, key.as_bytes());
         resp::write_bulk_string(out, value.as_str().as_bytes());
         out.extend_from_slice(&tail);
@@ -373,7 +480,9 @@ fn write_script<'k>(
         match arg {
             ScriptArg::Text(text) => resp::write_bulk_string(out, text.as_bytes()),
             ScriptArg::Number(number) => resp::write_number(out, *number),
-            ScriptArg::Channel(number) => resp::write_bulk_string(out, PubSubChannel::Wake(*number).to_string().as_bytes()),
+            ScriptArg::Channel(number) => {
+                resp::write_bulk_string(out, PubSubChannel::Wake(*number).to_string().as_bytes())
+            }
         }
     }
 }

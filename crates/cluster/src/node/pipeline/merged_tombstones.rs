@@ -20,7 +20,9 @@ pub(super) struct MergedTombstones<'a> {
 impl<'a> MergedTombstones<'a> {
     /// Merges the tombstones of `batch`. Returns `None` if there is nothing to merge.
     pub(super) fn of(batch: &'a [&'a Op]) -> Option<Self> {
-        let is_run = |one: &&Op, next: &&Op| tombstone(one).zip(tombstone(next)).is_some_and(|(one, next)| one.ms == next.ms);
+        let is_run = |one: &&Op, next: &&Op| {
+            tombstone(one).zip(tombstone(next)).is_some_and(|(one, next)| one.ms == next.ms)
+        };
         batch
             .windows(2)
             .any(|pair| is_run(&pair[0], &pair[1]))
@@ -34,7 +36,11 @@ impl<'a> MergedTombstones<'a> {
 
     /// Converts the replies to [`Self::batch`] to one reply per original operation.
     pub(super) fn split_replies(&self, replies: Vec<Reply>) -> Vec<Reply> {
-        self.runs.iter().zip(replies).flat_map(|((run, _), reply)| repeat_n(reply, run.len())).collect()
+        self.runs
+            .iter()
+            .zip(replies)
+            .flat_map(|((run, _), reply)| repeat_n(reply, run.len()))
+            .collect()
     }
 }
 
@@ -71,15 +77,25 @@ mod tests {
 
     #[test]
     fn only_consecutive_tombstones_with_keys_and_one_ttl_are_merged() {
-        let add = |members: &str, ms, keys: &str| Op::add_tombstones(members.into(), ms, keys.into());
+        let add =
+            |members: &str, ms, keys: &str| Op::add_tombstones(members.into(), ms, keys.into());
         let inspect = || Op::Inspect { key: "other".into() };
-        let ops =
-            [add("a", 1, "1:A"), add("b", 1, "1:B"), add("c", 2, "1:C"), add("d e", 2, ""), inspect(), add("f", 2, "1:F")];
+        let ops = [
+            add("a", 1, "1:A"),
+            add("b", 1, "1:B"),
+            add("c", 2, "1:C"),
+            add("d e", 2, ""),
+            inspect(),
+            add("f", 2, "1:F"),
+        ];
         let batch: Vec<&Op> = ops.iter().collect();
         let merged = MergedTombstones::of(&batch).unwrap();
         assert_eq!(merged.batch(), [&add("a b", 1, "1:A1:B"), &ops[2], &ops[3], &ops[4], &ops[5]]);
         let reply = |number| Reply::Counted { number };
-        assert_eq!(merged.split_replies([0, 1, 2, 3, 4].map(reply).into()), [0, 0, 1, 2, 3, 4].map(reply));
+        assert_eq!(
+            merged.split_replies([0, 1, 2, 3, 4].map(reply).into()),
+            [0, 0, 1, 2, 3, 4].map(reply)
+        );
         assert!(MergedTombstones::of(&batch[1..]).is_none());
     }
 }

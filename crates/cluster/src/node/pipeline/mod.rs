@@ -53,8 +53,7 @@ mod tests;
 use batch_progress::BatchProgress;
 use merged_tombstones::MergedTombstones;
 
-const MEMBERSHIP_CHANGED: &str =
-    "the node's cluster membership changed during the call, for example after data loss; its replies are discarded";
+const MEMBERSHIP_CHANGED: &str = "the node's cluster membership changed during the call, for example after data loss; its replies are discarded";
 
 /// A transport that sends pipelined Redis commands and receives their responses.
 pub trait CommandTransport: Sync {
@@ -99,7 +98,8 @@ pub struct PipelinePlanner {
 impl PipelinePlanner {
     /// Creates the planner for a new connection.
     pub fn new(scripts: Arc<Scripts>, is_lock_node: bool) -> Self {
-        let [has_watchers, has_waiters, refused, release_script_cached] = std::array::from_fn(|_| AtomicBool::new(false));
+        let [has_watchers, has_waiters, refused, release_script_cached] =
+            std::array::from_fn(|_| AtomicBool::new(false));
         Self {
             scripts,
             is_lock_node,
@@ -135,7 +135,10 @@ impl PipelinePlanner {
     /// Checks whether the Redis server has evicted keys, and if so, excludes it from voting.
     ///
     /// The check invalidates the node's stored membership record.
-    pub(super) async fn check_evictions(&self, wire: &impl CommandTransport) -> Result<(), ConnectionError> {
+    pub(super) async fn check_evictions(
+        &self,
+        wire: &impl CommandTransport,
+    ) -> Result<(), ConnectionError> {
         let mut answers = wire.exchange(1, |out| self.monitor.write_eviction_check(out)).await?;
         self.monitor.on_eviction_check(answers.pop().unwrap_or(Ok(RespValue::Nil)))
     }
@@ -159,7 +162,8 @@ impl PipelinePlanner {
             previous.is_some() || !self.is_lock_node || mutant!("record-is-read-only-afterwards"),
         );
         let has_unchecked_commands = !first.free.is_empty() || !first.sets.is_empty();
-        let previous = previous.filter(|_| has_unchecked_commands && !mutant!("record-is-read-only-afterwards"));
+        let previous = previous
+            .filter(|_| has_unchecked_commands && !mutant!("record-is-read-only-afterwards"));
         let mut call = BatchProgress::new(self, batch, first);
         let is_check_requested = self.monitor.take_check_request();
         while let commands @ 1.. = call.start_round_trip() {
@@ -188,7 +192,8 @@ impl PipelinePlanner {
         if self.monitor.invalidations() != invalidations
             && let Some(record) = MembershipRecord::parse(&replies.record)
         {
-            replies.record = MembershipRecord { run_id: EVICTED.into(), ..record }.to_string().into();
+            replies.record =
+                MembershipRecord { run_id: EVICTED.into(), ..record }.to_string().into();
         }
         for reply in &replies.replies {
             // The server has been demoted. Its hostname may already resolve to the new primary.
@@ -218,8 +223,14 @@ impl PipelinePlanner {
 
     /// Plans the first round trip. Without `has_reading`, only the batch script is used, because it
     /// reads the record atomically with its operations.
-    fn first_round_trip(&self, batch: &[&Op], limit: BatchRoundTripLimit, has_reading: bool) -> RoundTripCommands {
-        let releases = batch.iter().take_while(|op| has_reading && matches!(op, Op::Release { .. })).count();
+    fn first_round_trip(
+        &self,
+        batch: &[&Op],
+        limit: BatchRoundTripLimit,
+        has_reading: bool,
+    ) -> RoundTripCommands {
+        let releases =
+            batch.iter().take_while(|op| has_reading && matches!(op, Op::Release { .. })).count();
         let told = batch[..releases].iter().find_map(|op| lua_scripts::sender(op));
         // The release script takes a single sender ID.
         let releases = batch[..releases]
@@ -227,21 +238,33 @@ impl PipelinePlanner {
             .take_while(|op| lua_scripts::sender(op).is_none_or(|identity| Some(identity) == told))
             .count();
         let has_watchers = self.has_watchers.load(Ordering::Relaxed);
-        let may_use_set = limit == BatchRoundTripLimit::RoundTrips && !has_watchers && !self.refused.load(Ordering::Relaxed);
+        let may_use_set = limit == BatchRoundTripLimit::RoundTrips
+            && !has_watchers
+            && !self.refused.load(Ordering::Relaxed);
         // A batch that changes the record must be evaluated against the previous record, which only
         // the script returns.
         let changes_record = batch.iter().any(|op| matches!(op, Op::Record { .. }));
-        let (sets, is_transaction) =
-            if may_use_set && has_reading && !changes_record { self.native_acquires(&batch[releases..]) } else { (0, false) };
+        let (sets, is_transaction) = if may_use_set && has_reading && !changes_record {
+            self.native_acquires(&batch[releases..])
+        } else {
+            (0, false)
+        };
         let sets = releases..releases + sets;
         // The release script expects the releases without a wake-up first.
-        let (silent, told) = (0..releases).partition::<Vec<_>, _>(|at| lua_scripts::sender(batch[*at]).is_none());
-        let by = if self.release_script_cached.load(Ordering::Relaxed) { ScriptEvalMode::Hash } else { ScriptEvalMode::Text };
+        let (silent, told) =
+            (0..releases).partition::<Vec<_>, _>(|at| lua_scripts::sender(batch[*at]).is_none());
+        let by = if self.release_script_cached.load(Ordering::Relaxed) {
+            ScriptEvalMode::Hash
+        } else {
+            ScriptEvalMode::Text
+        };
         let free = if releases > 0 { vec![([silent, told].concat(), by)] } else { Vec::new() };
-        let (told, rest): (Vec<usize>, Vec<usize>) =
-            (sets.end..batch.len()).partition(|index| matches!(batch[*index], Op::Replication { .. }));
+        let (told, rest): (Vec<usize>, Vec<usize>) = (sets.end..batch.len())
+            .partition(|index| matches!(batch[*index], Op::Replication { .. }));
         let rest: Vec<LuaOperationIndex> = rest.into_iter().map(LuaOperationIndex::Run).collect();
-        let look = !batch.is_empty() && !changes_record && (has_watchers || !sets.is_empty() || rest.is_empty());
+        let look = !batch.is_empty()
+            && !changes_record
+            && (has_watchers || !sets.is_empty() || rest.is_empty());
         RoundTripCommands {
             free,
             script: (!rest.is_empty() || !look).then_some((rest, ScriptEvalMode::Hash)),
@@ -256,7 +279,9 @@ impl PipelinePlanner {
     /// need a transaction. An empty transaction tests whether the Redis user may run one.
     fn native_acquires(&self, ops: &[&Op]) -> (usize, bool) {
         let counting = self.counting.lock();
-        if counting.support == TransactionSupport::Unknown && ops.iter().any(|op| bucket_of(op).is_some()) {
+        if counting.support == TransactionSupport::Unknown
+            && ops.iter().any(|op| bucket_of(op).is_some())
+        {
             return (0, true);
         }
         let others = ops.iter().filter(|op| !is_plain_set(op));
@@ -264,7 +289,9 @@ impl PipelinePlanner {
         // A refused SET is retried after the rest of the batch, so none of the rest may use its
         // key.
         let is_native = |op: &&&Op| {
-            is_plain_set(op) && bucket_of(op).is_none_or(|bucket| counting.can_count(bucket)) && !rest.contains(&**op.key())
+            is_plain_set(op)
+                && bucket_of(op).is_none_or(|bucket| counting.can_count(bucket))
+                && !rest.contains(&**op.key())
         };
         let count = ops.iter().take_while(is_native).count();
         (count, ops[..count].iter().any(|op| bucket_of(op).is_some()))
@@ -279,14 +306,20 @@ fn is_recovering(record: &str) -> bool {
 fn has_other_identity(earlier: &str, later: &str) -> bool {
     let identity = |text: &str| {
         let record = MembershipRecord::parse(text);
-        (text.is_empty(), record.map(|record| (record.run_id, record.id, record.joining.map(|joining| joining.mark))))
+        (
+            text.is_empty(),
+            record.map(|record| {
+                (record.run_id, record.id, record.joining.map(|joining| joining.mark))
+            }),
+        )
     };
     earlier != later && identity(earlier) != identity(later)
 }
 
 /// Returns whether the node has completed a recovery between two readings of its record.
 fn has_rejoined(earlier: &str, later: &str) -> bool {
-    let is_member = |record: MembershipRecord| record.joining.is_none() && *record.run_id != *EVICTED;
+    let is_member =
+        |record: MembershipRecord| record.joining.is_none() && *record.run_id != *EVICTED;
     has_other_identity(earlier, later) && MembershipRecord::parse(later).is_some_and(is_member)
 }
 
@@ -336,8 +369,11 @@ const LOOK: usize = 3;
 
 impl RoundTripCommands {
     fn commands(&self, batch: &[&Op]) -> usize {
-        let sets =
-            if self.is_transaction { counted_acquire::command_count(&batch[self.sets.clone()]) } else { self.sets.len() };
+        let sets = if self.is_transaction {
+            counted_acquire::command_count(&batch[self.sets.clone()])
+        } else {
+            self.sets.len()
+        };
         let look = if self.reads_state { LOOK } else { 0 };
         self.free.len() + sets + usize::from(self.script.is_some()) + look + self.info_ops.len()
     }

@@ -24,8 +24,10 @@ impl CommandTransport for ScriptedServer {
         write(&mut request);
         let (round_trips, sent) = &mut *self.0.lock().unwrap();
         sent.push(summarize_commands(&request));
-        let (mut rest, mut answers) =
-            (round_trips.pop_front().expect("a scripted response for this round trip").as_bytes(), Vec::new());
+        let (mut rest, mut answers) = (
+            round_trips.pop_front().expect("a scripted response for this round trip").as_bytes(),
+            Vec::new(),
+        );
         while let Some((answer, length)) = resp::read(rest).unwrap() {
             answers.push(answer);
             rest = &rest[length..];
@@ -40,11 +42,18 @@ fn summarize_commands(mut request: &[u8]) -> String {
     let mut shown = Vec::new();
     while let Some((Ok(RespValue::List(words)), length)) = resp::read(request).unwrap() {
         let word = |word: &RespValue| {
-            if let RespValue::Bytes(bytes) = word { String::from_utf8_lossy(bytes).into_owned() } else { panic!() }
+            if let RespValue::Bytes(bytes) = word {
+                String::from_utf8_lossy(bytes).into_owned()
+            } else {
+                panic!()
+            }
         };
         let words: Vec<String> = words.iter().map(word).collect();
         let name = if words[0] == "EVAL" { "text" } else { words.get(1).map_or("", |name| name) };
-        let letters = words.iter().skip(2).filter(|word| word.len() == 1 && word.as_bytes()[0].is_ascii_uppercase());
+        let letters = words
+            .iter()
+            .skip(2)
+            .filter(|word| word.len() == 1 && word.as_bytes()[0].is_ascii_uppercase());
         shown.push(match &*words[0] {
             "EVAL" | "EVALSHA" => format!("{name}:{}", letters.cloned().collect::<String>()),
             command => command.to_owned(),
@@ -64,8 +73,12 @@ fn planner_after(record: Option<&str>) -> PipelinePlanner {
     let planner = PipelinePlanner::new(Arc::new(Scripts::with_hasher(name)), true);
     planner.release_script_cached.store(true, Ordering::Relaxed);
     let time = NodeTimestamp { micros: 0 };
-    *planner.newest_snapshot.lock() =
-        record.map(|record| NodeSnapshot { round_trip: 0, record: record.into(), block: "b".into(), time });
+    *planner.newest_snapshot.lock() = record.map(|record| NodeSnapshot {
+        round_trip: 0,
+        record: record.into(),
+        block: "b".into(),
+        time,
+    });
     planner
 }
 
@@ -86,7 +99,10 @@ fn call_with_limit(
 ) -> (Result<BatchReplies, ConnectionError>, Vec<String>) {
     let wire = ScriptedServer(Mutex::new((round_trips.iter().copied().collect(), Vec::new())));
     let batch: Vec<&Op> = batch.iter().collect();
-    let outcome = planner.call(&wire, &batch, limit).now_or_never().expect("the fake server responds immediately");
+    let outcome = planner
+        .call(&wire, &batch, limit)
+        .now_or_never()
+        .expect("the fake server responds immediately");
     let (left, sent) = wire.0.into_inner().unwrap();
     assert!(left.is_empty(), "unused responses: {left:?}; sent: {sent:?}");
     (outcome, sent)
@@ -97,7 +113,12 @@ fn value(number: u128) -> LockValue {
 }
 
 fn acquire(key: &str) -> Op {
-    Op::Acquire { key: key.into(), value: value(1), ttl: Ttl::from_millis(1_000, Ttl::LONGEST).unwrap(), bucket: None }
+    Op::Acquire {
+        key: key.into(),
+        value: value(1),
+        ttl: Ttl::from_millis(1_000, Ttl::LONGEST).unwrap(),
+        bucket: None,
+    }
 }
 
 fn release(key: &str) -> Op {
@@ -129,7 +150,8 @@ fn round_trip(parts: &[&str]) -> &'static str {
 #[test]
 fn plain_acquires_and_releases_take_one_round_trip_without_the_batch_script() {
     let all = [release("a"), release("b"), acquire("c"), acquire("d")];
-    let (replies, sent) = call(&planner(), &all, &[round_trip(&["*2\r\n:1\r\n:0\r\n", "+OK\r\n+OK\r\n", LOOK])]);
+    let (replies, sent) =
+        call(&planner(), &all, &[round_trip(&["*2\r\n:1\r\n:0\r\n", "+OK\r\n+OK\r\n", LOOK])]);
     assert_eq!(sent, ["free: SET SET MGET TIME PUBSUB"]);
     let replies = replies.unwrap();
     assert_eq!(replies.replies, [Reply::Yes, Reply::Absent, Reply::Yes, Reply::Yes]);
@@ -156,7 +178,10 @@ fn other_operations_use_the_batch_script_in_order() {
     let answers = [":1\r\n+OK\r\n", &script("m", &[":0\r\n", ":1\r\n", ":1\r\n"]), LOOK];
     let (replies, sent) = call(&planner(), &all, &[round_trip(&answers)]);
     assert_eq!(sent, ["free: SET batch:IAR MGET TIME PUBSUB"]);
-    assert_eq!(replies.unwrap().replies, [Reply::Yes, Reply::Yes, Reply::Absent, Reply::Yes, Reply::Yes]);
+    assert_eq!(
+        replies.unwrap().replies,
+        [Reply::Yes, Reply::Yes, Reply::Absent, Reply::Yes, Reply::Yes]
+    );
     let (_, sent) = call(&planner(), &[], &[round_trip(&[&script("m", &[])])]);
     assert_eq!(sent, ["batch:"]);
     // A batch that changes the record must not read the state afterwards.
@@ -174,7 +199,8 @@ fn other_operations_use_the_batch_script_in_order() {
 fn refused_set_is_retried_by_the_script_with_a_newer_timestamp() {
     let all = [acquire("a"), acquire("b"), acquire("c")];
     let other = "*2\r\n$1\r\nv\r\n:5\r\n";
-    let round_trips = [round_trip(&["+OK\r\n$-1\r\n-OOM no\r\n", LOOK]), round_trip(&[&script("m", &[other])])];
+    let round_trips =
+        [round_trip(&["+OK\r\n$-1\r\n-OOM no\r\n", LOOK]), round_trip(&[&script("m", &[other])])];
     let (replies, sent) = call(&planner(), &all, &round_trips);
     assert_eq!(sent, ["SET SET SET MGET TIME PUBSUB", "batch:A"]);
     let BatchReplies { time, earlier, replies, .. } = replies.unwrap();
@@ -185,9 +211,21 @@ fn refused_set_is_retried_by_the_script_with_a_newer_timestamp() {
         "both clock readings are reported, so that a step is detected"
     );
     assert_eq!(replies[0], Reply::Yes);
-    assert_eq!(replies[1], Reply::Other(StoredLock { value: Some(b"v".as_slice().into()), left_ms: Some(5), sharers: 0 }));
-    let Reply::Unknown(why) = &replies[2] else { panic!("an error must not count as a refusal: {:?}", replies[2]) };
-    assert_eq!((&why.kind, why.may_have_landed), (&NodeErrorKind::ServerError("OOM no".into()), true));
+    assert_eq!(
+        replies[1],
+        Reply::Other(StoredLock {
+            value: Some(b"v".as_slice().into()),
+            left_ms: Some(5),
+            sharers: 0
+        })
+    );
+    let Reply::Unknown(why) = &replies[2] else {
+        panic!("an error must not count as a refusal: {:?}", replies[2])
+    };
+    assert_eq!(
+        (&why.kind, why.may_have_landed),
+        (&NodeErrorKind::ServerError("OOM no".into()), true)
+    );
 }
 
 /// A refusal needs a second round trip, which delays the whole batch.
@@ -207,17 +245,26 @@ fn acquires_use_the_script_after_a_refusal_or_with_one_round_trip() {
         "the previous call had no refusal"
     );
     let round_trips = [round_trip(&[":1\r\n", &script("m", &[":1\r\n"])])];
-    let (_, sent) = call_with_limit(BatchRoundTripLimit::OneRoundTrip, &planner, &[release("b"), acquire("a")], &round_trips);
+    let (_, sent) = call_with_limit(
+        BatchRoundTripLimit::OneRoundTrip,
+        &planner,
+        &[release("b"), acquire("a")],
+        &round_trips,
+    );
     assert_eq!(sent, ["free: batch:A"]);
 }
 
 /// The node was flushed between the round trips, so the votes from the first one are lost.
 #[test]
 fn incarnation_change_between_round_trips_fails_the_call() {
-    let round_trips = [round_trip(&["+OK\r\n$-1\r\n", LOOK]), round_trip(&[&script("", &[":1\r\n"])])];
+    let round_trips =
+        [round_trip(&["+OK\r\n$-1\r\n", LOOK]), round_trip(&[&script("", &[":1\r\n"])])];
     let (replies, _) = call(&planner(), &[acquire("a"), acquire("b")], &round_trips);
     let member = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
-    assert!(matches!(&replies, Err(ConnectionError::Server(what)) if what.contains("member")), "{replies:?}");
+    assert!(
+        matches!(&replies, Err(ConnectionError::Server(what)) if what.contains("member")),
+        "{replies:?}"
+    );
     let round_trips = [round_trip(&[":1\r\n", "+OK\r\n", &script(member, &[":0\r\n"]), LOOK])];
     let (replies, _) = call(&planner(), &[release("a"), acquire("b"), inspect("c")], &round_trips);
     assert!(matches!(replies, Err(ConnectionError::Server(_))), "{replies:?}");
@@ -226,15 +273,23 @@ fn incarnation_change_between_round_trips_fails_the_call() {
 #[test]
 fn new_watchers_receive_the_grant_and_later_acquires_use_the_script() {
     let planner = planner();
-    let round_trips = [round_trip(&["+OK\r\n-ERR no\r\n", &look(1)]), round_trip(&[&script("m", &[":1\r\n"])])];
+    let round_trips =
+        [round_trip(&["+OK\r\n-ERR no\r\n", &look(1)]), round_trip(&[&script("m", &[":1\r\n"])])];
     let (replies, sent) = call(&planner, &[acquire("a"), acquire("b")], &round_trips);
-    assert_eq!(sent, ["SET SET MGET TIME PUBSUB", "batch:E"], "only the successful SET is published");
+    assert_eq!(
+        sent,
+        ["SET SET MGET TIME PUBSUB", "batch:E"],
+        "only the successful SET is published"
+    );
     assert_eq!(replies.unwrap().replies[0], Reply::Yes);
     let round_trips = [round_trip(&[":1\r\n", &script("m", &[":1\r\n"]), &look(0)])];
     let (_, sent) = call(&planner, &[release("a"), acquire("a")], &round_trips);
     assert_eq!(sent, ["free: batch:A MGET TIME PUBSUB"]);
-    let (_, sent) =
-        call(&planner, &[acquire("a")], &[round_trip(&["+OK\r\n", &look(1)]), round_trip(&[&script("m", &[":1\r\n"])])]);
+    let (_, sent) = call(
+        &planner,
+        &[acquire("a")],
+        &[round_trip(&["+OK\r\n", &look(1)]), round_trip(&[&script("m", &[":1\r\n"])])],
+    );
     assert_eq!(sent, ["SET MGET TIME PUBSUB", "batch:E"], "the watch had ended");
     let (_, sent) = call(&planner, &[], &[round_trip(&[&script("m", &[])])]);
     assert_eq!(sent, ["batch:"], "an empty batch verifies that scripts can run");
@@ -251,13 +306,22 @@ fn evalsha_falls_back_to_eval_on_noscript() {
     let planner = planner();
     planner.release_script_cached.store(false, Ordering::Relaxed);
     let sent = |reply: &str| call(&planner, &[release("a")], &[round_trip(&[reply, LOOK])]).1;
-    assert_eq!(sent("-ERR killed\r\n"), ["text: MGET TIME PUBSUB"], "the script is not known to be cached yet");
+    assert_eq!(
+        sent("-ERR killed\r\n"),
+        ["text: MGET TIME PUBSUB"],
+        "the script is not known to be cached yet"
+    );
     assert_eq!(sent(":1\r\n"), ["text: MGET TIME PUBSUB"]);
     assert_eq!(sent(":1\r\n"), ["free: MGET TIME PUBSUB"]);
-    let round_trips = [round_trip(&["$-1\r\n", LOOK]), "-NOSCRIPT no\r\n", round_trip(&[&script("m", &[":1\r\n"])])];
+    let round_trips = [
+        round_trip(&["$-1\r\n", LOOK]),
+        "-NOSCRIPT no\r\n",
+        round_trip(&[&script("m", &[":1\r\n"])]),
+    ];
     let (_, sent) = call(&planner, &[acquire("b")], &round_trips);
     assert_eq!(sent, ["SET MGET TIME PUBSUB", "batch:A", "text:A"]);
-    let (replies, sent) = call(&planner, &[], &["-NOSCRIPT no\r\n", round_trip(&[&script("m", &[])])]);
+    let (replies, sent) =
+        call(&planner, &[], &["-NOSCRIPT no\r\n", round_trip(&[&script("m", &[])])]);
     assert!(replies.is_ok() && sent == ["batch:", "text:"], "{sent:?}");
     let (replies, _) = call(&planner, &[], &["-NOSCRIPT no\r\n", "-NOSCRIPT no\r\n"]);
     assert!(matches!(replies, Err(ConnectionError::Server(_))), "{replies:?}");
@@ -265,8 +329,10 @@ fn evalsha_falls_back_to_eval_on_noscript() {
 
 #[test]
 fn failed_fast_release_is_retried_only_if_nothing_changed() {
-    let round_trips =
-        [round_trip(&["-UNCHANGED NOPERM\r\n", LOOK]), round_trip(&[&script("m", &["$6\r\nNOPERM\r\n", ":1\r\n"])])];
+    let round_trips = [
+        round_trip(&["-UNCHANGED NOPERM\r\n", LOOK]),
+        round_trip(&[&script("m", &["$6\r\nNOPERM\r\n", ":1\r\n"])]),
+    ];
     let (replies, sent) = call(&planner(), &[release("a"), release("b")], &round_trips);
     assert_eq!(sent, ["free: MGET TIME PUBSUB", "batch:R"]);
     assert!(matches!(&replies.unwrap().replies[..], [Reply::Unknown(_), Reply::Yes]));
@@ -274,25 +340,35 @@ fn failed_fast_release_is_retried_only_if_nothing_changed() {
         round_trip(&["-NOPERM No permissions to access a key\r\n", "+OK\r\n", LOOK]),
         ":1\r\n-NOPERM No permissions to access a key\r\n",
     ];
-    let (replies, sent) = call(&planner(), &[release("a"), release("b"), acquire("c")], &round_trips);
+    let (replies, sent) =
+        call(&planner(), &[release("a"), release("b"), acquire("c")], &round_trips);
     assert_eq!(sent, ["free: SET MGET TIME PUBSUB", "free: free:"]);
     assert!(matches!(&replies.unwrap().replies[..], [Reply::Yes, Reply::Unknown(_), Reply::Yes]));
     // If the user may not run scripts at all, the call fails and the releases are kept for
     // later.
     let forbidden = "-NOPERM User keycloak has no permissions to run the 'evalsha' command\r\n";
-    for (answer, what) in
-        [(forbidden, "evalsha"), ("-ERR killed\r\n", "ERR killed"), (":7\r\n", "unexpected reply"), ("-NOAUTH\r\n", "auth: ")]
-    {
+    for (answer, what) in [
+        (forbidden, "evalsha"),
+        ("-ERR killed\r\n", "ERR killed"),
+        (":7\r\n", "unexpected reply"),
+        ("-NOAUTH\r\n", "auth: "),
+    ] {
         let (replies, _) = call(&planner(), &[release("a")], &[round_trip(&[answer, LOOK])]);
-        assert!(matches!(&replies, Err(ConnectionError::Server(message)) if message.contains(what)), "{replies:?}");
+        assert!(
+            matches!(&replies, Err(ConnectionError::Server(message)) if message.contains(what)),
+            "{replies:?}"
+        );
     }
 }
 
 /// No vote counts without the membership record and the time.
 #[test]
 fn failed_state_read_fails_the_call() {
-    let [heads, time, listeners] = ["*2\r\n$1\r\nm\r\n$-1\r\n", "*2\r\n$1\r\n7\r\n$1\r\n0\r\n", "*0\r\n"];
-    let outcome = |parts: [&str; 3]| call(&planner(), &[acquire("a")], &[round_trip(&["+OK\r\n", &parts.concat()])]).0;
+    let [heads, time, listeners] =
+        ["*2\r\n$1\r\nm\r\n$-1\r\n", "*2\r\n$1\r\n7\r\n$1\r\n0\r\n", "*0\r\n"];
+    let outcome = |parts: [&str; 3]| {
+        call(&planner(), &[acquire("a")], &[round_trip(&["+OK\r\n", &parts.concat()])]).0
+    };
     assert!(outcome(["-BUSY\r\n", time, listeners]).is_err());
     assert!(outcome([heads, "-BUSY\r\n", listeners]).is_err());
     assert!(outcome([heads, ":1\r\n", listeners]).is_err());
@@ -310,7 +386,13 @@ struct ManualServer(Mutex<VecDeque<futures::channel::oneshot::Sender<String>>>);
 impl ManualServer {
     /// Responds to the oldest unanswered round trip.
     fn respond(&self, parts: &[&str]) {
-        self.0.lock().unwrap().pop_front().expect("a round trip in flight").send(parts.concat()).unwrap();
+        self.0
+            .lock()
+            .unwrap()
+            .pop_front()
+            .expect("a round trip in flight")
+            .send(parts.concat())
+            .unwrap();
     }
 }
 
@@ -322,7 +404,10 @@ impl CommandTransport for ManualServer {
     ) -> Result<Vec<RespReply>, ConnectionError> {
         let (sender, response) = futures::channel::oneshot::channel();
         self.0.lock().unwrap().push_back(sender);
-        let scripted = ScriptedServer(Mutex::new(([round_trip(&[&response.await.unwrap()])].into(), Vec::new())));
+        let scripted = ScriptedServer(Mutex::new((
+            [round_trip(&[&response.await.unwrap()])].into(),
+            Vec::new(),
+        )));
         scripted.exchange(commands, write).await
     }
 }
@@ -334,8 +419,9 @@ fn an_overtaken_call_fails_if_the_record_has_changed_since_it_was_read() {
         let (planner, server) = (planner(), ManualServer(Mutex::default()));
         let ops = [release("a"), acquire("b")];
         let batches = ops.each_ref().map(|op| [op]);
-        let [mut first, mut second] =
-            batches.each_ref().map(|batch| planner.call(&server, batch, BatchRoundTripLimit::RoundTrips).boxed());
+        let [mut first, mut second] = batches
+            .each_ref()
+            .map(|batch| planner.call(&server, batch, BatchRoundTripLimit::RoundTrips).boxed());
         assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
         server.respond(&["-NOSCRIPT no\r\n", LOOK]);
         assert!((&mut first).now_or_never().is_none());
@@ -351,14 +437,23 @@ fn an_overtaken_call_fails_if_the_record_has_changed_since_it_was_read() {
 fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
     let record = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
     let (mut planner, server) = (planner_after(Some(record)), ManualServer(Mutex::default()));
-    planner.monitor = DataLossDetector::new(crate::node::data_loss_detection::SharedDetectionState::new("node".into(), true));
-    planner.monitor.on_info("evicted_keys:0\r\nmaxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n").unwrap();
-    planner.monitor.on_eviction_check(Ok(RespValue::List(vec![RespValue::Integer(0), RespValue::Integer(0)]))).unwrap();
+    planner.monitor = DataLossDetector::new(
+        crate::node::data_loss_detection::SharedDetectionState::new("node".into(), true),
+    );
+    planner
+        .monitor
+        .on_info("evicted_keys:0\r\nmaxmemory:1\r\nmaxmemory_policy:volatile-ttl\r\n")
+        .unwrap();
+    planner
+        .monitor
+        .on_eviction_check(Ok(RespValue::List(vec![RespValue::Integer(0), RespValue::Integer(0)])))
+        .unwrap();
     let state = look_at(record);
     let ops = [acquire("a"), acquire("b")];
     let batches = ops.each_ref().map(|op| [op]);
-    let mut calls =
-        futures::future::join_all(batches.iter().map(|batch| planner.call(&server, batch, BatchRoundTripLimit::RoundTrips)));
+    let mut calls = futures::future::join_all(
+        batches.iter().map(|batch| planner.call(&server, batch, BatchRoundTripLimit::RoundTrips)),
+    );
     let evicted = ["+OK\r\n", &state, "$14\r\nevicted_keys:5\r\n"].concat();
     for response in [&*evicted, &*evicted, "*2\r\n:5\r\n:1\r\n", "*2\r\n:5\r\n:0\r\n"] {
         assert!((&mut calls).now_or_never().is_none());
@@ -383,7 +478,11 @@ fn a_bucket_below_the_base_votes_only_if_it_is_raised() {
     let transaction = "+OK\r\n+QUEUED\r\n+QUEUED\r\n+QUEUED\r\n*3\r\n+OK\r\n:5\r\n$2\r\n90\r\n";
     for (raise, is_raised) in [(":1\r\n", true), (":0\r\n", false), ("$3\r\nOOM\r\n", false)] {
         let (planner, acquire) = counting_planner();
-        let (replies, sent) = call(&planner, &[acquire], &[round_trip(&[transaction, LOOK]), script("m", &[raise]).leak()]);
+        let (replies, sent) = call(
+            &planner,
+            &[acquire],
+            &[round_trip(&[transaction, LOOK]), script("m", &[raise]).leak()],
+        );
         assert_eq!(sent, ["MULTI SET HINCRBY HGET EXEC MGET TIME PUBSUB", "batch:B"]);
         match &replies.unwrap().replies[..] {
             [Reply::Counted { number: 91 }] if is_raised => {}
@@ -400,13 +499,18 @@ fn a_number_from_outside_a_transaction_is_not_a_vote() {
     let commands = "-NOPERM multi\r\n+OK\r\n:95\r\n$2\r\n90\r\n-ERR EXEC without MULTI\r\n";
     let (replies, _) = call(&planner, &[acquire], &[round_trip(&[commands, LOOK])]);
     let replies = replies.unwrap().replies;
-    assert!(matches!(replies[..], [Reply::Unknown(NodeError { may_have_landed: true, .. })]), "{replies:?}");
+    assert!(
+        matches!(replies[..], [Reply::Unknown(NodeError { may_have_landed: true, .. })]),
+        "{replies:?}"
+    );
     assert!(!planner.counting.lock().can_count(7));
 }
 
 /// Returns the record of a node with the incarnation number `id`.
 fn member_record(id: u8, fields: &str) -> String {
-    format!("redlockd/1 run_id=r{fields} max_ttl_ms=1 counter=designated listed_ms=0 id={id}.00000000 seats=0 nodes=a")
+    format!(
+        "redlockd/1 run_id=r{fields} max_ttl_ms=1 counter=designated listed_ms=0 id={id}.00000000 seats=0 nodes=a"
+    )
 }
 
 fn look_at(record: &str) -> String {
@@ -419,9 +523,17 @@ const JOINING: &str = " joining=2.00000000 because=missing since_ms=1";
 fn only_the_batch_script_is_used_until_the_node_is_seen_outside_a_recovery() {
     for previous in [None, Some(member_record(2, JOINING))] {
         let (planner, batch) = (planner_after(previous.as_deref()), [release("a"), acquire("b")]);
-        let (_, sent) = call(&planner, &batch, &[round_trip(&[&script(&member_record(2, ""), &[":1\r\n", ":1\r\n"])])]);
+        let (_, sent) = call(
+            &planner,
+            &batch,
+            &[round_trip(&[&script(&member_record(2, ""), &[":1\r\n", ":1\r\n"])])],
+        );
         assert_eq!(sent, ["batch:RA"]);
-        let (replies, sent) = call(&planner, &batch, &[round_trip(&[":1\r\n+OK\r\n", &look_at(&member_record(2, ""))])]);
+        let (replies, sent) = call(
+            &planner,
+            &batch,
+            &[round_trip(&[":1\r\n+OK\r\n", &look_at(&member_record(2, ""))])],
+        );
         assert!(replies.is_ok() && sent == ["free: SET MGET TIME PUBSUB"], "{sent:?}");
     }
 }
@@ -429,9 +541,13 @@ fn only_the_batch_script_is_used_until_the_node_is_seen_outside_a_recovery() {
 #[test]
 fn a_reply_is_discarded_if_the_node_has_rejoined_since_the_previous_reading() {
     for (op, reply) in [(acquire("a"), "+OK\r\n"), (release("a"), ":1\r\n")] {
-        for (later, counts) in [(member_record(2, ""), false), (member_record(1, " other=1"), true)] {
+        for (later, counts) in [(member_record(2, ""), false), (member_record(1, " other=1"), true)]
+        {
             let planner = planner_after(Some(&member_record(1, "")));
-            let run = || call(&planner, std::slice::from_ref(&op), &[round_trip(&[reply, &look_at(&later)])]).0;
+            let run = || {
+                call(&planner, std::slice::from_ref(&op), &[round_trip(&[reply, &look_at(&later)])])
+                    .0
+            };
             assert_eq!(run().is_ok(), counts, "{later}");
             assert!(run().is_ok(), "the next call agrees with this reading");
         }

@@ -7,7 +7,10 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Returns a proxy with `prefix`, on nodes with the records and clocks of `earlier`.
 fn proxy(prefix: &str, earlier: &TestCluster) -> TestCluster {
     let group = NodeGroupConfig { key_prefix: prefix.into(), ..NodeGroupConfig::default() };
-    let world = TestCluster::of(ClusterConfig { group, teaches: !prefix.is_empty(), ..cluster(&NAMES) }, "");
+    let world = TestCluster::of(
+        ClusterConfig { group, teaches: !prefix.is_empty(), ..cluster(&NAMES) },
+        "",
+    );
     TestCluster { texts: earlier.texts.clone(), clocks_us: earlier.clocks_us.clone(), ..world }
 }
 
@@ -58,7 +61,10 @@ fn a_prefix_is_dropped_three_days_after_its_last_use() {
         world.all();
         world.members.review();
         assert_eq!(world.settle(), [true; 5]);
-        assert_eq!([to_recover(&world, "new:"), listed_key_prefixes(&world.texts[0]).join(" ")], [expected; 2]);
+        assert_eq!(
+            [to_recover(&world, "new:"), listed_key_prefixes(&world.texts[0]).join(" ")],
+            [expected; 2]
+        );
     }
 }
 
@@ -78,5 +84,8 @@ fn prefixes_that_an_older_proxy_drops_are_restored_only_on_voting_nodes() {
     world.texts = Vec::from_iter((0..5).map(|node| world.record(node).to_string()));
     assert_eq!(world.all(), [false, true, true, true, true]);
     world.settle();
-    assert_eq!(Vec::from_iter(world.texts.iter().map(|text| listed_key_prefixes(text).len())), [0, 2, 2, 2, 2]);
+    assert_eq!(
+        Vec::from_iter(world.texts.iter().map(|text| listed_key_prefixes(text).len())),
+        [0, 2, 2, 2, 2]
+    );
 }

@@ -15,7 +15,10 @@ impl Failover {
     /// that no resync is possible.
     fn new(nodes: usize, reachable: usize) -> Self {
         let names = NAMES[..nodes].join(",");
-        let mut world = TestCluster::of(cluster(&NAMES[..nodes]), &format_1_record(RUN).replace("a,b,c,d,e", &names));
+        let mut world = TestCluster::of(
+            cluster(&NAMES[..nodes]),
+            &format_1_record(RUN).replace("a,b,c,d,e", &names),
+        );
         world.settle();
         (reachable..nodes).for_each(|node| world.members.on_lost(node, world.now));
         world.texts[1..].fill(String::new());
@@ -28,7 +31,10 @@ impl Failover {
     fn wait(&mut self, span: Duration) {
         self.world.advance(span);
         (0..self.reachable).for_each(|node| self.world.members.on_reachable(node));
-        (0..self.reachable).cycle().take(5 * self.reachable).for_each(|node| _ = self.world.batch(node));
+        (0..self.reachable)
+            .cycle()
+            .take(5 * self.reachable)
+            .for_each(|node| _ = self.world.batch(node));
     }
 
     /// Asserts that the first node may rejoin after `span`, and not a second earlier.
@@ -71,7 +77,12 @@ fn the_wait_starts_only_when_the_old_primary_cannot_be_in_a_quorum() {
 fn a_node_that_has_failed_over_too_does_not_exclude_the_old_primary() {
     for (nodes, reachable, waits) in [(5, 4, true), (5, 5, false), (3, 2, false), (2, 2, false)] {
         let mut failover = Failover::new(nodes, 1);
-        failover.world.members.on_connected(1, "another".into(), replication("t", true), failover.world.now);
+        failover.world.members.on_connected(
+            1,
+            "another".into(),
+            replication("t", true),
+            failover.world.now,
+        );
         failover.reachable = reachable;
         failover.wait(Duration::ZERO);
         assert_eq!(failover.awaits_old_server(), waits, "{reachable} of {nodes} nodes");
@@ -95,7 +106,12 @@ fn a_confirmation_does_not_apply_to_the_next_failover() {
     let mut failover = Failover::new(3, 2);
     failover.world.members.confirm_old_server_stopped(0);
     failover.wait(Duration::ZERO);
-    failover.world.members.on_connected(0, "second".into(), replication("t", true), failover.world.now);
+    failover.world.members.on_connected(
+        0,
+        "second".into(),
+        replication("t", true),
+        failover.world.now,
+    );
     failover.wait(Duration::ZERO);
     assert!(failover.awaits_old_server());
 }
@@ -107,9 +123,17 @@ fn a_restart_with_the_record_does_not_end_the_delay() {
         let mut failover = Failover::new(nodes, reachable);
         let start_ms = |failover: &Failover| failover.world.record(0).joining.unwrap().since_ms;
         let (before_ms, id) = (start_ms(&failover), failover.world.record(0).id);
-        failover.world.members.on_connected(0, "restarted".into(), replication("t", false), failover.world.now);
+        failover.world.members.on_connected(
+            0,
+            "restarted".into(),
+            replication("t", false),
+            failover.world.now,
+        );
         failover.wait(SECOND);
-        assert!(failover.world.record(0).id > id && start_ms(&failover) == before_ms, "{nodes} nodes");
+        assert!(
+            failover.world.record(0).id > id && start_ms(&failover) == before_ms,
+            "{nodes} nodes"
+        );
     }
 }
 
@@ -126,9 +150,13 @@ fn a_later_eviction_on_the_promoted_server_is_no_failover() {
 
 #[test]
 fn a_new_replication_id_is_harmless_only_within_the_backlog_ttl() {
-    for (backlog_ttl, gap, votes) in
-        [(Some(2), 1, true), (Some(2), 3, false), (Some(0), 20, true), (None, 3, true), (None, 6, false)]
-    {
+    for (backlog_ttl, gap, votes) in [
+        (Some(2), 1, true),
+        (Some(2), 3, false),
+        (Some(0), 20, true),
+        (None, 3, true),
+        (None, 6, false),
+    ] {
         let mut world = TestCluster::new(&format_1_record(RUN));
         world.settle();
         world.advance(gap * SECOND);

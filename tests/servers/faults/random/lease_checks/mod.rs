@@ -10,7 +10,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::clients::LONGEST_TTL_MS;
-use super::lease_history::{Claim, Exchange, InjectedFault, LeaseEnd, LeaseHistory, LeaseInfo, Observation, Operation};
+use super::lease_history::{
+    Claim, Exchange, InjectedFault, LeaseEnd, LeaseHistory, LeaseInfo, Observation, Operation,
+};
 use super::plan::{FaultAction, GROUPS, Target, majority};
 use crate::oracle::Violation;
 use crate::oracle::history::{LeaseId, RunTime};
@@ -23,12 +25,19 @@ const DRIFT: Duration = Duration::from_millis(10);
 /// Returns all violations that no injected fault excuses.
 pub fn check(history: &LeaseHistory) -> Vec<Violation> {
     let checker = Checker::new(history);
-    let revivals = history.observations.iter().filter_map(|observation| checker.revival(observation));
+    let revivals =
+        history.observations.iter().filter_map(|observation| checker.revival(observation));
     let denials = history.observations.iter().filter_map(|observation| checker.denial(observation));
-    let late = history.migration_waits.iter().filter(|wait| wait.reached.is_none_or(|reached| reached > wait.due));
+    let late = history
+        .migration_waits
+        .iter()
+        .filter(|wait| wait.reached.is_none_or(|reached| reached > wait.due));
     let stuck = late.map(|wait| Violation {
         invariant: "migration",
-        what: format!("expected {} by {:?}, after the last fault; reached: {:?}", wait.what, wait.due, wait.reached),
+        what: format!(
+            "expected {} by {:?}, after the last fault; reached: {:?}",
+            wait.what, wait.due, wait.reached
+        ),
     });
     revivals.chain(denials).chain(stuck).collect()
 }
@@ -45,13 +54,21 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
     // The last probe of each ended lease that no fault would have excused.
     let mut last_probes: BTreeMap<LeaseId, (&LeaseEnd, RunTime)> = BTreeMap::new();
     for observation in &history.observations {
-        let (lease, operation) = (&history.leases[&observation.lease], observation.operation.label());
+        let (lease, operation) =
+            (&history.leases[&observation.lease], observation.operation.label());
         if let Some(claim) = checker.binding_claim(observation) {
             count(format!("valid: {operation}"));
             count(format!("valid: type {}", lease.kind));
             let migrating = is_migrating(lease, observation.exchange.sent);
-            let situations = [("downgraded", claim.downgraded), ("adopted", claim.adopted), ("migrating", migrating)];
-            situations.iter().filter(|(_, applies)| *applies).for_each(|(label, _)| count(format!("valid: {label}")));
+            let situations = [
+                ("downgraded", claim.downgraded),
+                ("adopted", claim.adopted),
+                ("migrating", migrating),
+            ];
+            situations
+                .iter()
+                .filter(|(_, applies)| *applies)
+                .for_each(|(label, _)| count(format!("valid: {label}")));
         } else if !observation.held && contradictable_claim(observation).is_some() {
             count("excused: denials".to_owned());
         }
@@ -66,18 +83,29 @@ pub fn coverage(history: &LeaseHistory) -> BTreeMap<String, usize> {
         let (lease, Exchange { proxy, answered, .. }) = (&history.leases[&end.lease], end.exchange);
         count(format!("ended: by {:?}", end.kind));
         count(format!("ended: type {}", lease.kind));
-        let on_nodes = || history.faults.iter().filter(|fault| fault.targets.iter().any(|target| is_node_of(lease, *target)));
-        let restarted = on_nodes().any(|fault| is_restart(fault) && (answered..probed).contains(&fault.during.end));
-        let partial = on_nodes().any(|fault| disconnects(fault, proxy) && fault.during.contains(&answered));
+        let on_nodes = || {
+            history
+                .faults
+                .iter()
+                .filter(|fault| fault.targets.iter().any(|target| is_node_of(lease, *target)))
+        };
+        let restarted = on_nodes()
+            .any(|fault| is_restart(fault) && (answered..probed).contains(&fault.during.end));
+        let partial =
+            on_nodes().any(|fault| disconnects(fault, proxy) && fault.during.contains(&answered));
         let soon = answered..probed.min(answered + Duration::from_millis(LONGEST_TTL_MS));
-        let emptied = on_nodes().any(|fault| fault.action == FaultAction::Emptied && soon.contains(&fault.during.end));
+        let emptied = on_nodes()
+            .any(|fault| fault.action == FaultAction::Emptied && soon.contains(&fault.during.end));
         let situations = [
             ("before a node restart", restarted),
             ("with a node cut off", partial),
             ("with a node cut off, before a data loss", partial && emptied),
             ("migrating", is_migrating(lease, answered)),
         ];
-        situations.iter().filter(|(_, applies)| *applies).for_each(|(label, _)| count(format!("ended: {label}")));
+        situations
+            .iter()
+            .filter(|(_, applies)| *applies)
+            .for_each(|(label, _)| count(format!("ended: {label}")));
     }
     for migration in &history.migrations {
         count("migrations: started".to_owned());
@@ -110,13 +138,21 @@ impl<'a> Checker<'a> {
 
     fn revival(&self, observation: &Observation) -> Option<Violation> {
         let end = observation.held.then(|| self.binding_end(observation))??;
-        let what = format!("{} succeeded after {:?} {:?}", self.describe(observation), end.kind, end.exchange);
+        let what = format!(
+            "{} succeeded after {:?} {:?}",
+            self.describe(observation),
+            end.kind,
+            end.exchange
+        );
         Some(Violation { invariant: "finality", what })
     }
 
     fn denial(&self, observation: &Observation) -> Option<Violation> {
         let claim = (!observation.held).then(|| self.binding_claim(observation))??;
-        Some(Violation { invariant: "denial", what: format!("{} denied {claim:?}", self.describe(observation)) })
+        Some(Violation {
+            invariant: "denial",
+            what: format!("{} denied {claim:?}", self.describe(observation)),
+        })
     }
 
     fn describe(&self, Observation { lease, operation, exchange, .. }: &Observation) -> String {
@@ -135,18 +171,22 @@ impl<'a> Checker<'a> {
     /// Returns an end of the lease that forbids a successful response.
     fn binding_end(&self, observation: &Observation) -> Option<&'a LeaseEnd> {
         let answered = observation.exchange.answered;
-        self.earlier_ends(observation).find(|end| !self.majority_lost_data(end.lease, end.exchange.sent..answered))
+        self.earlier_ends(observation)
+            .find(|end| !self.majority_lost_data(end.lease, end.exchange.sent..answered))
     }
 
     /// Returns the holder's claim if it forbids a negative response.
     fn binding_claim(&self, observation: &Observation) -> Option<Claim> {
-        let lifetime = self.history.leases[&observation.lease].requested..observation.exchange.answered;
-        contradictable_claim(observation).filter(|_| !self.majority_lost_data(observation.lease, lifetime))
+        let lifetime =
+            self.history.leases[&observation.lease].requested..observation.exchange.answered;
+        contradictable_claim(observation)
+            .filter(|_| !self.majority_lost_data(observation.lease, lifetime))
     }
 
     /// Returns whether a majority of one of the lease's groups lost data within `window`.
     fn majority_lost_data(&self, lease: LeaseId, window: Range<RunTime>) -> bool {
-        let faults = self.data_losses.iter().copied().filter(|fault| overlaps(&fault.during, &window));
+        let faults =
+            self.data_losses.iter().copied().filter(|fault| overlaps(&fault.during, &window));
         covers_majority(&self.history.leases[&lease], faults)
     }
 }
@@ -164,8 +204,11 @@ fn contradictable_claim(observation: &Observation) -> Option<Claim> {
 
 /// Returns whether `faults` together affect a majority of a group that may store the lease.
 fn covers_majority<'a>(lease: &LeaseInfo, faults: impl Iterator<Item = &'a InjectedFault>) -> bool {
-    let targets: BTreeSet<Target> = faults.flat_map(|fault| fault.targets.iter().copied()).collect();
-    let affected = |group: &Range<usize>| group.clone().filter(|node| targets.contains(&Target::Node(*node))).count();
+    let targets: BTreeSet<Target> =
+        faults.flat_map(|fault| fault.targets.iter().copied()).collect();
+    let affected = |group: &Range<usize>| {
+        group.clone().filter(|node| targets.contains(&Target::Node(*node))).count()
+    };
     groups_of(lease).iter().any(|group| affected(group) >= majority(group))
 }
 

@@ -4,7 +4,8 @@ use super::*;
 use crate::faults::random::lease_history::{EndKind, MigrationWait};
 use FaultAction::{ClockForward, Emptied, Killed, Paused, Refused};
 
-const NAMING_THE_LEASE: [Operation; 4] = [Operation::Renew, Operation::SessionRenew, Operation::Adopt, Operation::Check];
+const NAMING_THE_LEASE: [Operation; 4] =
+    [Operation::Renew, Operation::SessionRenew, Operation::Adopt, Operation::Check];
 
 fn ms(ms: u64) -> RunTime {
     Duration::from_millis(ms)
@@ -15,7 +16,12 @@ fn exchange(during: Range<u64>) -> Exchange {
 }
 
 fn fault(action: FaultAction, targets: &[Target], during: Range<u64>) -> InjectedFault {
-    InjectedFault { action, targets: targets.to_vec(), only_proxy: None, during: ms(during.start)..ms(during.end) }
+    InjectedFault {
+        action,
+        targets: targets.to_vec(),
+        only_proxy: None,
+        during: ms(during.start)..ms(during.end),
+    }
 }
 
 fn on_nodes(action: FaultAction, nodes: Range<usize>, during: Range<u64>) -> InjectedFault {
@@ -23,21 +29,39 @@ fn on_nodes(action: FaultAction, nodes: Range<usize>, during: Range<u64>) -> Inj
 }
 
 /// Returns a history with one lease in the default group, requested at 2 s, and one observation.
-fn observed(operation: Operation, during: Range<u64>, held: bool, claim: Option<Claim>) -> LeaseHistory {
-    let lease = LeaseInfo { name: "a".to_owned(), kind: "alone", migrates: false, requested: ms(2_000), lock_ids: Vec::new() };
-    let observations = vec![Observation { lease: 0, operation, exchange: exchange(during), held, claim }];
+fn observed(
+    operation: Operation,
+    during: Range<u64>,
+    held: bool,
+    claim: Option<Claim>,
+) -> LeaseHistory {
+    let lease = LeaseInfo {
+        name: "a".to_owned(),
+        kind: "alone",
+        migrates: false,
+        requested: ms(2_000),
+        lock_ids: Vec::new(),
+    };
+    let observations =
+        vec![Observation { lease: 0, operation, exchange: exchange(during), held, claim }];
     LeaseHistory { leases: [(0, lease)].into(), observations, ..LeaseHistory::default() }
 }
 
 /// Returns a history in which the lease is released at 3 s, and `operation` reports it as held.
 fn revived(operation: Operation, during: Range<u64>) -> LeaseHistory {
-    let ends = vec![LeaseEnd { lease: 0, kind: EndKind::Release, exchange: exchange(2_990..3_000) }];
+    let ends =
+        vec![LeaseEnd { lease: 0, kind: EndKind::Release, exchange: exchange(2_990..3_000) }];
     LeaseHistory { ends, ..observed(operation, during, true, None) }
 }
 
 /// Returns a history in which the lease is valid until 5 s, and `operation` reports it as not held.
 fn denied(operation: Operation, during: Range<u64>) -> LeaseHistory {
-    observed(operation, during, false, Some(Claim { valid_until: ms(5_000), downgraded: false, adopted: false }))
+    observed(
+        operation,
+        during,
+        false,
+        Some(Claim { valid_until: ms(5_000), downgraded: false, adopted: false }),
+    )
 }
 
 fn violated(history: &LeaseHistory) -> Vec<&'static str> {
@@ -66,7 +90,10 @@ fn finality_holds_when_the_ending_proxy_stops_or_loses_its_quorum() {
     let excuses = |fault| is_excused(revived(Operation::Renew, 6_000..6_010), &[fault]);
     assert!(!excuses(fault(Killed, &[Target::Proxy(0)], 3_100..4_000)));
     assert!(!excuses(fault(Paused, &[Target::Proxy(0)], 2_995..4_000)));
-    assert!(!excuses(InjectedFault { only_proxy: Some(0), ..on_nodes(Refused, 0..3, 3_100..3_200) }));
+    assert!(!excuses(InjectedFault {
+        only_proxy: Some(0),
+        ..on_nodes(Refused, 0..3, 3_100..3_200)
+    }));
 }
 
 #[test]
@@ -98,9 +125,16 @@ fn denial_allows_only_for_the_duration_of_a_get() {
 
 #[test]
 fn denial_is_excused_only_if_a_majority_loses_data_during_the_lease() {
-    let excuses = |faults: &[InjectedFault]| is_excused(denied(Operation::Check, 4_000..4_010), faults);
-    assert!(excuses(&[on_nodes(Emptied, 0..2, 2_500..2_600), on_nodes(ClockForward, 2..3, 3_000..6_000)]));
-    assert!(!excuses(&[on_nodes(Emptied, 0..2, 2_500..2_600), on_nodes(ClockForward, 1..2, 3_000..6_000)]));
+    let excuses =
+        |faults: &[InjectedFault]| is_excused(denied(Operation::Check, 4_000..4_010), faults);
+    assert!(excuses(&[
+        on_nodes(Emptied, 0..2, 2_500..2_600),
+        on_nodes(ClockForward, 2..3, 3_000..6_000)
+    ]));
+    assert!(!excuses(&[
+        on_nodes(Emptied, 0..2, 2_500..2_600),
+        on_nodes(ClockForward, 1..2, 3_000..6_000)
+    ]));
     assert!(!excuses(&[on_nodes(Emptied, 0..3, 1_000..1_900)]));
     assert!(!excuses(&[on_nodes(Emptied, 0..3, 4_100..4_200)]));
     assert!(!excuses(&[on_nodes(Killed, 0..5, 2_500..2_600)]));
@@ -115,17 +149,23 @@ fn denial_is_excused_only_if_a_majority_loses_data_during_the_lease() {
 #[test]
 fn a_migration_that_ends_late_or_never_is_rejected() {
     for (reached, expected) in [(None, 1), (Some(ms(11)), 1), (Some(ms(10)), 0)] {
-        let migration_waits = vec![MigrationWait { what: "no migration".to_owned(), reached, due: ms(10) }];
-        assert_eq!(violated(&LeaseHistory { migration_waits, ..LeaseHistory::default() }), vec!["migration"; expected]);
+        let migration_waits =
+            vec![MigrationWait { what: "no migration".to_owned(), reached, due: ms(10) }];
+        assert_eq!(
+            violated(&LeaseHistory { migration_waits, ..LeaseHistory::default() }),
+            vec!["migration"; expected]
+        );
     }
 }
 
 #[test]
 fn coverage_omits_responses_that_could_not_have_been_violations() {
     let with = |history, fault| coverage(&LeaseHistory { faults: vec![fault], ..history });
-    let probed = with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..1, 4_000..4_100));
+    let probed =
+        with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..1, 4_000..4_100));
     assert_eq!((probed["ended: Renew"], probed["ended: before a node restart"]), (1, 1));
-    let excused = with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..3, 4_000..4_100));
+    let excused =
+        with(revived(Operation::Renew, 6_000..6_010), on_nodes(Emptied, 0..3, 4_000..4_100));
     assert_eq!(excused, [("excused: revivals".to_owned(), 1)].into());
 
     assert_eq!(coverage(&denied(Operation::Get, 4_000..4_010))["valid: Get"], 1);
