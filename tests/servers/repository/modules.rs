@@ -153,7 +153,7 @@ fn sibling_modules_have_no_import_cycle() {
 
 #[test]
 fn source_files_are_short() {
-    const MAX_CODE_LINES: usize = 430;
+    const MAX_CODE_LINES: usize = 500;
     let is_exempt = |file: &PathBuf| {
         ["tests.rs", "redlock.v1.rs", "compat/renamed_methods.rs"]
             .iter()
