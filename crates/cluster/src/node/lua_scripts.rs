@@ -6,11 +6,15 @@
 use std::sync::Arc;
 
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
-use redlockd_engine::long_hold::HoldWrite;
 use redlockd_engine::membership::MembershipRecordChange;
 use redlockd_engine::resync_writes::ResyncOp;
 
+use super::operation_view::{Operation, WRITE_PROBE};
 use super::{Op, channel_number};
+
+pub(crate) use super::operation_view::CopyCondition;
+pub use super::operation_view::pack;
+pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 
 /// A Lua script with its SHA-1 hash.
 #[derive(Clone, Debug)]
@@ -82,165 +86,6 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/write_probe.lua"),
     include_str!("../../../../lua/batch_end.lua"),
 );
-
-/// The Redis key of a node's membership record, which proxies read to decide whether the node may
-/// vote (see `redlockd_engine::membership`).
-pub const RECORD_KEY: &str = "redlockd:member";
-
-/// The Redis key that stores the highest fencing token reserved so far.
-///
-/// Every lock node stores it. Tokens are reserved in blocks for the dedicated fencing token server.
-pub const BLOCK_KEY: &str = "redlockd:fence:ceiling";
-
-/// The key of the Redis hash in which a node stores its fencing token counters.
-pub const COUNTERS_KEY: &str = "redlockd:fence:buckets";
-
-/// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
-pub(crate) const TOMBSTONE_KEY: &str = "redlockd:ended";
-
-/// The key of the ballot that decides a prefix migration (see `redlockd_engine::migration`).
-pub(crate) const BALLOT_KEY: &str = "redlockd:migration";
-
-/// The key of the sorted set in which a node lists its long holds (see `redlockd_engine::long_hold`).
-const HOLD_INDEX_KEY: &str = "redlockd:holds";
-
-/// The prefix that distinguishes an action of `holds.lua` from a recovery ID.
-const HOLD_ACTION: &str = "hold:";
-
-/// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
-const PERMISSION_TEST: &str = "redlockd:check";
-
-/// The value of the `list` field that makes an [`Op::Note`] run `write_probe.lua`.
-const WRITE_PROBE: &str = "redlockd:probe";
-
-/// The state in which a node accepts a copy of a long hold.
-pub(crate) enum CopyCondition {
-    Always,
-    /// The node's routing table has a migration.
-    Migrating,
-    /// The node is recovering under this recovery ID.
-    Recovering(Arc<str>),
-}
-
-/// The first character of a cursor that pages through the holders of one shared lock.
-const HOLDER_CURSOR: char = '@';
-
-/// Constructors for the operations that have no variant of their own.
-///
-/// `Op` is a released type and cannot grow. These operations reuse the variant with the same
-/// arguments and reply, and are recognized by their reserved key or their cursor.
-impl Op {
-    /// Stores tombstones, given as space-separated members, for `ms` milliseconds.
-    ///
-    /// `packed_keys` is empty, or has each member's lock key (see [`pack`]). With its key, a tombstone
-    /// lasts as long as the lease's long hold, if it has one.
-    pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
-        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
-    }
-
-    /// Runs the commands of `permissions.lua` on the scratch key `key`, and deletes that key.
-    #[doc(hidden)]
-    pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
-        let text = if has_quorum_counter { "1" } else { "0" };
-        Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
-    }
-
-    /// Runs the commands of `write_probe.lua` on the unused key `key_prefix` + `key`.
-    pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
-        let text = [key_prefix, key].concat().into();
-        Self::Note {
-            key: key.into(),
-            text,
-            ms: has_quorum_counter.into(),
-            list: WRITE_PROBE.into(),
-        }
-    }
-
-    fn hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
-        Self::Teach {
-            key,
-            mark: format!("{HOLD_ACTION}{action}").into(),
-            lesson: ResyncOp::Hold(value, ms),
-        }
-    }
-
-    /// Makes the key of a granted lease last for `ms`, and lists it in the hold index.
-    pub(crate) fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
-        Self::hold(key, "extend", value.as_str().into(), ms)
-    }
-
-    /// Writes a copy of a long hold.
-    pub(crate) fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyCondition) -> Self {
-        let condition = match condition {
-            CopyCondition::Always => {
-                if write.may_be_released { "copy" } else { "restore" }.to_owned()
-            }
-            CopyCondition::Migrating => "migrate".to_owned(),
-            CopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
-        };
-        let action = format!(
-            "{condition} {} {}",
-            write.max_ms.unwrap_or(0),
-            write.replaces.as_deref().unwrap_or_default()
-        );
-        Self::hold(key, &action, write.value.as_str().into(), write.min_ms)
-    }
-
-    /// Deletes the key if it holds `value`. An empty value stands for any guard that outlasts `ms`.
-    pub(crate) fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
-        Self::hold(key, "drop", value, ms)
-    }
-
-    /// Deletes a hold and its index `entry`, if the node stores this version of the routing table.
-    pub(crate) fn drop_moved_hold(key: Arc<str>, entry: Arc<str>, table: u64) -> Self {
-        Self::hold(key, &format!("moved {table}"), entry, 1)
-    }
-
-    /// Reads one page of the hold index. The first cursor is `0`.
-    pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
-        Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
-    }
-
-    /// Stores members of the hold index, each for its number of milliseconds. Zero removes a member.
-    pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
-        let words: Vec<Arc<str>> = members
-            .iter()
-            .flat_map(|(member, ms)| [member.clone(), ms.to_string().into()])
-            .collect();
-        Self::Look { key: HOLD_INDEX_KEY.into(), keys: pack(&words) }
-    }
-
-    /// Reads the given lock keys, naming only one holder of a shared lock.
-    pub(crate) fn read_keys(keys: &[Arc<str>]) -> Self {
-        Self::Scan { key: RECORD_KEY.into(), from: format!("={}", pack(keys)).into(), all: false }
-    }
-
-    /// Reads one page of the locks under `prefix`, with all their holders.
-    ///
-    /// The prefix is not passed as a key, because an ACL that denies it would fail the whole batch.
-    pub(crate) fn scan_prefix(prefix: &str, cursor: &str) -> Self {
-        Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
-    }
-
-    /// Reads one page of tombstones, after skipping the `skip` that expire last.
-    pub(crate) fn read_tombstones(skip: usize) -> Self {
-        Self::ReadNotes { key: TOMBSTONE_KEY.into(), keys: skip.to_string().into() }
-    }
-
-    /// Runs a request of `migration_ballot.lua`.
-    pub(crate) fn ballot(request: String) -> Self {
-        Self::ReadNotes { key: BALLOT_KEY.into(), keys: request.into() }
-    }
-
-    /// Reads one page of the holders of the shared lock `key`. `None` is the first page.
-    pub(crate) fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
-        Self::Scan {
-            key,
-            from: from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into()),
-            all: true,
-        }
-    }
-}
 
 /// One operation to pass to the Lua batch script, which either runs it or only announces it.
 #[derive(Clone, Copy, Debug)]
@@ -320,7 +165,23 @@ pub(super) fn bind_counter<'a>(args: &mut [ScriptArg<'a>], replid: &'a str) {
     }
 }
 
+/// Returns the letter under which the batch script defines the operation.
 fn opcode(op: &Op) -> &'static str {
+    match op.view() {
+        Operation::Plain(op) => plain_opcode(op),
+        Operation::AddTombstones { .. } => "e",
+        Operation::ReadTombstones { .. } => "f",
+        Operation::TestPermissions { .. } => "p",
+        Operation::ProbeWrites { .. } => "y",
+        Operation::Ballot { .. } => "b",
+        Operation::ReadHoldIndex { .. } => "i",
+        Operation::UpdateHoldIndex { .. } => "g",
+        Operation::WriteHold { .. } => "o",
+        Operation::ScanHolders { .. } => "m",
+    }
+}
+
+fn plain_opcode(op: &Op) -> &'static str {
     match op {
         Op::Acquire { bucket: None, .. } => "A",
         Op::Acquire { bucket: Some(_), .. } => "Q",
@@ -346,15 +207,6 @@ fn opcode(op: &Op) -> &'static str {
         Op::GoFirst { .. } => "F",
         Op::Check { .. } => "c",
         Op::Inspect { .. } => "I",
-        Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => "m",
-        Op::Note { key, .. } if **key == *TOMBSTONE_KEY => "e",
-        Op::Note { list, .. } if **list == *PERMISSION_TEST => "p",
-        Op::Note { list, .. } if **list == *WRITE_PROBE => "y",
-        Op::ReadNotes { key, .. } if **key == *TOMBSTONE_KEY => "f",
-        Op::ReadNotes { key, .. } if **key == *BALLOT_KEY => "b",
-        Op::ReadNotes { key, .. } if **key == *HOLD_INDEX_KEY => "i",
-        Op::Look { key, .. } if **key == *HOLD_INDEX_KEY => "g",
-        Op::Teach { mark, .. } if mark.starts_with(HOLD_ACTION) => "o",
         Op::Scan { .. } => "K",
         Op::Look { .. } => "k",
         Op::Slots { .. } => "s",
@@ -375,116 +227,103 @@ fn opcode(op: &Op) -> &'static str {
 
 fn encode_one<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
     use ScriptArg::{Number, Text};
+    match op.view() {
+        Operation::Plain(op) => encode_plain(op, args),
+        Operation::AddTombstones { members, ms, packed_keys } => {
+            args.extend([Text(members), Number(ms), Text(packed_keys)]);
+        }
+        Operation::ProbeWrites { key, has_quorum_counter } => {
+            // The script ignores its third argument.
+            args.extend([Text(key), Number(has_quorum_counter.into()), Text(WRITE_PROBE)]);
+        }
+        Operation::WriteHold { action, value, ms } => {
+            args.extend([Text(action), Text(value), Number(ms)]);
+        }
+        Operation::TestPermissions { has_quorum_counter: text }
+        | Operation::ReadTombstones { skip: text }
+        | Operation::Ballot { request: text }
+        | Operation::ReadHoldIndex { cursor: text }
+        | Operation::UpdateHoldIndex { packed_members: text }
+        | Operation::ScanHolders { cursor: text } => args.push(Text(text)),
+    }
+}
+
+fn encode_plain<'a>(op: &'a Op, args: &mut Vec<ScriptArg<'a>>) {
+    use ScriptArg::{Number, Text};
+    let text = |value: &'a LockValue| Text(value.as_str());
+    let ms = |ttl: &Ttl| Number(ttl.as_millis());
+    let ms_or_zero = |ttl: &Option<Ttl>| Number(ttl.map_or(0, Ttl::as_millis));
+    let number = |bucket: u16| Number(bucket.into());
     match op {
         Op::Release { value, wake, .. } => {
-            args.push(Text(value.as_str()));
+            args.push(text(value));
             args.extend(wake.as_ref().map(|wake| Text(&wake.sender)));
         }
         Op::Acquire { value, ttl, bucket: None, .. } | Op::Renew { value, ttl, .. } => {
-            args.extend([Text(value.as_str()), Number(ttl.as_millis())]);
+            args.extend([text(value), ms(ttl)]);
         }
         Op::Acquire { value, ttl, bucket: Some(bucket), .. } => {
-            args.extend([
-                Text(value.as_str()),
-                Number(ttl.as_millis()),
-                Number(u64::from(*bucket)),
-            ]);
+            args.extend([text(value), ms(ttl), number(*bucket)]);
         }
-        Op::Adopt { old, new, ttl, .. } => {
-            args.extend([Text(new.as_str()), Number(ttl.as_millis()), Text(old.as_str())]);
-        }
+        Op::Adopt { old, new, ttl, .. } => args.extend([text(new), ms(ttl), text(old)]),
         Op::Half { value, before, ttl, bucket, .. } => {
-            args.extend([Text(value.as_str()), Number(ttl.as_millis())]);
-            args.extend([
-                bucket.map_or(Text(""), |bucket| Number(u64::from(bucket))),
-                Text(before.as_str()),
-            ]);
+            args.extend([text(value), ms(ttl), bucket.map_or(Text(""), number), text(before)]);
         }
-        Op::Keep { value, keeper, ms, .. } => {
-            args.extend([Text(value.as_str()), Text(keeper.as_str()), Number(*ms)])
-        }
-        Op::Revoke { old, new, .. } => args.extend([Text(new.as_str()), Text(old.as_str())]),
+        Op::Keep { value, keeper, ms, .. } => args.extend([text(value), text(keeper), Number(*ms)]),
+        Op::Revoke { old, new, .. } => args.extend([text(new), text(old)]),
         Op::HandOver { old, new, ttl, bucket, .. } => {
-            args.extend([Text(new.as_str()), Number(ttl.as_millis())]);
-            args.extend(bucket.map(|bucket| Number(u64::from(bucket))));
-            args.push(Text(old.as_str()));
+            args.extend([text(new), ms(ttl)]);
+            args.extend(bucket.map(number));
+            args.push(text(old));
         }
         Op::RaiseBucket { value, bucket, token, .. } => {
-            args.extend([Text(value.as_str()), Number(u64::from(*bucket)), Number(*token)]);
+            args.extend([text(value), number(*bucket), Number(*token)]);
         }
         Op::Join { value, ttl, waited_ms, bucket, .. } => {
-            args.extend([Text(value.as_str()), Number(ttl.as_millis()), Number(*waited_ms)]);
-            args.push(bucket.map_or(Text(""), |bucket| Number(u64::from(bucket))));
+            let bucket = bucket.map_or(Text(""), number);
+            args.extend([text(value), ms(ttl), Number(*waited_ms), bucket]);
         }
         Op::Leave { value, wake, .. } => {
-            args.extend([
-                Text(value.as_str()),
-                Text(wake.as_ref().map_or("", |wake| &wake.sender)),
-            ]);
+            args.extend([text(value), Text(wake.as_ref().map_or("", |wake| &wake.sender))]);
         }
-        Op::Prolong { value, ttl, .. } => {
-            args.extend([Text(value.as_str()), Number(ttl.map_or(0, Ttl::as_millis))])
-        }
-        Op::Swap { old, new, ttl, .. } => {
-            args.extend([
-                Text(new.as_str()),
-                Number(ttl.map_or(0, Ttl::as_millis)),
-                Text(old.as_str()),
-            ]);
-        }
+        Op::Prolong { value, ttl, .. } => args.extend([text(value), ms_or_zero(ttl)]),
+        Op::Swap { old, new, ttl, .. } => args.extend([text(new), ms_or_zero(ttl), text(old)]),
         Op::GoFirst { who, waited_ms, ms, .. } => {
-            args.extend([Text(who), Number(*waited_ms), Number(*ms)])
+            args.extend([Text(who), Number(*waited_ms), Number(*ms)]);
         }
         Op::TellCounters { from, .. } => args.push(Text(from)),
-        Op::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => args.push(Text(from)),
         Op::Scan { from, all, .. } => args.extend([Text(from), Number(u64::from(*all))]),
         Op::Look { keys, .. } | Op::ReadNotes { keys, .. } => args.push(Text(keys)),
-        Op::Note { text, list, .. } if **list == *PERMISSION_TEST => args.push(Text(text)),
         Op::Note { text, ms, list, .. } => args.extend([Text(text), Number(*ms), Text(list)]),
         Op::Describe { line, ms, before, .. } => {
             args.extend([Text(line), Number(*ms), Text(before.as_deref().unwrap_or_default())]);
         }
         Op::Slots { slots, request, .. } => args.extend([Number(u64::from(*slots)), Text(request)]),
         Op::LiftCounters { mark, base, numbers, .. } => {
-            args.extend([Text(mark), Number(*base), Text(numbers)])
+            args.extend([Text(mark), Number(*base), Text(numbers)]);
         }
-        Op::Teach {
-            mark, lesson: ResyncOp::Hold(text, ms) | ResyncOp::Share(text, ms), ..
-        } => {
-            args.extend([
-                Text(mark.strip_prefix(HOLD_ACTION).unwrap_or(mark)),
-                Text(text),
-                Number(*ms),
-            ]);
-        }
-        Op::Teach { mark, lesson: ResyncOp::Drop(text) | ResyncOp::Unshare(text), .. } => {
-            args.extend([Text(mark), Text(text), Number(0)]);
+        Op::Teach { mark, lesson: resync_op, .. } => {
+            let (value, ms) = match resync_op {
+                ResyncOp::Hold(value, ms) | ResyncOp::Share(value, ms) => (value, *ms),
+                ResyncOp::Drop(value) | ResyncOp::Unshare(value) => (value, 0),
+            };
+            args.extend([Text(mark), Text(value), Number(ms)]);
         }
         Op::Lengthen { mark, ms, from, .. } => args.extend([Text(mark), Number(*ms), Text(from)]),
         Op::Repair { value, ends_at, .. } | Op::Restore { value, ends_at, .. } => {
-            args.extend([Text(value.as_str()), Number(ends_at.as_millis())])
+            args.extend([text(value), Number(ends_at.as_millis())]);
         }
         Op::Tokens { count, .. } => args.push(Number(*count as u64)),
         Op::GiveBlock { count, end, replid, .. } => {
-            args.extend([Number(*count as u64), Number(*end), Text(replid)])
+            args.extend([Number(*count as u64), Number(*end), Text(replid)]);
         }
         Op::RaiseBlock { end, owner, .. } => args.extend([Number(*end), Text(owner)]),
         Op::Record { change: MembershipRecordChange { expected, new, lift }, .. } => {
             args.extend([Text(expected), Text(new), Text(lift.as_deref().unwrap_or_default())]);
         }
-        Op::Check { value, .. } => args.push(Text(value.as_str())),
+        Op::Check { value, .. } => args.push(text(value)),
         Op::Inspect { .. } | Op::Replication { .. } => {}
     }
-}
-
-/// Encodes several keys as one script argument. Each key is prefixed with its length and a colon,
-/// because keys can contain any character.
-pub fn pack<'a>(keys: impl IntoIterator<Item = &'a Arc<str>>) -> Arc<str> {
-    let mut packed = String::new();
-    for key in keys {
-        packed.extend([&*key.len().to_string(), ":", key]);
-    }
-    packed.into()
 }
 
 /// A RESP2 value, independent of any client library.
@@ -605,5 +444,41 @@ pub fn sender(op: &Op) -> Option<&str> {
     match op {
         Op::Release { wake: Some(wake), .. } => Some(&wake.sender),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Older proxies share the nodes' script cache and data, so these arguments are fixed.
+    #[test]
+    fn each_constructor_selects_its_own_lua_operation() {
+        let value = LockValue::new(1, None, None);
+        let key = || Arc::<str>::from("k");
+        for (op, expected) in [
+            (Op::add_tombstones("a b".into(), 5, "1:k".into()), "e|1|a b|5|1:k".to_owned()),
+            (Op::read_tombstones(7), "f|1|7".to_owned()),
+            (Op::test_permissions(key(), true), "p|1|1".to_owned()),
+            (Op::probe_writes("lock:", "k", true), "y|1|lock:k|1|redlockd:probe".to_owned()),
+            (Op::ballot("read".to_owned()), "b|1|read".to_owned()),
+            (Op::read_hold_index("0".into()), "i|1|0".to_owned()),
+            (Op::update_hold_index(&[(key(), 20)]), "g|1|1:k2:20".to_owned()),
+            (Op::extend_hold(key(), &value, 9), format!("o|1|extend|{}|9", value.as_str())),
+            (Op::drop_hold(key(), "v".into(), 9), "o|1|drop|v|9".to_owned()),
+            (Op::scan_holders(key(), None), "m|1|@0".to_owned()),
+            (Op::read_keys(&[key()]), "K|1|=1:k|0".to_owned()),
+            (Op::scan_prefix("p", "0"), "K|1|0 p|1".to_owned()),
+            (Op::Look { key: key(), keys: "1:k".into() }, "k|1|1:k".to_owned()),
+            (Op::ReadNotes { key: key(), keys: "1:k".into() }, "a|1|1:k".to_owned()),
+        ] {
+            let args = encode("run", true, &[LuaScriptOperation::Run(&op)]);
+            let words = args[2..].iter().map(|arg| match arg {
+                ScriptArg::Text(text) => (*text).to_owned(),
+                ScriptArg::Number(number) => number.to_string(),
+                ScriptArg::Channel(_) => panic!("the batch script takes no channels"),
+            });
+            assert_eq!(words.collect::<Vec<_>>().join("|"), expected, "{op:?}");
+        }
     }
 }

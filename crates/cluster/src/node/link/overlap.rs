@@ -14,7 +14,8 @@ use rustc_hash::FxHashSet;
 use tokio::time::Instant;
 
 use crate::node::Op;
-use crate::node::lua_scripts::{MAX_BATCH, TOMBSTONE_KEY};
+use crate::node::lua_scripts::MAX_BATCH;
+use crate::node::operation_view::Operation;
 
 /// The lowest round-trip time at which batches overlap.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
@@ -121,12 +122,14 @@ enum RequiredOrder {
 }
 
 fn order_of(op: &Op) -> RequiredOrder {
+    // While a node is down, every release stores a tombstone. Only operations that run alone read
+    // them.
+    if let Operation::AddTombstones { .. } = op.view() {
+        return RequiredOrder::Any;
+    }
     match op {
         // Token requests from different proxies have no order either.
         Op::Tokens { .. } | Op::Replication { .. } => RequiredOrder::Any,
-        // While a node is down, every release stores a tombstone. Only operations that run alone
-        // read them.
-        Op::Note { key, .. } if **key == *TOMBSTONE_KEY => RequiredOrder::Any,
         Op::Acquire { .. }
         | Op::RaiseBucket { .. }
         | Op::Release { .. }

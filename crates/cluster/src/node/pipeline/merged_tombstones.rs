@@ -9,7 +9,7 @@ use std::iter::repeat_n;
 use redlockd_engine::reply::Reply;
 
 use crate::node::Op;
-use crate::node::lua_scripts::TOMBSTONE_KEY;
+use crate::node::operation_view::Operation;
 
 /// A batch in which each run of tombstones with the same TTL has become one operation.
 pub(super) struct MergedTombstones<'a> {
@@ -54,9 +54,9 @@ struct Tombstone<'a> {
 /// Returns the arguments of `op` if it stores tombstones and has their lock keys. The script pairs
 /// members with keys by position, so an operation without keys cannot be merged.
 fn tombstone(op: &Op) -> Option<Tombstone<'_>> {
-    match op {
-        Op::Note { key, text, ms, list } if **key == *TOMBSTONE_KEY && !list.is_empty() => {
-            Some(Tombstone { members: text, ms: *ms, packed_keys: list })
+    match op.view() {
+        Operation::AddTombstones { members, ms, packed_keys } if !packed_keys.is_empty() => {
+            Some(Tombstone { members, ms, packed_keys })
         }
         _ => None,
     }

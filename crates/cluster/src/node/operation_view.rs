@@ -1,0 +1,242 @@
+//! The operations that have no [`Op`] variant of their own.
+//!
+//! `Op` is a released type and cannot grow. Each newer operation reuses the variant whose reply has
+//! the same form, and marks it with a reserved key or prefix. The constructors here add those marks,
+//! and [`Op::view`] turns them into a typed [`Operation`].
+
+use std::sync::Arc;
+
+use redlockd_engine::lease::LockValue;
+use redlockd_engine::long_hold::HoldWrite;
+use redlockd_engine::resync_writes::ResyncOp;
+
+use super::Op;
+use super::reserved_keys::RECORD_KEY;
+
+/// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
+const TOMBSTONE_KEY: &str = "redlockd:ended";
+
+/// The key of the ballot that decides a prefix migration (see `redlockd_engine::migration`).
+const BALLOT_KEY: &str = "redlockd:migration";
+
+/// The key of the sorted set in which a node lists its long holds (see `redlockd_engine::long_hold`).
+const HOLD_INDEX_KEY: &str = "redlockd:holds";
+
+/// The prefix that distinguishes an action of `holds.lua` from a recovery ID.
+const HOLD_ACTION: &str = "hold:";
+
+/// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
+const PERMISSION_TEST: &str = "redlockd:check";
+
+/// The value of the `list` field that makes an [`Op::Note`] run `write_probe.lua`.
+pub(super) const WRITE_PROBE: &str = "redlockd:probe";
+
+/// The state in which a node accepts a copy of a long hold.
+pub(crate) enum CopyCondition {
+    Always,
+    /// The node's routing table has a migration.
+    Migrating,
+    /// The node is recovering under this recovery ID.
+    Recovering(Arc<str>),
+}
+
+/// The first character of a cursor that pages through the holders of one shared lock.
+const HOLDER_CURSOR: char = '@';
+
+/// The meaning of an [`Op`]. The constructor of the same name describes each variant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Operation<'a> {
+    /// An operation that does what its `Op` variant documents.
+    Plain(&'a Op),
+    AddTombstones {
+        members: &'a str,
+        ms: u64,
+        packed_keys: &'a str,
+    },
+    ReadTombstones {
+        skip: &'a str,
+    },
+    TestPermissions {
+        has_quorum_counter: &'a str,
+    },
+    ProbeWrites {
+        key: &'a str,
+        has_quorum_counter: bool,
+    },
+    Ballot {
+        request: &'a str,
+    },
+    ReadHoldIndex {
+        cursor: &'a str,
+    },
+    UpdateHoldIndex {
+        packed_members: &'a str,
+    },
+    WriteHold {
+        action: &'a str,
+        value: &'a str,
+        ms: u64,
+    },
+    ScanHolders {
+        cursor: &'a str,
+    },
+}
+
+impl Op {
+    /// Returns the meaning of this operation. No other function inspects reserved keys and prefixes.
+    #[inline]
+    pub(super) fn view(&self) -> Operation<'_> {
+        match self {
+            Self::Note { key, text, ms, list } => match (&**key, &**list) {
+                (TOMBSTONE_KEY, packed_keys) => {
+                    Operation::AddTombstones { members: text, ms: *ms, packed_keys }
+                }
+                (_, PERMISSION_TEST) => Operation::TestPermissions { has_quorum_counter: text },
+                (_, WRITE_PROBE) => {
+                    Operation::ProbeWrites { key: text, has_quorum_counter: *ms > 0 }
+                }
+                _ => Operation::Plain(self),
+            },
+            Self::ReadNotes { key, keys } => match &**key {
+                TOMBSTONE_KEY => Operation::ReadTombstones { skip: keys },
+                BALLOT_KEY => Operation::Ballot { request: keys },
+                HOLD_INDEX_KEY => Operation::ReadHoldIndex { cursor: keys },
+                _ => Operation::Plain(self),
+            },
+            Self::Look { key, keys } if **key == *HOLD_INDEX_KEY => {
+                Operation::UpdateHoldIndex { packed_members: keys }
+            }
+            Self::Teach { mark, lesson: ResyncOp::Hold(value, ms), .. } => {
+                mark.strip_prefix(HOLD_ACTION).map_or(Operation::Plain(self), |action| {
+                    Operation::WriteHold { action, value, ms: *ms }
+                })
+            }
+            Self::Scan { from, .. } if from.starts_with(HOLDER_CURSOR) => {
+                Operation::ScanHolders { cursor: from }
+            }
+            _ => Operation::Plain(self),
+        }
+    }
+
+    /// Stores tombstones, given as space-separated members, for `ms` milliseconds.
+    ///
+    /// `packed_keys` is empty, or has each member's lock key (see [`pack`]). With its key, a tombstone
+    /// lasts as long as the lease's long hold, if it has one.
+    pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
+        Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
+    }
+
+    /// Runs the commands of `permissions.lua` on the scratch key `key`, and deletes that key.
+    #[doc(hidden)]
+    pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
+        let text = if has_quorum_counter { "1" } else { "0" };
+        Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
+    }
+
+    /// Runs the commands of `write_probe.lua` on the unused key `key_prefix` + `key`.
+    pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
+        let text = [key_prefix, key].concat().into();
+        Self::Note {
+            key: key.into(),
+            text,
+            ms: has_quorum_counter.into(),
+            list: WRITE_PROBE.into(),
+        }
+    }
+
+    /// Runs an action of `holds.lua` on the lock `key`.
+    fn write_hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
+        Self::Teach {
+            key,
+            mark: format!("{HOLD_ACTION}{action}").into(),
+            lesson: ResyncOp::Hold(value, ms),
+        }
+    }
+
+    /// Makes the key of a granted lease last for `ms`, and lists it in the hold index.
+    pub(crate) fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
+        Self::write_hold(key, "extend", value.as_str().into(), ms)
+    }
+
+    /// Writes a copy of a long hold.
+    pub(crate) fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyCondition) -> Self {
+        let condition = match condition {
+            CopyCondition::Always => {
+                if write.may_be_released { "copy" } else { "restore" }.to_owned()
+            }
+            CopyCondition::Migrating => "migrate".to_owned(),
+            CopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
+        };
+        let action = format!(
+            "{condition} {} {}",
+            write.max_ms.unwrap_or(0),
+            write.replaces.as_deref().unwrap_or_default()
+        );
+        Self::write_hold(key, &action, write.value.as_str().into(), write.min_ms)
+    }
+
+    /// Deletes the key if it holds `value`. An empty value stands for any guard that outlasts `ms`.
+    pub(crate) fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
+        Self::write_hold(key, "drop", value, ms)
+    }
+
+    /// Deletes a hold and its index `entry`, if the node stores this version of the routing table.
+    pub(crate) fn drop_moved_hold(key: Arc<str>, entry: Arc<str>, table: u64) -> Self {
+        Self::write_hold(key, &format!("moved {table}"), entry, 1)
+    }
+
+    /// Reads one page of the hold index. The first cursor is `0`.
+    pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
+        Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
+    }
+
+    /// Stores members of the hold index, each for its number of milliseconds. Zero removes a member.
+    pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
+        let words: Vec<Arc<str>> = members
+            .iter()
+            .flat_map(|(member, ms)| [member.clone(), ms.to_string().into()])
+            .collect();
+        Self::Look { key: HOLD_INDEX_KEY.into(), keys: pack(&words) }
+    }
+
+    /// Reads the given lock keys, naming only one holder of a shared lock.
+    pub(crate) fn read_keys(keys: &[Arc<str>]) -> Self {
+        Self::Scan { key: RECORD_KEY.into(), from: format!("={}", pack(keys)).into(), all: false }
+    }
+
+    /// Reads one page of the locks under `prefix`, with all their holders.
+    ///
+    /// The prefix is not passed as a key, because an ACL that denies it would fail the whole batch.
+    pub(crate) fn scan_prefix(prefix: &str, cursor: &str) -> Self {
+        Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
+    }
+
+    /// Reads one page of tombstones, after skipping the `skip` that expire last.
+    pub(crate) fn read_tombstones(skip: usize) -> Self {
+        Self::ReadNotes { key: TOMBSTONE_KEY.into(), keys: skip.to_string().into() }
+    }
+
+    /// Runs a request of `migration_ballot.lua`.
+    pub(crate) fn ballot(request: String) -> Self {
+        Self::ReadNotes { key: BALLOT_KEY.into(), keys: request.into() }
+    }
+
+    /// Reads one page of the holders of the shared lock `key`. `None` is the first page.
+    pub(crate) fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
+        Self::Scan {
+            key,
+            from: from.unwrap_or_else(|| format!("{HOLDER_CURSOR}0").into()),
+            all: true,
+        }
+    }
+}
+
+/// Encodes several keys as one script argument. Each key is prefixed with its length and a colon,
+/// because keys can contain any character.
+pub fn pack<'a>(keys: impl IntoIterator<Item = &'a Arc<str>>) -> Arc<str> {
+    let mut packed = String::new();
+    for key in keys {
+        packed.extend([&*key.len().to_string(), ":", key]);
+    }
+    packed.into()
+}
