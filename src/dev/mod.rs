@@ -1,7 +1,6 @@
 //! Starts real Redis servers for `redlockd dev`, as child processes on free loopback ports.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -11,10 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
 pub mod child_process;
+mod redis_command;
 
 use child_process::{ChildGuard, TempDirectory};
 
-/// How long a new server may take to answer its first `PING`.
+/// How long a new server may take to answer its first command.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of ports to try when starting a Redis server.
@@ -126,7 +126,7 @@ fn start_server(
     for _ in 0..MAX_PORT_ATTEMPTS {
         let address = free_address()?;
         let mut server = spawn(program, &home, address, options)?;
-        if wait_until_ready(&mut server)? {
+        if wait_until_ready(&mut server, &home)? {
             return Ok(server);
         }
     }
@@ -169,21 +169,21 @@ fn spawn(
     Ok(Server { child, address, reported: false })
 }
 
-/// Waits until the server answers `PING`. Returns `false` if it exits first, for example because
-/// another process took its port.
+/// Waits until the server answers. Returns `false` if it exits first, for example because another
+/// process took its port.
 #[expect(clippy::disallowed_methods, reason = "this timeout does not measure a lease")]
-fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
+fn wait_until_ready(server: &mut Server, home: &Path) -> Result<bool, DevError> {
     let started = Instant::now();
     loop {
         if server.child.has_exited() {
             return Ok(false);
         }
-        if ping(server.address).is_some() {
+        if is_served_from(server.address, home) {
             return Ok(true);
         }
         if started.elapsed() > STARTUP_TIMEOUT {
             return Err(failed(format!(
-                "the Redis server at {} did not respond to PING after starting",
+                "the Redis server at {} did not respond to CONFIG GET after starting",
                 server.address
             )));
         }
@@ -191,13 +191,13 @@ fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
     }
 }
 
-fn ping(address: SocketAddr) -> Option<()> {
-    let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
-    stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
-    stream.write_all(b"PING\r\n").ok()?;
-    let mut answer = [0; 5];
-    stream.read_exact(&mut answer).ok()?;
-    (answer == *b"+PONG").then_some(())
+/// Returns whether the Redis server at `address` is the one that logs to `home`. Another Redis server
+/// may have taken the port first.
+fn is_served_from(address: SocketAddr, home: &Path) -> bool {
+    let reply = redis_command::send(address, &["CONFIG", "GET", "logfile"], Duration::from_secs(1));
+    reply.is_ok_and(|words| {
+        words.last().is_some_and(|log| *log == home.join("log").to_string_lossy())
+    })
 }
 
 /// Logs a warning whenever one of the cluster's servers exits. Servers are not restarted.
@@ -212,5 +212,20 @@ pub async fn watch(mut cluster: Cluster, shutdown: CancellationToken) {
         if child_ended.recv().await.is_none() {
             return shutdown.cancelled().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_that_took_the_port_is_not_mistaken_for_ours() {
+        let (program, directory) = (find_program(None).unwrap(), tempfile::tempdir().unwrap());
+        let other = start_server(&program, directory.path(), "other", &["--save", ""]).unwrap();
+        let home = directory.path().join("ours");
+        std::fs::create_dir(&home).unwrap();
+        let mut ours = spawn(&program, &home, other.address(), &["--save", ""]).unwrap();
+        assert!(!wait_until_ready(&mut ours, &home).unwrap());
     }
 }
