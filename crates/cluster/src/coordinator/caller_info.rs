@@ -2,15 +2,15 @@
 
 use redlockd_engine::wait_report::HeldLease;
 
-/// Details about the caller of an acquire, used for diagnostics and deadlock detection. They never
-/// affect whether the nodes grant a lock.
+/// Details about the caller of an acquire, used mainly for diagnostics and deadlock detection.
 #[derive(Clone, Debug, Default)]
 pub struct CallerInfo {
     /// The caller's network address.
     pub peer: String,
     /// The caller's free-text reason for acquiring the lock.
     pub reason: String,
-    /// The leases that the caller claims to hold while it waits.
+    /// The leases that the caller claims to hold while it waits. A caller that already shares the
+    /// requested key passes the writers that wait for it.
     pub holds: Vec<HeldLease>,
     /// Whether the caller allows its request to be aborted to break a deadlock.
     pub refuses: bool,

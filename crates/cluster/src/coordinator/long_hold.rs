@@ -18,7 +18,7 @@ use redlockd_engine::validity::{Validity, ceil_millis};
 use tokio::time::Instant;
 
 use super::acquire::grant::{Grant, GrantedLocks};
-use super::acquire::request::{AcquireFailure, AcquireSpec, CallerInfo};
+use super::acquire::request::{AcquireFailure, CallerInfo, KeyRequest};
 use super::fanout::{FanOut, ask, post_to_all};
 use super::history::LeaseObserver;
 use super::hold_repair::HoldStore;
@@ -92,14 +92,14 @@ pub(crate) async fn extend(
     lease: Grant,
     groups: Vec<Arc<Coordinator>>,
     hold_for: Duration,
-    spec: &AcquireSpec,
+    spec: &KeyRequest,
 ) -> Result<Grant, AcquireFailure> {
     let (id, token) = (lease.lock_id(), lease.token.clone());
     let hold = HoldGrant {
         lease,
         groups,
         hold_for,
-        about: spec.about.clone(),
+        about: spec.caller.clone(),
         is_delivered: false.into(),
     };
     for group in hold.groups.iter().take(if mutant!("hold-skips-the-destination") { 1 } else { 2 })

@@ -10,9 +10,7 @@ use redlockd_engine::validity::Validity;
 use tokio::time::Instant;
 
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
-use crate::coordinator::acquire::request::{
-    AcquireFailure, AcquireOptions, AcquireSpec, GroupMigrationRole, KeyRequest,
-};
+use crate::coordinator::acquire::request::{AcquireFailure, GroupMigrationRole, KeyRequest};
 use crate::coordinator::history::LeaseObserver;
 use crate::coordinator::lease::{KeyGroups, LeaseRequest, LeaseRun};
 use crate::coordinator::lock_id::LockId;
@@ -76,14 +74,10 @@ pub(super) async fn acquire(
     from: &Arc<Coordinator>,
     to: &Arc<Coordinator>,
     phase: MigrationPhase,
-    spec: &AcquireSpec,
-    options: AcquireOptions,
+    spec: &KeyRequest,
 ) -> Result<Grant, AcquireFailure> {
     let source = from
-        .acquire_key(KeyRequest::new(
-            AcquireSpec { half: GroupMigrationRole::First, ..spec.clone() },
-            options,
-        ))
+        .acquire_key(KeyRequest { migration_role: GroupMigrationRole::First, ..spec.clone() })
         .await?;
     let (id, source_token) = (source.lock_id(), source.token.clone());
     let destination =

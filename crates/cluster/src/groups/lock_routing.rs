@@ -38,6 +38,19 @@ impl LockLocation<'_> {
             Self::Moving { from, to, .. } => vec![from.clone(), to.clone()],
         }
     }
+
+    /// Acquires the lock here. Fails in the phases of a migration that pause grants.
+    async fn acquire(self, spec: &KeyRequest) -> Result<Grant, AcquireFailure> {
+        match self {
+            Self::In(coordinator) => coordinator.acquire_key(spec.clone()).await,
+            Self::Moving {
+                from,
+                to,
+                phase: phase @ (MigrationPhase::Copying | MigrationPhase::DualWrite),
+            } => dual_write::acquire(from, to, phase, spec).await,
+            Self::Moving { .. } => Err(migration_in_progress()),
+        }
+    }
 }
 
 impl NodeGroupRouter {
@@ -104,7 +117,7 @@ impl NodeGroupRouter {
         }
         // Box rarely used paths: they would otherwise enlarge every request's future, which is
         // copied.
-        Box::pin(self.acquire_routed(spec, options)).await
+        Box::pin(self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)).await
     }
 
     /// Acquires a lock and sends the result to `answer`. The future must be polled to completion.
@@ -137,14 +150,16 @@ impl NodeGroupRouter {
             () = answer.closed() => {}
             // The acquire future cleans up when dropped. If the caller is gone, `send` returns the
             // grant, and dropping it releases the lock.
-            outcome = Box::pin(self.acquire_routed(spec, options)) => drop(answer.send(outcome)),
+            outcome = Box::pin(self.acquire_routed(KeyRequest::new(spec, options), options.hold_for)) => drop(answer.send(outcome)),
         }
     }
 
+    /// Acquires a lock in the groups that the routing table names, and retries if the table changes
+    /// meanwhile. `hold_for` is the length of a long hold.
     async fn acquire_routed(
         &self,
-        spec: AcquireSpec,
-        options: AcquireOptions,
+        spec: KeyRequest,
+        hold_for: Option<Duration>,
     ) -> Result<Grant, AcquireFailure> {
         if let Some(why) = spec
             .names()
@@ -157,7 +172,7 @@ impl NodeGroupRouter {
         loop {
             let (changes, disturbances) = (self.routing.changes(), self.routing.disturbances());
             let place = self.placement(&spec.name);
-            if spec.bundle.is_some() && self.find_split_names(spec.names()).is_some() {
+            if spec.keys.is_some() && self.find_split_names(spec.names()).is_some() {
                 return Err(AcquireFailure::NoQuorum(routing_error(
                     "the requested names span more than one group because some of them are migrating".to_owned(),
                 )));
@@ -168,19 +183,11 @@ impl NodeGroupRouter {
                 Some(PrefixPlacement::Both { .. } | PrefixPlacement::Leaving { .. })
             );
             let mut outcome = match location.clone() {
-                Ok(LockLocation::In(coordinator)) => {
-                    coordinator.acquire_key(KeyRequest::new(spec.clone(), options)).await
-                }
-                Ok(LockLocation::Moving {
-                    from,
-                    to,
-                    phase: phase @ (MigrationPhase::Copying | MigrationPhase::DualWrite),
-                }) => dual_write::acquire(from, to, phase, &spec, options).await,
-                Ok(LockLocation::Moving { .. }) => Err(migration_in_progress()),
+                Ok(location) => location.acquire(&spec).await,
                 Err(unknown) => Err(AcquireFailure::NoQuorum(unknown)),
             };
-            let is_extending = outcome.is_ok() && options.hold_for.is_some();
-            if let (Some(hold_for), Ok(location)) = (options.hold_for, location) {
+            let is_extending = outcome.is_ok() && hold_for.is_some();
+            if let (Some(hold_for), Ok(location)) = (hold_for, location) {
                 outcome =
                     async { long_hold::extend(outcome?, location.groups(), hold_for, &spec).await }
                         .await;

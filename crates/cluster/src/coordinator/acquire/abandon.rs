@@ -7,20 +7,21 @@ use std::time::Duration;
 use redlockd_engine::semaphore::SlotAvailability;
 
 use super::multi_key::request_of_keys;
-use super::request::{AcquireFailure, AcquireSpec, KeyRequest, QueuePosition};
+use super::request::{AcquireFailure, KeyRequest, QueuePosition};
 use super::semaphore::query_slots;
 use crate::coordinator::Coordinator;
 
 /// Removes the earlier attempts from this proxy's wait queues. Returns whether one of them may hold
 /// the lock, in which case an ordinary retry takes the lease over.
 pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
-    let keys = spec.bundle.as_deref().unwrap_or_default();
-    let request = if keys.is_empty() { spec.request.clone() } else { request_of_keys(spec, keys) };
+    let keys = spec.keys.as_deref().unwrap_or_default();
+    let request =
+        if keys.is_empty() { spec.request_id.clone() } else { request_of_keys(spec, keys) };
     let Some(request) = request else { return false };
     for name in keys.iter().map(|key| &key.name).chain(keys.is_empty().then_some(&spec.name)) {
         coordinator.wait_queues.abandon(name, &request);
     }
-    let key = KeyRequest::from(AcquireSpec { request: Some(request), ..spec.spec.clone() });
+    let key = KeyRequest { request_id: Some(request), ..spec.clone() };
     matches!(
         query_slots(coordinator, &key).await,
         SlotAvailability::Ours(_) | SlotAvailability::Unknown

@@ -17,8 +17,8 @@ use redlockd_engine::validity::vote_timeout;
 use tokio::sync::oneshot;
 
 pub use super::grant::Grant;
+use super::request::KeyRequest;
 pub use super::request::{AcquireFailure, AcquireSpec, QueuePosition};
-use super::request::{GroupMigrationRole, KeyRequest};
 use super::vote_collector::{VoteCollector, VoteResult, prepare};
 use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
 use crate::metrics::AttemptOutcome;
@@ -241,10 +241,10 @@ fn evaluate_votes(
 /// acquired in this group.
 pub(super) fn routing_failure(
     coordinator: &Coordinator,
-    spec: &AcquireSpec,
+    spec: &KeyRequest,
     name: &LockName,
 ) -> Option<AcquireFailure> {
-    (!coordinator.serves_name(name, spec.half != GroupMigrationRole::Whole)).then(|| {
+    (!coordinator.serves_name(name, spec.is_migrating())).then(|| {
         AcquireFailure::NoQuorum(coordinator.no_quorum_for(&VoteStatus::Elsewhere.to_string()))
     })
 }

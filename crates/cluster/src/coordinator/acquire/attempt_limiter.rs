@@ -10,7 +10,7 @@ use redlockd_engine::mutant;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::grant::Grant;
-use super::request::{AcquireFailure, AcquireSpec};
+use super::request::{AcquireFailure, KeyRequest};
 use crate::coordinator::Coordinator;
 
 /// A limit on the number of concurrent acquire attempts, with a queue for the callers that exceed
@@ -49,7 +49,7 @@ impl Drop for AttemptQueueGuard<'_> {
 /// cancelled.
 pub(super) async fn acquire_permit<'a>(
     coordinator: &'a Coordinator,
-    spec: &AcquireSpec,
+    spec: &KeyRequest,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<SemaphorePermit<'a>, AcquireFailure>> {
     let weight = if mutant!("no-attempt-limiter") { 0 } else { weight(spec.ttl) };
@@ -65,7 +65,7 @@ pub(super) async fn acquire_permit<'a>(
 
 async fn wait_for_permit<'a>(
     coordinator: &'a Coordinator,
-    spec: &AcquireSpec,
+    spec: &KeyRequest,
     weight: u32,
 ) -> Result<SemaphorePermit<'a>, AcquireFailure> {
     let (attempts, began) = (&coordinator.attempts, coordinator.now());

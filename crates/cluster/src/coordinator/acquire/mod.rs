@@ -41,7 +41,7 @@ pub(crate) async fn run(
     if spec.abandon && !Box::pin(abandon::run(&coordinator, &spec)).await {
         return drop(answer.send(Err(abandon::not_granted())));
     }
-    let may_skip_queue = spec.bundle.is_none() && (spec.is_retry() || !spec.about.holds.is_empty());
+    let may_skip_queue = spec.keys.is_none() && (spec.is_retry() || !spec.caller.holds.is_empty());
     let early = if may_skip_queue {
         Box::pin(skip_queue(&coordinator, &spec, &mut answer)).await
     } else {
@@ -49,7 +49,7 @@ pub(crate) async fn run(
     };
     let outcome = if let Some(grant) = early {
         Some(Ok(grant))
-    } else if let Some(keys) = &spec.bundle {
+    } else if let Some(keys) = &spec.keys {
         Box::pin(multi_key::run(&coordinator, &spec, keys, &mut answer)).await
     } else if spec.wait.is_zero() {
         let mut outcome = match cached_refusal(&coordinator, &spec) {
@@ -82,7 +82,7 @@ async fn skip_queue(
     let would_queue = || !spec.wait.is_zero() && coordinator.wait_queues.has_waiters(&spec.name);
     // A semaphore's retry must also not take a second slot.
     if spec.is_retry()
-        && (spec.slots > 1 || (would_queue() && !mutant!("retry-waits-in-queue")))
+        && (spec.is_semaphore() || (would_queue() && !mutant!("retry-waits-in-queue")))
         && !spec.passes_writers()
     {
         return semaphore::reclaim_previous_slot(coordinator, spec, answer).await;
@@ -115,7 +115,7 @@ async fn skip_queue(
 /// requests that do not wait.
 fn cached_refusal(coordinator: &Coordinator, spec: &KeyRequest) -> Option<AcquireFailure> {
     // A cache entry covers only one slot of a semaphore.
-    if spec.slots > 1 {
+    if spec.is_semaphore() {
         return None;
     }
     // Check the cache first: most names are free, and reading the clock is slower.

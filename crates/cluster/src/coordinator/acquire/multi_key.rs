@@ -26,8 +26,7 @@ use tokio::time::Instant;
 use super::attempt;
 use super::grant::{Grant, GrantedLocks};
 use super::request::{
-    AcquireFailure, AcquireSpec, CallerInfo, GroupMigrationRole, KeyRequest, LeaseRequestContext,
-    QueuePosition, digest,
+    AcquireFailure, CallerInfo, KeyRequest, LeaseRequestContext, QueuePosition, digest,
 };
 use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
@@ -47,7 +46,7 @@ struct SplitRetries {
 /// The keys of a granted multi-key lease. Dropping it before delivery releases all of them.
 struct MultiKeyGrant {
     coordinator: Arc<Coordinator>,
-    spec: AcquireSpec,
+    spec: KeyRequest,
     parts: Vec<AcquiredKey>,
     /// The start time of the attempt that acquired or renewed all keys.
     started: Instant,
@@ -158,11 +157,11 @@ impl MultiKeyGrant {
 /// whose `mode` differs from the request's is such an ancestor. Other callers may be allowed to see
 /// it without being allowed to see the requested name. Without a reason, a shared key stores no
 /// address either.
-fn caller_info_for_key(spec: &AcquireSpec, mode: HoldMode) -> Arc<CallerInfo> {
-    if mode == spec.mode || spec.about.reason.is_empty() {
-        return spec.about.clone();
+fn caller_info_for_key(spec: &KeyRequest, mode: HoldMode) -> Arc<CallerInfo> {
+    if mode == spec.mode || spec.caller.reason.is_empty() {
+        return spec.caller.clone();
     }
-    Arc::new(CallerInfo { reason: String::new(), ..CallerInfo::clone(&spec.about) })
+    Arc::new(CallerInfo { reason: String::new(), ..CallerInfo::clone(&spec.caller) })
 }
 
 fn is_slot_of(name: &LockName, semaphore: &LockName) -> bool {
@@ -173,8 +172,8 @@ fn is_slot_of(name: &LockName, semaphore: &LockName) -> bool {
 /// Returns the request ID and attempt number with which each of `keys` is requested.
 ///
 /// All names are hashed into the ID, because the same ID with other names is a different request.
-pub(super) fn request_of_keys(spec: &AcquireSpec, keys: &[KeyToLock]) -> Option<(Vec<u8>, u32)> {
-    let (id, attempt) = spec.request.as_ref()?;
+pub(super) fn request_of_keys(spec: &KeyRequest, keys: &[KeyToLock]) -> Option<(Vec<u8>, u32)> {
+    let (id, attempt) = spec.request_id.as_ref()?;
     let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
     Some((digest([names.join("\n").as_bytes(), id]).to_be_bytes().to_vec(), *attempt))
 }
@@ -232,8 +231,7 @@ impl MultiKeyAcquisition<'_> {
             let failure = match self.try_all(&mut kept).await {
                 Ok(()) => match self.common_token(&kept).await {
                     Ok(token) => {
-                        let (coordinator, spec) =
-                            (self.coordinator.clone(), self.spec.spec.clone());
+                        let (coordinator, spec) = (self.coordinator.clone(), self.spec.clone());
                         let grant = MultiKeyGrant {
                             coordinator,
                             spec,
@@ -325,23 +323,19 @@ impl MultiKeyAcquisition<'_> {
     /// Builds the request for the key at `index`. `wait` counts from the arrival of the whole request.
     fn key_request(&self, index: usize, wait: Duration) -> KeyRequest {
         let key = &self.keys[index];
-        let spec = AcquireSpec {
+        KeyRequest {
             name: key.name.clone(),
             mode: key.mode,
             slots: key.slots,
             wait,
-            request: self.request.clone(),
+            request_id: self.request.clone(),
             min_validity_ms: 1,
-            bundle: None,
-            about: caller_info_for_key(self.spec, key.mode),
-            ..self.spec.spec.clone()
-        };
-        KeyRequest {
-            spec,
-            lease_key: self.lease_keys[index],
-            waited: self.spec.waited,
+            keys: None,
+            caller: caller_info_for_key(self.spec, key.mode),
             abandon: false,
+            lease_key: self.lease_keys[index],
             retries_split_vote: true,
+            ..self.spec.clone()
         }
     }
 
@@ -378,7 +372,7 @@ impl MultiKeyAcquisition<'_> {
         }
         let demand = LeaseRequestContext {
             received: self.coordinator.now(),
-            is_half: self.spec.half != GroupMigrationRole::Whole,
+            is_half: self.spec.is_migrating(),
         };
         let renewals = join_all(
             kept.iter().map(|part| self.coordinator.renew(&part.id, self.spec.ttl, demand)),
@@ -404,9 +398,7 @@ impl MultiKeyAcquisition<'_> {
         let mut request = self.key_request(kept.len(), self.wait_ends - self.spec.received);
         if !kept.is_empty() {
             // Other callers may be waiting for the kept keys, so deadlock detection must see them.
-            Arc::make_mut(&mut request.spec.about)
-                .holds
-                .extend(kept.iter().map(AcquiredKey::as_held));
+            Arc::make_mut(&mut request.caller).holds.extend(kept.iter().map(AcquiredKey::as_held));
         }
         let mut waiting = acquire(self.coordinator, request);
         loop {

@@ -78,7 +78,7 @@ async fn retry(
         let step = retries.next(
             &votes.lock().round,
             coordinator.now() - refused_at,
-            spec.slots > 1 && !is_full,
+            spec.is_semaphore() && !is_full,
         );
         result = match step {
             SplitVoteStep::Contended => break,

@@ -11,7 +11,7 @@ use redlockd_engine::wait_queue;
 use redlockd_engine::wait_report::{self, MAX_REPORTED_WAITERS};
 use tokio::time::Instant;
 
-use super::request::AcquireSpec;
+use super::request::KeyRequest;
 use super::vote_collector::whole_millis;
 use super::wait_queue::{LocalWaitQueues, Waiter};
 
@@ -85,7 +85,7 @@ impl LocalWaitQueues {
     /// Fails the waiter that was chosen to break the deadlock `cycle`.
     pub(crate) fn refuse(&self, victim: &DeadlockParticipant, cycle: &Arc<DeadlockCycle>) {
         let is_victim = |waiter: &&Arc<Waiter>| {
-            waiter.spec.about.holds.contains(&victim.holds) && waiter.spec.about.refuses
+            waiter.spec.caller.holds.contains(&victim.holds) && waiter.spec.caller.refuses
         };
         let waiters = self
             .snapshot(|_, _| true)
@@ -94,7 +94,7 @@ impl LocalWaitQueues {
             .flat_map(|(_, _, some)| some);
         for waiter in waiters.collect::<Vec<_>>().iter().filter(is_victim) {
             // A caller who may not see all locks gets only its own part of the cycle.
-            let seen = if waiter.spec.about.sees_all {
+            let seen = if waiter.spec.caller.sees_all {
                 cycle.clone()
             } else {
                 Arc::new(DeadlockCycle(vec![victim.clone()]))
@@ -105,7 +105,7 @@ impl LocalWaitQueues {
 }
 
 fn holds_locks(waiter: &Waiter) -> bool {
-    !waiter.spec.about.holds.is_empty()
+    !waiter.spec.caller.holds.is_empty()
 }
 
 fn build_report(
@@ -114,7 +114,7 @@ fn build_report(
     wall_ms: u64,
 ) -> Vec<wait_report::ReportedQueue> {
     let waiter = |waiter: &Arc<Waiter>| {
-        let AcquireSpec { owner, received, wait, mode, slots, about, .. } = &*waiter.spec;
+        let KeyRequest { owner, received, wait, mode, slots, caller, .. } = &waiter.spec;
         let waited = waiter.spec.total_wait(now);
         wait_report::ReportedWaiter {
             owner: owner.as_ref().map_or("", OwnerLabel::as_str).to_owned(),
@@ -123,8 +123,8 @@ fn build_report(
             more_ms: whole_millis(wait.saturating_sub(now.saturating_duration_since(*received))),
             mode: *mode,
             any_slot: *slots > 1,
-            refuses: about.refuses,
-            holds: about.holds.clone(),
+            refuses: caller.refuses,
+            holds: caller.holds.clone(),
         }
     };
     let line = |(name, waiters, some): QueueSnapshot| wait_report::ReportedQueue {

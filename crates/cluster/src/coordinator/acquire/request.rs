@@ -1,6 +1,5 @@
 //! Parameters and failure types of an acquire request.
 
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +44,7 @@ pub struct AcquireSpec {
     pub deadline: Option<Instant>,
     /// All keys to lock for a multi-key lease, or `None` for a single key.
     pub bundle: Option<Arc<[KeyToLock]>>,
-    /// Caller details for diagnostics and deadlock detection.
+    /// The caller's address and reason, and the leases that it already holds.
     pub about: Arc<CallerInfo>,
     /// The trace context of the request.
     pub trace: Trace,
@@ -95,17 +94,36 @@ pub struct AcquireOptions {
     pub abandon: bool,
 }
 
-/// A request for one key: a whole acquire request, or one key of a multi-key request.
+/// An acquire request inside the coordinator: a whole request, or one key of a multi-key request.
+///
+/// The public entry points build it from [`AcquireSpec`] and [`AcquireOptions`], which describe the
+/// fields that have no comment here.
 #[derive(Clone, Debug)]
 pub(crate) struct KeyRequest {
-    pub spec: AcquireSpec,
+    pub name: LockName,
+    pub mode: HoldMode,
+    pub slots: u32,
+    pub ttl: Ttl,
+    pub wait: Duration,
+    pub owner: Option<OwnerLabel>,
+    pub token_required: bool,
+    /// The client's request ID and attempt number, which make retries idempotent.
+    pub request_id: Option<(Vec<u8>, u32)>,
+    pub min_validity_ms: u64,
+    pub received: Instant,
+    pub deadline: Option<Instant>,
+    /// All keys to lock for a multi-key lease, or `None` for a single key.
+    pub keys: Option<Arc<[KeyToLock]>>,
+    /// The caller's address and reason, and the leases that it already holds.
+    pub caller: Arc<CallerInfo>,
+    pub trace: Trace,
+    /// The step that this request performs if its lock is moving between two groups of nodes.
+    pub migration_role: GroupMigrationRole,
+    pub waited: Duration,
+    pub abandon: bool,
     /// The lease key that this key shares with the other keys of its path. `None` gives every
     /// attempt a random one.
     pub lease_key: Option<LeaseKey>,
-    /// See [`AcquireOptions::waited`].
-    pub waited: Duration,
-    /// See [`AcquireOptions::abandon`].
-    pub abandon: bool,
     /// Whether a split vote is retried. If not, it is a refusal that shows no holder.
     pub retries_split_vote: bool,
 }
@@ -113,35 +131,43 @@ pub(crate) struct KeyRequest {
 impl KeyRequest {
     pub(crate) fn new(spec: AcquireSpec, options: AcquireOptions) -> Self {
         Self {
-            spec,
-            lease_key: None,
+            name: spec.name,
+            mode: spec.mode,
+            slots: spec.slots,
+            ttl: spec.ttl,
+            wait: spec.wait,
+            owner: spec.owner,
+            token_required: spec.token_required,
+            request_id: spec.request,
+            min_validity_ms: spec.min_validity_ms,
+            received: spec.received,
+            deadline: spec.deadline,
+            keys: spec.bundle,
+            caller: spec.about,
+            trace: spec.trace,
+            migration_role: spec.half,
             waited: options.waited,
             abandon: options.abandon,
+            lease_key: None,
             retries_split_vote: true,
         }
+    }
+
+    /// Returns whether any one of several slots satisfies the request.
+    pub(crate) fn is_semaphore(&self) -> bool {
+        self.slots > 1
+    }
+
+    /// Returns whether the lease must be stored in two groups of nodes.
+    pub(crate) fn is_migrating(&self) -> bool {
+        self.migration_role != GroupMigrationRole::Whole
     }
 
     /// Returns the time that the caller has waited at `now`, including its earlier attempts.
     pub(crate) fn total_wait(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.received) + self.waited
     }
-}
 
-impl From<AcquireSpec> for KeyRequest {
-    fn from(spec: AcquireSpec) -> Self {
-        Self::new(spec, AcquireOptions::default())
-    }
-}
-
-impl Deref for KeyRequest {
-    type Target = AcquireSpec;
-
-    fn deref(&self) -> &AcquireSpec {
-        &self.spec
-    }
-}
-
-impl AcquireSpec {
     /// Returns the time at which the request stops waiting, for all its keys and in every group.
     ///
     /// The wait ends early if the drift margin for a longer wait would leave no usable lease.
@@ -152,26 +178,46 @@ impl AcquireSpec {
     /// Returns whether the caller requests a shared key that it already holds. It may then pass
     /// waiting writers, because they are waiting for it.
     pub(crate) fn passes_writers(&self) -> bool {
-        let is_held =
-            || self.about.holds.iter().any(|held| held.name == self.name && held.mode == self.mode);
+        let is_held = || {
+            self.caller.holds.iter().any(|held| held.name == self.name && held.mode == self.mode)
+        };
         self.mode == HoldMode::Shared && is_held() && !mutant!("holder-waits-for-writer")
     }
 
     /// Returns whether this is a retry, in which case an earlier attempt may already hold the lock.
     pub(crate) fn is_retry(&self) -> bool {
-        self.request.as_ref().is_some_and(|(_, attempt)| *attempt > 1)
+        self.request_id.as_ref().is_some_and(|(_, attempt)| *attempt > 1)
     }
 
     /// Returns the lock names that the caller requested.
-    pub fn names(&self) -> impl Iterator<Item = &LockName> {
-        let (one, several) = match &self.bundle {
-            Some(keys) => (None, &keys[..]),
-            None => (Some(&self.name), &[][..]),
-        };
-        // Skip the ancestor and subtree keys that a path lock adds.
-        let requested = several.iter().filter(|key| is_requested(&key.name, key.mode, self.mode));
-        one.into_iter().chain(requested.map(|key| &key.name))
+    pub(crate) fn names(&self) -> impl Iterator<Item = &LockName> {
+        requested_names(&self.name, self.keys.as_deref(), self.mode)
     }
+}
+
+impl From<AcquireSpec> for KeyRequest {
+    fn from(spec: AcquireSpec) -> Self {
+        Self::new(spec, AcquireOptions::default())
+    }
+}
+
+impl AcquireSpec {
+    /// Returns the lock names that the caller requested.
+    pub fn names(&self) -> impl Iterator<Item = &LockName> {
+        requested_names(&self.name, self.bundle.as_deref(), self.mode)
+    }
+}
+
+/// Returns `name` for a single key. For a multi-key request, returns the names of `keys` without
+/// the ancestor and subtree keys that a path lock adds.
+fn requested_names<'a>(
+    name: &'a LockName,
+    keys: Option<&'a [KeyToLock]>,
+    mode: HoldMode,
+) -> impl Iterator<Item = &'a LockName> {
+    let requested =
+        keys.unwrap_or_default().iter().filter(move |key| is_requested(&key.name, key.mode, mode));
+    keys.is_none().then_some(name).into_iter().chain(requested.map(|key| &key.name))
 }
 
 /// The reason why an acquire failed. Any values that the attempt wrote are cleaned up.
@@ -243,8 +289,8 @@ pub struct QueuePosition {
 }
 
 /// Hashes the lock name and the request ID. Returns `None` if the request has no ID.
-pub(crate) fn request_hash(spec: &AcquireSpec) -> Option<u128> {
-    let (request_id, _) = spec.request.as_ref()?;
+pub(crate) fn request_hash(spec: &KeyRequest) -> Option<u128> {
+    let (request_id, _) = spec.request_id.as_ref()?;
     Some(digest([spec.name.as_str().as_bytes(), request_id]))
 }
 

@@ -512,7 +512,7 @@ pub(crate) fn prepare(
         name: slot,
         mode: spec.mode,
         owner: spec.owner.clone(),
-        value: match &spec.half {
+        value: match &spec.migration_role {
             GroupMigrationRole::Second(value) => value.clone(),
             GroupMigrationRole::Whole | GroupMigrationRole::First => LockValue::with_head(
                 nonce(coordinator, spec),
@@ -530,8 +530,8 @@ pub(crate) fn prepare(
         suspend_count: coordinator.suspend_count(),
         handovers,
         bucket,
-        about: spec.about.clone(),
-        is_half: spec.half != GroupMigrationRole::Whole,
+        about: spec.caller.clone(),
+        is_half: spec.is_migrating(),
         passes_writers: spec.passes_writers(),
         coordinator: coordinator.clone(),
         vote_trace: VoteTrace::from_trace(&spec.trace),
@@ -562,7 +562,7 @@ fn nonce(coordinator: &Coordinator, spec: &KeyRequest) -> u128 {
 }
 
 fn request_key(coordinator: &Coordinator, spec: &KeyRequest) -> Option<AcquireAttemptId> {
-    let (request, attempt) = (request_hash(spec)?, spec.request.as_ref()?.1);
+    let (request, attempt) = (request_hash(spec)?, spec.request_id.as_ref()?.1);
     let try_number = coordinator.next_try_number.fetch_add(1, Ordering::Relaxed);
     Some(AcquireAttemptId { request, attempt, try_number })
 }

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::grant::{Grant, GrantedLocks};
-use super::request::{AcquireFailure, AcquireSpec, KeyRequest, QueuePosition};
+use super::request::{AcquireFailure, KeyRequest, QueuePosition};
 use super::vote_collector::VoteCollector;
 use crate::coordinator::Coordinator;
 
@@ -164,7 +164,7 @@ impl Waiter {
 
     /// Records that a semaphore slot is free or about to be, if this waiter may take it.
     pub(crate) fn note_freed_slot(&self, slot: u32) {
-        if self.spec.slots > 1 && slot < self.spec.slots {
+        if self.spec.is_semaphore() && slot < self.spec.slots {
             self.wake_state().freed = Some(slot);
         }
     }
@@ -245,7 +245,11 @@ impl LocalWaitQueues {
     /// Ends the waits for `name` that belong to earlier attempts of a request.
     pub(super) fn abandon(&self, name: &LockName, (id, attempt): &(Vec<u8>, u32)) {
         let is_earlier = |waiter: &&Arc<Waiter>| {
-            waiter.spec.request.as_ref().is_some_and(|other| other.0 == *id && other.1 < *attempt)
+            waiter
+                .spec
+                .request_id
+                .as_ref()
+                .is_some_and(|other| other.0 == *id && other.1 < *attempt)
         };
         let earlier: Vec<Arc<Waiter>> =
             self.queues().waiters(name).filter(is_earlier).cloned().collect();
@@ -381,10 +385,10 @@ impl WaitQueueGuard {
                 lines.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
             (ticket, lines.len(&spec.name) == 1)
         };
-        if !spec.about.holds.is_empty() {
+        if !spec.caller.holds.is_empty() {
             coordinator.wait_queues.holding.fetch_add(1, Ordering::Relaxed);
         }
-        if is_first || spec.slots > 1 {
+        if is_first || spec.is_semaphore() {
             coordinator.listen_for(&spec.name, spec.slots);
         }
         Ok(Self { coordinator: coordinator.clone(), ticket, waiter })
@@ -426,7 +430,7 @@ impl WaitQueueGuard {
     /// Skips slots that another waiter is taking, and marks this waiter as having an attempt in
     /// flight.
     pub(crate) fn try_spare(&self) -> Option<u32> {
-        if self.waiter.spec.slots > 1 {
+        if self.waiter.spec.is_semaphore() {
             self.queues().try_spare(self.name(), self.ticket)
         } else {
             None
@@ -475,7 +479,7 @@ impl WaitQueueGuard {
     pub(crate) fn failed(&self, failure: &AcquireFailure) {
         let is_news =
             matches!(failure, AcquireFailure::Contended { .. } | AcquireFailure::NoQuorum(_));
-        let AcquireSpec { slots, mode, .. } = *self.waiter.spec;
+        let KeyRequest { slots, mode, .. } = self.waiter.spec;
         let news = is_news.then(|| LastAcquireFailure {
             failure: failure.clone(),
             slots,
@@ -491,7 +495,7 @@ impl WaitQueueGuard {
     /// Semaphores and shared locks may still admit others.
     pub(crate) fn granted(&self, grant: &Grant) {
         let (waiting, at) = (&self.coordinator.wait_queues, self.coordinator.now());
-        let AcquireSpec { slots, mode, .. } = *self.waiter.spec;
+        let KeyRequest { slots, mode, .. } = self.waiter.spec;
         let keeps_others_out = slots == 1 && mode == HoldMode::Alone;
         let news = keeps_others_out.then(|| LastAcquireFailure {
             failure: grant.contention_error(),
@@ -505,7 +509,7 @@ impl WaitQueueGuard {
 
 impl Drop for WaitQueueGuard {
     fn drop(&mut self) {
-        if !self.waiter.spec.about.holds.is_empty() {
+        if !self.waiter.spec.caller.holds.is_empty() {
             self.coordinator.wait_queues.holding.fetch_sub(1, Ordering::Relaxed);
         }
         let ((next, others), is_empty) = {
