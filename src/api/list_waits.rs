@@ -1,133 +1,26 @@
 //! The `ListWaits` handler, which reports the wait queues and deadlocks of all proxies.
-//!
-//! This module also parses the caller metadata in acquire requests.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use redlockd_cluster::coordinator::acquire::request::CallerInfo;
-use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::deadlock::{self, DeadlockCycle, DeadlockParticipant};
 use redlockd_engine::lease::LockName;
-use redlockd_engine::lease_identity::lease_id;
 use redlockd_engine::permissions::{Permission, PermissionSet};
-use redlockd_engine::wait_report::{HeldLease, ReportedWaiter, WaitReport};
+use redlockd_engine::wait_report::{ReportedWaiter, WaitReport};
 
-use super::acquire_options::hold_origin;
-use super::convert::{lock_id, prefix, proto_mode};
+use super::convert::{prefix, proto_mode};
 use super::error::ApiError;
-use super::field_error::invalid_field;
 use super::{Api, RequestContext};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::LimitedResource;
 use crate::proto::{self, proto_duration};
-use crate::session::InvalidField;
-
-/// Maximum length of a `reason` field, in bytes.
-pub(super) const MAX_REASON: usize = 256;
-
-/// Maximum number of already held locks that an acquire request may declare for deadlock detection
-/// (`while_holding`).
-const MAX_HOLDING: usize = 64;
 
 /// Number of wait queues returned if the request sets no limit.
 const DEFAULT_QUEUES: usize = 100;
 /// Maximum number of wait queues in one response.
 const MAX_QUEUES: usize = 1_000;
-
-/// Validates the fields of an acquire request that describe the caller: `reason`, `while_holding`,
-/// `deadlock` and `take_over`.
-///
-/// Returns the connection's shared metadata if the request has no reason, held leases, takeover or
-/// long hold.
-pub(super) fn caller_info(
-    message: &proto::AcquireRequest,
-    default: &Arc<CallerInfo>,
-    claim: &CallerAuthorizer,
-) -> Result<Arc<CallerInfo>, InvalidField> {
-    let proto::AcquireRequest { reason, while_holding, deadlock, .. } = message;
-    let refuses = match proto::DeadlockPolicy::try_from(*deadlock) {
-        Ok(policy) => policy == proto::DeadlockPolicy::Refuse,
-        Err(_) => {
-            return Err(invalid_field(
-                "deadlock",
-                format!(
-                    "deadlock policy {deadlock} is unknown; use DEADLOCK_POLICY_WAIT (1) or DEADLOCK_POLICY_REFUSE (2)"
-                ),
-            ));
-        }
-    };
-    let takes_over = takes_over(message)?;
-    if reason.is_empty() && while_holding.is_empty() && !takes_over && message.hold_for.is_none() {
-        return Ok(default.clone());
-    }
-    if reason.len() > MAX_REASON || reason.contains(char::is_control) {
-        let problem = format!(
-            "the reason must have at most {MAX_REASON} bytes and no control characters; it has {} bytes",
-            reason.len()
-        );
-        return Err(invalid_field("reason", problem));
-    }
-    if while_holding.len() > MAX_HOLDING {
-        return Err(invalid_field(
-            "while_holding",
-            format!(
-                "the request lists {} lock IDs as already held; at most {MAX_HOLDING} are allowed",
-                while_holding.len()
-            ),
-        ));
-    }
-    let ids = while_holding.iter().map(|id| lock_id(id)).collect::<Result<Vec<_>, _>>();
-    let ids = ids.map_err(|error| InvalidField { field: "while_holding", ..error })?;
-    let holds = ids.iter().flat_map(holds).collect();
-    let origin = message.hold_for.map(|length| hold_origin(proto::duration(Some(length)), claim));
-    Ok(Arc::new(CallerInfo {
-        peer: origin.map_or_else(|| default.peer.clone(), |origin| origin.append_to(&default.peer)),
-        reason: reason.clone(),
-        holds,
-        refuses,
-        takes_over,
-        sees_all: claim.visibility().is_none(),
-    }))
-}
-
-fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
-    if !message.take_over {
-        return Ok(false);
-    }
-    if message.slots > 1
-        || message.subtree
-        || !message.more_names.is_empty()
-        || message.mode() == proto::LockMode::Shared
-    {
-        return Err(invalid_field(
-            "take_over",
-            "taking over a lock requires an exclusive lock on one name; do not combine `take_over` with `slots`, \
-             `subtree`, `more_names` or LOCK_MODE_SHARED",
-        ));
-    }
-    if message.wait.is_none_or(|wait| wait == Default::default()) {
-        return Err(invalid_field(
-            "take_over",
-            "taking over a lock requires a non-zero `wait`, because the current holder may keep the lock until \
-             its lease expires",
-        ));
-    }
-    Ok(true)
-}
-
-/// Expands a lock ID into one entry per lock name that it covers, for deadlock detection.
-fn holds(id: &LockId) -> Vec<HeldLease> {
-    let one = |id: &LockId| HeldLease {
-        lease: lease_id(id.value.as_str().as_bytes()),
-        name: id.name.clone(),
-        mode: id.mode,
-    };
-    id.parts().map_or_else(|| vec![one(id)], |parts| parts.iter().map(one).collect())
-}
 
 impl Api {
     /// Handles `ListWaits`: returns the wait queues and suspected deadlocks across all proxies.

@@ -250,7 +250,7 @@ impl Api {
         message: proto::AcquireRequest,
         &RequestContext { received, deadline, ref claim, ref trace }: &RequestContext,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
-        let about = list_waits::caller_info(&message, &self.caller_info, claim)?;
+        let about = acquire_options::caller_info(&message, &self.caller_info, claim)?;
         let options = acquire_options::parse(&message, self.max_hold, claim, &self.coordinator)?;
         let mut spec = convert::acquire(
             message,

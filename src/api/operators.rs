@@ -12,10 +12,10 @@ use redlockd_engine::lease::{LeaseId, OwnerLabel};
 use redlockd_engine::membership::VoteStatus;
 use redlockd_engine::permissions::Permission;
 
+use super::acquire_options::MAX_REASON;
 use super::convert::{label, name};
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
-use super::list_waits::MAX_REASON;
 use super::{Api, RequestContext};
 use crate::access::authorization::{CallerAuthorizer, Credentials};
 use crate::access::{ANYBODY, AccessDenied, AuthenticationError, Identity};

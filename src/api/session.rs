@@ -21,7 +21,7 @@ use super::acquire_options;
 use super::convert;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::invalid_field;
-use super::{Api, RequestContext, list_waits};
+use super::{Api, RequestContext};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::RequestGuard;
 #[doc(hidden)]
@@ -165,7 +165,7 @@ fn request(
                     "the session's acquire message has no `request` field; set it to specify the lock to acquire",
                 )
             })?;
-            let about = list_waits::caller_info(&asked, about, claim)?;
+            let about = acquire_options::caller_info(&asked, about, claim)?;
             let (spec, max_hold) = (
                 convert::acquire(asked, about, ttls, received, None)?,
                 max_hold(acquire.max_hold)?,

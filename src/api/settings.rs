@@ -11,9 +11,9 @@ use redlockd_engine::permissions::Permission;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 use serde_json::json;
 
+use super::acquire_options::MAX_REASON;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
-use super::list_waits::MAX_REASON;
 use super::{Api, RequestContext};
 use crate::config::stored::differences;
 use crate::proto::{self, proto_duration};

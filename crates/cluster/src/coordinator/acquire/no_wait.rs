@@ -23,13 +23,16 @@ pub(super) async fn acquire(
         Ok(permit) => permit,
         Err(failure) => return Some(Err(failure)),
     };
-    let mut votes = start_attempt(
-        coordinator,
-        spec,
-        semaphore::first_slot(coordinator, spec, None),
-        FanOutOrder::AllAtOnce,
-    );
-    let mut result = semaphore::finish(coordinator, spec, &mut votes, answer).await;
+    let slot = match spec.is_semaphore() {
+        true => semaphore::first_slot(coordinator, spec, None),
+        false => spec.name.clone(),
+    };
+    let mut votes = start_attempt(coordinator, spec, slot, FanOutOrder::AllAtOnce);
+    let mut result = match spec.is_semaphore() {
+        // Boxed so that plain locks do not pay for the size of this future.
+        true => Box::pin(semaphore::finish(coordinator, spec, &mut votes, answer)).await,
+        false => attempt::finish(coordinator, spec, votes.clone(), answer).await,
+    };
     drop(permit);
     if !is_unsettled(&result, &votes) || mutant!("split-vote-is-contended") {
         return result.outcome();
@@ -80,26 +83,34 @@ async fn retry(
             coordinator.now() - refused_at,
             spec.is_semaphore() && !is_full,
         );
-        result = match step {
+        let order = match step {
             SplitVoteStep::Contended => break,
             SplitVoteStep::Unsettled => {
                 let error = coordinator.no_quorum(votes.lock().round.report()).into_split_vote();
                 return AttemptResult::Failed(AcquireFailure::NoQuorum(error));
             }
-            // Trying other slots now could take the votes that the winner of the first node needs.
-            SplitVoteStep::RetryOneFirst => {
-                votes = start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::OneFirst);
-                semaphore::as_one_slot(
-                    spec,
-                    attempt::finish(coordinator, spec, votes.clone(), answer).await,
-                )
-            }
-            SplitVoteStep::RetryAll => {
-                votes =
-                    start_attempt(coordinator, spec, votes.name.clone(), FanOutOrder::AllAtOnce);
-                semaphore::finish(coordinator, spec, &mut votes, answer).await
-            }
+            SplitVoteStep::RetryOneFirst => FanOutOrder::OneFirst,
+            SplitVoteStep::RetryAll => FanOutOrder::AllAtOnce,
         };
+        votes = start_attempt(coordinator, spec, votes.name.clone(), order);
+        result = attempt::finish(coordinator, spec, votes.clone(), answer).await;
+        if spec.is_semaphore() {
+            result = match order {
+                // Trying other slots now could take the votes that the winner of the first node
+                // needs.
+                FanOutOrder::OneFirst => semaphore::as_one_slot(result),
+                FanOutOrder::AllAtOnce => {
+                    Box::pin(semaphore::try_other_slots(
+                        coordinator,
+                        spec,
+                        &mut votes,
+                        result,
+                        answer,
+                    ))
+                    .await
+                }
+            };
+        }
     }
     result
 }

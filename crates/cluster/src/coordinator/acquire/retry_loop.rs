@@ -168,8 +168,10 @@ async fn wait_in_queue(
             WaiterAction::Try(mut ballot) => {
                 let is_handover = ballot.is_handover();
                 // Only the head may try other slots. Free slots belong to the waiters in front.
-                let tried = match line.has_turn() {
-                    true => semaphore::finish(coordinator, spec, &mut ballot, answer).await,
+                let tried = match spec.is_semaphore() && line.has_turn() {
+                    true => {
+                        Box::pin(semaphore::finish(coordinator, spec, &mut ballot, answer)).await
+                    }
                     false => attempt::finish(coordinator, spec, ballot, answer).await,
                 };
                 let failure = match tried {
@@ -402,7 +404,11 @@ fn next(
         coordinator.metrics.woken(cause.unwrap_or(WakeCause::Timer));
     }
     let order = order.unwrap_or_else(|| schedule.next_order());
-    let slot = semaphore::first_slot(coordinator, spec, line.take_freed());
+    let freed = line.take_freed();
+    let slot = match spec.is_semaphore() {
+        true => semaphore::first_slot(coordinator, spec, freed),
+        false => spec.name.clone(),
+    };
     WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
 }
 

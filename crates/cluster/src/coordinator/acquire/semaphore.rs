@@ -33,9 +33,6 @@ pub(super) fn first_slot(
     spec: &KeyRequest,
     freed: Option<u32>,
 ) -> LockName {
-    if spec.slots == 1 {
-        return spec.name.clone();
-    }
     let any = || {
         request_hash(spec).map_or_else(|| coordinator.env.random(), |hash| hash as u64)
             % u64::from(spec.slots)
@@ -72,18 +69,14 @@ pub(super) async fn finish(
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
     let result = attempt::finish(coordinator, spec, ballot.clone(), answer).await;
-    if spec.slots == 1 {
-        return result;
-    }
-    // Boxed so that plain locks do not pay for the size of this future.
-    Box::pin(try_other_slots(coordinator, spec, ballot, result, answer)).await
+    try_other_slots(coordinator, spec, ballot, result, answer).await
 }
 
 /// Returns the result of an attempt on one slot as a result for the whole lock. A known holder of
 /// one slot does not mean that all slots are taken.
-pub(super) fn as_one_slot(spec: &KeyRequest, mut result: AttemptResult) -> AttemptResult {
+pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
     if let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result {
-        *settled &= spec.slots == 1;
+        *settled = false;
     }
     result
 }
@@ -92,14 +85,14 @@ pub(super) fn as_one_slot(spec: &KeyRequest, mut result: AttemptResult) -> Attem
 ///
 /// Only slots that the nodes report as free are tried. Continues while each attempt finds its slot
 /// taken.
-async fn try_other_slots(
+pub(super) async fn try_other_slots(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
     ballot: &mut Arc<VoteCollector>,
     result: AttemptResult,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    let mut result = as_one_slot(spec, result);
+    let mut result = as_one_slot(result);
     for _ in 0..MAX_SLOT_ATTEMPTS {
         let AttemptResult::Failed(AcquireFailure::Contended { settled, retry_after, .. }) =
             &mut result
@@ -119,8 +112,7 @@ async fn try_other_slots(
         };
         *ballot =
             start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-        result =
-            as_one_slot(spec, attempt::finish(coordinator, spec, ballot.clone(), answer).await);
+        result = as_one_slot(attempt::finish(coordinator, spec, ballot.clone(), answer).await);
     }
     result
 }
