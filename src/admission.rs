@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use redlockd_cluster::metrics::{Metrics, RequestOutcome, Rpc};
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_cluster::trace::{Trace, TraceSpan};
-use redlockd_engine::{mutant, rate_limit};
+use redlockd_engine::rate_limit;
 use tokio::time::Instant;
 
 #[doc(hidden)]
@@ -205,9 +205,7 @@ fn max_connections() -> usize {
 /// Above `bound`, a reserve of one third more is open to callers that hold less than 1/64 of
 /// `bound`.
 fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
-    in_use < bound
-        || (in_use < bound + bound / 3 && own < (bound / 64).max(1))
-        || mutant!("no-admission")
+    in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1))
 }
 
 /// Returns whether a caller has few requests in flight: at most a quarter of the average per

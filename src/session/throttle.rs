@@ -11,7 +11,6 @@ use redlockd_cluster::groups::NodeGroupRouter;
 use redlockd_cluster::node::lua_scripts::MAX_BATCH;
 use redlockd_cluster::node::time_and_random::Env;
 use redlockd_engine::lease::Ttl;
-use redlockd_engine::mutant;
 use redlockd_engine::validity::ceil_millis;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -38,19 +37,12 @@ pub(super) struct RenewalAndReleaseLimiter {
 
 impl Default for RenewalAndReleaseLimiter {
     fn default() -> Self {
-        let limit = |permits| {
-            Semaphore::new(if mutant!("no-session-throttle") {
-                Semaphore::MAX_PERMITS
-            } else {
-                permits
-            })
-        };
         // One node batch each, so that the next batch is ready when a node finishes the current
         // one.
         Self {
-            renewals: limit(MAX_BATCH),
-            releases: limit(MAX_BATCH),
-            starting_releases: limit(MAX_STARTING_RELEASES),
+            renewals: Semaphore::new(MAX_BATCH),
+            releases: Semaphore::new(MAX_BATCH),
+            starting_releases: Semaphore::new(MAX_STARTING_RELEASES),
         }
     }
 }

@@ -433,19 +433,8 @@ mod chosen {
         ("stale-holds-move-back", "a cancelled hold returns when its prefix moves back"),
     ];
 
-    /// The switches that each disable one load-control mechanism, so that a benchmark can measure its
-    /// effect. They break no guarantee, so mutation testing skips them.
-    const LOAD_CONTROL: [&str; 6] = [
-        "no-admission",
-        "no-attempt-limiter",
-        "no-client-activity",
-        "no-memory-budget",
-        "no-session-throttle",
-        "no-wakeup-batching",
-    ];
-
     fn names() -> impl Iterator<Item = &'static str> {
-        ALL.iter().map(|(name, _)| *name).chain(LOAD_CONTROL)
+        ALL.iter().map(|(name, _)| *name)
     }
 
     const NONE: usize = usize::MAX;
@@ -469,10 +458,7 @@ mod chosen {
             choose(std::env::var("MUTANT").ok().as_deref());
         }
         debug_assert!(names().any(|known| known == name), "mutant {name} is missing from ALL");
-        match CHOSEN.load(Ordering::Relaxed) {
-            index if index < ALL.len() => ALL[index].0 == name,
-            index => LOAD_CONTROL.get(index - ALL.len()) == Some(&name),
-        }
+        ALL.get(CHOSEN.load(Ordering::Relaxed)).is_some_and(|(chosen, _)| *chosen == name)
     }
 
     /// Injects the enabled deliberate bug into the Lua scripts by text replacement, for mutation

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use redlockd_engine::mutant;
 use tokio::sync::Notify;
 use tonic::Status;
 
@@ -68,9 +67,6 @@ pub struct MemoryReservation {
 impl MemoryReservation {
     /// Adds `bytes` to the reservation.
     pub fn grow(&mut self, bytes: usize) {
-        if mutant!("no-memory-budget") {
-            return;
-        }
         self.bytes += bytes;
         if self.budget.reserved.fetch_add(bytes, Ordering::Relaxed) + bytes > HARD_LIMIT {
             self.budget.overrun.notify_one();

@@ -10,7 +10,6 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
 use parking_lot::Mutex;
-use redlockd_engine::mutant;
 use tokio::runtime::Handle;
 
 /// A hyper executor that spawns each request's task on the thread of its connection.
@@ -22,7 +21,7 @@ pub(super) struct RequestExecutor {
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for RequestExecutor {
     fn execute(&self, call: F) {
-        match self.threads == 1 || mutant!("no-wakeup-batching") {
+        match self.threads == 1 {
             true => tokio::spawn(call),
             false => tokio::spawn(with_batched_wakeups(call)),
         };

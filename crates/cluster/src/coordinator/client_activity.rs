@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use redlockd_engine::mutant;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -75,8 +74,7 @@ impl ClientActivity {
     /// delay every step of in-flight requests and short-lease renewals. The wait runs in its own
     /// task so that a connection that is no longer polled cannot block others.
     pub fn throttle_resume(self: &Arc<Self>, idle_for: Duration) -> Option<JoinHandle<()>> {
-        let this =
-            (idle_for > ACTIVITY_WINDOW && !mutant!("no-client-activity")).then(|| self.clone())?;
+        let this = (idle_for > ACTIVITY_WINDOW).then(|| self.clone())?;
         let before = self.resuming.fetch_add(1, Ordering::Relaxed);
         let until = self.now()
             + (before * RESUME_DELAY_PER_CONNECTION).min(MAX_RESUME_DELAY).min(idle_for / 2);
@@ -94,7 +92,7 @@ impl ClientActivity {
     /// client this costs one atomic load.
     pub fn record_activity(&self, client_id: usize) {
         let before = self.last_client.load(Ordering::Relaxed);
-        if before == client_id || mutant!("no-client-activity") {
+        if before == client_id {
             return;
         }
         self.last_client.store(client_id, Ordering::Relaxed);

@@ -6,7 +6,6 @@
 
 use parking_lot::{Mutex, MutexGuard};
 use redlockd_engine::attempt_backlog::{AttemptBacklog, CAPACITY, weight};
-use redlockd_engine::mutant;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use super::grant::Grant;
@@ -52,7 +51,7 @@ pub(super) async fn acquire_permit<'a>(
     spec: &KeyRequest,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<SemaphorePermit<'a>, AcquireFailure>> {
-    let weight = if mutant!("no-attempt-limiter") { 0 } else { weight(spec.ttl) };
+    let weight = weight(spec.ttl);
     if let Ok(permit) = coordinator.attempts.permits.try_acquire_many(weight) {
         return Some(Ok(permit));
     }
