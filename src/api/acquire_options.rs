@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use humantime::format_duration;
 use redlockd_cluster::coordinator::acquire::request::{AcquireOptions, CallerInfo};
 use redlockd_cluster::coordinator::lock_id::LockId;
 use redlockd_cluster::groups::NodeGroupRouter;
@@ -14,7 +13,7 @@ use redlockd_engine::long_hold::{HoldOrigin, MAX_HOLD_LIMIT};
 use redlockd_engine::wait_report::HeldLease;
 
 use super::convert::{duration, lock_id, name};
-use super::field_error::invalid_field;
+use super::field_error::{format_days, invalid_field};
 use crate::access::authorization::CallerAuthorizer;
 use crate::proto::{self, proto_duration};
 use crate::session::InvalidField;
@@ -220,14 +219,6 @@ pub(super) fn hold_origin(length: Duration, claim: &CallerAuthorizer) -> HoldOri
             .flatten()
             .map(|identity| identity.name.clone())
             .unwrap_or_default(),
-    }
-}
-
-/// Formats whole days as such, because `humantime` would show 35 days as a month and some hours.
-pub(super) fn format_days(duration: Duration) -> String {
-    match (duration.as_secs() / 86_400, duration.as_millis() % 86_400_000) {
-        (days @ 1.., 0) => format!("{days}d"),
-        _ => format_duration(duration).to_string(),
     }
 }
 

@@ -1,5 +1,9 @@
 //! Helpers for building errors about invalid request fields.
 
+use std::time::Duration;
+
+use humantime::format_duration;
+
 #[doc(hidden)]
 pub use crate::compat::aliases::api_field_error::*;
 use crate::session::InvalidField;
@@ -15,5 +19,13 @@ pub fn abbreviate(text: &str) -> String {
     match text.char_indices().nth(60) {
         Some((end, _)) => format!("{}..", &text[..end]),
         None => text.to_owned(),
+    }
+}
+
+/// Formats whole days as such, because `humantime` would show 35 days as a month and some hours.
+pub(super) fn format_days(duration: Duration) -> String {
+    match (duration.as_secs() / 86_400, duration.as_millis() % 86_400_000) {
+        (days @ 1.., 0) => format!("{days}d"),
+        _ => format_duration(duration).to_string(),
     }
 }

@@ -10,7 +10,7 @@ use redlockd_engine::lock_history::LockActivityKind;
 
 use super::convert;
 use super::error::ApiError;
-use super::{Api, RequestContext};
+use super::handle::{Api, RequestContext};
 use crate::admission::LimitedResource;
 use crate::proto::{self, proto_duration};
 use crate::session::InvalidField;

@@ -9,10 +9,11 @@ use redlockd_engine::permissions::Permission;
 use serde_json::json;
 
 use super::acquire_options::{check_hold_length, hold_origin};
+use super::convert;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::invalid_field;
+use super::handle::{Api, RequestContext};
 use super::settings::check_reason;
-use super::{Api, RequestContext, convert};
 use crate::proto;
 
 impl Api {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlockd_engine::lease::{LeaseId, LockName};
 use redlockd_engine::long_hold::HoldOrigin;
 
-use super::Api;
+use super::handle::Api;
 use crate::proto::{self, get_response, proto_duration};
 
 impl Api {

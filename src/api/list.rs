@@ -6,7 +6,8 @@ use redlockd_cluster::metrics::{RequestOutcome, Rpc};
 use redlockd_engine::listing_progress::ListingPosition;
 
 use super::error::ApiError;
-use super::{Api, RequestContext, convert, page_token};
+use super::handle::{Api, RequestContext};
+use super::{convert, page_token};
 use crate::admission::LimitedResource;
 use crate::proto;
 

@@ -12,7 +12,7 @@ use redlockd_engine::wait_report::{ReportedWaiter, WaitReport};
 
 use super::convert::{prefix, proto_mode};
 use super::error::ApiError;
-use super::{Api, RequestContext};
+use super::handle::{Api, RequestContext};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::LimitedResource;
 use crate::proto::{self, proto_duration};

@@ -16,9 +16,9 @@ use serde_json::json;
 
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
+use super::handle::{Api, RequestContext};
 use super::operators::node_status;
 use super::settings::{check_reason, stored_settings};
-use super::{Api, RequestContext};
 use crate::admission::LimitedResource;
 use crate::proto;
 

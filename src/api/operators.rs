@@ -16,7 +16,7 @@ use super::acquire_options::MAX_REASON;
 use super::convert::{label, name};
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
-use super::{Api, RequestContext};
+use super::handle::{Api, RequestContext};
 use crate::access::authorization::{CallerAuthorizer, Credentials};
 use crate::access::{ANYBODY, AccessDenied, AuthenticationError, Identity};
 use crate::admission::LimitedResource;

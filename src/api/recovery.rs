@@ -6,8 +6,8 @@ use serde_json::json;
 
 use super::error::{ApiError, ErrorCode};
 use super::field_error::invalid_field;
+use super::handle::{Api, RequestContext};
 use super::settings::{check_reason, node_name};
-use super::{Api, RequestContext};
 use crate::proto::{self, proto_duration};
 
 impl Api {

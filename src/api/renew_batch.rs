@@ -6,7 +6,7 @@ use futures::future::join_all;
 
 use super::error::ApiError;
 use super::field_error::invalid_field;
-use super::{Api, RequestContext};
+use super::handle::{Api, RequestContext};
 use crate::proto::renew_result::Outcome;
 use crate::proto::{self, proto_duration, renew_response};
 

@@ -21,7 +21,7 @@ use super::acquire_options;
 use super::convert;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::invalid_field;
-use super::{Api, RequestContext};
+use super::handle::{Api, RequestContext};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::RequestGuard;
 #[doc(hidden)]

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::acquire_options::MAX_REASON;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
-use super::{Api, RequestContext};
+use super::handle::{Api, RequestContext};
 use crate::config::stored::differences;
 use crate::proto::{self, proto_duration};
 

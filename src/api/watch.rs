@@ -9,8 +9,9 @@ use redlockd_cluster::metrics::Rpc;
 use redlockd_engine::permissions::Permission;
 use tokio::time::Instant;
 
+use super::convert;
 use super::error::ApiError;
-use super::{Api, RequestContext, convert};
+use super::handle::{Api, RequestContext};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::{LimitedResource, Permit, RequestGuard};
 #[doc(hidden)]

@@ -15,10 +15,10 @@ use redlockd_engine::lease::{
 };
 use redlockd_engine::lock_listing::LockPageQuery;
 use redlockd_engine::lock_summary::owner_without_pid;
-use redlockd_engine::semaphore::{MAX_NAME_BYTES, MAX_SLOTS, slot_of};
+use redlockd_engine::semaphore::{MAX_NAME_BYTES, MAX_SLOTS};
 use tokio::time::Instant;
 
-use super::field_error::{abbreviate, invalid_field};
+use super::field_error::{abbreviate, format_days, invalid_field};
 use super::page_token;
 #[doc(hidden)]
 pub use crate::compat::aliases::api_convert::*;
@@ -106,12 +106,6 @@ pub fn slots(field: u32, name: &LockName) -> Result<u32, InvalidField> {
             ),
         )),
     }
-}
-
-/// Returns the number of the semaphore slot that a lease holds, or 0 if the lock is not a
-/// semaphore.
-pub fn slot(id: &LockId) -> u32 {
-    slot_of(id.name.as_str()).map_or(0, |(_, slot)| slot)
 }
 
 /// Validates a `List` request and returns the page to fetch.
@@ -256,7 +250,7 @@ fn keep_for_within(
 ) -> Result<Duration, InvalidField> {
     let keep_for = field.map(|field| duration("keep_for", field)).transpose()?.unwrap_or_default();
     if keep_for > longest {
-        let longest = super::acquire_options::format_days(longest);
+        let longest = format_days(longest);
         return Err(invalid_field(
             "keep_for",
             format!(
@@ -316,14 +310,6 @@ fn mode(field: i32) -> Result<HoldMode, InvalidField> {
                  LOCK_MODE_HOLD (4)"
             ),
         )),
-    }
-}
-
-/// Converts a lock mode to its protobuf enum value.
-pub fn proto_mode(mode: HoldMode) -> i32 {
-    match mode {
-        HoldMode::Alone => proto::LockMode::Exclusive.into(),
-        HoldMode::Shared => proto::LockMode::Shared.into(),
     }
 }
 

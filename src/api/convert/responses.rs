@@ -1,9 +1,7 @@
 //! Builds protobuf responses from the results of lock operations.
 
-use super::{proto_mode, slot};
-use crate::api::page_token;
-use crate::proto::{self, proto_duration};
-use crate::session::LeaseAtRisk;
+use std::time::Duration;
+
 use redlockd_cluster::coordinator::acquire::attempt::Grant;
 use redlockd_cluster::coordinator::acquire::request::QueuePosition;
 use redlockd_cluster::coordinator::hierarchical_locks::RelatedPathLocks;
@@ -15,8 +13,26 @@ use redlockd_cluster::coordinator::watch::WatchEvent;
 use redlockd_engine::fencing::Token;
 use redlockd_engine::lease::{HoldMode, LockName, OwnerLabel};
 use redlockd_engine::reply::StoredLock;
+use redlockd_engine::semaphore::slot_of;
 use redlockd_engine::validity::Validity;
-use std::time::Duration;
+
+use crate::api::page_token;
+use crate::proto::{self, proto_duration};
+use crate::session::LeaseAtRisk;
+
+/// Returns the number of the semaphore slot that a lease holds, or 0 if the lock is not a
+/// semaphore.
+pub fn slot(id: &LockId) -> u32 {
+    slot_of(id.name.as_str()).map_or(0, |(_, slot)| slot)
+}
+
+/// Converts a lock mode to its protobuf enum value.
+pub fn proto_mode(mode: HoldMode) -> i32 {
+    match mode {
+        HoldMode::Alone => proto::LockMode::Exclusive.into(),
+        HoldMode::Shared => proto::LockMode::Shared.into(),
+    }
+}
 
 /// Builds the `Acquire` response for a granted lock.
 pub fn granted(grant: &Grant, validity: Validity, served_for: Duration) -> proto::AcquireResponse {

@@ -110,11 +110,9 @@ fn siblings(directory: &Path, all: &[PathBuf]) -> Vec<(String, Vec<String>)> {
             continue;
         }
         let code = code(file);
-        let relative = if inside.components().count() == 1 {
-            imported_names(&code, "super::")
-        } else {
-            Vec::new()
-        };
+        // In these files, `super` is the module in `directory`.
+        let is_child = inside.components().count() == 1 || inside == Path::new(&own).join("mod.rs");
+        let relative = if is_child { imported_names(&code, "super::") } else { Vec::new() };
         let used = relative.into_iter().chain(imported_names(&code, &path)).map(str::to_owned);
         match found.iter_mut().find(|(name, _)| *name == own) {
             Some((_, all)) => all.extend(used),

@@ -1,0 +1,98 @@
+//! The `Acquire` handler.
+
+use std::pin::pin;
+
+use redlockd_cluster::coordinator::acquire::attempt::{AcquireFailure, Grant};
+use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_engine::permissions::Permission;
+
+use super::error::ApiError;
+use super::handle::{Api, HandlerResult, RequestContext};
+use super::{acquire_options, convert, node_groups};
+use crate::admission::LimitedResource;
+use crate::proto;
+
+impl Api {
+    /// Handles `Acquire`: takes a lock, waiting for it if the request allows that.
+    ///
+    /// The front end must keep the returned grant with the response. Dropping the grant before it
+    /// is marked as delivered releases the lock.
+    pub async fn acquire(
+        &self,
+        message: proto::AcquireRequest,
+        context: RequestContext,
+    ) -> Result<(proto::AcquireResponse, Option<Grant>), ApiError> {
+        let waits = message.wait.is_some_and(|wait| wait.seconds > 0 || wait.nanos > 0);
+        let pool = if waits { LimitedResource::Waiters } else { LimitedResource::Requests };
+        self.serve(Rpc::Acquire, pool, &context, pin!(self.try_acquire(message, &context))).await
+    }
+
+    async fn try_acquire(
+        &self,
+        message: proto::AcquireRequest,
+        &RequestContext { received, deadline, ref claim, ref trace }: &RequestContext,
+    ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
+        let about = acquire_options::caller_info(&message, &self.caller_info, claim)?;
+        let options = acquire_options::parse(&message, self.max_hold, claim, &self.coordinator)?;
+        let mut spec = convert::acquire(
+            message,
+            about,
+            &self.coordinator.clamp_ttls(claim.ttls(&self.ttls)),
+            received,
+            deadline,
+        )?;
+        claim.may_all(Permission::Lock, spec.names())?;
+        if spec.bundle.is_some() {
+            node_groups::check_same_group(&self.coordinator, spec.names())?;
+        }
+        spec.trace.clone_from(trace);
+        spec.request.iter_mut().for_each(|(request_id, _)| claim.scope_request_id(request_id));
+        let (ttl, requested) = (spec.ttl, (spec.slots == 1).then(|| spec.name.clone()));
+        let outcome = if spec.about.takes_over {
+            claim.may(Permission::Force, spec.name.as_str())?;
+            Box::pin(self.sessions.take_over_with_options(spec, options, claim)).await?
+        } else {
+            self.coordinator.acquire_with_options(spec, options).await
+        };
+        let grant = match outcome {
+            Ok(grant) => grant.with_observer(claim.clone()),
+            Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
+                let mut contended =
+                    convert::contended(owner, retry_after, sharers, line, name.as_ref());
+                // The blocking name can be an ancestor that the caller may not see.
+                if let Some(blocking) = name.or(requested).filter(|_| !options.abandon)
+                    && self.coordinator.may_be_hold(&blocking, retry_after)
+                    && claim
+                        .visibility()
+                        .is_none_or(|rights| rights.allow(Permission::See, blocking.as_str()))
+                {
+                    Box::pin(acquire_options::describe_hold(
+                        &self.coordinator,
+                        &blocking,
+                        &mut contended,
+                    ))
+                    .await;
+                }
+                let outcome = Some(proto::acquire_response::Outcome::Contended(contended));
+                return Ok(((proto::AcquireResponse { outcome }, None), RequestOutcome::Contended));
+            }
+            Err(failure) => return Err(failure.into()),
+        };
+        // Recompute the validity as late as possible.
+        match grant.answer() {
+            Some((validity, served_for)) => {
+                let mut response = convert::granted(&grant, validity, served_for);
+                if let Some(proto::acquire_response::Outcome::Granted(granted)) =
+                    &mut response.outcome
+                {
+                    granted.hold_for = options.hold_for.map(proto::proto_duration);
+                }
+                Ok(((response, Some(grant)), RequestOutcome::Granted))
+            }
+            None => {
+                Err(AcquireFailure::TooLate { elapsed: self.coordinator.now() - received, ttl }
+                    .into())
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The handlers that act on a granted lease: `Release`, `Renew` and `Check`.
+
+use std::pin::pin;
+
+use redlockd_cluster::coordinator::lease::ReleaseOutcome;
+use redlockd_cluster::metrics::{RequestOutcome, Rpc};
+use redlockd_engine::permissions::Permission;
+
+use super::error::ApiError;
+use super::handle::{Api, RequestContext};
+use super::{convert, field_error};
+use crate::admission::LimitedResource;
+use crate::proto;
+
+impl Api {
+    /// Handles `Release`: releases a lock, and optionally keeps it unavailable to others for the
+    /// duration `keep_for`.
+    pub async fn release(
+        &self,
+        message: proto::ReleaseRequest,
+        context: RequestContext,
+    ) -> Result<proto::ReleaseResponse, ApiError> {
+        let work = async {
+            let id = convert::lock_id(&message.lock_id)?;
+            let keep_for = convert::keep_for_any_hold(message.keep_for)?;
+            if !keep_for.is_zero() && !id.supports_minimum_hold() {
+                return Err(field_error::invalid_field(
+                    "keep_for",
+                    crate::session::KEEP_FOR_UNSUPPORTED,
+                )
+                .into());
+            }
+            context.claim.authenticate()?;
+            let released = self.coordinator.release_and_keep(&id, keep_for).await?;
+            self.coordinator.record_release(
+                &id,
+                released,
+                keep_for,
+                context.received,
+                &context.claim,
+            );
+            let outcome = if released == ReleaseOutcome::Released {
+                RequestOutcome::Released
+            } else {
+                RequestOutcome::NotHeld
+            };
+            Ok((
+                proto::ReleaseResponse { outcome: convert::release_outcome(released).into() },
+                outcome,
+            ))
+        };
+        self.serve(Rpc::Release, LimitedResource::Requests, &context, pin!(work)).await
+    }
+
+    /// Handles `Renew`: extends a lease by its TTL from now, optionally downgrading it to shared.
+    pub async fn renew(
+        &self,
+        message: proto::RenewRequest,
+        context: RequestContext,
+    ) -> Result<proto::RenewResponse, ApiError> {
+        let work = async {
+            let id = convert::lock_id(&message.lock_id)?;
+            let bounds = self.coordinator.clamp_ttls(context.claim.ttls(&self.ttls));
+            let ttl = convert::renewal_ttl(message.ttl, &bounds)?.min(bounds.longest);
+            context.claim.may_all(Permission::Lock, id.names())?;
+            if message.downgrade && !id.can_downgrade() {
+                return Err(ApiError::shared_already());
+            }
+            let lease = match message.downgrade {
+                true => self.coordinator.downgrade(&id, ttl, context.received).await?,
+                false => self.coordinator.renew(&id, ttl, context.received).await?,
+            };
+            self.coordinator.record_event(
+                &id,
+                lease.to_event(),
+                self.coordinator.now(),
+                &context.claim,
+            );
+            Ok((
+                convert::renewed(lease),
+                if lease.held { RequestOutcome::Renewed } else { RequestOutcome::Lost },
+            ))
+        };
+        self.serve(Rpc::Renew, LimitedResource::Requests, &context, pin!(work)).await
+    }
+
+    /// Handles `Check`: reports whether a lease is still held, and for how long.
+    pub async fn check(
+        &self,
+        message: proto::CheckRequest,
+        context: RequestContext,
+    ) -> Result<proto::CheckResponse, ApiError> {
+        let work = async {
+            let id = convert::lock_id(&message.lock_id)?;
+            context.claim.authenticate()?;
+            let lease = self.coordinator.check(&id, context.received).await?;
+            Ok((
+                convert::checked(lease, &id),
+                if lease.held { RequestOutcome::Held } else { RequestOutcome::NotHeld },
+            ))
+        };
+        self.serve(Rpc::Check, LimitedResource::Requests, &context, pin!(work)).await
+    }
+}

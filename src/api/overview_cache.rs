@@ -1,0 +1,294 @@
+//! Caches the summaries of held locks that `Overview` returns.
+//!
+//! One background task scans the locks for all callers and runs only while overviews are being
+//! requested. A view is one combination of prefix, owner, host and permissions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use redlockd_cluster::coordinator::background_scan::ScanConsumer;
+use redlockd_cluster::groups::NodeGroupRouter;
+use redlockd_engine::lock_summary::{LockFilter, LockSummary, ScannedLock};
+use redlockd_engine::lock_survey::LockSurvey;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Maximum number of cached summaries of the held locks. Each distinct request filter has its own
+/// summary.
+///
+/// Each filter processes every scanned lock.
+pub(super) const MAX_VIEWS: usize = 16;
+
+/// How long a cached lock summary must be unused before it can be evicted from a full cache.
+const MIN_IDLE_BEFORE_EVICTION: Duration = Duration::from_secs(10);
+
+/// How long an overview stays cached after its last request.
+const VIEW_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Interval between the starts of two background scans of all held locks.
+///
+/// With many locks, a scan can take longer than this.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Cached summaries of the held locks, one for each recently requested filter. One background task
+/// refreshes them by scanning the nodes.
+#[derive(Default)]
+pub(super) struct OverviewCache {
+    state: Mutex<OverviewCacheState>,
+    /// Notified when a background scan of the locks has finished.
+    pub scan_finished: Notify,
+    /// Notified when a new lock filter is requested, so that the next scan of the locks starts
+    /// without delay.
+    view_added: Notify,
+}
+
+#[derive(Default)]
+struct OverviewCacheState {
+    views: Vec<CachedOverview>,
+    is_scanning: bool,
+}
+
+/// The criteria that select the locks of one overview.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct View {
+    pub filter: LockFilter,
+    /// The host on which a lock must have a holder. `None` matches any host.
+    pub host: Option<String>,
+}
+
+impl View {
+    fn survey(&self) -> LockSurvey {
+        LockSurvey::new(self.filter.clone(), self.host.clone())
+    }
+}
+
+/// The cached summary of the held locks that match one filter.
+///
+/// It holds the result of the last complete scan, and the summary that the current scan is
+/// building.
+struct CachedOverview {
+    view: View,
+    last_requested: Instant,
+    /// The result of the last complete scan. `None` until the first one finishes.
+    complete: Option<OverviewSnapshot>,
+    in_progress: (Instant, LockSurvey),
+}
+
+impl CachedOverview {
+    fn new(view: View, now: Instant) -> Self {
+        let in_progress = (now, view.survey());
+        Self { view, last_requested: now, complete: None, in_progress }
+    }
+}
+
+/// A point-in-time copy of a cached summary of the held locks.
+///
+/// It includes the start time of the scan that produced it, and whether that scan finished.
+#[derive(Clone)]
+pub(super) struct OverviewSnapshot {
+    pub digest: LockSummary,
+    pub since: Instant,
+    pub is_complete: bool,
+    /// Whether the scan finished without a quorum of voters, so that held locks may be missing.
+    pub is_partial: bool,
+}
+
+impl OverviewCache {
+    fn state(&self) -> MutexGuard<'_, OverviewCacheState> {
+        self.state.lock()
+    }
+
+    /// Records that a client requested the lock summary for the filter `view`, and creates a cache
+    /// entry if there is none.
+    ///
+    /// Returns whether the caller must start the scanner, or `None` if the cache is full of active
+    /// views.
+    pub(super) fn request_view(&self, view: &View, now: Instant) -> Option<bool> {
+        let state = &mut *self.state();
+        if let Some(known) = state.views.iter_mut().find(|known| known.view == *view) {
+            known.last_requested = now;
+        } else {
+            if state.views.len() == MAX_VIEWS {
+                let (oldest, last_requested) = state
+                    .views
+                    .iter()
+                    .map(|known| known.last_requested)
+                    .enumerate()
+                    .min_by_key(|(_, at)| *at)?;
+                if now - last_requested < MIN_IDLE_BEFORE_EVICTION {
+                    return None;
+                }
+                state.views.swap_remove(oldest);
+            }
+            state.views.push(CachedOverview::new(view.clone(), now));
+            if state.is_scanning {
+                self.view_added.notify_one();
+            }
+        }
+        Some(!std::mem::replace(&mut state.is_scanning, true))
+    }
+
+    pub(super) fn snapshot(&self, view: &View) -> Option<OverviewSnapshot> {
+        let state = self.state();
+        let known = state.views.iter().find(|known| known.view == *view)?;
+        let (since, survey) = &known.in_progress;
+        let so_far = || OverviewSnapshot {
+            digest: survey.summary().clone(),
+            since: *since,
+            is_complete: false,
+            is_partial: false,
+        };
+        Some(known.complete.clone().unwrap_or_else(so_far))
+    }
+
+    /// Prepares the cached lock summaries for a new scan of the held locks, and evicts unused ones.
+    ///
+    /// Returns `false` if the cache is now empty.
+    fn begin_scan(&self, now: Instant) -> bool {
+        let state = &mut *self.state();
+        state.views.retain(|known| now - known.last_requested < VIEW_IDLE_TIMEOUT);
+        state.is_scanning = !state.views.is_empty();
+        state.views.iter_mut().for_each(|known| known.in_progress = (now, known.view.survey()));
+        state.is_scanning
+    }
+
+    /// Publishes the lock summaries built by the scan that started at `began`.
+    ///
+    /// Filters added during the scan missed some locks and stay incomplete.
+    fn finish_scan(&self, began: Instant, has_quorum: bool) {
+        for known in self.state().views.iter_mut().filter(|known| known.in_progress.0 == began) {
+            let digest =
+                std::mem::replace(&mut known.in_progress.1, known.view.survey()).summary().clone();
+            known.complete = Some(OverviewSnapshot {
+                digest,
+                since: began,
+                is_complete: true,
+                is_partial: !has_quorum,
+            });
+        }
+        self.scan_finished.notify_waiters();
+    }
+
+    /// Scans the held locks repeatedly until clients stop requesting overviews.
+    pub(super) async fn run_scanner(self: Arc<Self>, coordinator: Arc<NodeGroupRouter>) {
+        for turn in 0.. {
+            let began = coordinator.now();
+            if !self.begin_scan(began) {
+                return;
+            }
+            if let Ok(has_quorum) = coordinator.scan_in_background(turn, began, &*self).await {
+                self.finish_scan(began, has_quorum);
+            }
+            tokio::select! {
+                () = self.view_added.notified() => {}
+                () = coordinator.env().sleep_until(began + SCAN_INTERVAL) => {}
+            }
+        }
+    }
+}
+
+impl ScanConsumer for OverviewCache {
+    fn add_rows(&self, rows: Vec<ScannedLock>, asked_ms: u64, is_first_node: bool) {
+        for known in &mut self.state().views {
+            rows.iter().for_each(|row| known.in_progress.1.put(row, asked_ms, is_first_node));
+        }
+    }
+
+    fn needs_all_nodes(&self) -> bool {
+        self.state().views.iter().any(|known| known.in_progress.1.needs_all_nodes())
+    }
+
+    fn needs_all_holders(&self) -> bool {
+        self.state().views.iter().any(|known| known.in_progress.1.needs_all_holders())
+    }
+
+    fn is_urgent(&self) -> bool {
+        self.state().views.iter().any(|known| known.complete.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use redlockd_engine::lease::{LockName, NamePrefix};
+    use redlockd_engine::reply::StoredLock;
+
+    use super::*;
+
+    fn view(number: usize) -> View {
+        View {
+            filter: LockFilter {
+                prefix: NamePrefix::new(&number.to_string()).unwrap(),
+                owner: None,
+                seen_by: None,
+            },
+            host: None,
+        }
+    }
+
+    #[test]
+    fn active_views_are_not_evicted_and_the_scanner_stops_when_all_are_idle() {
+        let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
+        assert!(!overviews.begin_scan(now), "no view has been requested");
+        assert_eq!(
+            overviews.request_view(&view(0), now),
+            Some(true),
+            "the first request starts the scanner"
+        );
+        assert!(
+            (1..MAX_VIEWS).all(|number| overviews.request_view(&view(number), now) == Some(false))
+        );
+        assert_eq!(
+            overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION / 2),
+            None
+        );
+        assert_eq!(overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION), Some(false));
+        assert_eq!(
+            overviews.request_view(&view(MAX_VIEWS), now + MIN_IDLE_BEFORE_EVICTION),
+            Some(false),
+            "an idle view is evicted"
+        );
+        assert!(overviews.snapshot(&view(0)).is_some());
+        assert!(
+            overviews.begin_scan(now + MIN_IDLE_BEFORE_EVICTION)
+                && !overviews.begin_scan(now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT)
+        );
+        assert!(overviews.snapshot(&view(0)).is_none());
+        assert_eq!(
+            overviews.request_view(&view(0), now + MIN_IDLE_BEFORE_EVICTION + VIEW_IDLE_TIMEOUT),
+            Some(true)
+        );
+    }
+
+    #[test]
+    fn a_view_added_during_a_scan_is_completed_by_the_next_scan() {
+        let (overviews, now) = (OverviewCache::default(), redlock_types::clock::now());
+        let second = Duration::from_secs(1);
+        let rows = [("1a", 7), ("2b", 8)].map(|(name, value)| {
+            let stored =
+                StoredLock { value: Some([value].as_slice().into()), ..StoredLock::default() };
+            ScannedLock { name: LockName::new(name).unwrap(), stored, since_ms: None }
+        });
+        overviews.request_view(&view(1), now);
+        overviews.begin_scan(now + second);
+        overviews.add_rows(rows[..1].to_vec(), 0, true);
+        overviews.request_view(&view(2), now + 2 * second);
+        overviews.add_rows(rows[1..].to_vec(), 0, true);
+        overviews.finish_scan(now + second, true);
+        assert!(overviews.is_urgent(), "the second view has no result yet");
+        let known = |number| {
+            overviews.snapshot(&view(number)).map(|known| (known.digest.locks(), known.is_complete))
+        };
+        assert_eq!((known(1), known(2)), (Some((1, true)), Some((1, false))));
+        overviews.begin_scan(now + 3 * second);
+        assert_eq!(
+            known(1),
+            Some((1, true)),
+            "the previous result is served until the scan finishes"
+        );
+        overviews.add_rows(rows.to_vec(), 0, true);
+        overviews.finish_scan(now + 3 * second, true);
+        assert!(!overviews.is_urgent());
+        assert_eq!(known(2), Some((1, true)));
+    }
+}
