@@ -152,11 +152,8 @@ fn sibling_modules_have_no_import_cycle() {
 #[test]
 fn source_files_are_short() {
     const MAX_CODE_LINES: usize = 500;
-    let is_exempt = |file: &PathBuf| {
-        ["tests.rs", "redlock.v1.rs", "compat/renamed_methods.rs"]
-            .iter()
-            .any(|end| file.ends_with(end))
-    };
+    let is_exempt =
+        |file: &PathBuf| ["tests.rs", "redlock.v1.rs"].iter().any(|end| file.ends_with(end));
     for file in library().iter().filter(|file| !is_exempt(file)) {
         let lines = code(file).lines().count();
         assert!(lines <= MAX_CODE_LINES, "{} has {lines} lines of code; split it", file.display());

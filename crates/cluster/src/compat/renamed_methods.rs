@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use redlock_types::Token;
+use redlockd_engine::forward_renamed;
 use redlockd_engine::lease::{LeaseId, LockName, LockSelector, LockValue, Ttl};
 use redlockd_engine::lease_metadata::LeaseMetadata;
 use redlockd_engine::lock_listing::LockListingEntry;
@@ -49,108 +50,69 @@ use crate::tls::server::ServerTls;
 use crate::trace::{SpanRecorder, Trace};
 
 impl ClientActivity {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `has_multiple_clients`"]
-    pub fn is_here(&self) -> bool {
-        self.has_multiple_clients()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `record_activity`"]
-    pub fn joins(&self, client_id: usize) {
-        self.record_activity(client_id)
+    forward_renamed! {
+        fn is_here(&self) -> bool => has_multiple_clients;
+        fn joins(&self, client_id: usize) => record_activity;
     }
 }
 
 impl Coordinator {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `client_activity`"]
-    pub fn company(&self) -> &Arc<ClientActivity> {
-        self.client_activity()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `with_client_activity`"]
-    pub fn beside(self: Arc<Self>, activity: &Arc<ClientActivity>) -> Arc<Self> {
-        self.with_client_activity(activity)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `set_group`"]
-    pub fn has_names_of(&self, group: &Arc<str>, routing: &Arc<SharedRoutingTable>) {
-        self.set_group(group, routing)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `acquire_with_reply`"]
-    pub fn try_until_answered(
-        self: Arc<Self>,
-        spec: AcquireSpec,
-        answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
-    ) -> impl Future<Output = ()> {
-        self.acquire_with_reply(spec, answer)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run_maintenance`"]
-    pub fn forget_expired(self: &Arc<Self>) {
-        self.run_maintenance()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `announce_shutdown`"]
-    pub fn leave(&self) {
-        self.announce_shutdown()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `draining_owned`"]
-    pub fn drain_begins(&self) -> WaitForCancellationFutureOwned {
-        self.draining_owned()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `suspend_count`"]
-    pub fn sleeps(&self) -> u32 {
-        self.suspend_count()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `lease_metadata`"]
-    pub async fn described(
-        &self,
-        leases: impl Iterator<Item = LeaseId>,
-    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
-        self.lease_metadata(leases).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `record_event`"]
-    pub fn tell(
-        &self,
-        id: &LockId,
-        lease_event: LeaseEvent<'_>,
-        at: Instant,
-        observer: &dyn LeaseObserver,
-    ) {
-        self.record_event(id, lease_event, at, observer)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `record_revocation`"]
-    pub fn tell_revoked(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        self.record_revocation(name, lease, left, why)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `query_history`"]
-    pub fn recall(
-        &self,
-        scope: &LockSelector,
-        rights: Option<&PermissionSet>,
-        limit: usize,
-    ) -> HistoryQueryResult {
-        self.query_history(scope, rights, limit)
+    forward_renamed! {
+        fn company(&self) -> &Arc<ClientActivity> => client_activity;
+        fn beside(self: Arc<Self>, activity: &Arc<ClientActivity>) -> Arc<Self>
+            => with_client_activity;
+        fn has_names_of(&self, group: &Arc<str>, routing: &Arc<SharedRoutingTable>) => set_group;
+        fn try_until_answered(
+            self: Arc<Self>,
+            spec: AcquireSpec,
+            answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+        ) -> impl Future<Output = ()> => acquire_with_reply;
+        fn forget_expired(self: &Arc<Self>) => run_maintenance;
+        fn leave(&self) => announce_shutdown;
+        fn drain_begins(&self) -> WaitForCancellationFutureOwned => draining_owned;
+        fn sleeps(&self) -> u32 => suspend_count;
+        async fn described(
+            &self,
+            leases: impl Iterator<Item = LeaseId>,
+        ) -> Vec<Option<(LeaseMetadata, Duration)>> => lease_metadata.await;
+        fn tell(
+            &self,
+            id: &LockId,
+            lease_event: LeaseEvent<'_>,
+            at: Instant,
+            observer: &dyn LeaseObserver,
+        ) => record_event;
+        fn tell_revoked(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str)
+            => record_revocation;
+        fn recall(
+            &self,
+            scope: &LockSelector,
+            rights: Option<&PermissionSet>,
+            limit: usize,
+        ) -> HistoryQueryResult => query_history;
+        async fn around(&self, name: &LockName) -> Result<RelatedPathLocks, NoQuorum>
+            => related_path_locks.await;
+        fn call_it(&self, name: String) => set_name;
+        async fn hear(self: Arc<Self>, node: NodeIndex) => run_subscription.await;
+        async fn stand(
+            self: &Arc<Self>,
+            id: &LockId,
+            before: &LockId,
+            ttl: Ttl,
+            received: Instant,
+        ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> => store_migrating_lease.await;
+        async fn above_all_tokens(&self) -> Result<u64, NoQuorum> => token_upper_bound.await;
+        async fn release_what_stands(
+            self: &Arc<Self>,
+            id: &LockId,
+        ) -> Result<ReleaseOutcome, NoQuorum> => release_unless_revoked.await;
+        fn let_go(self: &Arc<Self>, id: &LockId) => release_undelivered;
+        async fn let_others_in(
+            self: &Arc<Self>,
+            id: &LockId,
+            ttl: Ttl,
+            context: impl Into<LeaseRequestContext>,
+        ) -> Result<LeaseStatus, NoQuorum> => downgrade.await;
     }
 
     #[doc(hidden)]
@@ -173,114 +135,73 @@ impl Coordinator {
     ) -> Vec<ListedLock> {
         self.to_listed_locks(locks, started)
     }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `related_path_locks`"]
-    pub async fn around(&self, name: &LockName) -> Result<RelatedPathLocks, NoQuorum> {
-        self.related_path_locks(name).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `set_name`"]
-    pub fn call_it(&self, name: String) {
-        self.set_name(name)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run_subscription`"]
-    pub async fn hear(self: Arc<Self>, node: NodeIndex) {
-        self.run_subscription(node).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `store_migrating_lease`"]
-    pub async fn stand(
-        self: &Arc<Self>,
-        id: &LockId,
-        before: &LockId,
-        ttl: Ttl,
-        received: Instant,
-    ) -> Result<Result<Token, NodeErrorKind>, AcquireFailure> {
-        self.store_migrating_lease(id, before, ttl, received).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `token_upper_bound`"]
-    pub async fn above_all_tokens(&self) -> Result<u64, NoQuorum> {
-        self.token_upper_bound().await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `release_unless_revoked`"]
-    pub async fn release_what_stands(
-        self: &Arc<Self>,
-        id: &LockId,
-    ) -> Result<ReleaseOutcome, NoQuorum> {
-        self.release_unless_revoked(id).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `release_undelivered`"]
-    pub fn let_go(self: &Arc<Self>, id: &LockId) {
-        self.release_undelivered(id)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `downgrade`"]
-    pub async fn let_others_in(
-        self: &Arc<Self>,
-        id: &LockId,
-        ttl: Ttl,
-        context: impl Into<LeaseRequestContext>,
-    ) -> Result<LeaseStatus, NoQuorum> {
-        self.downgrade(id, ttl, context).await
-    }
 }
 
 impl DesignatedCounter {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run`"]
-    pub async fn keep(self: Arc<Self>, bootstrap: bool) {
-        self.run(bootstrap).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `on_stale_block`"]
-    pub fn left_behind(&self, later: u64) {
-        self.on_stale_block(later)
+    forward_renamed! {
+        async fn keep(self: Arc<Self>, bootstrap: bool) => run.await;
+        fn left_behind(&self, later: u64) => on_stale_block;
     }
 }
 
 impl Grant {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `with_observer`"]
-    pub fn witnessed_by(self, observer: impl LeaseObserver + 'static) -> Self {
-        self.with_observer(observer)
+    forward_renamed! {
+        fn witnessed_by(self, observer: impl LeaseObserver + 'static) -> Self => with_observer;
     }
 }
 
 impl NodeGroupRouter {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `problems`"]
-    pub fn troubles(&self) -> Vec<(&Arc<str>, Vec<String>)> {
-        self.problems()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `downgrade`"]
-    pub async fn let_others_in(
-        &self,
-        id: &LockId,
-        ttl: Ttl,
-        received: Instant,
-    ) -> Result<LeaseStatus, NoQuorum> {
-        self.downgrade(id, ttl, received).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `release_unless_revoked`"]
-    pub async fn release_what_stands(&self, id: &LockId) -> Result<ReleaseOutcome, NoQuorum> {
-        self.release_unless_revoked(id).await
+    forward_renamed! {
+        fn troubles(&self) -> Vec<(&Arc<str>, Vec<String>)> => problems;
+        async fn let_others_in(
+            &self,
+            id: &LockId,
+            ttl: Ttl,
+            received: Instant,
+        ) -> Result<LeaseStatus, NoQuorum> => downgrade.await;
+        async fn release_what_stands(&self, id: &LockId) -> Result<ReleaseOutcome, NoQuorum>
+            => release_unless_revoked.await;
+        async fn try_until_answered(
+            &self,
+            spec: AcquireSpec,
+            answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
+        ) => acquire_with_reply.await;
+        async fn around(&self, name: &LockName) -> Result<RelatedPathLocks, NoQuorum>
+            => related_path_locks.await;
+        fn tell(
+            &self,
+            id: &LockId,
+            event: LeaseEvent<'_>,
+            at: Instant,
+            observer: &dyn LeaseObserver,
+        ) => record_event;
+        fn tell_revoked(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str)
+            => record_revocation;
+        async fn described(
+            &self,
+            leases: &[(LockName, LeaseId)],
+        ) -> Vec<Option<(LeaseMetadata, Duration)>> => lease_metadata.await;
+        async fn waits_beside(&self, name: &LockName) -> Arc<[WaitReport]>
+            => waits_in_group_of.await;
+        fn recall(
+            &self,
+            scope: &LockSelector,
+            rights: Option<&PermissionSet>,
+            limit: usize,
+        ) -> HistoryQueryResult => query_history;
+        fn company(&self) -> &Arc<ClientActivity> => client_activity;
+        fn call_it(&self, name: &str) => set_name;
+        fn sleeps(&self) -> u32 => suspend_count;
+        fn troubles_of(&self, group: &NodeGroup) -> Vec<String> => group_problems;
+        fn forget_expired(&self) => run_maintenance;
+        fn leave(&self) => announce_shutdown;
+        fn drain_begins(&self) -> WaitForCancellationFutureOwned => draining_owned;
+        async fn begin_to_move(
+            &self,
+            prefix: &str,
+            to: &str,
+        ) -> Result<Arc<RoutingTable>, MigrationStartError> => start_migration.await;
+        async fn keep_moving(self: Arc<Self>) => run_migrations.await;
     }
 
     #[doc(hidden)]
@@ -293,40 +214,6 @@ impl NodeGroupRouter {
     }
 
     #[doc(hidden)]
-    #[deprecated = "renamed to `acquire_with_reply`"]
-    pub async fn try_until_answered(
-        &self,
-        spec: AcquireSpec,
-        answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
-    ) {
-        self.acquire_with_reply(spec, answer).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `related_path_locks`"]
-    pub async fn around(&self, name: &LockName) -> Result<RelatedPathLocks, NoQuorum> {
-        self.related_path_locks(name).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `record_event`"]
-    pub fn tell(
-        &self,
-        id: &LockId,
-        event: LeaseEvent<'_>,
-        at: Instant,
-        observer: &dyn LeaseObserver,
-    ) {
-        self.record_event(id, event, at, observer)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `record_revocation`"]
-    pub fn tell_revoked(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
-        self.record_revocation(name, lease, left, why)
-    }
-
-    #[doc(hidden)]
     #[deprecated = "renamed to `scan_in_background`"]
     pub async fn look_through(
         &self,
@@ -346,314 +233,122 @@ impl NodeGroupRouter {
     ) -> Vec<ListedLock> {
         self.to_listed_locks(locks, started)
     }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `lease_metadata`"]
-    pub async fn described(
-        &self,
-        leases: &[(LockName, LeaseId)],
-    ) -> Vec<Option<(LeaseMetadata, Duration)>> {
-        self.lease_metadata(leases).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `waits_in_group_of`"]
-    pub async fn waits_beside(&self, name: &LockName) -> Arc<[WaitReport]> {
-        self.waits_in_group_of(name).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `query_history`"]
-    pub fn recall(
-        &self,
-        scope: &LockSelector,
-        rights: Option<&PermissionSet>,
-        limit: usize,
-    ) -> HistoryQueryResult {
-        self.query_history(scope, rights, limit)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `client_activity`"]
-    pub fn company(&self) -> &Arc<ClientActivity> {
-        self.client_activity()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `set_name`"]
-    pub fn call_it(&self, name: &str) {
-        self.set_name(name)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `suspend_count`"]
-    pub fn sleeps(&self) -> u32 {
-        self.suspend_count()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `group_problems`"]
-    pub fn troubles_of(&self, group: &NodeGroup) -> Vec<String> {
-        self.group_problems(group)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run_maintenance`"]
-    pub fn forget_expired(&self) {
-        self.run_maintenance()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `announce_shutdown`"]
-    pub fn leave(&self) {
-        self.announce_shutdown()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `draining_owned`"]
-    pub fn drain_begins(&self) -> WaitForCancellationFutureOwned {
-        self.draining_owned()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `start_migration`"]
-    pub async fn begin_to_move(
-        &self,
-        prefix: &str,
-        to: &str,
-    ) -> Result<Arc<RoutingTable>, MigrationStartError> {
-        self.start_migration(prefix, to).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run_migrations`"]
-    pub async fn keep_moving(self: Arc<Self>) {
-        self.run_migrations().await
-    }
 }
 
 impl LeaseStatus {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `to_event`"]
-    pub fn fate(&self) -> LeaseEvent<'static> {
-        self.to_event()
+    forward_renamed! {
+        fn fate(&self) -> LeaseEvent<'static> => to_event;
     }
 }
 
 impl LockId {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `with_parts`"]
-    pub fn with(&self, parts: Vec<Self>) -> Self {
-        self.with_parts(parts)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `requested_keys`"]
-    pub fn asked_for(&self) -> impl Iterator<Item = (&LockName, &LockValue)> {
-        self.requested_keys()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `can_downgrade`"]
-    pub fn can_be_shared(&self) -> bool {
-        self.can_downgrade()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `supports_minimum_hold`"]
-    pub fn can_be_kept(&self) -> bool {
-        self.supports_minimum_hold()
+    forward_renamed! {
+        fn with(&self, parts: Vec<Self>) -> Self => with_parts;
+        fn asked_for(&self) -> impl Iterator<Item = (&LockName, &LockValue)> => requested_keys;
+        fn can_be_shared(&self) -> bool => can_downgrade;
+        fn can_be_kept(&self) -> bool => supports_minimum_hold;
     }
 }
 
 impl OperationQueue {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `flush`"]
-    pub fn hurry(&self) {
-        self.flush()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `post_reserved`"]
-    pub fn post_in(
-        &self,
-        permit: QueuePermit,
-        op: impl Into<Arc<Op>>,
-        reply_to: Arc<dyn ReplyHandler>,
-        now: Instant,
-    ) {
-        self.post_reserved(permit, op, reply_to, now)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `requeue`"]
-    pub fn put_back(&self, releases: Vec<QueuedOp>) {
-        self.requeue(releases)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `wait_for_len`"]
-    pub async fn holds(&self, count: usize) {
-        self.wait_for_len(count).await
+    forward_renamed! {
+        fn hurry(&self) => flush;
+        fn post_in(
+            &self,
+            permit: QueuePermit,
+            op: impl Into<Arc<Op>>,
+            reply_to: Arc<dyn ReplyHandler>,
+            now: Instant,
+        ) => post_reserved;
+        fn put_back(&self, releases: Vec<QueuedOp>) => requeue;
+        async fn holds(&self, count: usize) => wait_for_len.await;
     }
 }
 
 impl SharedMembershipState {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `recovering_nodes`"]
-    pub fn newcomers(&self, now: Instant) -> Vec<RecoveringNode> {
-        self.recovering_nodes(now)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `request_probe`"]
-    pub fn call(&self, node: NodeIndex) {
-        self.request_probe(node)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `attach_routing`"]
-    pub fn works_by(self: &Arc<Self>, routing: &Arc<SharedRoutingTable>) {
-        self.attach_routing(routing)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `count_with_routes`"]
-    pub fn have(&self, routes: &RoutingTable) -> usize {
-        self.count_with_routes(routes)
+    forward_renamed! {
+        fn newcomers(&self, now: Instant) -> Vec<RecoveringNode> => recovering_nodes;
+        fn call(&self, node: NodeIndex) => request_probe;
+        fn works_by(self: &Arc<Self>, routing: &Arc<SharedRoutingTable>) => attach_routing;
+        fn have(&self, routes: &RoutingTable) -> usize => count_with_routes;
     }
 }
 
 impl MembershipHandle {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `has_recovering_nodes`"]
-    pub fn has_newcomers(&self) -> bool {
-        self.has_recovering_nodes()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `request_probe`"]
-    pub fn call(&self) {
-        self.request_probe()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `probe_requested`"]
-    pub async fn called(&self) {
-        self.probe_requested().await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `suspend_count`"]
-    pub fn sleeps(&self) -> u32 {
-        self.suspend_count()
+    forward_renamed! {
+        fn has_newcomers(&self) -> bool => has_recovering_nodes;
+        fn call(&self) => request_probe;
+        async fn called(&self) => probe_requested.await;
+        fn sleeps(&self) -> u32 => suspend_count;
     }
 }
 
 impl Metrics {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `certificate_expiry`"]
-    pub fn certificate_ends(&self, at: Duration) {
-        self.certificate_expiry(at)
+    forward_renamed! {
+        fn certificate_ends(&self, at: Duration) => certificate_expiry;
     }
 }
 
 impl NodeLink {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run_subscription`"]
-    pub async fn hear(&self, handler: &dyn MessageHandler) {
-        self.run_subscription(handler).await
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `post_reserved`"]
-    pub fn post_in(
-        &self,
-        permit: QueuePermit,
-        op: impl Into<Arc<Op>>,
-        reply_to: Arc<dyn ReplyHandler>,
-        now: Instant,
-    ) {
-        self.post_reserved(permit, op, reply_to, now)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `request_reconnect`"]
-    pub fn look_up_again(&self) {
-        self.request_reconnect()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `suspend_count`"]
-    pub fn sleeps(&self) -> u32 {
-        self.suspend_count()
+    forward_renamed! {
+        async fn hear(&self, handler: &dyn MessageHandler) => run_subscription.await;
+        fn post_in(
+            &self,
+            permit: QueuePermit,
+            op: impl Into<Arc<Op>>,
+            reply_to: Arc<dyn ReplyHandler>,
+            now: Instant,
+        ) => post_reserved;
+        fn look_up_again(&self) => request_reconnect;
+        fn sleeps(&self) -> u32 => suspend_count;
     }
 }
 
 impl NodeMetrics {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `set_subscribed`"]
-    pub fn listens(&self, set_subscribed: bool) {
-        self.set_subscribed(set_subscribed)
+    forward_renamed! {
+        fn listens(&self, set_subscribed: bool) => set_subscribed;
     }
 }
 
 impl NodeRecovery {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `run`"]
-    pub async fn keep(self: Arc<Self>) {
-        self.run().await
+    forward_renamed! {
+        async fn keep(self: Arc<Self>) => run.await;
     }
 }
 
 impl Op {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `granted_ttl`"]
-    pub fn grants_for(&self) -> Option<Ttl> {
-        self.granted_ttl()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `ordered_values`"]
-    pub fn goes_before_release_of(&self) -> impl Iterator<Item = &LockValue> {
-        self.ordered_values()
+    forward_renamed! {
+        fn grants_for(&self) -> Option<Ttl> => granted_ttl;
+        fn goes_before_release_of(&self) -> impl Iterator<Item = &LockValue> => ordered_values;
     }
 }
 
 impl PipelinePlanner {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `bind_run_id`"]
-    pub fn meet(&self, run_id: Arc<str>) -> Arc<str> {
-        self.bind_run_id(run_id)
+    forward_renamed! {
+        fn meet(&self, run_id: Arc<str>) -> Arc<str> => bind_run_id;
     }
 }
 
 impl RedisNode {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `with_small_buffer`"]
-    pub fn for_a_look(self) -> Self {
-        self.with_small_buffer()
+    forward_renamed! {
+        fn for_a_look(self) -> Self => with_small_buffer;
     }
 }
 
 impl Registry {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `metrics_with_groups`"]
-    pub fn metrics_of(
-        &self,
-        nodes: &[Arc<str>],
-        fence: Option<&Arc<str>>,
-        groups: &[Arc<str>],
-    ) -> Metrics {
-        self.metrics_with_groups(nodes, fence, groups)
+    forward_renamed! {
+        fn metrics_of(
+            &self,
+            nodes: &[Arc<str>],
+            fence: Option<&Arc<str>>,
+            groups: &[Arc<str>],
+        ) -> Metrics => metrics_with_groups;
     }
 }
 
 impl ReleaseOutcome {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `to_event`"]
-    pub fn fate(self) -> LeaseEvent<'static> {
-        self.to_event()
+    forward_renamed! {
+        fn fate(self) -> LeaseEvent<'static> => to_event;
     }
 }
 
@@ -666,78 +361,43 @@ impl Scripts {
 }
 
 impl ServerInfo {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `unusable_reason`"]
-    pub fn unfit(&self) -> Option<String> {
-        self.unusable_reason()
+    forward_renamed! {
+        fn unfit(&self) -> Option<String> => unusable_reason;
     }
 }
 
 impl ServerTls {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `expiry`"]
-    pub fn ends(&self) -> Option<Duration> {
-        self.expiry()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `reload`"]
-    pub fn look(&self) -> Option<Result<(), String>> {
-        self.reload()
+    forward_renamed! {
+        fn ends(&self) -> Option<Duration> => expiry;
+        fn look(&self) -> Option<Result<(), String>> => reload;
     }
 }
 
 impl SharedRoutingTable {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `current`"]
-    pub fn now(&self) -> Arc<RoutingTable> {
-        self.current()
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `subscribe`"]
-    pub fn joins(&self, group: Weak<dyn RoutingTableListener>) {
-        self.subscribe(group)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `changed_since`"]
-    pub async fn changes_since(&self, changes: u64) {
-        self.changed_since(changes).await
+    forward_renamed! {
+        fn now(&self) -> Arc<RoutingTable> => current;
+        fn joins(&self, group: Weak<dyn RoutingTableListener>) => subscribe;
+        async fn changes_since(&self, changes: u64) => changed_since.await;
     }
 }
 
 impl Subscription {
-    #[doc(hidden)]
-    #[deprecated = "renamed to `is_subscribed`"]
-    pub fn hears(&self, channel: PubSubChannel) -> bool {
-        self.is_subscribed(channel)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `set_wanted`"]
-    pub fn want(&self, channel: PubSubChannel, wanted: bool) {
-        self.set_wanted(channel, wanted)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `subscribed_channels`"]
-    pub fn heard(&self) -> BTreeSet<PubSubChannel> {
-        self.subscribed_channels()
+    forward_renamed! {
+        fn hears(&self, channel: PubSubChannel) -> bool => is_subscribed;
+        fn want(&self, channel: PubSubChannel, wanted: bool) => set_wanted;
+        fn heard(&self) -> BTreeSet<PubSubChannel> => subscribed_channels;
     }
 }
 
 impl Trace {
+    forward_renamed! {
+        fn is_followed(&self) -> bool => is_enabled;
+    }
+
     #[doc(hidden)]
     #[deprecated = "renamed to `new`"]
     pub fn by(recorder: Arc<dyn SpanRecorder>) -> Self {
         Self::new(recorder)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `is_enabled`"]
-    pub fn is_followed(&self) -> bool {
-        self.is_enabled()
     }
 
     #[doc(hidden)]
@@ -754,15 +414,13 @@ impl Trace {
 }
 
 impl VoteEligibility {
+    forward_renamed! {
+        fn objection(&self, op: &Op, is_migrating: bool) -> Option<&VoteStatus> => rejection;
+    }
+
     #[doc(hidden)]
     #[deprecated = "renamed to `for_counter_server`"]
     pub fn unseated(replies: &BatchReplies) -> Self {
         Self::for_counter_server(replies)
-    }
-
-    #[doc(hidden)]
-    #[deprecated = "renamed to `rejection`"]
-    pub fn objection(&self, op: &Op, is_migrating: bool) -> Option<&VoteStatus> {
-        self.rejection(op, is_migrating)
     }
 }
