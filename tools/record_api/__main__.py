@@ -30,7 +30,7 @@ def read_api(commit: str) -> Index:
     versions = {crate["format_version"] for crate in crates}
     if versions != {FORMAT_VERSION}:
         sys.exit(f"rustdoc wrote JSON format {versions}, not {FORMAT_VERSION}; use Rust 1.95 or update {HERE}")
-    return Index(crates)
+    return Index(crates, "".join(file.read_text() for file in TESTS.glob("commit_*.rs")))
 
 
 def source_lines(index: Index, commit: str, exceptions: Exceptions) -> Iterator[str]:

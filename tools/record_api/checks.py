@@ -143,8 +143,9 @@ def _impls(printer: Printer, impls: list[Item], exceptions: Exceptions) -> Itera
             params, predicates = inner.generics(impl.inner["generics"])
             if not impl.inner["trait"]:
                 for member in impl.children(impl.inner["items"]):
-                    if _is_checked(printer, member, exceptions):
-                        yield _value(inner, member, f"<{type_}>::{member.name}", impl.inner["generics"])
+                    path = f"<{type_}>::{member.name}"
+                    if _is_checked(printer, member, exceptions) and printer.index.is_offered(member, path):
+                        yield _value(inner, member, path, impl.inner["generics"])
             elif bound := _bound(inner, impl):
                 if exceptions.lists(f"{_public_path(printer)} as {bound}", "removed"):
                     continue
@@ -180,8 +181,9 @@ def _trait(printer: Printer, name: str, exceptions: Exceptions) -> Iterator[str]
     param = {"name": "This", "kind": {"type": {"bounds": [{"trait_bound": bound}]}}}
     checked = [method for method in methods if _is_checked(printer, method, exceptions)]
     for method in checked:
-        scope = {"params": [param], "where_predicates": []}
-        yield _value(replace(printer, self_type="This"), method, f"This::{method.name}", scope)
+        scope, path = {"params": [param], "where_predicates": []}, f"This::{method.name}"
+        if printer.index.is_offered(method, path):
+            yield _value(replace(printer, self_type="This"), method, path, scope)
     if trait.inner["bounds"]:
         yield f"implements!([This: {name}] [] This: {printer.bounds(trait.inner['bounds'])});"
     if trait.is_protobuf():

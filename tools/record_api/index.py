@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -48,11 +49,18 @@ class Item:
         """Returns whether programs may rely on the list of fields or variants being complete."""
         return not self.is_protobuf() and "non_exhaustive" not in self.json["attrs"]
 
+    def is_internal(self) -> bool:
+        """Returns whether the item is `#[doc(hidden)]` in a crate that is not offered to users."""
+        crate_name = self.crate["index"][str(self.crate["root"])]["name"]
+        return crate_name not in PUBLIC_CRATES and {"other": "#[doc(hidden)]"} in self.json["attrs"]
+
 
 class Index:
     """The public items of a workspace."""
 
-    def __init__(self, crates: list[Json]) -> None:
+    def __init__(self, crates: list[Json], records: str) -> None:
+        """Indexes the crates. `records` is the source of all existing API records."""
+        self._records = records
         self.items: dict[Definition, Item] = {}
         self.crate_names: set[str] = {crate["index"][str(crate["root"])]["name"] for crate in crates}
         for crate in crates:
@@ -73,6 +81,14 @@ class Index:
     def path(self, key: Definition) -> str:
         """Returns the shortest public path of an item."""
         return min(self.paths[key], key=lambda path: (path.count("::"), path))
+
+    def is_offered(self, member: Item, expression: str) -> bool:
+        """Returns whether to record a method or constant, which a record calls `expression`.
+
+        A hidden member of an internal crate is public only so that another crate can use it. It is
+        skipped, unless a record already has it.
+        """
+        return not member.is_internal() or bool(re.search(rf"{re.escape(expression)}\b", self._records))
 
     def _walk(self, module: Item, path: str) -> None:
         for name, key in self._members(module):
