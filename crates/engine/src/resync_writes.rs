@@ -194,7 +194,7 @@ impl ResyncState {
     pub fn record_existing(&mut self, key: Arc<str>, stored: &StoredLock) {
         match complete_text(stored) {
             Some(text) if stored.sharers > 0 => {
-                drop(self.shared.entry(key).or_default().insert(text.into(), false))
+                self.shared.entry(key).or_default().insert(text.into(), false);
             }
             Some(text) => drop(
                 self.exclusive.insert(key, RecoveredValue { text: text.into(), is_synced: false }),
@@ -236,7 +236,7 @@ impl ResyncState {
                     self.shared.entry(key.clone()).or_default().insert(text.clone(), true);
                 }
                 ResyncOp::Unshare(text) => {
-                    drop(self.shared.get_mut(key).and_then(|sharers| sharers.remove(text)))
+                    self.shared.get_mut(key).and_then(|holders| holders.remove(text));
                 }
             }
         }

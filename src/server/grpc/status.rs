@@ -47,7 +47,7 @@ impl From<ApiError> for Status {
             ApiErrorDetail::None if failure.retry_after.is_none() => return Self::new(code, text),
             ApiErrorDetail::None => {}
             ApiErrorDetail::Field(InvalidField { field, problem }) => {
-                drop(details.add_bad_request_violation(field, problem))
+                details.add_bad_request_violation(field, problem);
             }
             ApiErrorDetail::Facts(reason, facts) => {
                 let facts = facts.into_iter().map(|(key, fact)| (key.to_owned(), fact));

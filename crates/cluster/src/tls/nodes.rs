@@ -111,7 +111,7 @@ fn roots(ca: Option<&Path>) -> Result<RootCertStore, TlsError> {
     match ca {
         Some(file) => add_ca_certificates(&mut roots, file)?,
         None => {
-            drop(roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs))
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
     }
     Ok(roots)
