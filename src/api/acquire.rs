@@ -30,39 +30,40 @@ impl Api {
     async fn try_acquire(
         &self,
         message: proto::AcquireRequest,
-        &RequestContext { received, deadline, ref claim, ref trace }: &RequestContext,
+        &RequestContext { received, deadline, ref authorizer, ref trace }: &RequestContext,
     ) -> HandlerResult<(proto::AcquireResponse, Option<Grant>)> {
-        let about = acquire_options::caller_info(&message, &self.caller_info, claim)?;
-        let options = acquire_options::parse(&message, self.max_hold, claim, &self.coordinator)?;
+        let caller_info = acquire_options::caller_info(&message, &self.caller_info, authorizer)?;
+        let options =
+            acquire_options::parse(&message, self.max_hold, authorizer, &self.coordinator)?;
         let mut spec = convert::acquire(
             message,
-            about,
-            &self.coordinator.clamp_ttls(claim.ttls(&self.ttls)),
+            caller_info,
+            &self.coordinator.clamp_ttls(authorizer.ttls(&self.ttls)),
             received,
             deadline,
         )?;
-        claim.may_all(Permission::Lock, spec.names())?;
+        authorizer.may_all(Permission::Lock, spec.names())?;
         if spec.bundle.is_some() {
             node_groups::check_same_group(&self.coordinator, spec.names())?;
         }
         spec.trace.clone_from(trace);
-        spec.request.iter_mut().for_each(|(request_id, _)| claim.scope_request_id(request_id));
+        spec.request.iter_mut().for_each(|(request_id, _)| authorizer.scope_request_id(request_id));
         let (ttl, requested) = (spec.ttl, (spec.slots == 1).then(|| spec.name.clone()));
         let outcome = if spec.about.takes_over {
-            claim.may(Permission::Force, spec.name.as_str())?;
-            Box::pin(self.sessions.take_over_with_options(spec, options, claim)).await?
+            authorizer.may(Permission::Force, spec.name.as_str())?;
+            Box::pin(self.sessions.take_over_with_options(spec, options, authorizer)).await?
         } else {
             self.coordinator.acquire_with_options(spec, options).await
         };
         let grant = match outcome {
-            Ok(grant) => grant.with_observer(claim.clone()),
+            Ok(grant) => grant.with_observer(authorizer.clone()),
             Err(AcquireFailure::Contended { owner, retry_after, sharers, line, name, .. }) => {
                 let mut contended =
                     convert::contended(owner, retry_after, sharers, line, name.as_ref());
                 // The blocking name can be an ancestor that the caller may not see.
                 if let Some(blocking) = name.or(requested).filter(|_| !options.abandon)
                     && self.coordinator.may_be_hold(&blocking, retry_after)
-                    && claim
+                    && authorizer
                         .visibility()
                         .is_none_or(|rights| rights.allow(Permission::See, blocking.as_str()))
                 {

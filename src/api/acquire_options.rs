@@ -33,7 +33,7 @@ const MAX_HOLDING: usize = 64;
 pub(super) fn caller_info(
     message: &proto::AcquireRequest,
     default: &Arc<CallerInfo>,
-    claim: &CallerAuthorizer,
+    authorizer: &CallerAuthorizer,
 ) -> Result<Arc<CallerInfo>, InvalidField> {
     let proto::AcquireRequest { reason, while_holding, deadlock, .. } = message;
     let refuses = match proto::DeadlockPolicy::try_from(*deadlock) {
@@ -70,14 +70,15 @@ pub(super) fn caller_info(
     let ids = while_holding.iter().map(|id| lock_id(id)).collect::<Result<Vec<_>, _>>();
     let ids = ids.map_err(|error| InvalidField { field: "while_holding", ..error })?;
     let holds = ids.iter().flat_map(holds).collect();
-    let origin = message.hold_for.map(|length| hold_origin(proto::duration(Some(length)), claim));
+    let origin =
+        message.hold_for.map(|length| hold_origin(proto::duration(Some(length)), authorizer));
     Ok(Arc::new(CallerInfo {
         peer: origin.map_or_else(|| default.peer.clone(), |origin| origin.append_to(&default.peer)),
         reason: reason.clone(),
         holds,
         refuses,
         takes_over,
-        sees_all: claim.visibility().is_none(),
+        sees_all: authorizer.visibility().is_none(),
     }))
 }
 
@@ -120,12 +121,12 @@ fn holds(id: &LockId) -> Vec<HeldLease> {
 pub(super) fn parse(
     message: &proto::AcquireRequest,
     max_hold: Duration,
-    claim: &CallerAuthorizer,
+    authorizer: &CallerAuthorizer,
     groups: &NodeGroupRouter,
 ) -> Result<AcquireOptions, InvalidField> {
     let mut options = AcquireOptions::default();
     if message.hold_for.is_some() || message.mode == i32::from(proto::LockMode::Hold) {
-        options.hold_for = Some(hold_for(message, max_hold, claim, groups)?);
+        options.hold_for = Some(hold_for(message, max_hold, authorizer, groups)?);
     }
     if let Some(waited) = message.waited {
         options.waited = duration("waited", waited)?.min(MAX_HOLD_LIMIT);
@@ -153,7 +154,7 @@ pub(super) fn parse(
 fn hold_for(
     message: &proto::AcquireRequest,
     max_hold: Duration,
-    claim: &CallerAuthorizer,
+    authorizer: &CallerAuthorizer,
     groups: &NodeGroupRouter,
 ) -> Result<Duration, InvalidField> {
     let invalid = |problem: String| Err(invalid_field("hold_for", problem));
@@ -173,7 +174,7 @@ fn hold_for(
                 .to_owned(),
         );
     }
-    let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, claim)?;
+    let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, authorizer)?;
     if !groups.supports_holds(&name(&message.name)?) {
         return invalid(
             "long holds need a key prefix, because locks are not resynced without one; set nodes.key_prefix".to_owned(),
@@ -186,10 +187,10 @@ fn hold_for(
 pub(super) fn check_hold_length(
     hold_for: Duration,
     max_hold: Duration,
-    claim: &CallerAuthorizer,
+    authorizer: &CallerAuthorizer,
 ) -> Result<Duration, InvalidField> {
     let invalid = |problem: String| Err(invalid_field("hold_for", problem));
-    let (longest, setting) = match claim.max_hold().filter(|longest| *longest < max_hold) {
+    let (longest, setting) = match authorizer.max_hold().filter(|longest| *longest < max_hold) {
         Some(longest) => (
             longest,
             "`max_hold` of this identity in the access file, which defaults to its `max_ttl`",
@@ -210,10 +211,10 @@ pub(super) fn check_hold_length(
 }
 
 /// Returns the origin of a hold of this `length` that the caller requests.
-pub(super) fn hold_origin(length: Duration, claim: &CallerAuthorizer) -> HoldOrigin {
+pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> HoldOrigin {
     HoldOrigin {
         length,
-        identity: claim
+        identity: authorizer
             .identity()
             .ok()
             .flatten()

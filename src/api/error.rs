@@ -84,7 +84,7 @@ const RETRY_LIST_AFTER: Duration = Duration::from_secs(1);
 
 impl From<AccessDenied> for ApiError {
     fn from(denied: AccessDenied) -> Self {
-        let (code, reason, facts) = match &denied {
+        let (code, reason, fields) = match &denied {
             AccessDenied::Stranger(AuthenticationError::Nothing) => {
                 (ErrorCode::Unauthenticated, "NO_CREDENTIALS", Vec::new())
             }
@@ -100,15 +100,18 @@ impl From<AccessDenied> for ApiError {
                 (ErrorCode::Unauthenticated, "UNKNOWN_USER", vec![("user", user.to_string())])
             }
             AccessDenied::Missing { identity, right, name } => {
-                let facts = vec![
+                let fields = vec![
                     ("identity", identity.clone()),
                     ("right", right.as_str().to_owned()),
                     ("name", name.clone()),
                 ];
-                (ErrorCode::PermissionDenied, "MISSING_RIGHT", facts)
+                (ErrorCode::PermissionDenied, "MISSING_RIGHT", fields)
             }
         };
-        Self { detail: ApiErrorDetail::Facts(reason, facts), ..Self::new(code, denied.to_string()) }
+        Self {
+            detail: ApiErrorDetail::Facts(reason, fields),
+            ..Self::new(code, denied.to_string())
+        }
     }
 }
 
@@ -344,7 +347,7 @@ impl From<AcquireFailure> for ApiError {
                 ),
                 Vec::new(),
             ),
-            AcquireFailure::Circle(circle) => Self::deadlock(&circle),
+            AcquireFailure::Circle(cycle) => Self::deadlock(&cycle),
             AcquireFailure::Draining => Self::draining(),
             AcquireFailure::Deadline => Self::deadline_exceeded(),
             AcquireFailure::LineFull(QueueFull { waiters, expected }) => {

@@ -20,10 +20,10 @@ impl Api {
     ) -> Result<proto::GetResponse, ApiError> {
         let work = async {
             let name = convert::name(&message.name)?;
-            context.claim.may(Permission::See, name.as_str())?;
+            context.authorizer.may(Permission::See, name.as_str())?;
             let slots = convert::slots(message.slots, &name)?;
             let (queue, waiters) =
-                (self.waiters_for(&name, &context.claim), self.coordinator.waiters(&name));
+                (self.waiters_for(&name, &context.authorizer), self.coordinator.waiters(&name));
             if slots > 1 {
                 let (holders, queue) =
                     futures::join!(self.coordinator.holders(&name, slots), queue);
@@ -46,9 +46,9 @@ impl Api {
                 queue
             );
             let (holding, mut around) = (holding?, around?);
-            around
-                .above
-                .take_if(|(above, _)| context.claim.may(Permission::See, above.as_str()).is_err());
+            around.above.take_if(|(above, _)| {
+                context.authorizer.may(Permission::See, above.as_str()).is_err()
+            });
             let outcome =
                 if holding.held.is_some() { RequestOutcome::Held } else { RequestOutcome::Free };
             let (hold_left, is_released) =

@@ -43,7 +43,7 @@ pub struct Api {
 pub struct RequestContext {
     pub(super) received: Instant,
     pub(super) deadline: Option<Instant>,
-    pub(super) claim: CallerAuthorizer,
+    pub(super) authorizer: CallerAuthorizer,
     pub(super) trace: Trace,
 }
 
@@ -51,27 +51,27 @@ pub struct RequestContext {
 pub(super) type HandlerResult<T> = Result<(T, RequestOutcome), ApiError>;
 
 impl Api {
-    /// Creates the request handlers. `coordinator` executes the lock operations, `gate` limits
+    /// Creates the request handlers. `coordinator` executes the lock operations, `admission` limits
     /// concurrent requests, and `ttls` and `rules` restrict what callers may request.
     pub fn new(
         coordinator: Arc<NodeGroupRouter>,
-        gate: Arc<AdmissionControl>,
+        admission: Arc<AdmissionControl>,
         ttls: TtlBounds,
         rules: AccessRules,
     ) -> Self {
-        let sessions = SessionManager::new(coordinator.clone(), gate.clone());
-        let (caller, about, overviews) =
+        let sessions = SessionManager::new(coordinator.clone(), admission.clone());
+        let (caller, caller_info, overviews) =
             (CallerResourceUsage::default(), Arc::default(), Arc::default());
         let max_hold = DEFAULT_MAX_HOLD;
         Self {
             coordinator,
             sessions,
-            admission: gate,
+            admission,
             ttls,
             max_hold,
             rules,
             caller,
-            caller_info: about,
+            caller_info,
             tracer: None,
             overviews,
         }
@@ -90,8 +90,8 @@ impl Api {
     /// Returns a handle for the client `peer`, so that its requests count against that client's
     /// resource limits.
     pub fn for_peer(&self, peer: Peer) -> Self {
-        let about = Arc::new(CallerInfo { peer: peer.to_string(), ..CallerInfo::default() });
-        Self { caller: self.admission.caller(peer), caller_info: about, ..self.clone() }
+        let caller_info = Arc::new(CallerInfo { peer: peer.to_string(), ..CallerInfo::default() });
+        Self { caller: self.admission.caller(peer), caller_info, ..self.clone() }
     }
 
     /// Returns this caller's ID and the proxy's tracker of which clients are active.
@@ -138,7 +138,7 @@ impl Api {
         RequestContext {
             received,
             deadline,
-            claim: CallerAuthorizer::new(&self.rules, credentials),
+            authorizer: CallerAuthorizer::new(&self.rules, credentials),
             trace,
         }
     }
@@ -173,7 +173,7 @@ impl Api {
         // The guard records the request as cancelled if this future is dropped.
         let mut guard =
             self.admission.begin_request(rpc, context.received).with_trace(&context.trace);
-        let answer = match guard.admit(pool, &context.claim.caller(&self.caller)) {
+        let answer = match guard.admit(pool, &context.authorizer.caller(&self.caller)) {
             Err(full) => Err(full.into()),
             Ok(()) => {
                 let work = async {

@@ -29,8 +29,8 @@ impl Api {
     ) -> Result<proto::HistoryResponse, ApiError> {
         let work = async {
             let (scope, limit) = parse_request(message)?;
-            context.claim.may_see(&scope)?;
-            let visibility = context.claim.visibility();
+            context.authorizer.may_see(&scope)?;
+            let visibility = context.authorizer.visibility();
             let HistoryQueryResult { events, reaches_back } =
                 self.coordinator.query_history(&scope, visibility.as_deref(), limit);
             let response = proto::HistoryResponse {

@@ -21,22 +21,25 @@ impl Api {
     pub(crate) async fn change_hold(
         &self,
         proto::ChangeHoldRequest { name, hold_for, reason }: proto::ChangeHoldRequest,
-        RequestContext { claim, .. }: RequestContext,
+        RequestContext { authorizer, .. }: RequestContext,
     ) -> Result<proto::ChangeHoldResponse, ApiError> {
         let name = convert::name(&name)?;
-        claim.may(Permission::Force, name.as_str())?;
+        authorizer.may(Permission::Force, name.as_str())?;
         check_reason(&reason)?;
         let hold_for = hold_for.ok_or_else(|| {
             invalid_field("hold_for", "set the time from now to the hold's new end")
         })?;
-        let hold_for =
-            check_hold_length(convert::duration("hold_for", hold_for)?, self.max_hold, &claim)?;
+        let hold_for = check_hold_length(
+            convert::duration("hold_for", hold_for)?,
+            self.max_hold,
+            &authorizer,
+        )?;
         let fields = vec![
             ("name", json!(name.as_str())),
             ("hold_for_ms", json!(hold_for.as_millis())),
             ("reason", json!(reason)),
         ];
-        claim.log_event_confirmed("change_hold", fields).await?;
+        authorizer.log_event_confirmed("change_hold", fields).await?;
         let value = match self.coordinator.change_hold(&name, hold_for).await? {
             HoldChange::Changed(value) => value,
             HoldChange::NoHold => return Ok(proto::ChangeHoldResponse { changed: false }),
@@ -54,7 +57,7 @@ impl Api {
         let metadata = LeaseMetadata {
             since_ms: u64::try_from(now.saturating_sub(held_for).as_millis()).unwrap_or_default(),
             proxy: self.coordinator.name().to_owned(),
-            peer: hold_origin(held_for + hold_for, &claim).append_to(&self.caller_info.peer),
+            peer: hold_origin(held_for + hold_for, &authorizer).append_to(&self.caller_info.peer),
             reason: if reason.is_empty() { earlier.reason } else { reason },
         };
         self.coordinator.replace_hold_metadata(&name, &value, &metadata, hold_for).await;

@@ -30,14 +30,14 @@ impl Api {
                 )
                 .into());
             }
-            context.claim.authenticate()?;
+            context.authorizer.authenticate()?;
             let released = self.coordinator.release_and_keep(&id, keep_for).await?;
             self.coordinator.record_release(
                 &id,
                 released,
                 keep_for,
                 context.received,
-                &context.claim,
+                &context.authorizer,
             );
             let outcome = if released == ReleaseOutcome::Released {
                 RequestOutcome::Released
@@ -60,9 +60,9 @@ impl Api {
     ) -> Result<proto::RenewResponse, ApiError> {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
-            let bounds = self.coordinator.clamp_ttls(context.claim.ttls(&self.ttls));
+            let bounds = self.coordinator.clamp_ttls(context.authorizer.ttls(&self.ttls));
             let ttl = convert::renewal_ttl(message.ttl, &bounds)?.min(bounds.longest);
-            context.claim.may_all(Permission::Lock, id.names())?;
+            context.authorizer.may_all(Permission::Lock, id.names())?;
             if message.downgrade && !id.can_downgrade() {
                 return Err(ApiError::shared_already());
             }
@@ -74,7 +74,7 @@ impl Api {
                 &id,
                 lease.to_event(),
                 self.coordinator.now(),
-                &context.claim,
+                &context.authorizer,
             );
             Ok((
                 convert::renewed(lease),
@@ -92,7 +92,7 @@ impl Api {
     ) -> Result<proto::CheckResponse, ApiError> {
         let work = async {
             let id = convert::lock_id(&message.lock_id)?;
-            context.claim.authenticate()?;
+            context.authorizer.authenticate()?;
             let lease = self.coordinator.check(&id, context.received).await?;
             Ok((
                 convert::checked(lease, &id),

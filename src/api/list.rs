@@ -21,12 +21,12 @@ impl Api {
         let work = async {
             let position = take_unordered_position(&mut message)?;
             let (mut page, host) = (convert::page(&message)?, convert::host(&message.host)?);
-            context.claim.may_see_below(page.prefix.as_str())?;
-            page.seen_by = context.claim.visibility();
+            context.authorizer.may_see_below(page.prefix.as_str())?;
+            page.seen_by = context.authorizer.visibility();
             let restricted = page.seen_by.is_some();
             let _permit = self
                 .admission
-                .acquire_permit(LimitedResource::Lists, &context.claim.caller(&self.caller))?;
+                .acquire_permit(LimitedResource::Lists, &context.authorizer.caller(&self.caller))?;
             let mut answer = match position {
                 None => {
                     convert::listing(self.coordinator.list_on_host(&page, host).await?, restricted)

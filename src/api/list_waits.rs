@@ -31,33 +31,33 @@ impl Api {
     ) -> Result<proto::ListWaitsResponse, ApiError> {
         let work = async {
             let prefix = prefix(&message.prefix)?;
-            context.claim.may_see_below(prefix.as_str())?;
+            context.authorizer.may_see_below(prefix.as_str())?;
             let limit = if message.limit == 0 {
                 DEFAULT_QUEUES
             } else {
                 MAX_QUEUES.min(message.limit as usize)
             };
             let (reports, visibility) =
-                (self.coordinator.waits().await, context.claim.visibility());
+                (self.coordinator.waits().await, context.authorizer.visibility());
             let visibility = visibility.as_deref();
             let sees = |name: &LockName| {
                 display_name(name).starts_with(prefix.as_str())
                     && is_visible(display_name(name), visibility)
             };
-            let lines = lines(&reports, visibility, sees);
-            let waiters = lines.iter().fold(0_u32, |sum, line| sum.saturating_add(line.waiters));
+            let queues = merge_queues(&reports, visibility, sees);
+            let waiters = queues.iter().fold(0_u32, |sum, queue| sum.saturating_add(queue.waiters));
             let is_seen = |DeadlockCycle(members): &DeadlockCycle| {
                 members.iter().all(|member| sees(&member.wants) && sees(&member.holds.name))
             };
             let deadlocks = deadlock::find_cycles(&reports)
                 .into_iter()
                 .filter(is_seen)
-                .map(|circle| deadlock(circle, visibility))
+                .map(|cycle| deadlock(cycle, visibility))
                 .collect();
-            let lines = lines.into_iter().take(limit).collect();
+            let queues = queues.into_iter().take(limit).collect();
             Ok((
                 proto::ListWaitsResponse {
-                    lines,
+                    lines: queues,
                     deadlocks,
                     waiters,
                     restricted: visibility.is_some(),
@@ -72,12 +72,14 @@ impl Api {
     pub(super) async fn waiters_for(
         &self,
         name: &LockName,
-        claim: &CallerAuthorizer,
+        authorizer: &CallerAuthorizer,
     ) -> proto::WaitingLine {
         let reports = self.coordinator.waits_in_group_of(name).await;
-        lines(&reports, claim.visibility().as_deref(), |other| display_name(other) == name.as_str())
-            .pop()
-            .unwrap_or_default()
+        merge_queues(&reports, authorizer.visibility().as_deref(), |other| {
+            display_name(other) == name.as_str()
+        })
+        .pop()
+        .unwrap_or_default()
     }
 }
 
@@ -101,28 +103,28 @@ fn is_visible(name: &str, visibility: Option<&PermissionSet>) -> bool {
 type MergedQueue<'a> = (u32, Vec<(&'a str, &'a ReportedWaiter)>);
 
 /// Merges the wait queues of all proxies by lock name, and sorts them longest first.
-fn lines(
+fn merge_queues(
     reports: &[WaitReport],
     visibility: Option<&PermissionSet>,
     is_wanted: impl Fn(&LockName) -> bool,
 ) -> Vec<proto::WaitingLine> {
     let mut found: BTreeMap<&str, MergedQueue<'_>> = BTreeMap::new();
     for report in reports {
-        for line in report.lines.iter().filter(|line| is_wanted(&line.name)) {
-            let (waiters, first) = found.entry(display_name(&line.name)).or_default();
-            *waiters = waiters.saturating_add(line.waiters);
-            first.extend(line.first.iter().map(|waiter| (&*report.proxy, waiter)));
+        for queue in report.lines.iter().filter(|queue| is_wanted(&queue.name)) {
+            let (waiters, first) = found.entry(display_name(&queue.name)).or_default();
+            *waiters = waiters.saturating_add(queue.waiters);
+            first.extend(queue.first.iter().map(|waiter| (&*report.proxy, waiter)));
         }
     }
-    let line = |(name, (waiters, mut first)): (&str, MergedQueue<'_>)| {
+    let queue = |(name, (waiters, mut first)): (&str, MergedQueue<'_>)| {
         first.sort_by_key(|(_, waiter)| std::cmp::Reverse(waiter.waited_ms));
         let first =
             first.into_iter().map(|(proxy, waiter)| one(proxy, waiter, visibility)).collect();
         proto::WaitingLine { name: name.to_owned(), waiters, first }
     };
-    let mut lines: Vec<_> = found.into_iter().map(line).collect();
-    lines.sort_by_key(|line| std::cmp::Reverse(line.waiters));
-    lines
+    let mut queues: Vec<_> = found.into_iter().map(queue).collect();
+    queues.sort_by_key(|queue| std::cmp::Reverse(queue.waiters));
+    queues
 }
 
 fn one(proxy: &str, waiter: &ReportedWaiter, visibility: Option<&PermissionSet>) -> proto::Waiter {

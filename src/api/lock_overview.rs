@@ -44,7 +44,7 @@ impl Api {
         context: RequestContext,
     ) -> Result<proto::OverviewResponse, ApiError> {
         let work = async {
-            let view = self.view(message, &context.claim)?;
+            let view = self.view(message, &context.authorizer)?;
             let now = self.coordinator.now();
             let is_first = self.overviews.request_view(&view, now).ok_or_else(too_many_views)?;
             if is_first {
@@ -53,7 +53,7 @@ impl Api {
             let known = self.wait_for_snapshot(&view).await;
             let mut response = self.overview_response(&view, known).await;
             if context
-                .claim
+                .authorizer
                 .identity()
                 .is_ok_and(|identity| identity.is_none_or(|identity| identity.rights.operate))
             {
@@ -67,13 +67,13 @@ impl Api {
     fn view(
         &self,
         message: proto::OverviewRequest,
-        claim: &CallerAuthorizer,
+        authorizer: &CallerAuthorizer,
     ) -> Result<View, ApiError> {
         let prefix = convert::prefix(&message.prefix)?;
-        claim.may_see_below(prefix.as_str())?;
+        authorizer.may_see_below(prefix.as_str())?;
         let owner = convert::share(&message.owner)?;
         let host = convert::host(&message.host)?.map(str::to_ascii_lowercase);
-        Ok(View { filter: LockFilter { prefix, owner, seen_by: claim.visibility() }, host })
+        Ok(View { filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() }, host })
     }
 
     fn spawn_scanner(&self) {

@@ -101,7 +101,7 @@ impl Api {
         context: RequestContext,
     ) -> Result<proto::ListNodesResponse, ApiError> {
         let work = async {
-            context.claim.may(Permission::Operate, "")?;
+            context.authorizer.may(Permission::Operate, "")?;
             Ok((list_nodes(&self.coordinator), RequestOutcome::Ok))
         };
         self.serve(Rpc::ListNodes, LimitedResource::Requests, &context, pin!(work)).await
@@ -114,7 +114,7 @@ impl Api {
         context: RequestContext,
     ) -> Result<proto::MoveNamesResponse, ApiError> {
         let work = async {
-            context.claim.may(Permission::Operate, "")?;
+            context.authorizer.may(Permission::Operate, "")?;
             let proto::MoveNamesRequest { prefix, group, reason, force } = message;
             if let Some(why) = prefix_error(&prefix) {
                 return Err(
@@ -123,7 +123,7 @@ impl Api {
             }
             check_reason(&reason)?;
             context
-                .claim
+                .authorizer
                 .log_event_confirmed(
                     "move",
                     vec![

@@ -30,7 +30,7 @@ impl Api {
         &self,
         context: RequestContext,
     ) -> Result<proto::WhoAmIResponse, ApiError> {
-        let work = async { Ok((identity(context.claim.identity()), RequestOutcome::Ok)) };
+        let work = async { Ok((identity(context.authorizer.identity()), RequestOutcome::Ok)) };
         self.serve(Rpc::WhoAmI, LimitedResource::Requests, &context, pin!(work)).await
     }
 
@@ -42,10 +42,10 @@ impl Api {
     ) -> Result<proto::RevokeResponse, ApiError> {
         let work = async {
             let revocation = revocation(message)?;
-            context.claim.may(Permission::Force, revocation.name.as_str())?;
+            context.authorizer.may(Permission::Force, revocation.name.as_str())?;
             let mut revoked = self
                 .sessions
-                .try_revoke(&revocation, &context.claim)
+                .try_revoke(&revocation, &context.authorizer)
                 .await
                 .map_err(revoke_error)?;
             if let RevokeOutcome::Deleted(lease) = &mut revoked {

@@ -17,7 +17,7 @@ impl Api {
         proto::ConfirmStoppedRequest { node, group, reason }: proto::ConfirmStoppedRequest,
         context: RequestContext,
     ) -> Result<proto::ConfirmStoppedResponse, ApiError> {
-        context.claim.may(Permission::Operate, "")?;
+        context.authorizer.may(Permission::Operate, "")?;
         check_reason(&reason)?;
         let group = self.node_group(&group)?;
         let settings = group.stored_settings().ok_or(SettingsError::NoQuorum)?;
@@ -34,7 +34,7 @@ impl Api {
         })?;
         let fields =
             vec![("group", json!(*group.name)), ("node", json!(*name)), ("reason", json!(reason))];
-        context.claim.log_event_confirmed("confirm_stopped", fields).await?;
+        context.authorizer.log_event_confirmed("confirm_stopped", fields).await?;
         let was_waiting = group.confirm_old_server_stopped(index).await.map_err(|error| {
             ApiError::new(
                 ErrorCode::Unavailable,

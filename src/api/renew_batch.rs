@@ -22,7 +22,7 @@ impl Api {
         proto::RenewBatchRequest { renewals }: proto::RenewBatchRequest,
         new_context: impl Fn() -> RequestContext,
     ) -> Result<proto::RenewBatchResponse, ApiError> {
-        new_context().claim.authenticate()?;
+        new_context().authorizer.authenticate()?;
         if renewals.len() > MAX_RENEWALS {
             let problem = format!(
                 "the batch has {} renewals, but the maximum is {MAX_RENEWALS}; split it into several calls",

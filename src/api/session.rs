@@ -60,12 +60,16 @@ impl Api {
     pub fn session(
         &self,
         input: impl Stream<Item = SessionStreamInput> + Send + 'static,
-        RequestContext { received, deadline, claim, .. }: RequestContext,
+        RequestContext { received, deadline, authorizer, .. }: RequestContext,
     ) -> Result<ResponseStream, ApiError> {
         let (coordinator, ttls, stream_error) =
             (self.coordinator.clone(), self.ttls, StreamErrorSlot::default());
-        let (error_slot, by, about, traces) =
-            (stream_error.clone(), claim.clone(), self.caller_info.clone(), self.tracer.clone());
+        let (error_slot, by, caller_info, traces) = (
+            stream_error.clone(),
+            authorizer.clone(),
+            self.caller_info.clone(),
+            self.tracer.clone(),
+        );
         let (max_hold, mut needs_close_message) = (self.max_hold, false);
         let inbound = move |input| match input {
             SessionStreamInput::Message(message) => {
@@ -84,7 +88,8 @@ impl Api {
                 } else {
                     by.ttls(&ttls)
                 };
-                let mut message = decode_message(message, (&by, &about), &ttls, coordinator.now());
+                let mut message =
+                    decode_message(message, (&by, &caller_info), &ttls, coordinator.now());
                 let options = options.unwrap_or_else(|invalid| {
                     message.request = ClientRequest::Invalid(invalid);
                     AcquireOptions::default()
@@ -106,12 +111,12 @@ impl Api {
             }
         };
         let mut guard = self.admission.begin_request(Rpc::Session, received);
-        let rate_check = guard.check_rate_limit(&claim.caller(&self.caller));
+        let rate_check = guard.check_rate_limit(&authorizer.caller(&self.caller));
         let open = |()| {
             self.sessions.open_with_options(
                 input.map(inbound).boxed(),
                 self.caller.clone(),
-                claim,
+                authorizer,
                 self.ttls.longest,
             )
         };
@@ -146,7 +151,7 @@ fn decode_message(
 
 fn request(
     message: Option<ClientMessage>,
-    (claim, about): MessageSender<'_>,
+    (authorizer, caller_info): MessageSender<'_>,
     ttls: &TtlBounds,
     received: Instant,
 ) -> Result<ClientRequest, InvalidField> {
@@ -165,9 +170,9 @@ fn request(
                     "the session's acquire message has no `request` field; set it to specify the lock to acquire",
                 )
             })?;
-            let about = acquire_options::caller_info(&asked, about, claim)?;
+            let caller_info = acquire_options::caller_info(&asked, caller_info, authorizer)?;
             let (spec, max_hold) = (
-                convert::acquire(asked, about, ttls, received, None)?,
+                convert::acquire(asked, caller_info, ttls, received, None)?,
                 max_hold(acquire.max_hold)?,
             );
             if let Some(hold) =

@@ -25,7 +25,7 @@ impl Api {
         message: proto::SetNodesRequest,
         context: RequestContext,
     ) -> Result<proto::SetNodesResponse, ApiError> {
-        context.claim.may(Permission::Operate, "")?;
+        context.authorizer.may(Permission::Operate, "")?;
         let proto::SetNodesRequest { nodes, group, dry_run, reason } = message;
         check_reason(&reason)?;
         let group = self.node_group(&group)?;
@@ -41,7 +41,7 @@ impl Api {
                 ("nodes", json!(texts(&target))),
                 ("reason", json!(reason)),
             ];
-            context.claim.log_event_confirmed("set_nodes", fields).await?;
+            context.authorizer.log_event_confirmed("set_nodes", fields).await?;
             group.set_nodes(&target).await.map_err(unconfirmed)?;
         }
         Ok(proto::SetNodesResponse {
@@ -69,7 +69,7 @@ impl Api {
         message: proto::SetLimitsRequest,
         context: RequestContext,
     ) -> Result<proto::SetLimitsResponse, ApiError> {
-        context.claim.may(Permission::Operate, "")?;
+        context.authorizer.may(Permission::Operate, "")?;
         let proto::SetLimitsRequest { max_ttl, dry_run, reason } = message;
         check_reason(&reason)?;
         let duration = max_ttl
@@ -93,7 +93,7 @@ impl Api {
             .max();
         if !dry_run {
             context
-                .claim
+                .authorizer
                 .log_event_confirmed(
                     "set_limits",
                     vec![("max_ttl_ms", json!(ms)), ("reason", json!(reason))],

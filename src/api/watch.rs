@@ -24,7 +24,7 @@ pub type WatchStream = BoxStream<'static, Result<proto::WatchResponse, ApiError>
 struct WatchState {
     coordinator: Arc<NodeGroupRouter>,
     watch: groups::MultiGroupWatch,
-    claim: CallerAuthorizer,
+    authorizer: CallerAuthorizer,
     deadline: Option<Instant>,
     _permit: Permit,
     /// The RAII guard that records the RPC's outcome in the metrics. `None` after the stream has
@@ -61,8 +61,8 @@ impl WatchState {
         &self,
         event: proto::WatchResponse,
     ) -> Result<Option<proto::WatchResponse>, ApiError> {
-        let Some(rights) = self.claim.visibility() else { return Ok(Some(event)) };
-        self.claim.authenticate()?;
+        let Some(rights) = self.authorizer.visibility() else { return Ok(Some(event)) };
+        self.authorizer.authenticate()?;
         Ok(match event.kind() {
             proto::WatchEventKind::Complete => {
                 let detail =
@@ -81,14 +81,14 @@ impl Api {
     pub fn watch(
         &self,
         message: proto::WatchRequest,
-        RequestContext { received, deadline, claim, .. }: RequestContext,
+        RequestContext { received, deadline, authorizer, .. }: RequestContext,
     ) -> Result<WatchStream, ApiError> {
         let mut guard = self.admission.begin_request(Rpc::Watch, received);
         let scope = convert::scope(message).map_err(ApiError::from).and_then(|scope| {
-            claim.may_see(&scope)?;
+            authorizer.may_see(&scope)?;
             Ok(scope)
         });
-        let caller = claim.caller(&self.caller);
+        let caller = authorizer.caller(&self.caller);
         let place = |scope| {
             guard.check_rate_limit(&caller)?;
             let place = self.admission.acquire_permit(LimitedResource::Watches, &caller)?;
@@ -100,7 +100,7 @@ impl Api {
                 let watching = WatchState {
                     coordinator,
                     watch,
-                    claim,
+                    authorizer,
                     deadline,
                     _permit: place,
                     guard: Some(guard),

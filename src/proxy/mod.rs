@@ -259,12 +259,12 @@ fn start_shard(
                 address: &RedisAddress,
                 timeout,
                 events: NodeMetrics,
-                seat: Option<MembershipHandle>| {
+                membership: Option<MembershipHandle>| {
         let timing = LinkConfig {
             look: config.nodes.probe_interval,
             ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
         };
-        let node = RedisNode::new(address, tls.clone(), timing.connect, seat.is_some());
+        let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some());
         let node = Box::new(if config.allow_unsafe.iter().any(|name| name == "eviction") {
             node.ignoring_eviction()
         } else {
@@ -282,7 +282,7 @@ fn start_shard(
             timing,
             env.clone(),
             observer,
-            seat,
+            membership,
         ))
     };
     let addresses = config.nodes.addresses.iter().enumerate();

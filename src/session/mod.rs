@@ -243,12 +243,12 @@ impl SessionManager {
         self: &Arc<Self>,
         inbox: BoxStream<'static, ClientInput>,
         caller: CallerResourceUsage,
-        claim: CallerAuthorizer,
+        authorizer: CallerAuthorizer,
     ) -> Result<SessionOutbox, LimitExceeded> {
         self.open_with_options(
             inbox.map(|input| (input, AcquireOptions::default())).boxed(),
             caller,
-            claim,
+            authorizer,
             Ttl::LONGEST,
         )
     }
@@ -259,19 +259,21 @@ impl SessionManager {
         self: &Arc<Self>,
         inbox: Inbox,
         caller: CallerResourceUsage,
-        claim: CallerAuthorizer,
+        authorizer: CallerAuthorizer,
         max_ttl: Ttl,
     ) -> Result<SessionOutbox, LimitExceeded> {
-        let permit =
-            self.admission.acquire_permit(LimitedResource::Sessions, &claim.caller(&caller))?;
+        let permit = self
+            .admission
+            .acquire_permit(LimitedResource::Sessions, &authorizer.caller(&caller))?;
         let shared = SharedSessionState::new(self);
         {
             let registry = &mut *self.registry();
             registry.states.insert(Arc::as_ptr(&shared).addr(), shared.clone());
             self.coordinator.metrics().sessions(registry.states.len());
         }
-        self.tasks
-            .spawn(Session::new(self, shared.clone(), inbox, caller, claim, permit, max_ttl).run());
+        self.tasks.spawn(
+            Session::new(self, shared.clone(), inbox, caller, authorizer, permit, max_ttl).run(),
+        );
         Ok(SessionOutbox(shared))
     }
 
@@ -418,7 +420,7 @@ struct Session {
     sessions: Arc<SessionManager>,
     coordinator: Arc<NodeGroupRouter>,
     caller: CallerResourceUsage,
-    claim: CallerAuthorizer,
+    authorizer: CallerAuthorizer,
     /// The proxy's configured `limits.max_ttl`.
     max_ttl: Ttl,
     _permit: Permit,

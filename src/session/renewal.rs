@@ -154,7 +154,7 @@ impl Session {
                     continue;
                 }
                 if matches!(due, Some(RenewalAction::Renew(_)))
-                    && self.claim.may_all(Permission::Lock, entry.id.names()).is_err()
+                    && self.authorizer.may_all(Permission::Lock, entry.id.names()).is_err()
                 {
                     entry.schedule.not_renewed(since_epoch, RenewalBlocker::NotAllowed);
                     continue;
@@ -224,7 +224,7 @@ impl Session {
             &entry.id,
             LeaseEvent::Lost(why),
             self.coordinator.now(),
-            &self.claim,
+            &self.authorizer,
         );
     }
 

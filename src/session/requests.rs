@@ -55,7 +55,7 @@ impl Session {
         pool: LimitedResource,
     ) -> Option<RequestGuard> {
         let mut guard = self.sessions.admission.begin_request(rpc, asked.received);
-        match guard.admit(pool, &self.claim.caller(&self.caller)) {
+        match guard.admit(pool, &self.authorizer.caller(&self.caller)) {
             Ok(()) => Some(guard),
             Err(full) => {
                 self.fail(asked.seq, RequestError::TooMany(full));
@@ -66,7 +66,7 @@ impl Session {
 
     /// Returns whether the client may lock all `names`, and fails the request if not.
     fn authorize_lock<'a>(&self, seq: Seq, names: impl IntoIterator<Item = &'a LockName>) -> bool {
-        let denied = self.claim.may_all(Permission::Lock, names).err();
+        let denied = self.authorizer.may_all(Permission::Lock, names).err();
         denied.map(|denied| self.fail(seq, RequestError::Denied(denied))).is_none()
     }
 
@@ -78,12 +78,14 @@ impl Session {
         max_hold: Option<Duration>,
     ) {
         let mut spec = AcquireSpec { ttl: cap_ttl(spec.ttl, max_hold), ..spec };
-        spec.request.iter_mut().for_each(|(request_id, _)| self.claim.scope_request_id(request_id));
+        spec.request
+            .iter_mut()
+            .for_each(|(request_id, _)| self.authorizer.scope_request_id(request_id));
         if self.reject_if_unavailable(asked.seq) || !self.authorize_lock(asked.seq, spec.names()) {
             return;
         }
         if spec.about.takes_over
-            && let Err(denied) = self.claim.may(Permission::Force, spec.name.as_str())
+            && let Err(denied) = self.authorizer.may(Permission::Force, spec.name.as_str())
         {
             return self.fail(asked.seq, RequestError::Denied(denied));
         }
@@ -109,12 +111,12 @@ impl Session {
         self.pending_requests += 1;
         let (coordinator, ttl) = (self.coordinator.clone(), spec.ttl);
         if spec.about.takes_over {
-            let (sessions, claim) = (self.sessions.clone(), self.claim.clone());
+            let (sessions, authorizer) = (self.sessions.clone(), self.authorizer.clone());
             return self.work.push(Box::pin(async move {
                 tokio::select! {
                     biased;
                     () = answer.closed() => {}
-                    taken = sessions.take_over_with_options(spec, options, &claim) => match taken {
+                    taken = sessions.take_over_with_options(spec, options, &authorizer) => match taken {
                         Ok(outcome) => drop(answer.send(outcome)),
                         Err(why) => return CompletedOperation::AuditFailed { asked, guard, why },
                     },
@@ -130,7 +132,7 @@ impl Session {
 
     /// Returns the longest TTL that the configuration and the access file allow this client now.
     fn allowed_ttl(&self) -> Ttl {
-        self.claim.ttls(&TtlBounds { default: self.max_ttl, longest: self.max_ttl }).longest
+        self.authorizer.ttls(&TtlBounds { default: self.max_ttl, longest: self.max_ttl }).longest
     }
 
     pub(super) fn adopt(
@@ -211,7 +213,7 @@ impl Session {
         let keep_for = asked.map(|(_, keep_for)| keep_for);
         let at = asked.map_or_else(|| self.coordinator.now(), |(asked, _)| asked.received);
         let asked = asked.map(|(asked, _)| self.begin_without_permit(Rpc::Release, asked));
-        let (sessions, claim) = (self.sessions.clone(), self.claim.clone());
+        let (sessions, authorizer) = (self.sessions.clone(), self.authorizer.clone());
         self.work.push(Box::pin(async move {
             let coordinator = &sessions.coordinator;
             let answer = match keep_for {
@@ -232,7 +234,7 @@ impl Session {
                     *released,
                     keep_for.unwrap_or_default(),
                     at,
-                    &claim,
+                    &authorizer,
                 );
             }
             CompletedOperation::Released { lease, asked, answer }
@@ -409,7 +411,7 @@ impl Session {
                     &id,
                     LeaseEvent::Adopted(&before),
                     self.coordinator.now(),
-                    &self.claim,
+                    &self.authorizer,
                 );
                 let kept = SessionLease {
                     id,
@@ -458,7 +460,7 @@ impl Session {
         match answer {
             Some(Ok(Ok(grant))) => {
                 let schedule = self.schedule(ttl, received, grant.started(), max_hold);
-                let grant = grant.with_observer(self.claim.clone());
+                let grant = grant.with_observer(self.authorizer.clone());
                 let (id, suspend_count, ack_basis) =
                     (grant.lock_id(), self.coordinator.suspend_count(), (seq, received));
                 let no_token = grant.token.as_ref().err().cloned().map(Box::new);

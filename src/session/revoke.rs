@@ -242,12 +242,12 @@ impl SessionManager {
         &self,
         revoked: &RevokeOutcome,
         revocation @ Revocation { name, reason, .. }: &Revocation,
-        claim: &CallerAuthorizer,
+        authorizer: &CallerAuthorizer,
     ) {
         let (RevokeOutcome::Ending(taken) | RevokeOutcome::Deleted(taken)) = revoked else {
             return;
         };
-        let by = claim
+        let by = authorizer
             .identity()
             .ok()
             .flatten()
@@ -256,7 +256,7 @@ impl SessionManager {
             (taken.lease.to_string(), taken.owner.as_ref().map_or("", OwnerLabel::as_str));
         let now = matches!(revoked, RevokeOutcome::Deleted(_));
         warn!(name = name.as_str(), lease, owner, %by, reason, now, "a lock was revoked");
-        claim.log_event(
+        authorizer.log_event(
             "revoked",
             [revocation.audit_fields(), vec![("lease", json!(lease)), ("owner", json!(owner))]]
                 .concat(),

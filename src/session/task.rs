@@ -32,7 +32,7 @@ impl Session {
         shared: Arc<SharedSessionState>,
         inbox: super::Inbox,
         caller: CallerResourceUsage,
-        claim: CallerAuthorizer,
+        authorizer: CallerAuthorizer,
         permit: Permit,
         max_ttl: Ttl,
     ) -> Self {
@@ -41,7 +41,7 @@ impl Session {
             sessions: sessions.clone(),
             coordinator: sessions.coordinator.clone(),
             caller,
-            claim,
+            authorizer,
             max_ttl,
             _permit: permit,
             shared,
@@ -224,7 +224,7 @@ impl Session {
     }
 
     fn identity(&self) -> Option<Arc<Identity>> {
-        self.claim.identity().ok().flatten()
+        self.authorizer.identity().ok().flatten()
     }
 
     pub(super) fn open_new(&mut self) {

@@ -245,14 +245,16 @@ fn tree_json(TreeHolder { name, holder }: &TreeHolder) -> JsonObject {
     JsonObject::new().text("name", name).merge(holder.as_ref().map(holder_json))
 }
 
-/// Formats the wait queue. `here` is the number of waiters at this proxy; `line` lists waiters from
+/// Formats the wait queue. `here` is the number of waiters at this proxy; `queue` lists waiters from
 /// all proxies.
-fn wait_queue_lines(here: u32, line: &[Waiter]) -> Vec<String> {
+fn wait_queue_lines(here: u32, queue: &[Waiter]) -> Vec<String> {
     let head = (here > 0).then(|| format!("clients waiting at this proxy: {here}"));
-    let more = line.len().saturating_sub(MAX_WAITERS_SHOWN);
+    let more = queue.len().saturating_sub(MAX_WAITERS_SHOWN);
     let more = (more > 0).then(|| format!("and {more} more waiters; see `redlockd waits`"));
-    let shown =
-        line.iter().take(MAX_WAITERS_SHOWN).map(|waiter| format!("waits: {}", waiter_text(waiter)));
+    let shown = queue
+        .iter()
+        .take(MAX_WAITERS_SHOWN)
+        .map(|waiter| format!("waits: {}", waiter_text(waiter)));
     head.into_iter().chain(shown).chain(more).map(|line| below(&line)).collect()
 }
 

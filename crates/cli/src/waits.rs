@@ -40,24 +40,24 @@ pub async fn run(args: WaitsArgs) -> Result<ExitCode, CliError> {
     let request = ListWaitsRequest { prefix: args.prefix, limit: args.limit };
     let response = OperatorServiceClient::new(channel).list_waits(request).await?.into_inner();
     if args.client.output == OutputFormat::Json {
-        let lines = response
+        let queues = response
             .lines
             .iter()
             .map(queue_json)
             .chain(response.deadlocks.iter().map(deadlock_json));
-        return output::objects(lines.map(Into::into))
+        return output::objects(queues.map(Into::into))
             .map(|_| ExitCode::DONE)
             .map_err(CliError::output);
     }
     let mut text: Vec<String> = response.deadlocks.iter().map(deadlock_text).collect();
     text.extend(response.lines.iter().map(queue_text));
-    let (waiters, lines) = (response.waiters, response.lines.len());
+    let (waiters, queues) = (response.waiters, response.lines.len());
     text.push(match waiters {
         0 => "nobody is waiting".to_owned(),
         _ => format!(
-            "{waiters} {} for {lines} {}",
+            "{waiters} {} for {queues} {}",
             if waiters == 1 { "client is waiting" } else { "clients are waiting" },
-            if lines == 1 { "lock" } else { "locks" }
+            if queues == 1 { "lock" } else { "locks" }
         ),
     });
     output::lines(&text.join("\n")).map_err(CliError::output)?;
@@ -85,19 +85,19 @@ pub(super) fn waiter_json(waiter: &Waiter) -> JsonObject {
         .field("holds", waiter.holds.as_slice())
 }
 
-fn queue_text(line: &WaitingLine) -> String {
-    let head = format!("{}: {} waiting", text::name(&line.name), line.waiters);
-    let more = (line.waiters as usize).saturating_sub(MAX_WAITERS_SHOWN);
-    let shown = line.first.iter().take(MAX_WAITERS_SHOWN).map(waiter_text);
+fn queue_text(queue: &WaitingLine) -> String {
+    let head = format!("{}: {} waiting", text::name(&queue.name), queue.waiters);
+    let more = (queue.waiters as usize).saturating_sub(MAX_WAITERS_SHOWN);
+    let shown = queue.first.iter().take(MAX_WAITERS_SHOWN).map(waiter_text);
     let more = (more > 0).then(|| format!("and {more} more"));
     shown.chain(more).fold(head, |text, line| text + "\n  " + &line)
 }
 
-fn queue_json(line: &WaitingLine) -> JsonObject {
+fn queue_json(queue: &WaitingLine) -> JsonObject {
     JsonObject::new()
-        .text("name", &line.name)
-        .field("waiters", line.waiters)
-        .list("first", line.first.iter().map(waiter_json))
+        .text("name", &queue.name)
+        .field("waiters", queue.waiters)
+        .list("first", queue.first.iter().map(waiter_json))
 }
 
 fn deadlock_text(deadlock: &Deadlock) -> String {

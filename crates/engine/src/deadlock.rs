@@ -91,14 +91,14 @@ type SearchPathEntry<'a> = (usize, Option<&'a HeldLease>);
 
 impl<'a> WaitForGraph<'a> {
     fn new(reports: &'a [WaitReport]) -> Self {
-        let lines = reports
+        let queues = reports
             .iter()
-            .flat_map(|report| report.lines.iter().map(|line| (&*report.proxy, line)));
+            .flat_map(|report| report.lines.iter().map(|queue| (&*report.proxy, queue)));
         let node =
             |proxy, waiter, wants| WaiterNode { proxy, waiter, wants, state: VisitState::New };
-        let nodes: Vec<WaiterNode<'a>> = lines
-            .flat_map(|(proxy, line)| {
-                line.first.iter().map(move |waiter| node(proxy, waiter, &line.name))
+        let nodes: Vec<WaiterNode<'a>> = queues
+            .flat_map(|(proxy, queue)| {
+                queue.first.iter().map(move |waiter| node(proxy, waiter, &queue.name))
             })
             // A semaphore waiter accepts any slot, so no single holder blocks it.
             .filter(|node| !node.waiter.holds.is_empty() && !node.waiter.any_slot)
@@ -185,7 +185,7 @@ mod tests {
     }
 
     /// Returns a queue with one waiter that holds `holds` and waits for `wants`.
-    fn line(number: u64, holds: &[u8], wants: u8) -> ReportedQueue {
+    fn queue(number: u64, holds: &[u8], wants: u8) -> ReportedQueue {
         let holds = holds
             .iter()
             .map(|held| HeldLease {
@@ -208,8 +208,8 @@ mod tests {
         ReportedQueue { name: name(wants), waiters: 1, first: vec![waiter] }
     }
 
-    fn report(lines: Vec<ReportedQueue>) -> WaitReport {
-        WaitReport { proxy: "p".to_owned(), lines }
+    fn report(queues: Vec<ReportedQueue>) -> WaitReport {
+        WaitReport { proxy: "p".to_owned(), lines: queues }
     }
 
     fn owners(cycles: &[DeadlockCycle]) -> Vec<Vec<&str>> {
@@ -222,8 +222,8 @@ mod tests {
     #[test]
     fn two_waiters_on_different_proxies_form_a_cycle() {
         let reports = [
-            report(vec![line(1, &[1], 2)]),
-            report(vec![line(2, &[2], 1), line(3, &[], 1), line(4, &[4], 1)]),
+            report(vec![queue(1, &[1], 2)]),
+            report(vec![queue(2, &[2], 1), queue(3, &[], 1), queue(4, &[4], 1)]),
         ];
         let found = find_cycles(&reports);
         assert_eq!(owners(&found), [["1", "2"]]);
@@ -240,11 +240,11 @@ mod tests {
             );
         }
         assert_eq!(
-            owners(&find_cycles(&[report(vec![line(1, &[1], 2), line(2, &[2], 3)])])),
+            owners(&find_cycles(&[report(vec![queue(1, &[1], 2), queue(2, &[2], 3)])])),
             Vec::<Vec<&str>>::new()
         );
         assert_eq!(
-            owners(&find_cycles(&[report(vec![line(1, &[1], 1)])])),
+            owners(&find_cycles(&[report(vec![queue(1, &[1], 1)])])),
             [["1"]],
             "a caller can wait for itself"
         );
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn compatible_shared_locks_and_semaphore_waits_form_no_cycle() {
-        let mut both = vec![line(1, &[1], 2), line(2, &[2], 1)];
+        let mut both = vec![queue(1, &[1], 2), queue(2, &[2], 1)];
         both[0].first[0].any_slot = true;
         assert_eq!(find_cycles(&[report(both.clone())]), []);
         (both[0].first[0].any_slot, both[0].first[0].mode) = (false, HoldMode::Shared);
@@ -265,14 +265,14 @@ mod tests {
     fn a_chain_of_100_000_waiters_is_searched_quickly() {
         let name = |number: u64| LockName::new(&number.to_string()).unwrap();
         let in_a_row = |number: u64| {
-            let mut line = line(number, &[0], 0);
-            (line.name, line.first[0].holds[0].name) = (name(number + 1), name(number));
-            line
+            let mut queue = queue(number, &[0], 0);
+            (queue.name, queue.first[0].holds[0].name) = (name(number + 1), name(number));
+            queue
         };
-        let mut lines: Vec<ReportedQueue> = (0..100_000).map(in_a_row).collect();
-        assert_eq!(find_cycles(&[report(lines.clone())]), []);
-        lines[99_999].name = name(0);
-        assert_eq!(find_cycles(&[report(lines)])[0].0.len(), 100_000);
+        let mut queues: Vec<ReportedQueue> = (0..100_000).map(in_a_row).collect();
+        assert_eq!(find_cycles(&[report(queues.clone())]), []);
+        queues[99_999].name = name(0);
+        assert_eq!(find_cycles(&[report(queues)])[0].0.len(), 100_000);
     }
 
     proptest! {
@@ -282,8 +282,8 @@ mod tests {
         fn a_cycle_is_found_exactly_when_a_waiter_is_stuck(waits in prop::collection::vec((0_u8..6, 0_u8..6), 0..6)) {
             // Each waiter holds a different lock.
             let waits: Vec<(u8, u8)> = waits.iter().enumerate().map(|(at, (_, wants))| (at as u8, *wants)).collect();
-            let lines = waits.iter().map(|(holds, wants)| line(u64::from(*holds) + 1, &[*holds], *wants)).collect();
-            let found = find_cycles(&[report(lines)]);
+            let queues = waits.iter().map(|(holds, wants)| queue(u64::from(*holds) + 1, &[*holds], *wants)).collect();
+            let found = find_cycles(&[report(queues)]);
             let mut left = waits;
             loop {
                 let held: Vec<u8> = left.iter().map(|(holds, _)| *holds).collect();

@@ -205,10 +205,10 @@ mod tests {
             // A subtree lock conflicts with every lock below it, and with an exclusive lock above
             // it.
             (LockKind::Tree, how) => {
-                is_below(other, one) || (how == LockKind::Alone && is_below(one, other))
+                is_below(other, one) || (how == LockKind::Exclusive && is_below(one, other))
             }
             (how, LockKind::Tree) => {
-                is_below(one, other) || (how == LockKind::Alone && is_below(other, one))
+                is_below(one, other) || (how == LockKind::Exclusive && is_below(other, one))
             }
             _ => false,
         }
@@ -216,7 +216,7 @@ mod tests {
 
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     enum LockKind {
-        Alone,
+        Exclusive,
         Shared,
         Tree,
     }
@@ -226,7 +226,7 @@ mod tests {
         let paths = ["//a", "//a/b", "//a/b/c", "//a/b/d", "//a/c", "//ab", "//a/b#1"];
         let all = || {
             paths.iter().flat_map(|path| {
-                [LockKind::Alone, LockKind::Shared, LockKind::Tree].map(|how| (*path, how))
+                [LockKind::Exclusive, LockKind::Shared, LockKind::Tree].map(|how| (*path, how))
             })
         };
         let of = |(path, how): (&str, LockKind)| {

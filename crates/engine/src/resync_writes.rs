@@ -383,13 +383,10 @@ mod tests {
         held
     }
 
-    fn apply_writes(
-        lessons: &mut ResyncState,
-        held: &SourceNodeLocks,
-    ) -> Vec<(Arc<str>, ResyncOp)> {
-        let mut next = lessons.next_writes(held, || "random".into());
+    fn apply_writes(state: &mut ResyncState, held: &SourceNodeLocks) -> Vec<(Arc<str>, ResyncOp)> {
+        let mut next = state.next_writes(held, || "random".into());
         next.sort_unstable_by_key(|(key, _)| key.clone());
-        lessons.record_applied(&next);
+        state.record_applied(&next);
         next
     }
 
@@ -405,9 +402,9 @@ mod tests {
         let (mut held, mut dropped, mut parts) = (0, Vec::new(), 0);
         for part in all.into_chunks(30) {
             parts += 1;
-            let lessons = found.take(part.names());
-            for (key, lesson) in lessons.next_writes(&part, || "random".into()) {
-                match lesson {
+            let state = found.take(part.names());
+            for (key, resync_op) in state.next_writes(&part, || "random".into()) {
+                match resync_op {
                     ResyncOp::Hold(..) => held += 1,
                     ResyncOp::Drop(_) => dropped.push(key),
                     shared => panic!("unexpected write to a shared lock: {shared:?}"),
@@ -420,12 +417,12 @@ mod tests {
 
     #[test]
     fn each_lock_gets_the_longest_expiry_of_its_sources() {
-        let lessons = apply_writes(
+        let writes = apply_writes(
             &mut ResyncState::new(HashSeed::default()),
             &held(&[("a", "1", 50), ("a", "1", 70), ("b", "2", 5)]),
         );
         assert_eq!(
-            lessons,
+            writes,
             [
                 ("a".into(), ResyncOp::Hold(lease("1"), 71)),
                 ("b".into(), ResyncOp::Hold(lease("2"), 6))
@@ -435,9 +432,9 @@ mod tests {
 
     #[test]
     fn a_later_read_replaces_and_removes_values() {
-        let mut lessons = ResyncState::new(HashSeed::default());
-        apply_writes(&mut lessons, &held(&[("a", "1", 50), ("b", "2", 50)]));
-        let next = apply_writes(&mut lessons, &held(&[("a", "3", 50)]));
+        let mut state = ResyncState::new(HashSeed::default());
+        apply_writes(&mut state, &held(&[("a", "1", 50), ("b", "2", 50)]));
+        let next = apply_writes(&mut state, &held(&[("a", "3", 50)]));
         assert_eq!(
             next,
             [
@@ -445,15 +442,15 @@ mod tests {
                 ("b".into(), ResyncOp::Drop(lease("2")))
             ]
         );
-        assert_eq!(apply_writes(&mut lessons, &held(&[("a", "3", 40)])), []);
+        assert_eq!(apply_writes(&mut state, &held(&[("a", "3", 40)])), []);
     }
 
     #[test]
     fn existing_values_stay_only_if_the_sources_store_them() {
-        let mut lessons = ResyncState::new(HashSeed::default());
-        lessons.record_existing("a".into(), &stored("1", 5));
-        lessons.record_existing("old".into(), &stored("2", 5_000));
-        let next = apply_writes(&mut lessons, &held(&[("a", "1", 50)]));
+        let mut state = ResyncState::new(HashSeed::default());
+        state.record_existing("a".into(), &stored("1", 5));
+        state.record_existing("old".into(), &stored("2", 5_000));
+        let next = apply_writes(&mut state, &held(&[("a", "1", 50)]));
         assert_eq!(
             next,
             [
@@ -467,58 +464,61 @@ mod tests {
     fn neither_of_two_conflicting_values_is_copied() {
         let mut two = held(&[("a", "loser", 50), ("a", "winner", 70), ("b", "2", 50)]);
         assert_eq!(two.disputed(), ["a".into()]);
-        let mut lessons = ResyncState::new(HashSeed::default());
-        let first = apply_writes(&mut lessons, &two);
+        let mut state = ResyncState::new(HashSeed::default());
+        let first = apply_writes(&mut state, &two);
         assert_eq!(first[0], ("a".into(), ResyncOp::Hold("blocked:random".into(), 71)));
-        assert_eq!(apply_writes(&mut lessons, &two), [], "the guard is written only once");
+        assert_eq!(apply_writes(&mut state, &two), [], "the guard is written only once");
         two.replace(&["a".into()], held(&[("a", "winner", 60)]));
         assert_eq!(
-            apply_writes(&mut lessons, &two),
+            apply_writes(&mut state, &two),
             [("a".into(), ResyncOp::Hold(lease("winner"), 61))]
         );
     }
 
     #[test]
     fn shared_holders_are_copied_unless_an_exclusive_lease_conflicts() {
-        let sharing = |by: &[(usize, &str)], alone: &[(usize, &str)]| {
+        let sharing = |by: &[(usize, &str)], exclusive: &[(usize, &str)]| {
             let mut held = SourceNodeLocks::new(4, Quorum::of(5).unwrap(), HashSeed::default());
             for (node, value) in by {
                 held.add(*node, "a".into(), &StoredLock { sharers: 2, ..stored(value, 50) }, 9_000);
             }
-            alone
+            exclusive
                 .iter()
                 .for_each(|(node, value)| held.add(*node, "a".into(), &stored(value, 50), 9_000));
             held
         };
-        let lessons = |lessons: &mut ResyncState, held| {
-            let mut taught: Vec<ResyncOp> =
-                apply_writes(lessons, &held).into_iter().map(|(_, lesson)| lesson).collect();
-            taught.sort_by_key(|lesson| {
+        let resync = |state: &mut ResyncState, held| {
+            let mut writes: Vec<ResyncOp> =
+                apply_writes(state, &held).into_iter().map(|(_, resync_op)| resync_op).collect();
+            writes.sort_by_key(|resync_op| {
                 format!(
-                    "{lesson:?}{}",
-                    matches!(lesson, ResyncOp::Share(text, _) if *text == lease("2"))
+                    "{resync_op:?}{}",
+                    matches!(resync_op, ResyncOp::Share(text, _) if *text == lease("2"))
                 )
             });
-            taught
+            writes
         };
         let (share, one) = (|text: &str| ResyncOp::Share(lease(text), 51), [(0, "1"), (1, "1")]);
-        let mut newcomer = ResyncState::new(HashSeed::default());
-        newcomer
+        let mut recovering = ResyncState::new(HashSeed::default());
+        recovering
             .record_existing("a".into(), &StoredLock { sharers: 1, ..stored("left behind", 50) });
         let both = [(0, "1"), (1, "1"), (1, "2"), (2, "2"), (3, "lost")];
         assert_eq!(
-            lessons(&mut newcomer, sharing(&both, &[])),
+            resync(&mut recovering, sharing(&both, &[])),
             [share("1"), share("2"), ResyncOp::Unshare(lease("left behind"))]
         );
-        assert_eq!(lessons(&mut newcomer, sharing(&both, &[(3, "late")])), []);
+        assert_eq!(resync(&mut recovering, sharing(&both, &[(3, "late")])), []);
         assert_eq!(
-            lessons(&mut newcomer, sharing(&one, &[])),
+            resync(&mut recovering, sharing(&one, &[])),
             [share("1"), ResyncOp::Unshare(lease("2"))]
         );
         let disputed = sharing(&one, &[(2, "3"), (3, "3")]);
         assert_eq!(disputed.disputed(), ["a".into()]);
-        assert_eq!(lessons(&mut newcomer, disputed), [ResyncOp::Hold("blocked:random".into(), 51)]);
-        assert_eq!(lessons(&mut newcomer, sharing(&one, &[])), [share("1")]);
+        assert_eq!(
+            resync(&mut recovering, disputed),
+            [ResyncOp::Hold("blocked:random".into(), 51)]
+        );
+        assert_eq!(resync(&mut recovering, sharing(&one, &[])), [share("1")]);
     }
 
     #[test]
@@ -530,11 +530,11 @@ mod tests {
             });
             held
         };
-        let mut lessons = ResyncState::new(HashSeed::default());
-        apply_writes(&mut lessons, &sharing(&["original"]));
-        assert_eq!(lessons.final_writes(&sharing(&["adopted"])), []);
+        let mut state = ResyncState::new(HashSeed::default());
+        apply_writes(&mut state, &sharing(&["original"]));
+        assert_eq!(state.final_writes(&sharing(&["adopted"])), []);
         assert_eq!(
-            lessons.final_writes(&sharing(&[])),
+            state.final_writes(&sharing(&[])),
             [("a".into(), ResyncOp::Unshare(lease("original")))]
         );
     }

@@ -413,13 +413,13 @@ impl<W, N> WaitQueue<W, N> {
 
     /// Returns the number of waiters at the front that may attempt the lock now.
     fn eligible_count(&self) -> usize {
-        let sharers = self
+        let shared_waiters = self
             .waiters
             .iter()
             .take(MAX_SHARED_BATCH)
             .take_while(|waiter| waiter.mode == HoldMode::Shared);
         // Most queues have no shared waiters, so check the head first.
-        if self.head_is_shared() { sharers.count() } else { self.waiters.len().min(1) }
+        if self.head_is_shared() { shared_waiters.count() } else { self.waiters.len().min(1) }
     }
 }
 

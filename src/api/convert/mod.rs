@@ -40,7 +40,7 @@ const MAX_PAGE_SIZE: usize = 1_000;
 /// Validates an `Acquire` request and converts it to an [`AcquireSpec`].
 pub fn acquire(
     message: proto::AcquireRequest,
-    about: Arc<CallerInfo>,
+    caller_info: Arc<CallerInfo>,
     bounds: &TtlBounds,
     received: Instant,
     deadline: Option<Instant>,
@@ -68,7 +68,7 @@ pub fn acquire(
         token_required: token_required(message.token)?,
         request,
         min_validity_ms: min_validity(message.min_validity, ttl)?,
-        about,
+        about: caller_info,
         received,
         deadline,
         trace: Trace::default(),

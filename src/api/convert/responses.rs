@@ -62,16 +62,16 @@ pub fn granted(grant: &Grant, validity: Validity, served_for: Duration) -> proto
 pub fn contended(
     owner: Option<OwnerLabel>,
     retry_after: Duration,
-    sharers: u32,
-    line: QueuePosition,
+    shared_holders: u32,
+    position: QueuePosition,
     name: Option<&LockName>,
 ) -> proto::Contended {
     proto::Contended {
         owner: label(owner.as_ref()),
         retry_after: Some(proto_duration(retry_after)),
-        place_in_line: saturating_u32(line.before),
-        expected_wait: line.expected.map(proto_duration),
-        holders: sharers,
+        place_in_line: saturating_u32(position.before),
+        expected_wait: position.expected.map(proto_duration),
+        holders: shared_holders,
         name: name.map(|name| name.as_str().to_owned()).unwrap_or_default(),
         ..proto::Contended::default()
     }
@@ -139,7 +139,7 @@ pub fn holding(
     holding: LockStatus,
     around: &RelatedPathLocks,
     waiters: usize,
-    line: Vec<proto::Waiter>,
+    queue: Vec<proto::Waiter>,
 ) -> proto::GetResponse {
     use proto::get_response::State;
     let state = holding
@@ -157,7 +157,7 @@ pub fn holding(
         state: Some(state),
         votes,
         waiters: saturating_u32(waiters),
-        line,
+        line: queue,
         holders,
         leases_below: around.below,
         tree,
@@ -173,7 +173,7 @@ pub fn holders(
     holders: &[(u32, HolderInfo)],
     slots: u32,
     waiters: usize,
-    line: Vec<proto::Waiter>,
+    queue: Vec<proto::Waiter>,
 ) -> proto::GetResponse {
     use proto::get_response::State;
     let first = holders
@@ -186,7 +186,7 @@ pub fn holders(
     proto::GetResponse {
         state: Some(state),
         waiters: saturating_u32(waiters),
-        line,
+        line: queue,
         holders,
         ..proto::GetResponse::default()
     }

@@ -49,9 +49,9 @@ impl From<ApiError> for Status {
             ApiErrorDetail::Field(InvalidField { field, problem }) => {
                 details.add_bad_request_violation(field, problem);
             }
-            ApiErrorDetail::Facts(reason, facts) => {
-                let facts = facts.into_iter().map(|(key, fact)| (key.to_owned(), fact));
-                details.set_error_info(reason, DOMAIN, facts.collect::<HashMap<_, _>>());
+            ApiErrorDetail::Facts(reason, fields) => {
+                let fields = fields.into_iter().map(|(key, value)| (key.to_owned(), value));
+                details.set_error_info(reason, DOMAIN, fields.collect::<HashMap<_, _>>());
             }
             ApiErrorDetail::Nodes(reason, diagnostics) => {
                 let said = |NodeDiagnostic { node, said }: NodeDiagnostic| (node.to_string(), said);

@@ -118,10 +118,10 @@ pub(super) fn shell_quote(word: &str) -> Cow<'_, str> {
     }
     let mut quoted = "$'".to_owned();
     for character in word.chars() {
-        let alone = character.to_string();
+        let single = character.to_string();
         match character {
             '\'' | '\\' => quoted.extend(['\\', character]),
-            _ if text::visible(&alone) == alone => quoted.push(character),
+            _ if text::visible(&single) == single => quoted.push(character),
             // Writing to a `String` cannot fail.
             _ => drop(write!(quoted, "\\U{:08x}", u32::from(character))),
         }

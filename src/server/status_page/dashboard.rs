@@ -59,7 +59,7 @@ pub(super) fn render(
     current_problems(page, &waits.deadlocks, &overview.at_risk);
     wait_queues::stuck(page, stuck);
     page.tag("div", &[("class", &"sides")], |sides| {
-        sides.tag("section", &[], |section| wait_queues::lines(section, waits));
+        sides.tag("section", &[], |section| wait_queues::queue_table(section, waits));
         sides.tag("section", &[], |section| locks(section, overview));
         sides.tag("section", &[], |section| owners(section, &overview.owners));
     });

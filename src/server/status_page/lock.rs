@@ -60,7 +60,7 @@ pub(super) fn render(
         }
         _ => page.leaf("p", &[], "This lock is not held."),
     }
-    wait_queues::line(page, &lock.line, lock.total_waiters);
+    wait_queues::waiter_table(page, &lock.line, lock.total_waiters);
     if let Some(prefix_matches) =
         prefix_matches.filter(|prefix_matches| !prefix_matches.first.is_empty())
     {
@@ -116,29 +116,32 @@ fn lease_details(
     typical_hold: Option<Duration>,
 ) {
     page.tag("dl", &[], |list| {
-        let mut fact = |what: &str, text: String| {
+        let mut field = |what: &str, text: String| {
             if !text.is_empty() {
                 list.leaf("dt", &[], what);
                 list.leaf("dd", &[], text::visible(&text));
             }
         };
-        fact("Reason", holder.reason.clone());
-        fact("Identity", holder.identity.clone());
-        fact("Lease", holder.hold_left.map(|_| lease_state(holder).to_owned()).unwrap_or_default());
-        fact("Last renewed", last_renewed(holder));
-        fact(
+        field("Reason", holder.reason.clone());
+        field("Identity", holder.identity.clone());
+        field(
+            "Lease",
+            holder.hold_left.map(|_| lease_state(holder).to_owned()).unwrap_or_default(),
+        );
+        field("Last renewed", last_renewed(holder));
+        field(
             "Typical hold time",
             typical_hold
                 .map(|typical_hold| format!("about {}", format_duration(typical_hold)))
                 .unwrap_or_default(),
         );
-        fact("Client address", holder.peer.clone());
-        fact("Proxy", holder.proxy.clone());
-        fact(
+        field("Client address", holder.peer.clone());
+        field("Proxy", holder.proxy.clone());
+        field(
             "Fencing token",
             holder.fencing_token.map(|token| token.to_string()).unwrap_or_default(),
         );
-        fact("Lease ID", holder.lease.clone());
+        field("Lease ID", holder.lease.clone());
     });
     if lock.holders.len() > 1 {
         page.tag("table", &[], |table| {

@@ -323,11 +323,11 @@ impl PageRequest {
 
     async fn slow_queues<'a>(&self, waits: &'a ListWaitsResponse) -> Vec<SlowQueue<'a>> {
         let asked =
-            wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES).map(|line| async move {
+            wait_queues::long(waits).into_iter().take(MAX_SLOW_QUEUES).map(|queue| async move {
                 SlowQueue {
-                    line,
-                    holder: self.holder(&line.name).await,
-                    typical_hold: events::typical_hold_time(&self.history(&line.name).await),
+                    queue,
+                    holder: self.holder(&queue.name).await,
+                    typical_hold: events::typical_hold_time(&self.history(&queue.name).await),
                 }
             });
         join_all(asked).await.into_iter().filter(SlowQueue::needs_attention).collect()

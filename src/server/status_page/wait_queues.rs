@@ -26,7 +26,7 @@ const SLOW_HOLD_FACTOR: u32 = 5;
 /// A wait queue whose first waiter has waited for a long time, with details of the contended lock.
 pub(super) struct SlowQueue<'a> {
     /// The wait queue.
-    pub line: &'a WaitingLine,
+    pub queue: &'a WaitingLine,
     /// The lock's current holder, or `None` if the lock is free or the lookup failed.
     pub holder: Option<Holder>,
     /// The lock's median hold time, or `None` if too few releases are recorded.
@@ -41,22 +41,22 @@ impl SlowQueue<'_> {
     pub(super) fn needs_attention(&self) -> bool {
         let held_for =
             self.holder.as_ref().and_then(|holder| from_proto(holder.held_for)).unwrap_or_default();
-        waited(self.line) >= ALWAYS_REPORTED_WAIT
+        waited(self.queue) >= ALWAYS_REPORTED_WAIT
             || self.typical_hold.is_some_and(|rule| held_for >= SLOW_HOLD_FACTOR * rule)
     }
 }
 
 /// Returns how long the first waiter in the queue has waited.
-fn waited(line: &WaitingLine) -> Duration {
-    line.first.first().and_then(|first| from_proto(first.waited)).unwrap_or_default()
+fn waited(queue: &WaitingLine) -> Duration {
+    queue.first.first().and_then(|first| from_proto(first.waited)).unwrap_or_default()
 }
 
 /// Returns the queues whose first waiter has waited for at least `MIN_REPORTED_WAIT`, longest wait
 /// first.
 pub(super) fn long(waits: &ListWaitsResponse) -> Vec<&WaitingLine> {
     let mut long: Vec<&WaitingLine> =
-        waits.lines.iter().filter(|line| waited(line) >= MIN_REPORTED_WAIT).collect();
-    long.sort_by_key(|line| std::cmp::Reverse(waited(line)));
+        waits.lines.iter().filter(|queue| waited(queue) >= MIN_REPORTED_WAIT).collect();
+    long.sort_by_key(|queue| std::cmp::Reverse(waited(queue)));
     long
 }
 
@@ -70,8 +70,8 @@ pub(super) fn with_total_waiters(
         lock.waiters = waits
             .lines
             .iter()
-            .find(|line| line.name == lock.name)
-            .map_or(lock.waiters, |line| line.waiters);
+            .find(|queue| queue.name == lock.name)
+            .map_or(lock.waiters, |queue| queue.waiters);
     }
     overview
 }
@@ -106,27 +106,27 @@ pub(super) fn render_deadlock(page: &mut HtmlBuilder, deadlock: &Deadlock) {
 }
 
 /// Renders the table of slow queues, each with the lock's holder if known.
-pub(super) fn stuck(page: &mut HtmlBuilder, lines: &[SlowQueue<'_>]) {
-    if lines.is_empty() {
+pub(super) fn stuck(page: &mut HtmlBuilder, queues: &[SlowQueue<'_>]) {
+    if queues.is_empty() {
         return;
     }
     page.leaf("h2", &[], "Long waits");
     page.tag("table", &[], |table| {
         heads(table, &["Lock", "#Longest wait"]);
         table.tag("tbody", &[], |body| {
-            lines.iter().for_each(|queue| body.tag("tr", &[], |row| slow_queue_row(row, queue)))
+            queues.iter().for_each(|queue| body.tag("tr", &[], |row| slow_queue_row(row, queue)))
         });
     });
 }
 
 fn slow_queue_row(
     row: &mut HtmlBuilder,
-    SlowQueue { line, holder, typical_hold: rule }: &SlowQueue<'_>,
+    SlowQueue { queue, holder, typical_hold: rule }: &SlowQueue<'_>,
 ) {
     row.tag("td", &[], |cell| {
-        lock(cell, &line.name);
+        lock(cell, &queue.name);
         cell.tag("small", &[], |small| {
-            small.text(format!("{} waiting. ", count(line.waiters.into(), "client")));
+            small.text(format!("{} waiting. ", count(queue.waiters.into(), "client")));
             let Some(holder) = holder else { return };
             small.text("Held by ");
             owner(small, &holder.owner);
@@ -147,11 +147,11 @@ fn slow_queue_row(
             }
         });
     });
-    number_cell(row, format_proto_duration(line.first.first().and_then(|first| first.waited)));
+    number_cell(row, format_proto_duration(queue.first.first().and_then(|first| first.waited)));
 }
 
 /// Renders the table of the longest wait queues.
-pub(super) fn lines(section: &mut HtmlBuilder, waits: &ListWaitsResponse) {
+pub(super) fn queue_table(section: &mut HtmlBuilder, waits: &ListWaitsResponse) {
     section.leaf("h2", &[("id", &"waits")], "Longest wait queues");
     if waits.lines.is_empty() {
         return section.leaf("p", &[("class", &"soft")], "No clients are waiting.");
@@ -164,13 +164,13 @@ pub(super) fn lines(section: &mut HtmlBuilder, waits: &ListWaitsResponse) {
     section.tag("table", &[], |table| {
         heads(table, &["Lock", "#Waiters", "#Longest wait"]);
         table.tag("tbody", &[], |body| {
-            for line in waits.lines.iter().take(MAX_TABLE_ROWS) {
+            for queue in waits.lines.iter().take(MAX_TABLE_ROWS) {
                 body.tag("tr", &[], |row| {
-                    row.tag("td", &[], |cell| lock(cell, &line.name));
-                    number_cell(row, line.waiters);
+                    row.tag("td", &[], |cell| lock(cell, &queue.name));
+                    number_cell(row, queue.waiters);
                     number_cell(
                         row,
-                        format_proto_duration(line.first.first().and_then(|first| first.waited)),
+                        format_proto_duration(queue.first.first().and_then(|first| first.waited)),
                     );
                 });
             }
@@ -179,15 +179,15 @@ pub(super) fn lines(section: &mut HtmlBuilder, waits: &ListWaitsResponse) {
 }
 
 /// Renders the waiters of one lock in queue order. `waiters` is their number at all proxies.
-pub(super) fn line(page: &mut HtmlBuilder, line: &[Waiter], waiters: u32) {
-    if line.is_empty() {
+pub(super) fn waiter_table(page: &mut HtmlBuilder, queue: &[Waiter], waiters: u32) {
+    if queue.is_empty() {
         return;
     }
     page.leaf("h2", &[], "Wait queue");
     page.tag("table", &[], |table| {
         heads(table, &["Waiter", "#Waited", "#Times out in"]);
         table.tag("tbody", &[], |body| {
-            for waiter in line {
+            for waiter in queue {
                 body.tag("tr", &[], |row| {
                     row.tag("td", &[], |cell| {
                         owner(cell, &waiter.owner);
@@ -199,7 +199,7 @@ pub(super) fn line(page: &mut HtmlBuilder, line: &[Waiter], waiters: u32) {
             }
         });
     });
-    if let Some(more) = waiters.checked_sub(line.len() as u32).filter(|more| *more > 0) {
+    if let Some(more) = waiters.checked_sub(queue.len() as u32).filter(|more| *more > 0) {
         page.leaf("p", &[("class", &"soft")], format!("And {more} more."));
     }
 }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     fn waits() -> ListWaitsResponse {
-        let line = |name: &str, seconds| WaitingLine {
+        let queue = |name: &str, seconds| WaitingLine {
             name: name.to_owned(),
             waiters: 40,
             first: vec![waiter(seconds)],
@@ -231,9 +231,9 @@ mod tests {
         };
         ListWaitsResponse {
             lines: vec![
-                line("<i>short</i>", 9),
-                line("<i>long</i>", 11),
-                line("<i>longer</i>", 600),
+                queue("<i>short</i>", 9),
+                queue("<i>long</i>", 11),
+                queue("<i>longer</i>", 600),
             ],
             deadlocks: vec![Deadlock { members: vec![member.clone(), member] }],
             waiters: 120,
@@ -246,7 +246,7 @@ mod tests {
         let waits = waits();
         let long = long(&waits);
         assert_eq!(
-            long.iter().map(|line| line.name.as_str()).collect::<Vec<_>>(),
+            long.iter().map(|queue| queue.name.as_str()).collect::<Vec<_>>(),
             ["<i>longer</i>", "<i>long</i>"]
         );
         let holder = Holder {
@@ -259,13 +259,13 @@ mod tests {
         stuck(
             &mut page,
             &[
-                SlowQueue { line: long[0], holder: Some(holder), typical_hold: rule },
-                SlowQueue { line: long[1], holder: None, typical_hold: None },
+                SlowQueue { queue: long[0], holder: Some(holder), typical_hold: rule },
+                SlowQueue { queue: long[1], holder: None, typical_hold: None },
             ],
         );
-        lines(&mut page, &waits);
+        queue_table(&mut page, &waits);
         waits.deadlocks.iter().for_each(|deadlock| render_deadlock(&mut page, deadlock));
-        line(&mut page, &[waiter(5)], 3);
+        waiter_table(&mut page, &[waiter(5)], 3);
         let page = page.finish();
         for text in [
             "Held by",
@@ -285,13 +285,13 @@ mod tests {
     #[test]
     fn queue_needs_attention_after_a_minute_or_an_unusually_long_hold() {
         let waits = waits();
-        let is_trouble = |line: usize, held: u64, rule: Option<u64>| {
+        let is_trouble = |queue: usize, held: u64, rule: Option<u64>| {
             let holder = Holder {
                 held_for: Some(proto_duration(Duration::from_secs(held))),
                 ..Holder::default()
             };
             SlowQueue {
-                line: long(&waits)[line],
+                queue: long(&waits)[queue],
                 holder: Some(holder),
                 typical_hold: rule.map(Duration::from_secs),
             }

@@ -46,7 +46,9 @@ impl JsonEncodedFields {
 }
 
 impl From<AuditFields> for JsonEncodedFields {
-    fn from(facts: AuditFields) -> Self {
-        facts.into_iter().fold(Self::default(), |fields, (name, value)| fields.value(name, value))
+    fn from(named_values: AuditFields) -> Self {
+        named_values
+            .into_iter()
+            .fold(Self::default(), |fields, (name, value)| fields.value(name, value))
     }
 }

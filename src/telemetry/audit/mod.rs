@@ -235,9 +235,9 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         audit.reopen_if_rotated();
         audit.log_confirmed("three", Vec::new()).await.unwrap();
-        let told = lines(&path, 2);
+        let logged = lines(&path, 2);
         // The gap entry can come before or after the next entry.
-        let mut what: Vec<(&str, Option<u64>)> = told
+        let mut what: Vec<(&str, Option<u64>)> = logged
             .iter()
             .map(|line| (line["event"].as_str().unwrap(), line["count"].as_u64()))
             .collect();

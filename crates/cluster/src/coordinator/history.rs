@@ -304,9 +304,9 @@ impl Coordinator {
         seen: Instant,
         ends: Instant,
         handovers: u32,
-        about: Option<Arc<CallerInfo>>,
+        caller_info: Option<Arc<CallerInfo>>,
     ) {
-        let before = self.lease_cache.insert(id, seen, ends, handovers, about);
+        let before = self.lease_cache.insert(id, seen, ends, handovers, caller_info);
         // A replaced lease that had time left must have been released through another proxy.
         before
             .into_iter()

@@ -164,15 +164,15 @@ impl Coordinator {
             (self.env.now(), Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum()))));
         let key = self.key(name);
         self.broadcast(&fan_out, started, Op::Look { keys: lua_scripts::pack([&key]), key });
-        let Some(sharers) = fan_out.answer().await else {
+        let Some(holders) = fan_out.answer().await else {
             return Err(self.no_quorum_for("too few nodes returned the holders of the shared lock"));
         };
-        let count = u32::try_from(sharers.len()).unwrap_or(u32::MAX);
+        let count = u32::try_from(holders.len()).unwrap_or(u32::MAX);
         let held = |(value, left_ms): (Arc<[u8]>, u64)| {
             (self.holder_info(name, &value, Some(left_ms), count, started), value)
         };
         Ok((
-            sharers.into_iter().map(held).collect(),
+            holders.into_iter().map(held).collect(),
             fan_out.with(|state| state.round.has_confirmed_holder()),
         ))
     }

@@ -53,7 +53,7 @@ struct CachedLease {
     granted_at: SystemTime,
     /// Caller details that have not been written to the nodes yet. Set only for leases that this
     /// proxy granted.
-    about: Option<Arc<CallerInfo>>,
+    caller_info: Option<Arc<CallerInfo>>,
 }
 
 /// A cached lease that expired or was replaced without a release through this proxy.
@@ -106,15 +106,22 @@ impl LeaseCache {
         seen: Instant,
         ends: Instant,
         handovers: u32,
-        about: Option<Arc<CallerInfo>>,
+        caller_info: Option<Arc<CallerInfo>>,
     ) -> Option<EndedLease> {
         let mut entries = self.entries();
         // A client can forge the token in its lock ID, so prefer the cached token.
         let granted =
             entries.peek(&id.name).filter(|entry| entry.value == id.value).map(|entry| entry.token);
         let (value, token) = (id.value.clone(), granted.unwrap_or(id.token));
-        let entry =
-            CachedLease { value, token, ends, seen, handovers, granted_at: id.granted_at, about };
+        let entry = CachedLease {
+            value,
+            token,
+            ends,
+            seen,
+            handovers,
+            granted_at: id.granted_at,
+            caller_info,
+        };
         let before = entries.put(id.name.clone(), entry).filter(|before| before.value != id.value);
         before.map(|before| before.into_ended(id.name.clone()))
     }
@@ -130,9 +137,9 @@ impl LeaseCache {
         let mut entries = self.entries();
         let old = entries
             .iter_mut()
-            .filter(|(_, entry)| entry.about.is_some() && now - entry.seen >= METADATA_DELAY);
+            .filter(|(_, entry)| entry.caller_info.is_some() && now - entry.seen >= METADATA_DELAY);
         let take_pending = |(name, entry): (&LockName, &mut CachedLease)| {
-            let (value, about) = (entry.value.clone(), entry.about.take()?);
+            let (value, caller_info) = (entry.value.clone(), entry.caller_info.take()?);
             let id = LockId {
                 name: name.clone(),
                 mode: HoldMode::Alone,
@@ -141,7 +148,7 @@ impl LeaseCache {
                 granted_at: entry.granted_at,
                 bundle: None,
             };
-            Some((id, about, entry.ends.saturating_duration_since(now)))
+            Some((id, caller_info, entry.ends.saturating_duration_since(now)))
         };
         old.filter_map(take_pending).collect()
     }

@@ -64,8 +64,8 @@ impl Coordinator {
 
     /// Writes the metadata of leases that have reached one second of age. Called periodically.
     pub(super) fn publish_pending_metadata(&self) {
-        for (id, about, ttl) in self.lease_cache.take_unpublished(self.env.now()) {
-            self.write_metadata(&id, &about, ttl, None);
+        for (id, caller_info, ttl) in self.lease_cache.take_unpublished(self.env.now()) {
+            self.write_metadata(&id, &caller_info, ttl, None);
         }
     }
 
@@ -76,16 +76,16 @@ impl Coordinator {
         id: &LockId,
         (started, ttl): (Instant, Ttl),
         handovers: u32,
-        about: &Arc<CallerInfo>,
+        caller_info: &Arc<CallerInfo>,
     ) {
-        let has_reason = !about.reason.is_empty();
+        let has_reason = !caller_info.reason.is_empty();
         // Cache exclusive leases only: a cache entry implies that its holder excludes all others.
         if id.mode == HoldMode::Alone {
-            let unpublished = (!has_reason).then(|| about.clone());
+            let unpublished = (!has_reason).then(|| caller_info.clone());
             self.cache_lease(id, started, started + ttl.as_duration(), handovers, unpublished);
         }
         if has_reason {
-            self.write_metadata(id, about, ttl.as_duration(), None);
+            self.write_metadata(id, caller_info, ttl.as_duration(), None);
         }
     }
 
@@ -117,7 +117,7 @@ impl Coordinator {
     pub(super) fn write_metadata(
         &self,
         id: &LockId,
-        about: &CallerInfo,
+        caller_info: &CallerInfo,
         ttl: Duration,
         before: Option<&LockValue>,
     ) {
@@ -125,8 +125,8 @@ impl Coordinator {
         let metadata = LeaseMetadata {
             since_ms: u64::try_from(since.as_millis()).unwrap_or_default(),
             proxy: self.name().to_owned(),
-            peer: about.peer.clone(),
-            reason: about.reason.clone(),
+            peer: caller_info.peer.clone(),
+            reason: caller_info.reason.clone(),
         };
         let key_of = |value: &LockValue| metadata_key(lease_id(value.as_str().as_bytes()));
         let ms = u64::try_from(LeaseMetadata::key_ttl(ttl).as_millis()).unwrap_or(u64::MAX);

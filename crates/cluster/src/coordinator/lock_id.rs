@@ -34,7 +34,7 @@ const fn version_and_tag(mode: HoldMode) -> (&'static str, u8) {
 }
 
 /// The tag byte that identifies a multi-key lease in an encoded lock ID.
-const BUNDLE_TAG: u8 = 3;
+const MULTI_KEY_TAG: u8 = 3;
 
 /// One key of a multi-key lease.
 #[derive(Clone, PartialEq, Eq)]
@@ -186,7 +186,7 @@ impl LockId {
         let granted_ms = self.granted_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let mut bytes = Vec::with_capacity(23 + name.len() + value.len());
         let (version, mode) =
-            if self.bundle.is_some() { ("2", BUNDLE_TAG) } else { version_and_tag(self.mode) };
+            if self.bundle.is_some() { ("2", MULTI_KEY_TAG) } else { version_and_tag(self.mode) };
         bytes.push(mode);
         bytes.extend(u64::try_from(granted_ms).unwrap_or_default().to_be_bytes());
         bytes.extend(self.token.map_or(0, Token::get).to_be_bytes());
@@ -242,7 +242,7 @@ impl LockId {
             UNIX_EPOCH.checked_add(Duration::from_millis(u64::from_be_bytes(*granted_ms)))?;
         (token < Token::LIMIT).then_some(())?;
         let token = Token::new(token);
-        if (mode, *first) == (HoldMode::Shared, BUNDLE_TAG) {
+        if (mode, *first) == (HoldMode::Shared, MULTI_KEY_TAG) {
             let (main, keys) = MultiKeyLeaseKeys::read(rest)?;
             let HeldKey { name, mode, value } = keys.0.get(main)?.clone();
             // Encoding finds the first requested key by name, so no earlier key may have that name.
@@ -351,7 +351,7 @@ mod tests {
         }
     }
 
-    fn bundle(names: &[&str], main: usize, owner: &str) -> LockId {
+    fn multi_key_id(names: &[&str], main: usize, owner: &str) -> LockId {
         let key = |(nonce, name): (u128, &&str)| HeldKey {
             name: LockName::parse_stored(name).unwrap(),
             mode: if name.starts_with("redlockd:") { HoldMode::Shared } else { HoldMode::Alone },
@@ -365,7 +365,7 @@ mod tests {
     #[test]
     fn multi_key_ids_round_trip_and_use_format_2() {
         for (main, owner) in [(0, ""), (1, "ann")] {
-            let id = bundle(&["//a/b", "c", "redlockd:tree://a"], main, owner);
+            let id = multi_key_id(&["//a/b", "c", "redlockd:tree://a"], main, owner);
             let text = id.encode();
             assert!(text.starts_with("rl2_") && LockId::decode(&text) == Ok(id.clone()));
             assert_eq!(id.names().map(LockName::as_str).collect::<Vec<_>>(), ["//a/b", "c"]);
@@ -383,7 +383,7 @@ mod tests {
         let names: Vec<String> = (0..32).map(|n| format!("{n:02}{}", &longest[2..])).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         assert!(
-            bundle(&names, 0, &"o".repeat(128)).encode().len() < 64 * 1024,
+            multi_key_id(&names, 0, &"o".repeat(128)).encode().len() < 64 * 1024,
             "the longest lock ID must fit in a request"
         );
     }
@@ -404,12 +404,12 @@ mod tests {
         let head = "0123456789abcdef0123456789abcdef.1.1.";
         let value = LockValue::parse(&format!("{head}{:032x}", 7)).unwrap();
         let exclusive = LockId { value: value.clone(), ..id("a", 2) };
-        let bundles = (0..3).map(|position| {
-            let mut id = bundle(&["//a/b", "c", "redlockd:tree://a"], 0, "");
+        let multi_key_ids = (0..3).map(|position| {
+            let mut id = multi_key_id(&["//a/b", "c", "redlockd:tree://a"], 0, "");
             id.bundle.as_mut().unwrap().0[position].value = value.clone();
             id
         });
-        for id in [exclusive.shared(), exclusive].into_iter().chain(bundles) {
+        for id in [exclusive.shared(), exclusive].into_iter().chain(multi_key_ids) {
             assert!(
                 LockId::decode(&edited(&id, head, "0123456789abcdef0000000000000001.0.0.")).is_ok()
             );
@@ -429,7 +429,7 @@ mod tests {
 
     #[test]
     fn multi_key_ids_that_encoding_would_change_are_rejected() {
-        let mut id = bundle(&["first", "other"], 1, "");
+        let mut id = multi_key_id(&["first", "other"], 1, "");
         id.bundle.as_mut().unwrap().0[0].value = LockValue::with_head(7, None, None);
         assert!(LockId::decode(&id.encode()).is_ok());
         for (from, to) in [(".0.0.", ";0.0."), ("first", "other")] {
@@ -438,13 +438,13 @@ mod tests {
     }
 
     #[test]
-    fn a_bundle_cannot_hide_a_key_from_the_permission_check() {
-        let mut mixed_modes = bundle(&["allowed", "forbidden"], 0, "");
+    fn a_multi_key_id_cannot_hide_a_key_from_the_permission_check() {
+        let mut mixed_modes = multi_key_id(&["allowed", "forbidden"], 0, "");
         mixed_modes.bundle.as_mut().unwrap().0[0].mode = HoldMode::Shared;
         for id in [
             mixed_modes,
-            bundle(&["//a/b", "redlockd:tree://a"], 1, ""),
-            bundle(&["//ab", "redlockd:tree://a"], 0, ""),
+            multi_key_id(&["//a/b", "redlockd:tree://a"], 1, ""),
+            multi_key_id(&["//ab", "redlockd:tree://a"], 0, ""),
         ] {
             assert_eq!(LockId::decode(&id.encode()), Err(LockIdError::Damaged));
         }

@@ -33,7 +33,7 @@ struct HoldGrant {
     /// The group that serves the lock, followed by the destination group of a migration.
     groups: Vec<Arc<Coordinator>>,
     hold_for: Duration,
-    about: Arc<CallerInfo>,
+    caller_info: Arc<CallerInfo>,
     is_delivered: AtomicBool,
 }
 
@@ -73,10 +73,15 @@ impl GrantedLocks for HoldGrant {
         serving.describe_last_event(
             &id.name,
             &id.value,
-            serving.hold_terms(self.hold_for, &self.about.peer, &self.about.reason),
+            serving.hold_terms(self.hold_for, &self.caller_info.peer, &self.caller_info.reason),
         );
         for group in &self.groups {
-            group.write_metadata(&id, &self.about, self.hold_for.min(ACTIVE_METADATA_TTL), None);
+            group.write_metadata(
+                &id,
+                &self.caller_info,
+                self.hold_for.min(ACTIVE_METADATA_TTL),
+                None,
+            );
             group.hold_hints.insert(&id.name);
             group.hold_changes.fetch_add(1, Ordering::Relaxed);
         }
@@ -99,7 +104,7 @@ pub(crate) async fn extend(
         lease,
         groups,
         hold_for,
-        about: spec.caller.clone(),
+        caller_info: spec.caller.clone(),
         is_delivered: false.into(),
     };
     for group in hold.groups.iter().take(if mutant!("hold-skips-the-destination") { 1 } else { 2 })

@@ -56,14 +56,17 @@ impl Coordinator {
     /// Called periodically.
     pub(super) fn update_wait_reports(self: &Arc<Self>) {
         let now = self.env.now();
-        let (lines, may_deadlock) = self.wait_queues.long_waits(now, self.wall_ms());
+        let (queues, may_deadlock) = self.wait_queues.long_waits(now, self.wall_ms());
         let mut published_at = self.waits.published_at.lock();
         let is_due = published_at.is_none_or(|at| may_deadlock || now - at >= REPORT_INTERVAL);
         // When the last waiter leaves, publish one empty report instead of deleting the key. A node
         // that missed a deletion would keep serving the old report.
-        if (lines.is_empty() && published_at.take().is_some()) || (!lines.is_empty() && is_due) {
-            *published_at = (!lines.is_empty()).then_some(now);
-            self.publish_report(WaitReport { proxy: self.name().to_owned(), lines }.write(), now);
+        if (queues.is_empty() && published_at.take().is_some()) || (!queues.is_empty() && is_due) {
+            *published_at = (!queues.is_empty()).then_some(now);
+            self.publish_report(
+                WaitReport { proxy: self.name().to_owned(), lines: queues }.write(),
+                now,
+            );
         }
         if !may_deadlock {
             self.metrics.deadlocks(0);
@@ -114,8 +117,8 @@ impl Coordinator {
         {
             return reports.clone();
         }
-        let lines = self.wait_queues.all_waits(self.env.now(), self.wall_ms());
-        let here = WaitReport { proxy: self.name().to_owned(), lines };
+        let queues = self.wait_queues.all_waits(self.env.now(), self.wall_ms());
+        let here = WaitReport { proxy: self.name().to_owned(), lines: queues };
         let reports: Arc<[WaitReport]> =
             std::iter::once(here).chain(self.read_other_reports().await).collect();
         *cached = Some((self.env.now(), reports.clone()));

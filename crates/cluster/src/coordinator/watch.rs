@@ -205,15 +205,17 @@ impl WatchState {
             OwnerLabel::new(notification.owner).ok().flatten(),
             Duration::from_millis(notification.ms),
         );
-        let (alone, shared) =
+        let (exclusive, shared) =
             ((name.clone(), None), (name.clone(), Some(Arc::from(notification.lease))));
         match notification.what {
             LockEventKind::Joined => self.end_leases(&name, HoldMode::Alone, now),
             LockEventKind::Granted => self.end_leases(&name, HoldMode::Shared, now),
             _ => {}
         }
-        let before =
-            self.leases.get(&alone).filter(|lease| lease.id.as_deref() != Some(notification.lease));
+        let before = self
+            .leases
+            .get(&exclusive)
+            .filter(|lease| lease.id.as_deref() != Some(notification.lease));
         let lease = || TrackedLease::new(Some(notification.lease.into()), now + ttl);
         let event = match notification.what {
             LockEventKind::Granted => {
@@ -230,18 +232,18 @@ impl WatchState {
             // A late release of the previous lease. Its end was already reported with the next
             // grant.
             (LockEventKind::Released, Some((true, _))) => return,
-            (LockEventKind::Released, _) => drop(self.leases.remove(&alone)),
+            (LockEventKind::Released, _) => drop(self.leases.remove(&exclusive)),
             (LockEventKind::Joined, _) => self.track_lease(shared, lease()),
             (LockEventKind::Left, _) => drop(self.leases.remove(&shared)),
             (LockEventKind::HandedOver, _) | (LockEventKind::Granted, None) => {
-                self.track_lease(alone, lease())
+                self.track_lease(exclusive, lease())
             }
             // The initial scan found this same lease before its grant event arrived.
             (LockEventKind::Granted, Some((false, ends)))
                 if ends + EXPIRY_TOLERANCE + ttl / 100 >= now + ttl
                     && ends <= now + ttl + EXPIRY_TOLERANCE =>
             {
-                self.track_lease(alone, lease())
+                self.track_lease(exclusive, lease())
             }
             (LockEventKind::Granted, Some((_, ends))) => {
                 let ended = if ends <= now + EXPIRY_TOLERANCE {
@@ -250,7 +252,7 @@ impl WatchState {
                     WatchEvent::Released
                 };
                 self.notify(&name, &ended(name.clone(), HoldMode::Alone));
-                self.track_lease(alone, lease());
+                self.track_lease(exclusive, lease());
             }
         }
         self.notify(&name, &event);
@@ -502,8 +504,8 @@ impl Coordinator {
             else {
                 break;
             };
-            let alone = page.held.into_iter().filter(|held| held.sharers == 0);
-            found.extend(alone.map(|held| ((held.name, None), held.left)));
+            let exclusive = page.held.into_iter().filter(|held| held.sharers == 0);
+            found.extend(exclusive.map(|held| ((held.name, None), held.left)));
             after = page.next_after;
             if after.is_none() {
                 break;
@@ -707,7 +709,11 @@ mod tests {
             (Granted, "3", 16),
         ]);
         let let_in = WatchEvent::Released(name(), HoldMode::Alone);
-        let [alone, shared] = [HoldMode::Alone, HoldMode::Shared].map(|mode| move || granted(mode));
-        assert_eq!(events, [alone(), let_in, shared(), shared(), left(), expired(), alone()]);
+        let [exclusive, shared] =
+            [HoldMode::Alone, HoldMode::Shared].map(|mode| move || granted(mode));
+        assert_eq!(
+            events,
+            [exclusive(), let_in, shared(), shared(), left(), expired(), exclusive()]
+        );
     }
 }

@@ -124,13 +124,13 @@ impl MembershipView {
     /// That normally takes a quorum. If the list has grown from one node to two, the first node is
     /// enough, because it is in every quorum of both lists.
     pub(super) fn are_enough_sources(&self, sources: NodeSet) -> bool {
-        let was_alone = |node: NodeIndex| {
+        let was_only_node = |node: NodeIndex| {
             self.record(node).is_some_and(|record| {
                 record.before == self.cluster.nodes[node..=node] || mutant!("half-of-two-is-enough")
             })
         };
         self.list_quorum().reached(sources.count())
-            || (self.list_quorum().listed() == 2 && sources.iter().any(was_alone))
+            || (self.list_quorum().listed() == 2 && sources.iter().any(was_only_node))
     }
 
     /// Returns the rule of the node list for which `sources` can resync a node, or `None` if the list

@@ -48,10 +48,10 @@ impl SharedHolderQuery {
             _ => None,
         };
         self.replies.record(node, Some(holders), vote);
-        (was_open && self.replies.replies().all(Option::is_some)).then(|| self.sharers())
+        (was_open && self.replies.replies().all(Option::is_some)).then(|| self.shared_holders())
     }
 
-    fn sharers(&self) -> Option<Vec<SharedHolder>> {
+    fn shared_holders(&self) -> Option<Vec<SharedHolder>> {
         let quorum = self.replies.quorum();
         let mut found: Vec<SharedHolder> = self
             .possible_holders()?
@@ -153,7 +153,7 @@ mod tests {
     #[test]
     fn holders_are_listed_unless_a_quorum_denies_them() {
         let [ann, bob, lost] = [1, 2, 3].map(|nonce| LockValue::new(nonce << 32, None, None));
-        let scanned = |sharers: &[(&LockValue, u64)]| {
+        let scanned = |holders: &[(&LockValue, u64)]| {
             let stored = |(value, left_ms): &(&LockValue, u64)| StoredLock {
                 value: Some(value.as_str().as_bytes().into()),
                 left_ms: Some(*left_ms),
@@ -161,7 +161,7 @@ mod tests {
             };
             Reply::Scanned {
                 next: "0".into(),
-                locks: sharers.iter().map(|one| ("lock:a".into(), stored(one))).collect(),
+                locks: holders.iter().map(|one| ("lock:a".into(), stored(one))).collect(),
             }
         };
         let mut survey = SharedHolderQuery::new(Quorum::of(3).unwrap());

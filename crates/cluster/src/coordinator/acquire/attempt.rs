@@ -58,10 +58,10 @@ impl AttemptResult {
 pub(crate) async fn finish(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    ballot: Arc<VoteCollector>,
+    collector: Arc<VoteCollector>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    let result = await_result(coordinator, spec, &ballot, answer).await;
+    let result = await_result(coordinator, spec, &collector, answer).await;
     let outcome = match &result {
         AttemptResult::Granted(_) => AttemptOutcome::Granted,
         AttemptResult::Failed(AcquireFailure::Contended { .. }) => AttemptOutcome::Contended,
@@ -79,18 +79,18 @@ pub(crate) async fn finish(
         )
         | AttemptResult::Abandoned => AttemptOutcome::Abandoned,
     };
-    ballot.end(outcome);
-    if ballot.is_handover() && matches!(result, AttemptResult::Granted(_)) {
+    collector.end(outcome);
+    if collector.is_handover() && matches!(result, AttemptResult::Granted(_)) {
         coordinator.metrics.handed_over();
     }
     let left = mutant!("lost-attempt-is-left") && matches!(result, AttemptResult::Failed(_));
     if !matches!(result, AttemptResult::Granted(_)) && !left {
-        let was_held = ballot.lock().round.has_quorum();
-        ballot.roll_back();
+        let was_held = collector.lock().round.has_quorum();
+        collector.roll_back();
         // Local waiters may have seen the lock as held, so wake them. A caller that is itself
         // waiting retries without a wake-up.
         if was_held && spec.wait.is_zero() {
-            coordinator.wait_queues.on_freed(&ballot.name);
+            coordinator.wait_queues.on_freed(&collector.name);
         }
     }
     result
@@ -100,11 +100,11 @@ pub(crate) async fn finish(
 pub(super) async fn await_result(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    ballot: &Arc<VoteCollector>,
+    collector: &Arc<VoteCollector>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    match await_votes(coordinator, spec, ballot, answer).await {
-        VoteWaitResult::Decided(result) => evaluate_votes(coordinator, spec, ballot, result),
+    match await_votes(coordinator, spec, collector, answer).await {
+        VoteWaitResult::Decided(result) => evaluate_votes(coordinator, spec, collector, result),
         VoteWaitResult::Deadline => AttemptResult::Failed(AcquireFailure::Deadline),
         VoteWaitResult::Abandoned => AttemptResult::Abandoned,
     }
@@ -122,22 +122,22 @@ pub(crate) fn start_attempt(
 ) -> Arc<VoteCollector> {
     match order {
         FanOutOrder::AllAtOnce => {
-            let ballot =
+            let collector =
                 prepare(coordinator, spec, slot, AcquireRound::new(coordinator.quorum()), 0);
-            ballot.request_votes(0..coordinator.links.len());
-            ballot
+            collector.request_votes(0..coordinator.links.len());
+            collector
         }
         FanOutOrder::OneFirst => {
             let first = coordinator.first_node(&slot);
-            let ballot = prepare(
+            let collector = prepare(
                 coordinator,
                 spec,
                 slot,
                 AcquireRound::one_first(coordinator.quorum(), first),
                 0,
             );
-            ballot.request_votes([first]);
-            ballot
+            collector.request_votes([first]);
+            collector
         }
     }
 }
@@ -151,10 +151,10 @@ enum VoteWaitResult {
 async fn await_votes(
     coordinator: &Coordinator,
     spec: &KeyRequest,
-    ballot: &VoteCollector,
+    collector: &VoteCollector,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> VoteWaitResult {
-    let votes_end = ballot.started + vote_timeout(spec.ttl);
+    let votes_end = collector.started + vote_timeout(spec.ttl);
     let mut votes_timer = coordinator.env.sleep_until(votes_end);
     let mut deadline = std::pin::pin!(coordinator.deadline(spec.deadline));
     let mut stage = VoteStage::Open;
@@ -162,8 +162,8 @@ async fn await_votes(
         // Biased, so that replies already received are counted before any timer fires.
         tokio::select! {
             biased;
-            () = ballot.decided.notified() => {
-                if let Some(result) = ballot.lock().result.take() {
+            () = collector.decided.notified() => {
+                if let Some(result) = collector.lock().result.take() {
                     return VoteWaitResult::Decided(result);
                 }
             }
@@ -177,8 +177,8 @@ async fn await_votes(
                     votes_timer = coordinator.env.sleep_until(now + STALL_GRACE);
                 } else {
                     stage = VoteStage::Closed;
-                    let step = ballot.lock().round.on_timeout();
-                    ballot.advance(step);
+                    let step = collector.lock().round.on_timeout();
+                    collector.advance(step);
                 }
             }
             () = &mut deadline => return VoteWaitResult::Deadline,
@@ -201,12 +201,12 @@ enum VoteStage {
 fn evaluate_votes(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    ballot: &Arc<VoteCollector>,
+    collector: &Arc<VoteCollector>,
     result: VoteResult,
 ) -> AttemptResult {
     let token = match result {
         VoteResult::Lost(loss) => {
-            return AttemptResult::Failed(failure_from_loss(coordinator, ballot, loss));
+            return AttemptResult::Failed(failure_from_loss(coordinator, collector, loss));
         }
         VoteResult::Quorum(Err(why)) if spec.token_required => {
             let node = match &coordinator.counter {
@@ -220,19 +220,19 @@ fn evaluate_votes(
         }
         VoteResult::Quorum(token) => token,
     };
-    if let Some(failure) = routing_failure(coordinator, spec, &ballot.name) {
+    if let Some(failure) = routing_failure(coordinator, spec, &collector.name) {
         return AttemptResult::Failed(failure);
     }
     // Read the clock after the last reply that the grant needs, including the token.
     let now = coordinator.env.now();
-    match ballot.validity(now) {
+    match collector.validity(now) {
         None => AttemptResult::Failed(AcquireFailure::TooLate {
-            elapsed: now - ballot.started,
+            elapsed: now - collector.started,
             ttl: spec.ttl,
         }),
         Some(left) => {
             coordinator.metrics.granted(left.as_duration(), spec.ttl.as_duration());
-            AttemptResult::Granted(Grant::new(ballot.clone(), token))
+            AttemptResult::Granted(Grant::new(collector.clone(), token))
         }
     }
 }
@@ -251,10 +251,10 @@ pub(super) fn routing_failure(
 
 fn failure_from_loss(
     coordinator: &Coordinator,
-    ballot: &VoteCollector,
+    collector: &VoteCollector,
     loss: QuorumFailure,
 ) -> AcquireFailure {
-    let state = ballot.lock();
+    let state = collector.lock();
     match loss {
         QuorumFailure::NoQuorum => {
             AcquireFailure::NoQuorum(coordinator.no_quorum(state.round.report()))
@@ -265,11 +265,11 @@ fn failure_from_loss(
                 Some(ms) => Duration::from_millis(ms),
                 None => RETRY.delay(1, coordinator.env.random()),
             };
-            coordinator
-                .lease_cache
-                .confirm(&ballot.name, ballot.started, |value| state.round.is_refused_for(value));
+            coordinator.lease_cache.confirm(&collector.name, collector.started, |value| {
+                state.round.is_refused_for(value)
+            });
             if state.round.is_refused_by_minimum_hold() {
-                coordinator.hold_hints.insert(&ballot.name);
+                coordinator.hold_hints.insert(&collector.name);
             }
             let settled = state.round.is_settled();
             let (owner, sharers) = (state.round.holder(), state.round.sharers());

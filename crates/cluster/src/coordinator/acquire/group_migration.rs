@@ -89,10 +89,10 @@ impl Coordinator {
             trace: Default::default(),
             half: GroupMigrationRole::Second(id.value.clone()),
         });
-        let ballot = prepare(self, &spec, id.name.clone(), AcquireRound::new(self.quorum()), 0);
-        ballot.post_migration_copy(&before.value);
+        let collector = prepare(self, &spec, id.name.clone(), AcquireRound::new(self.quorum()), 0);
+        collector.post_migration_copy(&before.value);
         let (mut answer, _answered) = oneshot::channel();
-        match await_result(self, &spec, &ballot, &mut answer).await {
+        match await_result(self, &spec, &collector, &mut answer).await {
             AttemptResult::Granted(grant) => {
                 let token = grant.token.clone();
                 // The client already holds this lease, so dropping the grant must not release it.

@@ -17,17 +17,17 @@ use crate::node::{Op, ReplyMetadata};
 /// The reply handler for passing a released lock directly to the next waiter. Each node's reply
 /// both confirms the release and votes on the waiter's new lease.
 struct HandoverReplyHandler {
-    ballot: Arc<VoteCollector>,
+    collector: Arc<VoteCollector>,
     release: Arc<dyn ReplyHandler>,
 }
 
 impl ReplyHandler for HandoverReplyHandler {
     fn on_sending(&self, node: NodeIndex) -> bool {
-        self.ballot.on_sending(node)
+        self.collector.on_sending(node)
     }
 
     fn is_half(&self) -> bool {
-        self.ballot.is_half()
+        self.collector.is_half()
     }
 
     fn for_release(&self) -> Option<Arc<dyn ReplyHandler>> {
@@ -36,7 +36,7 @@ impl ReplyHandler for HandoverReplyHandler {
 
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
         self.release.on_reply(node, reply.clone(), metadata);
-        self.ballot.on_reply(node, reply, metadata);
+        self.collector.on_reply(node, reply, metadata);
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn hand_over(
     handovers: u32,
     release: &Arc<impl ReplyHandler + 'static>,
 ) -> Arc<VoteCollector> {
-    let ballot = prepare(
+    let collector = prepare(
         coordinator,
         spec,
         name.clone(),
@@ -60,17 +60,18 @@ pub(crate) fn hand_over(
         handovers,
     );
     let (key, wake) = (coordinator.key(name), coordinator.wake_up());
-    let (old, new) = (old.clone(), ballot.value.clone());
-    let op = Arc::new(Op::HandOver { key, old, new, ttl: spec.ttl, bucket: ballot.bucket, wake });
+    let (old, new) = (old.clone(), collector.value.clone());
+    let op =
+        Arc::new(Op::HandOver { key, old, new, ttl: spec.ttl, bucket: collector.bucket, wake });
     let release: Arc<dyn ReplyHandler> =
-        match coordinator.current_tracing_handler(release, ballot.started) {
+        match coordinator.current_tracing_handler(release, collector.started) {
             None => release.clone(),
             Some(listener) => listener,
         };
-    let reply_to =
-        ballot.with_tracing(Arc::new(HandoverReplyHandler { ballot: ballot.clone(), release }));
+    let reply_to = collector
+        .with_tracing(Arc::new(HandoverReplyHandler { collector: collector.clone(), release }));
     let post =
-        |link: &Arc<NodeLink>| link.post_acquire(op.clone(), reply_to.clone(), ballot.started);
-    ballot.store_release_permits(coordinator.links.iter().map(post).enumerate().collect());
-    ballot
+        |link: &Arc<NodeLink>| link.post_acquire(op.clone(), reply_to.clone(), collector.started);
+    collector.store_release_permits(coordinator.links.iter().map(post).enumerate().collect());
+    collector
 }

@@ -27,14 +27,14 @@ pub(super) async fn acquire(
         true => semaphore::first_slot(coordinator, spec, None),
         false => spec.name.clone(),
     };
-    let mut votes = start_attempt(coordinator, spec, slot, FanOutOrder::AllAtOnce);
+    let mut collector = start_attempt(coordinator, spec, slot, FanOutOrder::AllAtOnce);
     let mut result = match spec.is_semaphore() {
         // Boxed so that plain locks do not pay for the size of this future.
-        true => Box::pin(semaphore::finish(coordinator, spec, &mut votes, answer)).await,
-        false => attempt::finish(coordinator, spec, votes.clone(), answer).await,
+        true => Box::pin(semaphore::finish(coordinator, spec, &mut collector, answer)).await,
+        false => attempt::finish(coordinator, spec, collector.clone(), answer).await,
     };
     drop(permit);
-    if !is_unsettled(&result, &votes) || mutant!("split-vote-is-contended") {
+    if !is_unsettled(&result, &collector) || mutant!("split-vote-is-contended") {
         return result.outcome();
     }
     if let (AttemptResult::Failed(AcquireFailure::Contended { settled, .. }), false) =
@@ -44,31 +44,31 @@ pub(super) async fn acquire(
         return result.outcome();
     }
     // Boxed so that other requests do not pay for the size of this future.
-    Box::pin(retry(coordinator, spec, votes, result, answer)).await.outcome()
+    Box::pin(retry(coordinator, spec, collector, result, answer)).await.outcome()
 }
 
 /// Returns whether `result` is a refusal that does not show a holder.
 ///
 /// The slots of a semaphore can appear taken while their votes are split, so the attempt on one of
 /// them must agree.
-fn is_unsettled(result: &AttemptResult, votes: &VoteCollector) -> bool {
+fn is_unsettled(result: &AttemptResult, collector: &VoteCollector) -> bool {
     let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = result else {
         return false;
     };
-    !settled || !votes.lock().round.is_settled()
+    !settled || !collector.lock().round.is_settled()
 }
 
-/// Retries the attempt `votes` until the lock is granted or a holder is known.
+/// Retries the attempt `collector` until the lock is granted or a holder is known.
 async fn retry(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    mut votes: Arc<VoteCollector>,
+    mut collector: Arc<VoteCollector>,
     mut result: AttemptResult,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
     let (mut retries, refused_at) = (SplitVoteRetries::default(), coordinator.now());
-    let round_trip = refused_at - votes.started;
-    while is_unsettled(&result, &votes) {
+    let round_trip = refused_at - collector.started;
+    while is_unsettled(&result, &collector) {
         let delay = retry_delay(round_trip, retries.count(), coordinator.env.random());
         tokio::select! {
             biased;
@@ -79,21 +79,22 @@ async fn retry(
         }
         let is_full = matches!(&result, AttemptResult::Failed(failure) if failure.shows_holder());
         let step = retries.next(
-            &votes.lock().round,
+            &collector.lock().round,
             coordinator.now() - refused_at,
             spec.is_semaphore() && !is_full,
         );
         let order = match step {
             SplitVoteStep::Contended => break,
             SplitVoteStep::Unsettled => {
-                let error = coordinator.no_quorum(votes.lock().round.report()).into_split_vote();
+                let error =
+                    coordinator.no_quorum(collector.lock().round.report()).into_split_vote();
                 return AttemptResult::Failed(AcquireFailure::NoQuorum(error));
             }
             SplitVoteStep::RetryOneFirst => FanOutOrder::OneFirst,
             SplitVoteStep::RetryAll => FanOutOrder::AllAtOnce,
         };
-        votes = start_attempt(coordinator, spec, votes.name.clone(), order);
-        result = attempt::finish(coordinator, spec, votes.clone(), answer).await;
+        collector = start_attempt(coordinator, spec, collector.name.clone(), order);
+        result = attempt::finish(coordinator, spec, collector.clone(), answer).await;
         if spec.is_semaphore() {
             result = match order {
                 // Trying other slots now could take the votes that the winner of the first node
@@ -103,7 +104,7 @@ async fn retry(
                     Box::pin(semaphore::try_other_slots(
                         coordinator,
                         spec,
-                        &mut votes,
+                        &mut collector,
                         result,
                         answer,
                     ))

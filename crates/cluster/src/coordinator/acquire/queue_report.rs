@@ -63,9 +63,9 @@ impl LocalWaitQueues {
         &self,
         mut is_wanted: impl FnMut(&Waiter, &VecDeque<wait_queue::QueuedWaiter<Arc<Waiter>>>) -> bool,
     ) -> Vec<QueueSnapshot> {
-        let (lines, mut left) = (self.queues(), MAX_TOTAL_REPORTED_WAITERS);
+        let (queues, mut left) = (self.queues(), MAX_TOTAL_REPORTED_WAITERS);
         let mut found = Vec::new();
-        for (name, waiters) in lines.all() {
+        for (name, waiters) in queues.all() {
             let Some(first) = waiters.front() else { continue };
             if left > 0 && is_wanted(&first.wakes, waiters) {
                 let all = waiters.iter().map(|waiter| &waiter.wakes).enumerate();
@@ -109,7 +109,7 @@ fn holds_locks(waiter: &Waiter) -> bool {
 }
 
 fn build_report(
-    lines: Vec<QueueSnapshot>,
+    queues: Vec<QueueSnapshot>,
     now: Instant,
     wall_ms: u64,
 ) -> Vec<wait_report::ReportedQueue> {
@@ -127,10 +127,10 @@ fn build_report(
             holds: caller.holds.clone(),
         }
     };
-    let line = |(name, waiters, some): QueueSnapshot| wait_report::ReportedQueue {
+    let queue = |(name, waiters, some): QueueSnapshot| wait_report::ReportedQueue {
         name,
         waiters: u32::try_from(waiters).unwrap_or(u32::MAX),
         first: some.iter().map(waiter).collect(),
     };
-    lines.into_iter().map(line).collect()
+    queues.into_iter().map(queue).collect()
 }

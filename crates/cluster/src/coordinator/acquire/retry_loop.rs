@@ -50,18 +50,18 @@ pub(crate) async fn wait(
     spec: &KeyRequest,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
-    let line = match WaitQueueGuard::join(coordinator, spec) {
-        Ok(line) => line,
+    let queue = match WaitQueueGuard::join(coordinator, spec) {
+        Ok(queue) => queue,
         Err(full) => return Some(Err(AcquireFailure::LineFull(full))),
     };
     coordinator.metrics.wait_begins();
     let mut schedule = RetrySchedule::until(spec.wait_ends(coordinator.settings.drift));
-    let mut outcome = admit_and_wait(coordinator, spec, &line, &mut schedule, answer).await;
+    let mut outcome = admit_and_wait(coordinator, spec, &queue, &mut schedule, answer).await;
     if matches!(outcome, Some(Err(AcquireFailure::Contended { .. }))) {
-        let position = line.view();
+        let position = queue.view();
         if schedule.has_attempted && !schedule.has_seen_holder {
             // The wait was too short to settle a split vote.
-            drop(line);
+            drop(queue);
             outcome = no_wait::acquire(coordinator, spec, answer).await;
         }
         if let Some(Err(AcquireFailure::Contended { line, .. })) = &mut outcome {
@@ -120,21 +120,21 @@ fn failure_summary(failure: &AcquireFailure) -> String {
 async fn admit_and_wait(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    line: &WaitQueueGuard,
+    queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Result<Grant, AcquireFailure>> {
-    let permit = match line.has_turn() {
+    let permit = match queue.has_turn() {
         true => tokio::select! {
             biased;
             permit = attempt_limiter::acquire_permit(coordinator, spec, answer) => permit?.map(Some),
             // The wake-up may be a handover, which needs no permit.
-            () = line.woken() => Ok(None),
+            () = queue.woken() => Ok(None),
         },
         false => Ok(None),
     };
     match permit {
-        Ok(permit) => wait_in_queue(coordinator, spec, line, schedule, permit, answer).await,
+        Ok(permit) => wait_in_queue(coordinator, spec, queue, schedule, permit, answer).await,
         Err(failure) => Some(Err(failure)),
     }
 }
@@ -144,7 +144,7 @@ async fn admit_and_wait(
 async fn wait_in_queue(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    line: &WaitQueueGuard,
+    queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
     mut permit: Option<SemaphorePermit<'_>>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
@@ -156,33 +156,33 @@ async fn wait_in_queue(
         if answer.is_closed() {
             return None;
         }
-        if line.is_abandoned() {
+        if queue.is_abandoned() {
             return Some(Err(AcquireFailure::Deadline));
         }
         if let Some(failure) = attempt::routing_failure(coordinator, spec, &spec.name) {
             return Some(Err(failure));
         }
-        let until = match next(coordinator, spec, line, schedule) {
+        let until = match next(coordinator, spec, queue, schedule) {
             WaiterAction::Wait(until) => until,
             WaiterAction::Over(failure) => return Some(Err(failure)),
-            WaiterAction::Try(mut ballot) => {
-                let is_handover = ballot.is_handover();
+            WaiterAction::Try(mut collector) => {
+                let is_handover = collector.is_handover();
                 // Only the head may try other slots. Free slots belong to the waiters in front.
-                let tried = match spec.is_semaphore() && line.has_turn() {
+                let tried = match spec.is_semaphore() && queue.has_turn() {
                     true => {
-                        Box::pin(semaphore::finish(coordinator, spec, &mut ballot, answer)).await
+                        Box::pin(semaphore::finish(coordinator, spec, &mut collector, answer)).await
                     }
-                    false => attempt::finish(coordinator, spec, ballot, answer).await,
+                    false => attempt::finish(coordinator, spec, collector, answer).await,
                 };
                 let failure = match tried {
                     AttemptResult::Granted(grant) => {
-                        line.granted(&grant);
+                        queue.granted(&grant);
                         return Some(Ok(grant));
                     }
                     AttemptResult::Abandoned => return None,
                     AttemptResult::Failed(failure) => failure,
                 };
-                line.failed(&failure);
+                queue.failed(&failure);
                 schedule.has_attempted = true;
                 schedule.has_seen_holder |= failure.shows_holder();
                 writer_intent.on_refusal(&failure);
@@ -206,7 +206,7 @@ async fn wait_in_queue(
             () = answer.closed() => return None,
             () = coordinator.draining.cancelled() => return Some(Err(AcquireFailure::Draining)),
             () = coordinator.deadline(deadline) => return Some(Err(AcquireFailure::Deadline)),
-            () = line.woken() => {}
+            () = queue.woken() => {}
             () = coordinator.deadline(until) => {}
             () = coordinator.deadline(writer_intent.due()), if writer_intent.due().is_some() => writer_intent.refresh(),
         }
@@ -333,16 +333,16 @@ enum WaiterAction {
 fn next(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    line: &WaitQueueGuard,
+    queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) -> WaiterAction {
-    if let Some(ballot) = line.take_handover() {
-        return WaiterAction::Try(ballot);
+    if let Some(collector) = queue.take_handover() {
+        return WaiterAction::Try(collector);
     }
-    if let Some(cycle) = line.take_deadlock() {
+    if let Some(cycle) = queue.take_deadlock() {
         return WaiterAction::Over(AcquireFailure::Circle(cycle));
     }
-    if let Some(slot) = line.try_spare() {
+    if let Some(slot) = queue.try_spare() {
         return WaiterAction::Try(attempt::start_attempt(
             coordinator,
             spec,
@@ -350,17 +350,17 @@ fn next(
             FanOutOrder::AllAtOnce,
         ));
     }
-    if !line.has_turn() && !mutant!("all-in-line-try") {
+    if !queue.has_turn() && !mutant!("all-in-line-try") {
         // Earlier waiters are still queued, so this one may not attempt yet.
         let over = schedule.is_over(coordinator);
         return if over {
-            WaiterAction::Over(queue_timeout_failure(coordinator, line))
+            WaiterAction::Over(queue_timeout_failure(coordinator, queue))
         } else {
             WaiterAction::Wait(Some(schedule.wait_ends))
         };
     }
     let random = || coordinator.env.random();
-    let (cause, order) = match line.take_reason() {
+    let (cause, order) = match queue.take_reason() {
         // On every node, the attempt is queued behind the local release.
         WakeReason::Released => {
             schedule.retry_in(Duration::ZERO, coordinator);
@@ -371,8 +371,8 @@ fn next(
             schedule.retry_in(YIELD_DELAY.delay(1, random()), coordinator);
             (None, None)
         }
-        WakeReason::RemoteRelease { from_first_node: at_the_first, after_others } => {
-            let at_once = at_the_first && !after_others;
+        WakeReason::RemoteRelease { from_first_node, after_others } => {
+            let at_once = from_first_node && !after_others;
             let delay =
                 if at_once { Duration::ZERO } else { RELEASE_PROPAGATION_DELAY.delay(1, random()) };
             schedule.failures = schedule.failures.max(1);
@@ -385,7 +385,7 @@ fn next(
             (Some(WakeCause::Listening), None)
         }
         WakeReason::Subscribed | WakeReason::None => {
-            reuse_last_refusal(coordinator, spec, line, schedule);
+            reuse_last_refusal(coordinator, spec, queue, schedule);
             (None, None)
         }
     };
@@ -395,7 +395,7 @@ fn next(
     if schedule.next_try.is_some_and(|at| at > now) {
         return WaiterAction::Wait(schedule.next_try);
     }
-    if !line.begin_attempt() && !mutant!("all-in-line-try") {
+    if !queue.begin_attempt() && !mutant!("all-in-line-try") {
         // A handover to this waiter is in flight.
         return WaiterAction::Wait(None);
     }
@@ -404,7 +404,7 @@ fn next(
         coordinator.metrics.woken(cause.unwrap_or(WakeCause::Timer));
     }
     let order = order.unwrap_or_else(|| schedule.next_order());
-    let freed = line.take_freed();
+    let freed = queue.take_freed();
     let slot = match spec.is_semaphore() {
         true => semaphore::first_slot(coordinator, spec, freed),
         false => spec.name.clone(),
@@ -419,12 +419,12 @@ fn next(
 fn reuse_last_refusal(
     coordinator: &Coordinator,
     spec: &KeyRequest,
-    line: &WaitQueueGuard,
+    queue: &WaitQueueGuard,
     schedule: &mut RetrySchedule,
 ) {
     if schedule.next_try.is_none()
         && !schedule.is_over(coordinator)
-        && let Some(refusal) = line.last_refusal().filter(|refusal| refusal.applies_to(spec))
+        && let Some(refusal) = queue.last_refusal().filter(|refusal| refusal.applies_to(spec))
     {
         let failure = refusal.aged(coordinator.env.now());
         schedule.has_seen_holder |= failure.shows_holder();
@@ -435,8 +435,8 @@ fn reuse_last_refusal(
 /// Returns the failure for a waiter that timed out before reaching the head of the queue.
 ///
 /// This is the queue's last refusal, or a generic contention error.
-fn queue_timeout_failure(coordinator: &Coordinator, line: &WaitQueueGuard) -> AcquireFailure {
-    match line.last_refusal() {
+fn queue_timeout_failure(coordinator: &Coordinator, queue: &WaitQueueGuard) -> AcquireFailure {
+    match queue.last_refusal() {
         Some(refusal) => refusal.aged(coordinator.env.now()),
         None => {
             let retry_after = RETRY.delay(1, coordinator.env.random());

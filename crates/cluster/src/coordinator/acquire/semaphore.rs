@@ -52,24 +52,24 @@ pub(super) async fn reclaim_previous_slot(
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> Option<Grant> {
     let SlotAvailability::Ours(slot) = query_slots(coordinator, spec).await else { return None };
-    let ballot =
+    let collector =
         start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-    match attempt::finish(coordinator, spec, ballot, answer).await {
+    match attempt::finish(coordinator, spec, collector, answer).await {
         AttemptResult::Granted(grant) => Some(grant),
         _ => None,
     }
 }
 
 /// Waits for the result of an acquire attempt. If the attempt found its semaphore slot taken, tries
-/// other free slots, and replaces `ballot` with the last attempt.
+/// other free slots, and replaces `collector` with the last attempt.
 pub(super) async fn finish(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    ballot: &mut Arc<VoteCollector>,
+    collector: &mut Arc<VoteCollector>,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
-    let result = attempt::finish(coordinator, spec, ballot.clone(), answer).await;
-    try_other_slots(coordinator, spec, ballot, result, answer).await
+    let result = attempt::finish(coordinator, spec, collector.clone(), answer).await;
+    try_other_slots(coordinator, spec, collector, result, answer).await
 }
 
 /// Returns the result of an attempt on one slot as a result for the whole lock. A known holder of
@@ -88,7 +88,7 @@ pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
 pub(super) async fn try_other_slots(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
-    ballot: &mut Arc<VoteCollector>,
+    collector: &mut Arc<VoteCollector>,
     result: AttemptResult,
     answer: &mut oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) -> AttemptResult {
@@ -110,9 +110,9 @@ pub(super) async fn try_other_slots(
             }
             SlotAvailability::Unknown => return result,
         };
-        *ballot =
+        *collector =
             start_attempt(coordinator, spec, slot_name(&spec.name, slot), FanOutOrder::AllAtOnce);
-        result = as_one_slot(attempt::finish(coordinator, spec, ballot.clone(), answer).await);
+        result = as_one_slot(attempt::finish(coordinator, spec, collector.clone(), answer).await);
     }
     result
 }

@@ -57,8 +57,8 @@ pub(crate) struct VoteCollector {
     ///
     /// The index is the same on each node. `None` if a dedicated Redis server issues the tokens.
     pub(super) bucket: Option<u16>,
-    about: Arc<CallerInfo>,
-    is_half: bool,
+    caller_info: Arc<CallerInfo>,
+    is_migrating: bool,
     passes_writers: bool,
     coordinator: Arc<Coordinator>,
     /// The attempt's trace state, if the request is traced.
@@ -218,7 +218,7 @@ impl VoteCollector {
                 let (now, end, owner) =
                     (self.coordinator.env.now(), minted.block_end, minted.owner.clone());
                 let acks = Arc::new(TokenBlockAckCollector {
-                    ballot: self.clone(),
+                    collector: self.clone(),
                     minted,
                     missing: Mutex::new(nodes.len()),
                 });
@@ -344,7 +344,12 @@ impl GrantedLocks for VoteCollector {
             self.coordinator.record_event(&id, event, now, observer);
         }
         self.lock().release_permits.fill_with(|| None);
-        self.coordinator.on_granted(&id, (self.started, self.ttl), self.handovers, &self.about);
+        self.coordinator.on_granted(
+            &id,
+            (self.started, self.ttl),
+            self.handovers,
+            &self.caller_info,
+        );
     }
 
     fn started(&self) -> Instant {
@@ -384,7 +389,7 @@ impl ReplyHandler for VoteCollector {
     }
 
     fn is_half(&self) -> bool {
-        self.is_half
+        self.is_migrating
     }
 
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
@@ -446,7 +451,7 @@ impl TokenReceiver for VoteCollector {
 /// The range (token block) must be stored before the caller receives a token from it. This is
 /// needed once per range.
 struct TokenBlockAckCollector {
-    ballot: Arc<VoteCollector>,
+    collector: Arc<VoteCollector>,
     minted: IssuedToken,
     /// The number of replies to wait for. Zero once the token has been validated again.
     missing: Mutex<usize>,
@@ -456,7 +461,7 @@ impl ReplyHandler for TokenBlockAckCollector {
     fn on_reply(&self, node: NodeIndex, reply: Reply, metadata: Option<ReplyMetadata>) {
         let knows = matches!(reply, Reply::Yes | Reply::Other(_));
         let vote = metadata.and_then(|metadata| metadata.vote).filter(|_| knows);
-        let mut state = self.ballot.lock();
+        let mut state = self.collector.lock();
         state.round.on_block_stored(node, self.minted.block_end, vote);
         let verdict = state.round.check_token(self.minted.block_end);
         let mut missing = self.missing.lock();
@@ -471,11 +476,11 @@ impl ReplyHandler for TokenBlockAckCollector {
             if matches!(verdict, FencingTokenVerdict::LeftBehind { .. })
                 && mutant!("later-block-fails-the-grant")
             {
-                return self.ballot.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(
-                    "mutant".into(),
-                ))));
+                return self.collector.conclude(VoteResult::Quorum(Err(
+                    NodeErrorKind::ServerError("mutant".into()),
+                )));
             }
-            self.ballot.validate_token(self.minted.clone());
+            self.collector.validate_token(self.minted.clone());
         }
     }
 }
@@ -530,8 +535,8 @@ pub(crate) fn prepare(
         suspend_count: coordinator.suspend_count(),
         handovers,
         bucket,
-        about: spec.caller.clone(),
-        is_half: spec.is_migrating(),
+        caller_info: spec.caller.clone(),
+        is_migrating: spec.is_migrating(),
         passes_writers: spec.passes_writers(),
         coordinator: coordinator.clone(),
         vote_trace: VoteTrace::from_trace(&spec.trace),

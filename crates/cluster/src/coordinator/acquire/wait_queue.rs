@@ -218,12 +218,12 @@ impl LocalWaitQueues {
         limit_reached: bool,
     ) -> ReleaseAction<Arc<Waiter>> {
         let limit_reached = limit_reached && !mutant!("handovers-without-limit");
-        let mut lines = self.queues();
-        let (mut next, mut slot) = (lines.on_release(name, 0, limit_reached), 0);
+        let mut queues = self.queues();
+        let (mut next, mut slot) = (queues.on_release(name, 0, limit_reached), 0);
         if let (ReleaseAction::Empty, Some((semaphore, of_it))) =
-            (&next, semaphore_of(&lines, name))
+            (&next, semaphore_of(&queues, name))
         {
-            (next, slot) = (lines.on_release(&semaphore, of_it, limit_reached), of_it);
+            (next, slot) = (queues.on_release(&semaphore, of_it, limit_reached), of_it);
         }
         if let ReleaseAction::Yields(recipient) = &next {
             recipient.note_freed_slot(slot);
@@ -321,9 +321,9 @@ impl LocalWaitQueues {
 
     /// Returns the queue position that a new waiter for `name` would get.
     pub(crate) fn view(&self, name: &LockName) -> QueuePosition {
-        let lines = self.queues();
-        let before = lines.len(name);
-        QueuePosition { before, expected: lines.expected_wait(name, before) }
+        let queues = self.queues();
+        let before = queues.len(name);
+        QueuePosition { before, expected: queues.expected_wait(name, before) }
     }
 }
 
@@ -331,10 +331,10 @@ impl LocalWaitQueues {
 ///
 /// Returns `None` without parsing if the wait queues are idle.
 fn semaphore_of(
-    lines: &WaitQueues<Arc<Waiter>, LastAcquireFailure>,
+    queues: &WaitQueues<Arc<Waiter>, LastAcquireFailure>,
     name: &LockName,
 ) -> Option<(LockName, u32)> {
-    if lines.is_idle() {
+    if queues.is_idle() {
         return None;
     }
     let (semaphore, slot) = slot_of(name.as_str())?;
@@ -344,16 +344,16 @@ fn semaphore_of(
 /// Gives a waiter the in-flight acquire attempt that the previous holder's release started for it.
 ///
 /// If the waiter has left the queue, abandons the attempt, which wakes the next waiter.
-pub(crate) fn deliver_handover(recipient: &Waiter, ballot: Arc<VoteCollector>) {
+pub(crate) fn deliver_handover(recipient: &Waiter, collector: Arc<VoteCollector>) {
     {
         let mut wake_state = recipient.wake_state();
         if !wake_state.gone {
-            wake_state.handover = Some(ballot);
+            wake_state.handover = Some(collector);
             recipient.woken.notify_one();
             return;
         }
     }
-    ballot.abandon();
+    collector.abandon();
 }
 
 /// A caller's entry in a wait queue. Dropping it leaves the queue.
@@ -376,14 +376,14 @@ impl WaitQueueGuard {
             wake_state: Mutex::default(),
         });
         let (ticket, is_first) = {
-            let mut lines = coordinator.wait_queues.queues();
+            let mut queues = coordinator.wait_queues.queues();
             let micros = |span: Duration| i64::try_from(span.as_micros()).unwrap_or(i64::MAX);
             let since_us =
                 micros(coordinator.now().saturating_duration_since(coordinator.wait_queues.epoch))
                     - micros(spec.waited);
             let ticket =
-                lines.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
-            (ticket, lines.len(&spec.name) == 1)
+                queues.join_since(&spec.name, waiter.clone(), (spec.mode, spec.slots), since_us)?;
+            (ticket, queues.len(&spec.name) == 1)
         };
         if !spec.caller.holds.is_empty() {
             coordinator.wait_queues.holding.fetch_add(1, Ordering::Relaxed);
@@ -409,9 +409,9 @@ impl WaitQueueGuard {
 
     /// Returns this waiter's queue position and estimated wait.
     pub(crate) fn view(&self) -> QueuePosition {
-        let lines = self.queues();
-        let before = lines.position(self.name(), self.ticket).unwrap_or_default();
-        QueuePosition { before, expected: lines.expected_wait(self.name(), before) }
+        let queues = self.queues();
+        let before = queues.position(self.name(), self.ticket).unwrap_or_default();
+        QueuePosition { before, expected: queues.expected_wait(self.name(), before) }
     }
 
     /// Waits until this waiter is notified or becomes the head of the queue.
@@ -513,8 +513,8 @@ impl Drop for WaitQueueGuard {
             self.coordinator.wait_queues.holding.fetch_sub(1, Ordering::Relaxed);
         }
         let ((next, others), is_empty) = {
-            let mut lines = self.queues();
-            (lines.leave(self.name(), self.ticket), lines.len(self.name()) == 0)
+            let mut queues = self.queues();
+            (queues.leave(self.name(), self.ticket), queues.len(self.name()) == 0)
         };
         if is_empty {
             self.coordinator.stop_listening_for(self.name());
@@ -532,8 +532,8 @@ impl Drop for WaitQueueGuard {
         for waiter in others {
             waiter.wake(WakeReason::None);
         }
-        if let Some(ballot) = handed {
-            ballot.abandon();
+        if let Some(collector) = handed {
+            collector.abandon();
         }
     }
 }

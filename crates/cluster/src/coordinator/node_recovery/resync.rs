@@ -480,12 +480,16 @@ impl<'a> Resync<'a> {
     /// Applies `writes` to the recovering node. Returns the keys that could not be written because
     /// another program uses them.
     async fn send_writes(&self, writes: Vec<(Key, ResyncOp)>) -> Result<Vec<Key>, RecoveryError> {
-        let write = |(key, lesson): (Key, ResyncOp)| async move {
+        let write = |(key, resync_op): (Key, ResyncOp)| async move {
             match self
                 .recovery
                 .ask(
                     self.recovering.node,
-                    Op::Teach { key: key.clone(), mark: self.recovering.mark.clone(), lesson },
+                    Op::Teach {
+                        key: key.clone(),
+                        mark: self.recovering.mark.clone(),
+                        lesson: resync_op,
+                    },
                 )
                 .await
                 .0

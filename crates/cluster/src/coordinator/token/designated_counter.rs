@@ -217,8 +217,8 @@ impl DesignatedCounter {
     /// Fetches `count` fencing tokens. First reserves a new range of tokens if the counter server
     /// has no current one.
     async fn fetch_tokens(&self, count: usize) -> Result<TokenBatch, NodeErrorKind> {
-        let mut tries = 0;
-        while tries < MAX_FETCH_ATTEMPTS {
+        let mut attempts = 0;
+        while attempts < MAX_FETCH_ATTEMPTS {
             let run_id = match self.ask_counter(Op::Tokens { key: self.key.clone(), count }).await.0
             {
                 Reply::Tokens { last, block_end, run_id } if self.is_current_block(block_end) => {
@@ -240,7 +240,7 @@ impl DesignatedCounter {
             if let Some(batch) = self.install_block(&run_id, count).await? {
                 return Ok(batch);
             }
-            tries += 1;
+            attempts += 1;
             self.blocks.pause().await;
         }
         Err(NodeErrorKind::ServerError(
