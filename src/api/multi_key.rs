@@ -68,7 +68,7 @@ fn check_mode(
             ),
         ));
     }
-    if is_multi_key && !is_all && mode == HoldMode::Alone {
+    if is_multi_key && !is_all && mode == HoldMode::Exclusive {
         return Err(invalid_field(
             "mode",
             format!(

@@ -124,8 +124,9 @@ impl<'a> WaitForGraph<'a> {
         while all.get(*from).is_some_and(|(holder, _)| is_done(*holder)) {
             *from += 1;
         }
-        let excludes =
-            |holds: &HeldLease| waiter.mode == HoldMode::Alone || holds.mode == HoldMode::Alone;
+        let excludes = |holds: &HeldLease| {
+            waiter.mode == HoldMode::Exclusive || holds.mode == HoldMode::Exclusive
+        };
         all[*from..].iter().find(|(holder, holds)| !is_done(*holder) && excludes(holds)).copied()
     }
 
@@ -191,10 +192,10 @@ mod tests {
             .map(|held| HeldLease {
                 lease: LeaseId(number),
                 name: name(*held),
-                mode: HoldMode::Alone,
+                mode: HoldMode::Exclusive,
             })
             .collect();
-        let (owner, mode) = (number.to_string(), HoldMode::Alone);
+        let (owner, mode) = (number.to_string(), HoldMode::Exclusive);
         let waiter = ReportedWaiter {
             owner,
             since_ms: number,

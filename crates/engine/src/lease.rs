@@ -206,6 +206,13 @@ pub enum HoldMode {
     Shared,
 }
 
+impl HoldMode {
+    /// The name that the workspace uses for the released variant `Alone`. Not offered to users.
+    #[doc(hidden)]
+    #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
+    pub const Exclusive: Self = Self::Alone;
+}
+
 /// The time to live of a lock key, in whole milliseconds from 10 ms to the configured maximum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ttl {

@@ -106,7 +106,7 @@ pub fn required_keys(
     let mut required_keys: BTreeMap<LockName, (HoldMode, u32)> = BTreeMap::new();
     let mut add = |name: LockName, mode: HoldMode, slots: u32| {
         let known = required_keys.entry(name).or_insert((mode, slots));
-        if mode == HoldMode::Alone {
+        if mode == HoldMode::Exclusive {
             *known = (mode, slots);
         }
     };
@@ -120,7 +120,8 @@ pub fn required_keys(
             }
         }
         if subtree {
-            let mode = if mutant!("tree-is-shared") { HoldMode::Shared } else { HoldMode::Alone };
+            let mode =
+                if mutant!("tree-is-shared") { HoldMode::Shared } else { HoldMode::Exclusive };
             add(name.tree(), mode, 1);
         }
     }
@@ -142,7 +143,7 @@ mod tests {
                 format!(
                     "{}{}",
                     key.name.as_str(),
-                    if key.mode == HoldMode::Alone { "!" } else { "" }
+                    if key.mode == HoldMode::Exclusive { "!" } else { "" }
                 )
             })
             .collect()
@@ -152,32 +153,32 @@ mod tests {
     fn only_nested_paths_and_subtrees_need_extra_keys() {
         for plain in ["a", "/a/b", "//a//b", "//a/", "//", "///a", "//a", "a//b/c"] {
             assert_eq!(
-                shown(&required_keys(&names(&[plain]), HoldMode::Alone, 1, false)),
+                shown(&required_keys(&names(&[plain]), HoldMode::Exclusive, 1, false)),
                 [format!("{plain}!")],
                 "{plain}"
             );
         }
         let path = names(&["//a/b/c"]);
         assert_eq!(
-            shown(&required_keys(&path, HoldMode::Alone, 1, false)),
+            shown(&required_keys(&path, HoldMode::Exclusive, 1, false)),
             ["//a/b/c!", "redlockd:tree://a", "redlockd:tree://a/b"]
         );
         assert_eq!(
-            shown(&required_keys(&path, HoldMode::Alone, 1, true)),
+            shown(&required_keys(&path, HoldMode::Exclusive, 1, true)),
             ["//a", "//a/b", "//a/b/c!", "redlockd:tree://a/b/c!"]
         );
     }
 
     #[test]
     fn a_key_needed_in_both_modes_is_locked_once_exclusively() {
-        let both = required_keys(&names(&["//a/b", "//a"]), HoldMode::Alone, 1, true);
+        let both = required_keys(&names(&["//a/b", "//a"]), HoldMode::Exclusive, 1, true);
         assert_eq!(shown(&both), ["//a!", "//a/b!", "redlockd:tree://a!", "redlockd:tree://a/b!"]);
     }
 
     #[test]
     fn a_key_that_protects_two_names_belongs_to_neither() {
         let requested = names(&["//a/b/c", "//a/d", "plain"]);
-        let keys = required_keys(&requested, HoldMode::Alone, 1, false);
+        let keys = required_keys(&requested, HoldMode::Exclusive, 1, false);
         assert_eq!(
             shown(&keys),
             ["//a/b/c!", "//a/d!", "plain!", "redlockd:tree://a", "redlockd:tree://a/b"]
@@ -186,7 +187,7 @@ mod tests {
             keys.iter().map(|key| sole_owner(key, &Vec::from_iter(&requested))).collect();
         assert_eq!(owners, [Some(0), Some(1), None, None, Some(0)]);
         for subtree in [false, true] {
-            let keys = required_keys(&requested[..1], HoldMode::Alone, 1, subtree);
+            let keys = required_keys(&requested[..1], HoldMode::Exclusive, 1, subtree);
             assert!(
                 keys.iter().all(|key| key.name == requested[0]
                     || implied_keys(&requested[0]).contains(&key.name))
@@ -232,7 +233,7 @@ mod tests {
         let of = |(path, how): (&str, LockKind)| {
             required_keys(
                 &names(&[path]),
-                if how == LockKind::Shared { HoldMode::Shared } else { HoldMode::Alone },
+                if how == LockKind::Shared { HoldMode::Shared } else { HoldMode::Exclusive },
                 1,
                 how == LockKind::Tree,
             )

@@ -450,7 +450,7 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
         let [first, second, third] =
-            [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
+            [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Exclusive, 1).unwrap());
         assert_eq!(
             [first, second, third].map(|ticket| queues.position(&a, ticket)),
             [Some(0), Some(1), Some(2)]
@@ -468,7 +468,7 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(4);
         let a = name("a");
         for (who, since_us) in [(1, 20), (2, 40), (3, -5), (4, 20)] {
-            queues.join_since(&a, who, (HoldMode::Alone, 1), since_us).unwrap();
+            queues.join_since(&a, who, (HoldMode::Exclusive, 1), since_us).unwrap();
         }
         assert_eq!(Vec::from_iter(queues.waiters(&a).copied()), [3, 1, 4, 2]);
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(3));
@@ -478,12 +478,12 @@ mod tests {
     fn queues_are_bounded() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let [a, b] = ["a", "b"].map(name);
-        (0..3).for_each(|who| assert!(queues.join(&a, who, HoldMode::Alone, 1).is_ok()));
+        (0..3).for_each(|who| assert!(queues.join(&a, who, HoldMode::Exclusive, 1).is_ok()));
         assert_eq!(
-            queues.join(&a, 9, HoldMode::Alone, 1),
+            queues.join(&a, 9, HoldMode::Exclusive, 1),
             Err(QueueFull { waiters: 3, expected: None })
         );
-        (0..2).for_each(|who| assert!(queues.join(&b, who, HoldMode::Alone, 1).is_ok()));
+        (0..2).for_each(|who| assert!(queues.join(&b, who, HoldMode::Exclusive, 1).is_ok()));
         assert_eq!((queues.len(&a), queues.len(&b), queues.waiting), (3, 2, 5));
     }
 
@@ -491,7 +491,8 @@ mod tests {
     fn the_last_refusal_is_cached_until_the_lock_changes() {
         let mut queues = WaitQueues::new(LONGEST);
         let a = name("a");
-        let [first, second] = [1, 2].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
+        let [first, second] =
+            [1, 2].map(|who| queues.join(&a, who, HoldMode::Exclusive, 1).unwrap());
         assert_eq!(queues.last_refusal(&a), None);
         queues.on_failure(&a, first, Some("held"));
         assert_eq!(queues.last_refusal(&a), Some("held"));
@@ -511,7 +512,7 @@ mod tests {
     fn the_head_yields_at_the_handover_limit() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
-        let head = queues.join(&a, 1, HoldMode::Alone, 1).unwrap();
+        let head = queues.join(&a, 1, HoldMode::Exclusive, 1).unwrap();
         assert_eq!(queues.on_release(&a, 0, true), ReleaseAction::Yields(1));
         assert!(queues.on_try(&a, head), "the head makes its own attempt");
         assert_eq!(queues.on_release(&a, 0, true), ReleaseAction::Trying(1));
@@ -522,7 +523,7 @@ mod tests {
         let mut queues = WaitQueues::new(LONGEST);
         let a = name("a");
         let [first, second, _] =
-            [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Alone, 1).unwrap());
+            [1, 2, 3].map(|who| queues.join(&a, who, HoldMode::Exclusive, 1).unwrap());
         queues.on_failure(&a, first, Some("held"));
         assert!(queues.on_try(&a, first));
         queues.leave(&a, first);
@@ -537,7 +538,7 @@ mod tests {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
         let [two, three, _] =
-            [2, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Alone, slots).unwrap());
+            [2, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Exclusive, slots).unwrap());
         assert_eq!(
             queues.on_release(&a, 3, false),
             ReleaseAction::Empty,
@@ -561,7 +562,7 @@ mod tests {
     fn a_shared_waiter_behind_a_semaphore_waiter_gets_no_handover() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
-        let head = queues.join(&a, 1, HoldMode::Alone, 2).unwrap();
+        let head = queues.join(&a, 1, HoldMode::Exclusive, 2).unwrap();
         queues.join(&a, 2, HoldMode::Shared, 1).unwrap();
         assert!(queues.on_try(&a, head));
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Trying(2));
@@ -577,7 +578,7 @@ mod tests {
             .into_iter()
             .for_each(|slot| assert_eq!(queues.on_release(&a, slot, false), ReleaseAction::Empty));
         let [first, second, plain] =
-            [3, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Alone, slots).unwrap());
+            [3, 3, 1].map(|slots| queues.join(&a, slots, HoldMode::Exclusive, slots).unwrap());
         assert_eq!(
             [second, first, first, plain].map(|who| queues.try_spare(&a, who)),
             [Some(1), Some(2), None, None]
@@ -593,10 +594,10 @@ mod tests {
 
     #[test]
     fn shared_waiters_try_together_but_do_not_overtake_an_exclusive_waiter() {
-        use HoldMode::{Alone, Shared};
+        use HoldMode::Shared;
         let mut queues = WaitQueues::<_, ()>::new(200);
         let a = name("a");
-        let modes = [Alone, Shared, Shared, Alone, Shared];
+        let modes = [HoldMode::Exclusive, Shared, Shared, HoldMode::Exclusive, Shared];
         let tickets: Vec<WaiterTicket> =
             (0..).zip(modes).map(|(who, mode)| queues.join(&a, who, mode, 1).unwrap()).collect();
         let eligible_count = |queues: &WaitQueues<_, ()>| -> Vec<usize> {
@@ -631,7 +632,7 @@ mod tests {
     fn a_waiter_with_an_attempt_in_flight_gets_no_handover() {
         let mut queues = WaitQueues::<_, ()>::new(LONGEST);
         let a = name("a");
-        let first = queues.join(&a, 1, HoldMode::Alone, 1).unwrap();
+        let first = queues.join(&a, 1, HoldMode::Exclusive, 1).unwrap();
         assert!(queues.on_try(&a, first));
         assert!(!queues.on_try(&a, first));
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Trying(1));
@@ -642,7 +643,7 @@ mod tests {
             ReleaseAction::Trying(1),
             "the handover counts as an attempt"
         );
-        queues.join(&a, 2, HoldMode::Alone, 1).unwrap();
+        queues.join(&a, 2, HoldMode::Exclusive, 1).unwrap();
         assert_eq!(queues.leave(&a, first), (Some(2), vec![]));
         assert_eq!(queues.on_release(&a, 0, false), ReleaseAction::Heir(2));
     }
@@ -651,8 +652,8 @@ mod tests {
     fn the_expected_wait_is_a_mean_of_the_last_hold_times() {
         let mut queues = WaitQueues::<_, ()>::new(100);
         let a = name("a");
-        let head = queues.join(&a, 0, HoldMode::Alone, 1).unwrap();
-        (1..50).for_each(|who| assert!(queues.join(&a, who, HoldMode::Alone, 1).is_ok()));
+        let head = queues.join(&a, 0, HoldMode::Exclusive, 1).unwrap();
+        (1..50).for_each(|who| assert!(queues.join(&a, who, HoldMode::Exclusive, 1).is_ok()));
         assert_eq!(queues.expected_wait(&a, 0), None);
         (0..=10).for_each(|grant| {
             queues.on_grant(&a, head, Some(()), Duration::from_millis(20 * grant))
@@ -681,7 +682,7 @@ mod tests {
                 };
                 if joins {
                     let fits = of(&all, at).len() < LONGEST;
-                    let joined = queues.join(&names[at], (), HoldMode::Alone, 1);
+                    let joined = queues.join(&names[at], (), HoldMode::Exclusive, 1);
                     prop_assert_eq!(joined.is_ok(), fits);
                     all.extend(joined.ok().map(|ticket| (at, ticket)));
                 } else if !all.is_empty() {
@@ -711,7 +712,7 @@ mod tests {
             let waiters: Vec<(LockName, WaiterTicket)> = (0..100_000)
                 .map(|number| {
                     let name = name(&format!("{round}/{number}"));
-                    let ticket = queues.join(&name, (), HoldMode::Alone, 1).unwrap();
+                    let ticket = queues.join(&name, (), HoldMode::Exclusive, 1).unwrap();
                     (name, ticket)
                 })
                 .collect();

@@ -67,13 +67,13 @@ pub struct WaitReport {
 
 fn letter(mode: HoldMode) -> char {
     match mode {
-        HoldMode::Alone => 'a',
+        HoldMode::Exclusive => 'a',
         HoldMode::Shared => 's',
     }
 }
 
 fn mode(text: &str) -> HoldMode {
-    if text.starts_with('s') { HoldMode::Shared } else { HoldMode::Alone }
+    if text.starts_with('s') { HoldMode::Shared } else { HoldMode::Exclusive }
 }
 
 impl WaitReport {
@@ -173,7 +173,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn waiter(text: &str, number: u64, flags: u8) -> ReportedWaiter {
-        let mode = if flags & 1 > 0 { HoldMode::Shared } else { HoldMode::Alone };
+        let mode = if flags & 1 > 0 { HoldMode::Shared } else { HoldMode::Exclusive };
         let lease = LeaseId::parse("0123456789abcdef").unwrap();
         let holds = (0..flags % 3)
             .map(|_| HeldLease { lease, name: LockName::new(text).unwrap(), mode })

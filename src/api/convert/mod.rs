@@ -302,7 +302,7 @@ pub fn duration(field: &'static str, duration: ProtoDuration) -> Result<Duration
 fn mode(field: i32) -> Result<HoldMode, InvalidField> {
     match proto::LockMode::try_from(field) {
         Ok(proto::LockMode::Shared) => Ok(HoldMode::Shared),
-        Ok(_) => Ok(HoldMode::Alone),
+        Ok(_) => Ok(HoldMode::Exclusive),
         Err(_) => Err(invalid_field(
             "mode",
             format!(

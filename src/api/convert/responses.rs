@@ -29,7 +29,7 @@ pub fn slot(id: &LockId) -> u32 {
 /// Converts a lock mode to its protobuf enum value.
 pub fn proto_mode(mode: HoldMode) -> i32 {
     match mode {
-        HoldMode::Alone => proto::LockMode::Exclusive.into(),
+        HoldMode::Exclusive => proto::LockMode::Exclusive.into(),
         HoldMode::Shared => proto::LockMode::Shared.into(),
     }
 }
@@ -261,7 +261,7 @@ pub fn held_lock(held: ListedLock) -> proto::HeldLock {
         waiters: saturating_u32(held.waiters),
         nodes: saturating_u32(held.nodes),
         holders: held.sharers,
-        mode: proto_mode(if held.sharers > 0 { HoldMode::Shared } else { HoldMode::Alone }),
+        mode: proto_mode(if held.sharers > 0 { HoldMode::Shared } else { HoldMode::Exclusive }),
         lease: held.lease.to_string(),
         revoked: held.revoked,
         ..proto::HeldLock::default()
@@ -293,7 +293,7 @@ pub fn event(event: WatchEvent) -> proto::WatchResponse {
         },
         WatchEvent::Granted(name, mode, owner, ttl) => held(Kind::Granted, &name, mode, owner, ttl),
         WatchEvent::HandedOver(name, owner, ttl) => {
-            held(Kind::HandedOver, &name, HoldMode::Alone, owner, ttl)
+            held(Kind::HandedOver, &name, HoldMode::Exclusive, owner, ttl)
         }
         WatchEvent::Released(name, mode) => of(Kind::Released, &name, mode),
         WatchEvent::Expired(name, mode) => of(Kind::Expired, &name, mode),

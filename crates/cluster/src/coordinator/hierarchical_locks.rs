@@ -37,7 +37,7 @@ impl Coordinator {
         let owned = above.into_iter().zip(holders?).filter_map(|(name, held)| Some((name, held?)));
         Ok(RelatedPathLocks {
             below,
-            above: owned.into_iter().find(|(_, held)| held.mode == HoldMode::Alone),
+            above: owned.into_iter().find(|(_, held)| held.mode == HoldMode::Exclusive),
         })
     }
 }

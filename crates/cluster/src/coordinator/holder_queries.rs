@@ -213,7 +213,7 @@ impl Coordinator {
         );
         HolderInfo {
             lease: lease_id(value),
-            mode: if sharers > 0 { HoldMode::Shared } else { HoldMode::Alone },
+            mode: if sharers > 0 { HoldMode::Shared } else { HoldMode::Exclusive },
             sharers,
             revoked: LockValue::revoked_lease(value).is_some(),
             owner: LockValue::public_label(value),

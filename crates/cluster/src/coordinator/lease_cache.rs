@@ -142,7 +142,7 @@ impl LeaseCache {
             let (value, caller_info) = (entry.value.clone(), entry.caller_info.take()?);
             let id = LockId {
                 name: name.clone(),
-                mode: HoldMode::Alone,
+                mode: HoldMode::Exclusive,
                 value,
                 token: None,
                 granted_at: entry.granted_at,
@@ -233,7 +233,7 @@ mod tests {
     fn id(name: &str, nonce: u128, token: u64) -> LockId {
         LockId {
             name: LockName::new(name).unwrap(),
-            mode: redlockd_engine::lease::HoldMode::Alone,
+            mode: redlockd_engine::lease::HoldMode::Exclusive,
             value: LockValue::new(nonce, None, None),
             token: Token::new(token),
             granted_at: UNIX_EPOCH,

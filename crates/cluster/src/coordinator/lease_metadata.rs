@@ -80,7 +80,7 @@ impl Coordinator {
     ) {
         let has_reason = !caller_info.reason.is_empty();
         // Cache exclusive leases only: a cache entry implies that its holder excludes all others.
-        if id.mode == HoldMode::Alone {
+        if id.mode == HoldMode::Exclusive {
             let unpublished = (!has_reason).then(|| caller_info.clone());
             self.cache_lease(id, started, started + ttl.as_duration(), handovers, unpublished);
         }

@@ -28,7 +28,7 @@ const ID_PREFIX: &str = "rl";
 /// Returns the format version and the tag byte that encode a lease of `mode`.
 const fn version_and_tag(mode: HoldMode) -> (&'static str, u8) {
     match mode {
-        HoldMode::Alone => ("1", 1),
+        HoldMode::Exclusive => ("1", 1),
         HoldMode::Shared => ("2", 2),
     }
 }
@@ -153,7 +153,7 @@ impl LockId {
     /// Returns whether the lease can be downgraded to shared. It must be exclusive, and must not
     /// lock a whole subtree of names.
     pub fn can_downgrade(&self) -> bool {
-        self.mode == HoldMode::Alone && !self.is_subtree()
+        self.mode == HoldMode::Exclusive && !self.is_subtree()
     }
 
     /// Returns whether a release of this lease can keep the lock unavailable for a while
@@ -161,14 +161,14 @@ impl LockId {
     ///
     /// The lease must be exclusive, on one name and not a subtree lock.
     pub fn supports_minimum_hold(&self) -> bool {
-        self.mode == HoldMode::Alone && !self.is_subtree() && self.names().count() == 1
+        self.mode == HoldMode::Exclusive && !self.is_subtree() && self.names().count() == 1
     }
 
     fn is_subtree(&self) -> bool {
         self.bundle
             .iter()
             .flat_map(|keys| &keys.0)
-            .any(|key| key.name.subtree_root().is_some() && key.mode == HoldMode::Alone)
+            .any(|key| key.name.subtree_root().is_some() && key.mode == HoldMode::Exclusive)
     }
 
     /// Returns whether every key in this ID belongs to a lock name that the holder requested.
@@ -212,7 +212,7 @@ impl LockId {
             .strip_prefix(ID_PREFIX)
             .and_then(|rest| rest.split_once('_'))
             .ok_or(LockIdError::NotALockId)?;
-        let Some(mode) = [HoldMode::Alone, HoldMode::Shared]
+        let Some(mode) = [HoldMode::Exclusive, HoldMode::Shared]
             .into_iter()
             .find(|mode| version_and_tag(*mode).0 == version)
         else {
@@ -316,7 +316,7 @@ impl MultiKeyLeaseKeys {
                 if label.is_empty() { secret.to_owned() } else { format!("{secret};{label}") };
             keys.push(HeldKey {
                 name: LockName::parse_stored(std::str::from_utf8(name).ok()?).ok()?,
-                mode: [HoldMode::Alone, HoldMode::Shared]
+                mode: [HoldMode::Exclusive, HoldMode::Shared]
                     .into_iter()
                     .find(|known| version_and_tag(*known).1 == *mode)?,
                 value: parse_granted_value(&value)?,
@@ -343,7 +343,7 @@ mod tests {
     fn id(name: &str, token: u64) -> LockId {
         LockId {
             name: LockName::new(name).unwrap(),
-            mode: if token.is_multiple_of(2) { HoldMode::Alone } else { HoldMode::Shared },
+            mode: if token.is_multiple_of(2) { HoldMode::Exclusive } else { HoldMode::Shared },
             value: LockValue::new(7, None, None),
             token: Token::new(token),
             granted_at: UNIX_EPOCH + Duration::from_millis(1_700_000_000_123),
@@ -354,7 +354,11 @@ mod tests {
     fn multi_key_id(names: &[&str], main: usize, owner: &str) -> LockId {
         let key = |(nonce, name): (u128, &&str)| HeldKey {
             name: LockName::parse_stored(name).unwrap(),
-            mode: if name.starts_with("redlockd:") { HoldMode::Shared } else { HoldMode::Alone },
+            mode: if name.starts_with("redlockd:") {
+                HoldMode::Shared
+            } else {
+                HoldMode::Exclusive
+            },
             value: LockValue::new(nonce, None, OwnerLabel::new(owner).unwrap().as_ref()),
         };
         let keys: Vec<HeldKey> = (0..).zip(names).map(key).collect();

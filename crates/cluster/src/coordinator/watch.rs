@@ -95,7 +95,7 @@ struct WatchState {
 type LeaseKey = (LockName, Option<Arc<str>>);
 
 fn mode_of(lease_key: &LeaseKey) -> HoldMode {
-    if lease_key.1.is_some() { HoldMode::Shared } else { HoldMode::Alone }
+    if lease_key.1.is_some() { HoldMode::Shared } else { HoldMode::Exclusive }
 }
 
 struct Watcher {
@@ -208,7 +208,7 @@ impl WatchState {
         let (exclusive, shared) =
             ((name.clone(), None), (name.clone(), Some(Arc::from(notification.lease))));
         match notification.what {
-            LockEventKind::Joined => self.end_leases(&name, HoldMode::Alone, now),
+            LockEventKind::Joined => self.end_leases(&name, HoldMode::Exclusive, now),
             LockEventKind::Granted => self.end_leases(&name, HoldMode::Shared, now),
             _ => {}
         }
@@ -219,10 +219,10 @@ impl WatchState {
         let lease = || TrackedLease::new(Some(notification.lease.into()), now + ttl);
         let event = match notification.what {
             LockEventKind::Granted => {
-                WatchEvent::Granted(name.clone(), HoldMode::Alone, owner, ttl)
+                WatchEvent::Granted(name.clone(), HoldMode::Exclusive, owner, ttl)
             }
             LockEventKind::HandedOver => WatchEvent::HandedOver(name.clone(), owner, ttl),
-            LockEventKind::Released => WatchEvent::Released(name.clone(), HoldMode::Alone),
+            LockEventKind::Released => WatchEvent::Released(name.clone(), HoldMode::Exclusive),
             LockEventKind::Joined => {
                 WatchEvent::Granted(name.clone(), HoldMode::Shared, owner, ttl)
             }
@@ -251,7 +251,7 @@ impl WatchState {
                 } else {
                     WatchEvent::Released
                 };
-                self.notify(&name, &ended(name.clone(), HoldMode::Alone));
+                self.notify(&name, &ended(name.clone(), HoldMode::Exclusive));
                 self.track_lease(exclusive, lease());
             }
         }
@@ -541,7 +541,7 @@ impl Coordinator {
         let Some(before) = id(&self.watches.state()) else { return };
         let Ok(holding) = self.get(&lease_key.0).await else { return };
         let held = match &lease_key.1 {
-            None => holding.held.filter(|held| held.mode == HoldMode::Alone),
+            None => holding.held.filter(|held| held.mode == HoldMode::Exclusive),
             Some(lease) => {
                 holding.sharers.into_iter().find(|held| held.lease.to_string() == **lease)
             }
@@ -574,7 +574,7 @@ mod tests {
     use super::*;
 
     fn released(number: usize) -> WatchEvent {
-        WatchEvent::Released(LockName::new(&number.to_string()).unwrap(), HoldMode::Alone)
+        WatchEvent::Released(LockName::new(&number.to_string()).unwrap(), HoldMode::Exclusive)
     }
 
     #[test]
@@ -653,10 +653,10 @@ mod tests {
         use LockEventKind::{Granted, HandedOver, Released};
         let name = || LockName::new("a").unwrap();
         let granted =
-            || WatchEvent::Granted(name(), HoldMode::Alone, None, Duration::from_secs(10));
+            || WatchEvent::Granted(name(), HoldMode::Exclusive, None, Duration::from_secs(10));
         let (released, expired) = (
-            || WatchEvent::Released(name(), HoldMode::Alone),
-            || WatchEvent::Expired(name(), HoldMode::Alone),
+            || WatchEvent::Released(name(), HoldMode::Exclusive),
+            || WatchEvent::Expired(name(), HoldMode::Exclusive),
         );
         assert_eq!(replay(&[(Granted, "1", 0), (Released, "1", 5)]), [granted(), released()]);
         assert_eq!(
@@ -708,9 +708,9 @@ mod tests {
             (Left, "1", 7),
             (Granted, "3", 16),
         ]);
-        let let_in = WatchEvent::Released(name(), HoldMode::Alone);
+        let let_in = WatchEvent::Released(name(), HoldMode::Exclusive);
         let [exclusive, shared] =
-            [HoldMode::Alone, HoldMode::Shared].map(|mode| move || granted(mode));
+            [HoldMode::Exclusive, HoldMode::Shared].map(|mode| move || granted(mode));
         assert_eq!(
             events,
             [exclusive(), let_in, shared(), shared(), left(), expired(), exclusive()]

@@ -78,6 +78,12 @@ label_enum!(
     WakeCause { Released => "released", Told => "told", Listening => "listening", Timer => "timer" }
 );
 
+impl WakeCause {
+    /// A release at another proxy: the released variant `Told`.
+    #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
+    pub(crate) const RemoteRelease: Self = Self::Told;
+}
+
 label_enum!(
     /// The result of a lease renewal.
     RenewalOutcome { Renewed => "renewed", Lost => "lost", NoQuorum => "no_quorum" }

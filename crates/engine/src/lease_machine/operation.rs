@@ -147,7 +147,7 @@ impl LeaseOperation {
     /// Returns the cheapest request that succeeds if the nodes store the lease in `mode`.
     pub(super) fn primary_request(&self, mode: HoldMode) -> NodeRequest {
         match (self, mode) {
-            (Self::Release(_), HoldMode::Alone) => NodeRequest::Release,
+            (Self::Release(_), HoldMode::Exclusive) => NodeRequest::Release,
             (Self::Release(_), HoldMode::Shared) => NodeRequest::Leave,
             (Self::Renew(ttl), HoldMode::Shared) => NodeRequest::RenewShared(*ttl),
             (Self::Adopt(ttl, _), mode) => NodeRequest::Adopt(mode, *ttl),
@@ -161,7 +161,7 @@ impl LeaseOperation {
             Self::Check => NodeRequest::Check,
             Self::Renew(ttl) => NodeRequest::Renew(*ttl),
             Self::Downgrade(ttl) => NodeRequest::RenewShared(*ttl),
-            Self::Adopt(ttl, _) => NodeRequest::Adopt(HoldMode::Alone, *ttl),
+            Self::Adopt(ttl, _) => NodeRequest::Adopt(HoldMode::Exclusive, *ttl),
             Self::Revoke => NodeRequest::Revoke,
             Self::Delete => NodeRequest::Delete,
             Self::MinimumHold(ms) => NodeRequest::End(*ms),

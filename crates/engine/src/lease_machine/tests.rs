@@ -40,7 +40,7 @@ impl Run {
         let destination = is_migrating.then_some(serving);
         let entry = LeaseEntry {
             value: value(),
-            mode: HoldMode::Alone,
+            mode: HoldMode::Exclusive,
             serving,
             destination,
             may_receive_copies: false,

@@ -45,7 +45,7 @@ impl Verdict {
     }
 
     pub(super) fn mode(&self) -> HoldMode {
-        if self.is_shared { HoldMode::Shared } else { HoldMode::Alone }
+        if self.is_shared { HoldMode::Shared } else { HoldMode::Exclusive }
     }
 
     /// Returns whether the lease outlasts its copy in the destination group. The caller must then

@@ -304,7 +304,7 @@ impl MultiKeyAcquisition<'_> {
         }
         // The competitor may have been refused by a kept key. Only the one with the earlier key retries.
         let is_contested = |key: &AcquiredKey| {
-            key.id.mode == HoldMode::Alone
+            key.id.mode == HoldMode::Exclusive
                 || is_requested(&key.id.name, key.id.mode, self.spec.mode)
         };
         let may_be_split =

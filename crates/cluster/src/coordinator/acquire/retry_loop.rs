@@ -377,7 +377,7 @@ fn next(
                 if at_once { Duration::ZERO } else { RELEASE_PROPAGATION_DELAY.delay(1, random()) };
             schedule.failures = schedule.failures.max(1);
             schedule.retry_within(delay, coordinator);
-            (Some(WakeCause::Told), None)
+            (Some(WakeCause::RemoteRelease), None)
         }
         // A waiter that has not been refused yet cannot have missed a release.
         WakeReason::Subscribed if schedule.failures > 0 => {

@@ -102,7 +102,7 @@ impl VoteCollector {
         let (links, key) = (&self.coordinator.links, self.coordinator.key(&self.name));
         let (value, ttl, bucket) = (self.value.clone(), self.ttl, self.bucket);
         let op = Arc::new(match self.mode {
-            HoldMode::Alone => Op::Acquire { key, value, ttl, bucket },
+            HoldMode::Exclusive => Op::Acquire { key, value, ttl, bucket },
             HoldMode::Shared => Op::Join { key, value, ttl, waited_ms: self.waited_ms(), bucket },
         });
         let reply_to = self.with_tracing(self.clone());

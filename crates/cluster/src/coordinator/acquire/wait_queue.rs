@@ -496,7 +496,7 @@ impl WaitQueueGuard {
     pub(crate) fn granted(&self, grant: &Grant) {
         let (waiting, at) = (&self.coordinator.wait_queues, self.coordinator.now());
         let KeyRequest { slots, mode, .. } = self.waiter.spec;
-        let keeps_others_out = slots == 1 && mode == HoldMode::Alone;
+        let keeps_others_out = slots == 1 && mode == HoldMode::Exclusive;
         let news = keeps_others_out.then(|| LastAcquireFailure {
             failure: grant.contention_error(),
             slots,

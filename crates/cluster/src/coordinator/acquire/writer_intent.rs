@@ -46,7 +46,7 @@ impl<'a> WaitingWriterMarker<'a> {
     /// blocking them once the lock has no shared holders.
     pub(super) fn on_refusal(&mut self, failure: &AcquireFailure) {
         let AcquireFailure::Contended { sharers, .. } = failure else { return };
-        let is_exclusive = self.spec.mode == HoldMode::Alone && self.spec.slots == 1;
+        let is_exclusive = self.spec.mode == HoldMode::Exclusive && self.spec.slots == 1;
         match &self.marker {
             None if *sharers > 0 && is_exclusive && !mutant!("nobody-goes-first") => {
                 self.marker = Some((

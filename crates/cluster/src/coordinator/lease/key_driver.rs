@@ -346,14 +346,16 @@ impl KeyDriver {
             (self.id.value.clone(), || -> LockValue { self.inspect(KeyMachine::new_value) });
         match request {
             NodeRequest::Check => Op::Check { key, value },
-            NodeRequest::Renew(ttl) => Op::renew(HoldMode::Alone, key, value, ttl),
+            NodeRequest::Renew(ttl) => Op::renew(HoldMode::Exclusive, key, value, ttl),
             NodeRequest::RenewShared(ttl) => Op::renew(HoldMode::Shared, key, value, ttl),
             NodeRequest::Adopt(mode, ttl) => Op::adopt(mode, key, value, new(), ttl),
             NodeRequest::Copy(mode, ttl) => {
                 Op::Half { key, value: new(), before: value, ttl, bucket: None, mode }
             }
             NodeRequest::Revoke => Op::Revoke { key, old: value, new: new() },
-            NodeRequest::Release => Op::release(HoldMode::Alone, key, value, Some(group.wake_up())),
+            NodeRequest::Release => {
+                Op::release(HoldMode::Exclusive, key, value, Some(group.wake_up()))
+            }
             NodeRequest::Leave => Op::release(HoldMode::Shared, key, value, Some(group.wake_up())),
             NodeRequest::End(ms) => Op::Keep { key, value, keeper: new(), ms },
             NodeRequest::Delete => Op::Keep { key, value: new(), keeper: value, ms: 0 },

@@ -62,7 +62,7 @@ impl LeaseRequest<'_> {
             Self::Delete => LeaseOperation::Delete,
             // Only the requested name gets the minimum hold. Its ancestors are released.
             Self::Release(_, hold)
-                if !hold.is_zero() && key.mode == HoldMode::Alone && key.name == lease.name =>
+                if !hold.is_zero() && key.mode == HoldMode::Exclusive && key.name == lease.name =>
             {
                 let ms = ceil_millis(hold);
                 LeaseOperation::MinimumHold(
@@ -228,7 +228,7 @@ impl LeaseRun {
 
     /// Returns whether any key that the lock ID has as exclusive turned out to be downgraded.
     pub(crate) fn is_downgraded(&self) -> bool {
-        self.keys().any(|key| key.id.mode == HoldMode::Alone && is_shared(key))
+        self.keys().any(|key| key.id.mode == HoldMode::Exclusive && is_shared(key))
     }
 
     fn on_extended(&self, key: &KeyDriver, ttl: Ttl) {
