@@ -538,7 +538,7 @@ impl Session {
                 self.reschedule(lease);
                 RequestOutcome::Renewed
             }
-            Ok(left) if mutant!("lost-lease-is-still-told") => {
+            Ok(left) if mutant!("lost-lease-is-kept") => {
                 self.report_not_held(lease, &left);
                 RequestOutcome::Lost
             }

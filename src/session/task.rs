@@ -303,7 +303,7 @@ impl Session {
             (self.phase, self.release_on_end) =
                 (SessionPhase::Ending(SessionEndReason::Closed), true);
             self.acquires.clear();
-            if mutant!("close-forgets") {
+            if mutant!("close-does-not-release") {
                 self.abandon_leases();
             }
             self.release_all();

@@ -215,7 +215,7 @@ impl ObservedLockValues {
         // Copying one of two conflicting values could give a failed attempt a quorum.
         match values
             .next()
-            .filter(|_| needed().count() == 1 || mutant!("disputed-names-are-taught-as-they-are"))
+            .filter(|_| needed().count() == 1 || mutant!("resync-copies-conflicting-values"))
         {
             Some((value, left_ms)) => KeyRecoveryPlan::Exclusive(value, left_ms),
             None => KeyRecoveryPlan::Guard(longest_ms),

@@ -114,7 +114,7 @@ pub fn required_keys(
         add(name.clone(), mode, slots);
         for ancestor in ancestor_names(name) {
             match subtree {
-                _ if mutant!("paths-stand-alone") => {}
+                _ if mutant!("subtree-ignores-descendants") => {}
                 true => add(ancestor, HoldMode::Shared, 1),
                 false => add(ancestor.tree(), HoldMode::Shared, 1),
             }

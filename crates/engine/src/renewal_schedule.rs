@@ -339,14 +339,14 @@ impl RenewalSchedule {
 
     /// Returns the time at which half of the validity has passed and the lease is at risk.
     fn risk_time(&self) -> Duration {
-        if mutant!("risk-is-not-told") {
+        if mutant!("risk-is-not-reported") {
             return self.ends();
         }
         self.ends() - self.validity() / 2
     }
 
     fn loss_time(&self) -> Duration {
-        if mutant!("loss-is-told-too-late") {
+        if mutant!("loss-is-reported-too-late") {
             return self.ends();
         }
         self.ends() - self.validity() / LOSS_MARGIN_DIVISOR

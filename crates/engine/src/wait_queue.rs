@@ -376,7 +376,7 @@ impl<W: Clone, N> WaitQueue<W, N> {
     /// This is the first waiter that accepts the slot and has no attempt in flight, or else the
     /// first that accepts it. A waiter that accepts only this slot is never skipped.
     fn successor(&mut self, slot: u32) -> Option<&mut QueuedWaiter<W>> {
-        if mutant!("handover-to-the-last-in-line") {
+        if mutant!("handover-to-the-last-waiter") {
             return self.waiters.back_mut();
         }
         let may_have =

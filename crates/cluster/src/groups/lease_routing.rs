@@ -229,7 +229,7 @@ impl NodeGroupRouter {
                 outdated = Some((run, verdict));
                 self.wait_for_routing_change(changes, until).await;
             } else if !matches!(verdict.outcome, Outcome::NotHeld(_))
-                || mutant!("second-look-denies")
+                || mutant!("repeated-release-denies")
             {
                 return Ok((run, verdict));
             } else if ended_in.iter().all(Option::is_some) {

@@ -101,7 +101,7 @@ impl MembershipView {
     pub(super) fn source_nodes(&self, node: NodeIndex, now: Duration) -> Option<NodeSet> {
         let has_recorded_id = |known: &NodeMembership| {
             let (id, since) = known.recorded_ids[node];
-            mutant!("newcomers-are-not-named")
+            mutant!("resync-precedes-incarnation-id")
                 || (id == self.latest[node] && now.saturating_sub(since) >= RESYNC_DELAY)
         };
         let others = self
@@ -111,7 +111,7 @@ impl MembershipView {
             others.filter_map(|other| Some((other, self.vote(other)?))).collect();
         let source_nodes =
             largest_agreeing_set(votes.iter().map(|(other, vote)| (*other, &vote.names)));
-        let enough = if mutant!("one-teacher-is-enough") {
+        let enough = if mutant!("one-source-node-is-enough") {
             source_nodes.count() > 0
         } else {
             self.are_enough_sources(source_nodes)

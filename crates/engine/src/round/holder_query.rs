@@ -58,7 +58,7 @@ impl LockHolderQuery {
         if self.decided {
             return None;
         }
-        let vote = if mutant!("who-forgot-calls-it-free") {
+        let vote = if mutant!("recovering-node-counts-as-free") {
             Some(MembershipProof::default())
         } else {
             vote

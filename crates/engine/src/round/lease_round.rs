@@ -82,7 +82,8 @@ impl LeaseRound {
         } else {
             vote
         };
-        let (confirms, rejects) = (mutant!("non-voters-confirm"), mutant!("who-forgot-denies"));
+        let (confirms, rejects) =
+            (mutant!("non-voters-confirm"), mutant!("recovering-node-denies"));
         let skips_proof = if holds(&reply) { confirms } else { rejects };
         let vote = if skips_proof { Some(MembershipProof::default()) } else { vote };
         let keep_earlier_reply = match &self.replies[node] {

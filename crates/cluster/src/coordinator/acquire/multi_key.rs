@@ -84,7 +84,7 @@ impl AcquiredKey {
 
 impl Drop for AcquiredKey {
     fn drop(&mut self) {
-        if !self.is_delivered.load(Ordering::Relaxed) && !mutant!("parts-of-a-bundle-are-left") {
+        if !self.is_delivered.load(Ordering::Relaxed) && !mutant!("failed-multi-key-leaves-keys") {
             self.coordinator.release_undelivered(&self.id);
         }
     }
@@ -367,7 +367,7 @@ impl MultiKeyAcquisition<'_> {
     ///
     /// If a key was lost, releases all later keys, because keys must be acquired in a fixed order.
     async fn renew(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
-        if mutant!("bundle-trusts-what-it-kept") {
+        if mutant!("multi-key-skips-renewal") {
             return Ok(());
         }
         let demand = LeaseRequestContext {
@@ -439,7 +439,7 @@ impl MultiKeyAcquisition<'_> {
         let Some(highest) = highest else { return Ok(Err(NodeErrorKind::NotAwaited)) };
         let keys =
             kept.iter().filter_map(|part| Some((&part.id, *part.token.as_ref().ok()?))).collect();
-        if mutant!("bundle-token-is-not-told")
+        if mutant!("multi-key-token-is-not-stored")
             || self.coordinator.raise_keys_to(keys, highest).await
         {
             return Ok(Ok(highest));

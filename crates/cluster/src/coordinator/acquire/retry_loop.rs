@@ -350,7 +350,7 @@ fn next(
             FanOutOrder::AllAtOnce,
         ));
     }
-    if !queue.has_turn() && !mutant!("all-in-line-try") {
+    if !queue.has_turn() && !mutant!("every-waiter-attempts") {
         // Earlier waiters are still queued, so this one may not attempt yet.
         let over = schedule.is_over(coordinator);
         return if over {
@@ -395,7 +395,7 @@ fn next(
     if schedule.next_try.is_some_and(|at| at > now) {
         return WaiterAction::Wait(schedule.next_try);
     }
-    if !queue.begin_attempt() && !mutant!("all-in-line-try") {
+    if !queue.begin_attempt() && !mutant!("every-waiter-attempts") {
         // A handover to this waiter is in flight.
         return WaiterAction::Wait(None);
     }

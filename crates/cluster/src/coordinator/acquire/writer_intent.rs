@@ -48,7 +48,7 @@ impl<'a> WaitingWriterMarker<'a> {
         let AcquireFailure::Contended { sharers, .. } = failure else { return };
         let is_exclusive = self.spec.mode == HoldMode::Exclusive && self.spec.slots == 1;
         match &self.marker {
-            None if *sharers > 0 && is_exclusive && !mutant!("nobody-goes-first") => {
+            None if *sharers > 0 && is_exclusive && !mutant!("no-writer-intent") => {
                 self.marker = Some((
                     format!("{:016x}", self.coordinator.env.random()).into(),
                     self.coordinator.now(),

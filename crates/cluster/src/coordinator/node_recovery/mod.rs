@@ -238,7 +238,7 @@ impl NodeRecovery {
         let latest = known.as_ref().map_or(0, |end| end.number);
         let counts = self.counter == FencingCounterKind::Designated
             && latest.max(least_us) > 0
-            && !mutant!("newcomers-know-no-block");
+            && !mutant!("recovered-node-lacks-the-block");
         counts.then(|| match known {
             Some(end) if end.number >= least_us => end.to_string().into(),
             known => format!("{least_us} {}", known.map_or("none".into(), |end| end.owner)).into(),
@@ -436,7 +436,7 @@ fn verify_source(
 ) -> Result<(), RecoveryError> {
     let names = metadata.and_then(|metadata| metadata.vote).map(|vote| vote.names);
     let does = names.is_some_and(|names| names.get(recovering.node) == recovering.number)
-        || mutant!("newcomers-are-not-named");
+        || mutant!("resync-precedes-incarnation-id");
     does.then_some(()).ok_or_else(|| {
         NodeErrorKind::ServerError(
             "a node lost its cluster membership while its data was being copied to a recovering node".into(),

@@ -258,7 +258,7 @@ impl<'a> Resync<'a> {
         let mut held = self.read_all(prefix, seed).await?;
         let locks = held.len();
         held.include_names(found.names());
-        if mutant!("nothing-is-taught") {
+        if mutant!("resync-copies-nothing") {
             return Ok(locks);
         }
         let mut blocked = self.resync_keys(found, held).await?;
