@@ -35,6 +35,7 @@ use crate::admission::{
 };
 
 mod at_risk_leases;
+mod completion;
 mod renewal;
 mod requests;
 mod revoke;
