@@ -28,12 +28,13 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
+use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 use tracing::{info, warn};
 
 use crate::admission::AdmissionControl;
 use crate::api::Api;
-use crate::config::{Config, ExtraConfig, OtelSampler, ServerTlsFiles, Tracing};
+use crate::config::{Config, ExtraConfig, FrontEndConfig, OtelSampler, ServerTlsFiles, Tracing};
 use crate::proto::batch_service_server::BatchServiceServer;
 use crate::proto::hold_service_server::HoldServiceServer;
 use crate::proto::lock_service_server::LockServiceServer;
@@ -119,21 +120,11 @@ pub(crate) async fn serve_with(
         .with_max_hold(extra.max_hold)
         .with_tracer(traces.clone());
 
-    let pages = config.faces.page.then(|| {
-        let is_encrypted = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);
-        let names = config.faces.page_hosts.iter().cloned().chain([host]);
-        StatusPages::new(api.clone(), coordinator.env().clone(), names, is_encrypted)
-    });
+    let pages = config.faces.page.then(|| status_pages(&config, &api, &coordinator, host));
     let protected = config.access.protect_metrics.then(|| rules.clone());
     let admin = AdminService::new(coordinator.clone(), registry.clone(), protected, pages);
     let front_ends = &config.faces;
-    let tls = |files: Option<&ServerTlsFiles>, speaks| {
-        files.map(|files| ServerTls::open(files.clone(), speaks)).transpose()
-    };
-    let api_tls = tls(front_ends.tls.as_ref(), AlpnProtocols::Both)?.map(Arc::new);
-    let admin_tls =
-        tls(front_ends.tls.as_ref().filter(|_| front_ends.metrics_tls), AlpnProtocols::Http1)?
-            .map(Arc::new);
+    let [api_tls, admin_tls] = open_tls(front_ends)?;
     let acceptor = |tls, plaintext| {
         Arc::new(ConnectionAcceptor::new(
             tls,
@@ -159,20 +150,8 @@ pub(crate) async fn serve_with(
     background.spawn(run_housekeeping(coordinator.clone(), registry, health.clone()));
     background.spawn(notify_when_ready(coordinator.clone(), ready));
 
-    let reflection = |builder: tonic_reflection::server::Builder<'static>| {
-        DESCRIPTOR_SETS
-            .into_iter()
-            .fold(builder, |builder, set| builder.register_encoded_file_descriptor_set(set))
-    };
     let service = GrpcService::new(api.clone());
-    let others = Routes::new(OperatorServiceServer::new(service.clone()))
-        .add_service(SettingsServiceServer::new(service.clone()))
-        .add_service(RecoveryServiceServer::new(service.clone()))
-        .add_service(HoldServiceServer::new(service.clone()))
-        .add_service(BatchServiceServer::new(service.clone()))
-        .add_service(health_service)
-        .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
-        .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?);
+    let others = other_services(&service, health_service)?;
     let ended = CancellationToken::new();
     let services = GrpcRouter::new(service, others)
         .with_cors_origins(AllowedOrigins::new(&front_ends.cors_origins));
@@ -193,6 +172,50 @@ pub(crate) async fn serve_with(
         traces.shutdown().await;
     }
     Ok(())
+}
+
+/// Loads the certificates of the API listener and of the admin listener. `None` means no TLS.
+fn open_tls(front_ends: &FrontEndConfig) -> Result<[Option<Arc<ServerTls>>; 2], StartError> {
+    let tls = |files: Option<&ServerTlsFiles>, speaks| {
+        files.map(|files| ServerTls::open(files.clone(), speaks)).transpose()
+    };
+    let api_tls = tls(front_ends.tls.as_ref(), AlpnProtocols::Both)?.map(Arc::new);
+    let admin_tls =
+        tls(front_ends.tls.as_ref().filter(|_| front_ends.metrics_tls), AlpnProtocols::Http1)?
+            .map(Arc::new);
+    Ok([api_tls, admin_tls])
+}
+
+/// Creates the status pages, which are served under the configured host names and under `host`.
+fn status_pages(
+    config: &Config,
+    api: &Api,
+    coordinator: &NodeGroupRouter,
+    host: String,
+) -> StatusPages {
+    let is_encrypted = config.allow_unsafe.iter().any(|name| name == PLAINTEXT_TOKENS);
+    let names = config.faces.page_hosts.iter().cloned().chain([host]);
+    StatusPages::new(api.clone(), coordinator.env().clone(), names, is_encrypted)
+}
+
+/// Returns the routes of all gRPC services other than `LockService`.
+fn other_services(
+    service: &GrpcService,
+    health_service: HealthServer<impl Health>,
+) -> Result<Routes, StartError> {
+    let reflection = |builder: tonic_reflection::server::Builder<'static>| {
+        DESCRIPTOR_SETS
+            .into_iter()
+            .fold(builder, |builder, set| builder.register_encoded_file_descriptor_set(set))
+    };
+    Ok(Routes::new(OperatorServiceServer::new(service.clone()))
+        .add_service(SettingsServiceServer::new(service.clone()))
+        .add_service(RecoveryServiceServer::new(service.clone()))
+        .add_service(HoldServiceServer::new(service.clone()))
+        .add_service(BatchServiceServer::new(service.clone()))
+        .add_service(health_service)
+        .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1()?)
+        .add_service(reflection(tonic_reflection::server::Builder::configure()).build_v1alpha()?))
 }
 
 /// Starts a proxy's lock coordinators and Redis connections, without listening for clients.
@@ -237,6 +260,7 @@ pub(crate) fn start_on(
     Ok(groups)
 }
 
+/// Starts the coordinator of one node group on the current thread, with its Redis connections.
 fn start_shard(
     (config, extra): (&Config, ExtraConfig),
     registry: &Registry,
@@ -245,15 +269,9 @@ fn start_shard(
     is_first: bool,
 ) -> Result<WorkerConnections, StartError> {
     let env: Arc<dyn Env> = Arc::new(SystemEnv);
-    let tls = config.tls()?;
-    let labels: Vec<Arc<str>> =
-        config.nodes.addresses.iter().map(|address| address.label().into()).collect();
-    let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
-    let groups: Vec<Arc<str>> = std::iter::once(DEFAULT_GROUP.into())
-        .chain(config.groups.iter().map(|group| group.name.clone()))
-        .collect();
-    let metrics: Arc<Metrics> =
-        Arc::new(registry.metrics_with_groups(&labels, fence_label.as_ref(), &groups));
+    let (nodes, tls) = (&config.nodes, config.tls()?);
+    let metrics = shard_metrics(config, registry);
+    let ignores_eviction = config.allow_unsafe.iter().any(|name| name == "eviction");
 
     let link = |index,
                 address: &RedisAddress,
@@ -261,63 +279,40 @@ fn start_shard(
                 events: NodeMetrics,
                 membership: Option<MembershipHandle>| {
         let timing = LinkConfig {
-            look: config.nodes.probe_interval,
+            look: nodes.probe_interval,
             ..LinkConfig::new(timeout, config.limits.ttl.longest.as_duration())
         };
         let node = RedisNode::new(address, tls.clone(), timing.connect, membership.is_some());
-        let node = Box::new(if config.allow_unsafe.iter().any(|name| name == "eviction") {
-            node.ignoring_eviction()
-        } else {
-            node
-        });
+        let node = Box::new(if ignores_eviction { node.ignoring_eviction() } else { node });
         let observer: Box<dyn LinkObserver> = if is_first {
             Box::new(NodeObserver::new(events))
         } else {
             Box::new(RequestMetricsObserver(events))
         };
-        Arc::new(NodeLink::new(
-            index,
-            address.label().into(),
-            node,
-            timing,
-            env.clone(),
-            observer,
-            membership,
-        ))
+        let label = address.label().into();
+        Arc::new(NodeLink::new(index, label, node, timing, env.clone(), observer, membership))
     };
-    let addresses = config.nodes.addresses.iter().enumerate();
+    let addresses = nodes.addresses.iter().enumerate();
     let membership =
-        SharedMembershipState::new(config.cluster(), config.nodes.quorum, env.now(), env.random());
+        SharedMembershipState::new(config.cluster(), nodes.quorum, env.now(), env.random());
     membership.set_failover_margin(extra.failover_margin);
     let links: Vec<Arc<NodeLink>> = addresses
         .map(|(i, address)| {
-            link(
-                i,
-                address,
-                config.nodes.timeout,
-                metrics.node(i),
-                Some(MembershipHandle::new(&membership, i)),
-            )
+            let handle = MembershipHandle::new(&membership, i);
+            link(i, address, nodes.timeout, metrics.node(i), Some(handle))
         })
         .collect();
-    let settings = CoordinatorSettings {
-        quorum: config.nodes.quorum,
-        key_prefix: config.nodes.key_prefix.clone(),
-        drift: config.nodes.drift,
-        longest_line: config.limits.waiters.per_name,
-        handover_limit: config.limits.handover_limit,
-    };
     let counter = match &config.fencing.address {
         // The designated counter can share a server with a lock node, because its link does not
         // vote.
         Some(address) => {
-            // `fence_label` is set whenever the counter has an address.
+            // `shard_metrics` registers these whenever the counter has an address.
             let events = metrics
                 .fence()
                 .expect("metrics for the fencing counter must exist when it has an address");
             let fence = link(0, address, config.fencing.timeout, events, None);
             spawn_link(background, &fence);
-            let blocks = TokenBlockAllocator::new(links.clone(), config.nodes.quorum, env.clone());
+            let blocks = TokenBlockAllocator::new(links.clone(), nodes.quorum, env.clone());
             let fence = DesignatedCounter::new(
                 fence,
                 blocks,
@@ -325,7 +320,7 @@ fn start_shard(
                 env.clone(),
                 metrics.clone(),
             );
-            background.spawn(fence.clone().run(config.nodes.bootstrap));
+            background.spawn(fence.clone().run(nodes.bootstrap));
             FencingCounter::Designated(fence)
         }
         None => {
@@ -335,19 +330,40 @@ fn start_shard(
     };
     let recovery = NodeRecovery::new(
         links.clone(),
-        config.nodes.quorum,
+        nodes.quorum,
         membership.clone(),
         env.clone(),
         config.cluster().counter,
-        &config.nodes.key_prefix,
+        &nodes.key_prefix,
     );
     background.spawn(recovery.run());
     links.iter().for_each(|link| spawn_link(background, link));
-    let coordinator =
-        Coordinator::new(settings, links, counter, env, metrics).with_client_activity(activity);
+    let coordinator = Coordinator::new(coordinator_settings(config), links, counter, env, metrics)
+        .with_client_activity(activity);
     (0..coordinator.quorum().nodes())
         .for_each(|node| drop(background.spawn(coordinator.clone().run_subscription(node))));
     Ok(WorkerConnections { coordinator, membership: Some(membership) })
+}
+
+/// Registers the metrics of one coordinator, labelled with its nodes, its counter and all groups.
+fn shard_metrics(config: &Config, registry: &Registry) -> Arc<Metrics> {
+    let labels: Vec<Arc<str>> =
+        config.nodes.addresses.iter().map(|address| address.label().into()).collect();
+    let fence_label = config.fencing.address.as_ref().map(|address| Arc::from(address.label()));
+    let groups: Vec<Arc<str>> = std::iter::once(DEFAULT_GROUP.into())
+        .chain(config.groups.iter().map(|group| group.name.clone()))
+        .collect();
+    Arc::new(registry.metrics_with_groups(&labels, fence_label.as_ref(), &groups))
+}
+
+fn coordinator_settings(config: &Config) -> CoordinatorSettings {
+    CoordinatorSettings {
+        quorum: config.nodes.quorum,
+        key_prefix: config.nodes.key_prefix.clone(),
+        drift: config.nodes.drift,
+        longest_line: config.limits.waiters.per_name,
+        handover_limit: config.limits.handover_limit,
+    }
 }
 
 /// Starts the OTLP tracer if a collector endpoint is configured.

@@ -359,8 +359,40 @@ fn next(
             WaiterAction::Wait(Some(schedule.wait_ends))
         };
     }
+    let (cause, order) = apply_wake_reason(coordinator, spec, queue, schedule);
+    let now = coordinator.env.now();
+    // Keep the cause until the attempt starts, because a delay may come first.
+    schedule.cause = cause.or(schedule.cause);
+    if schedule.next_try.is_some_and(|at| at > now) {
+        return WaiterAction::Wait(schedule.next_try);
+    }
+    if !queue.begin_attempt() && !mutant!("every-waiter-attempts") {
+        // A handover to this waiter is in flight.
+        return WaiterAction::Wait(None);
+    }
+    let cause = schedule.cause.take();
+    if schedule.next_try.is_some() {
+        coordinator.metrics.woken(cause.unwrap_or(WakeCause::Timer));
+    }
+    let order = order.unwrap_or_else(|| schedule.next_order());
+    let freed = queue.take_freed();
+    let slot = match spec.is_semaphore() {
+        true => semaphore::first_slot(coordinator, spec, freed),
+        false => spec.name.clone(),
+    };
+    WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
+}
+
+/// Adjusts `schedule` to the reason why the waiter was woken. Returns the cause for the metrics,
+/// and the fan-out order if the reason determines it.
+fn apply_wake_reason(
+    coordinator: &Arc<Coordinator>,
+    spec: &KeyRequest,
+    queue: &WaitQueueGuard,
+    schedule: &mut RetrySchedule,
+) -> (Option<WakeCause>, Option<FanOutOrder>) {
     let random = || coordinator.env.random();
-    let (cause, order) = match queue.take_reason() {
+    match queue.take_reason() {
         // On every node, the attempt is queued behind the local release.
         WakeReason::Released => {
             schedule.retry_in(Duration::ZERO, coordinator);
@@ -388,28 +420,7 @@ fn next(
             reuse_last_refusal(coordinator, spec, queue, schedule);
             (None, None)
         }
-    };
-    let now = coordinator.env.now();
-    // Keep the cause until the attempt starts, because a delay may come first.
-    schedule.cause = cause.or(schedule.cause);
-    if schedule.next_try.is_some_and(|at| at > now) {
-        return WaiterAction::Wait(schedule.next_try);
     }
-    if !queue.begin_attempt() && !mutant!("every-waiter-attempts") {
-        // A handover to this waiter is in flight.
-        return WaiterAction::Wait(None);
-    }
-    let cause = schedule.cause.take();
-    if schedule.next_try.is_some() {
-        coordinator.metrics.woken(cause.unwrap_or(WakeCause::Timer));
-    }
-    let order = order.unwrap_or_else(|| schedule.next_order());
-    let freed = queue.take_freed();
-    let slot = match spec.is_semaphore() {
-        true => semaphore::first_slot(coordinator, spec, freed),
-        false => spec.name.clone(),
-    };
-    WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
 }
 
 /// Delays a waiter's first acquire attempt if an earlier failure in its queue shows that the
