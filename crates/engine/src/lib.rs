@@ -3,7 +3,8 @@
 //! The engine performs no I/O. It has no async code, does not log, generates no random numbers and
 //! reads no clock. Callers pass in times, random numbers and node replies, and receive the next
 //! step as a value. Every decision can therefore be tested deterministically. References to
-//! "protocol section N" are to `docs/protocol.md`.
+//! "protocol section N" are to the pages in `docs/design/protocol/`, which `docs/protocol.md`
+//! indexes.
 //!
 //! # Modules
 //!

@@ -1,4 +1,4 @@
-//! Computes the keys that a multi-key lease must lock (see `docs/lock-types.md`).
+//! Computes the keys that a multi-key lease must lock (protocol section 7).
 //!
 //! These are the requested names and, for paths, the ancestors and subtree keys that make
 //! overlapping locks conflict. All callers lock the keys in the same order, which prevents

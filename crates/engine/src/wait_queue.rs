@@ -2,7 +2,7 @@
 //! has waiters.
 //!
 //! Normally only the head of a queue may attempt the lock. If the head wants a shared lock, so may
-//! the shared waiters behind it, up to the first exclusive waiter (see `docs/lock-types.md`).
+//! the shared waiters behind it, up to the first exclusive waiter (protocol section 7).
 //!
 //! A queue is soft state: it determines who may try next, never who holds a lock. Losing it loses
 //! only queue positions.

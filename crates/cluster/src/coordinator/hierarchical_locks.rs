@@ -1,5 +1,5 @@
 //! Finds the locks held on the ancestors and descendants of a hierarchical lock name such as
-//! `//a/b` (see `docs/lock-types.md`).
+//! `//a/b` (protocol section 7).
 
 use futures::future::{join, try_join_all};
 use redlockd_engine::lease::{HoldMode, LockName};

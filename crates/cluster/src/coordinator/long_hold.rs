@@ -1,4 +1,4 @@
-//! Turns a granted lease into a long hold (see `docs/lock-types.md`), and recognizes refusals that a
+//! Turns a granted lease into a long hold (protocol section 7), and recognizes refusals that a
 //! hold has caused.
 
 use std::sync::Arc;

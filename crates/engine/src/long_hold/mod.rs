@@ -1,4 +1,4 @@
-//! Decides how to keep long holds on the nodes (see `docs/lock-types.md`).
+//! Decides how to keep long holds on the nodes (protocol section 7).
 //!
 //! A long hold is a lock key that outlives its lease. Nothing renews it, and the waits that protect
 //! leases during a quarantine, a node list change or a migration are too short for it. Proxies

@@ -1,4 +1,4 @@
-//! Acquires several keys as one lease, all or none (see `docs/lock-types.md`).
+//! Acquires several keys as one lease, all or none (protocol section 7).
 //!
 //! Each key is an ordinary lock. One attempt renews the keys already held and acquires the missing
 //! ones in parallel. A waiting caller keeps the keys before the first missing one and joins that

@@ -1,4 +1,4 @@
-//! Establishes one fencing token for a multi-key lease (see `docs/lock-types.md`).
+//! Establishes one fencing token for a multi-key lease (protocol section 7).
 //!
 //! Each key is granted with its own token. The lease uses the highest, so later grants of every key
 //! must exceed that one.

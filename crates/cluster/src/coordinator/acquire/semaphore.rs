@@ -1,4 +1,4 @@
-//! Acquires any free slot of a semaphore (see `docs/lock-types.md`).
+//! Acquires any free slot of a semaphore (protocol section 7).
 //!
 //! Each attempt targets one slot as an ordinary lock. After a refusal, the nodes are queried for
 //! free slots.

@@ -1,4 +1,4 @@
-//! Prevents writer starvation on shared locks (see `docs/lock-types.md`).
+//! Prevents writer starvation on shared locks (protocol section 7).
 //!
 //! A waiting writer stores a marker on the nodes that blocks readers who have waited for less time.
 //! Without it, overlapping readers could hold the lock forever.
