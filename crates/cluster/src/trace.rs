@@ -58,6 +58,13 @@ pub enum TraceSpan<'a> {
     Token,
 }
 
+impl TraceSpan<'_> {
+    /// The name that the workspace uses for the released variant `Line`. Not offered to users.
+    #[doc(hidden)]
+    #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
+    pub const WaitQueue: Self = Self::Line;
+}
+
 /// A request's tracing handle, which holds a span recorder if the request is traced.
 ///
 /// It is one pointer wide, because every request has one.

@@ -246,7 +246,7 @@ impl SpanRecorder for RequestSpanRecorder {
     fn ended(&self, part: TraceSpan<'_>, from: Instant, until: Instant) {
         let span = match part {
             TraceSpan::Call { rpc, outcome } => self.server_span(rpc, outcome),
-            TraceSpan::Line => self.child_span("line", Vec::new()),
+            TraceSpan::WaitQueue => self.child_span("line", Vec::new()),
             TraceSpan::Token => self.child_span("token", Vec::new()),
             TraceSpan::Votes { number, outcome } => {
                 let span = self

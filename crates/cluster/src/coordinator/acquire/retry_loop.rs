@@ -73,7 +73,7 @@ pub(crate) async fn wait(
     coordinator.metrics.wait_ends(waited);
     if let Some(recorder) = spec.trace.recorder() {
         let until = if let Some(Ok(grant)) = &outcome { grant.started() } else { now };
-        recorder.ended(TraceSpan::Line, spec.received, until);
+        recorder.ended(TraceSpan::WaitQueue, spec.received, until);
     }
     if !matches!(outcome, Some(Ok(_))) {
         // Record a wait for a subtree key under the name of the subtree's root.
