@@ -128,9 +128,11 @@ impl AccessFile {
             let what = if self.enforce {
                 "access denied"
             } else {
-                "this request lacks the required credentials or permission, but is served because access.enforce is false"
+                "this request lacks the required credentials or permission, but is served because \
+                 access.enforce is false"
             };
-            warn!(why = %denied, "{what}; identical access denials will not be logged for the next minute");
+            warn!(why = %denied, "{what}; identical access denials will not be logged for the next \
+                minute");
         }
         self.enforce
     }

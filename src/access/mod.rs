@@ -108,7 +108,8 @@ impl fmt::Display for AccessDenied {
             Self::Stranger(AuthenticationError::Nothing) => {
                 write!(
                     f,
-                    "authentication required: present a token, or a client certificate signed by the proxy's client CA"
+                    "authentication required: present a token, or a client certificate signed by \
+                     the proxy's client CA"
                 )
             }
             Self::Stranger(AuthenticationError::Token) => {
@@ -163,8 +164,10 @@ impl AccessPolicy {
         for (name, table) in &tables {
             match table {
                 Value::Table(table) => access.add(name, table, &mut errors),
-                _ => errors
-                    .push(format!("{name}: expected a table such as [orders], containing the permissions of one identity")),
+                _ => errors.push(format!(
+                    "{name}: expected a table such as [orders], containing the permissions of one \
+                     identity"
+                )),
             }
         }
         if errors.is_empty() { Ok(access) } else { Err(errors) }
@@ -229,8 +232,8 @@ impl AccessPolicy {
                 })?;
             }
             _ => {
-                return Err("unknown key; the valid keys are certificates, tokens, users, lock, see, force, operate, rate, \
-                 waiters, sessions, watches, max_ttl and max_hold"
+                return Err("unknown key; the valid keys are certificates, tokens, users, lock, \
+                    see, force, operate, rate, waiters, sessions, watches, max_ttl and max_hold"
                     .to_owned());
             }
         }
@@ -243,7 +246,8 @@ impl AccessPolicy {
     fn check_no_overlap(&self, is_shared: impl Fn(&Identity) -> bool) -> Result<(), String> {
         match self.identities.iter().find(|other| is_shared(other)) {
             Some(other) => Err(format!(
-                "a user or certificate name is also listed under identity [{}]; assign each one to only one identity",
+                "a user or certificate name is also listed under identity [{}]; assign each one to \
+                 only one identity",
                 other.name
             )),
             None => Ok(()),
@@ -253,9 +257,10 @@ impl AccessPolicy {
     fn add_token(&mut self, line: &str) -> Result<(), String> {
         let digits =
             line.strip_prefix("sha256:").map(|rest| rest.split(' ').next().unwrap_or_default());
-        let hash = digits
-            .and_then(hash)
-            .ok_or("expected a token hash as printed by `redlockd token`: `sha256:` followed by 64 hex digits")?;
+        let hash = digits.and_then(hash).ok_or(
+            "expected a token hash as printed by `redlockd token`: `sha256:` followed by 64 hex \
+             digits",
+        )?;
         match self.tokens.insert(hash, self.identities.len()) {
             Some(_) => {
                 Err("a token hash appears twice in this file; list each token only once".to_owned())
@@ -359,7 +364,8 @@ fn certificate(text: &str) -> Result<String, String> {
         Some(("dns", host)) => Ok(format!("dns:{}", host.to_lowercase())),
         Some(_) => Ok(text.to_owned()),
         None => Err(format!(
-            "invalid certificate name {text:?}: expected a name such as spiffe://prod.example/orders or dns:worker"
+            "invalid certificate name {text:?}: expected a name such as \
+             spiffe://prod.example/orders or dns:worker"
         )),
     }
 }
@@ -404,9 +410,9 @@ mod tests {
 
     pub(super) fn example() -> String {
         format!(
-            "[orders]\ncertificates = [\"spiffe://prod/orders/*\", \"dns:Worker\"]\nlock = [\"orders/*\"]\nsee = [\"billing/*\"]\n\
-             [ci]\ntokens = [\"{} 2026-12 runners\"]\nusers = [\"1001\", \"root\"]\nlock = [\"ci/*\"]\n\
-             [oncall]\noperate = true\nsee = [\"*\"]\n",
+            "[orders]\ncertificates = [\"spiffe://prod/orders/*\", \"dns:Worker\"]\nlock = \
+             [\"orders/*\"]\nsee = [\"billing/*\"]\n[ci]\ntokens = [\"{} 2026-12 runners\"]\nusers \
+             = [\"1001\", \"root\"]\nlock = [\"ci/*\"]\n[oncall]\noperate = true\nsee = [\"*\"]\n",
             hash_token("rlt_secret")
         )
     }

@@ -42,7 +42,8 @@ pub(super) fn caller_info(
             return Err(invalid_field(
                 "deadlock",
                 format!(
-                    "deadlock policy {deadlock} is unknown; use DEADLOCK_POLICY_WAIT (1) or DEADLOCK_POLICY_REFUSE (2)"
+                    "deadlock policy {deadlock} is unknown; use DEADLOCK_POLICY_WAIT (1) or \
+                     DEADLOCK_POLICY_REFUSE (2)"
                 ),
             ));
         }
@@ -53,7 +54,8 @@ pub(super) fn caller_info(
     }
     if reason.len() > MAX_REASON || reason.contains(char::is_control) {
         let problem = format!(
-            "the reason must have at most {MAX_REASON} bytes and no control characters; it has {} bytes",
+            "the reason must have at most {MAX_REASON} bytes and no control characters; it has {} \
+             bytes",
             reason.len()
         );
         return Err(invalid_field("reason", problem));
@@ -93,15 +95,15 @@ fn takes_over(message: &proto::AcquireRequest) -> Result<bool, InvalidField> {
     {
         return Err(invalid_field(
             "take_over",
-            "taking over a lock requires an exclusive lock on one name; do not combine `take_over` with `slots`, \
-             `subtree`, `more_names` or LOCK_MODE_SHARED",
+            "taking over a lock requires an exclusive lock on one name; do not combine `take_over` \
+             with `slots`, `subtree`, `more_names` or LOCK_MODE_SHARED",
         ));
     }
     if message.wait.is_none_or(|wait| wait == Default::default()) {
         return Err(invalid_field(
             "take_over",
-            "taking over a lock requires a non-zero `wait`, because the current holder may keep the lock until \
-             its lease expires",
+            "taking over a lock requires a non-zero `wait`, because the current holder may keep \
+             the lock until its lease expires",
         ));
     }
     Ok(true)
@@ -134,7 +136,8 @@ pub(super) fn parse(
     options.abandon = message.abandon;
     if message.attempt < 2 && (options.abandon || !options.waited.is_zero()) {
         let field = if options.abandon { "abandon" } else { "waited" };
-        let problem = "the field refers to an earlier attempt; send that attempt's `request_id` and a higher `attempt`";
+        let problem = "the field refers to an earlier attempt; send that attempt's `request_id` \
+            and a higher `attempt`";
         return Err(invalid_field(field, problem));
     }
     if options.abandon {
@@ -164,8 +167,8 @@ fn hold_for(
         );
     };
     if message.mode != i32::from(proto::LockMode::Hold) {
-        let problem = "set `mode` to LOCK_MODE_HOLD (4) for a request that uses `hold_for`; otherwise an older proxy would \
-             silently ignore that field";
+        let problem = "set `mode` to LOCK_MODE_HOLD (4) for a request that uses `hold_for`; \
+            otherwise an older proxy would silently ignore that field";
         return Err(invalid_field("mode", problem));
     }
     if message.subtree || !message.more_names.is_empty() {
@@ -177,7 +180,9 @@ fn hold_for(
     let hold_for = check_hold_length(duration("hold_for", hold_for)?, max_hold, authorizer)?;
     if !groups.supports_holds(&name(&message.name)?) {
         return invalid(
-            "long holds need a key prefix, because locks are not resynced without one; set nodes.key_prefix".to_owned(),
+            "long holds need a key prefix, because locks are not resynced without one; set \
+             nodes.key_prefix"
+                .to_owned(),
         );
     }
     Ok(hold_for)
@@ -204,7 +209,8 @@ pub(super) fn check_hold_length(
         let (hold_for, shortest, longest) =
             (format_days(hold_for), Ttl::SHORTEST_MS, format_days(longest));
         return invalid(format!(
-            "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} ({setting})"
+            "the requested hold is {hold_for}; the allowed range is {shortest} ms to {longest} \
+             ({setting})"
         ));
     }
     Ok(hold_for)

@@ -149,7 +149,8 @@ impl ApiError {
 
     /// Creates the error for a request whose client deadline has passed.
     pub fn deadline_exceeded() -> Self {
-        let message = "the request deadline passed; a timed-out Acquire leaves no lock behind, and other requests are safe to retry";
+        let message = "the request deadline passed; a timed-out Acquire leaves no lock behind, and \
+            other requests are safe to retry";
         Self::new(ErrorCode::DeadlineExceeded, message)
     }
 
@@ -157,8 +158,8 @@ impl ApiError {
     pub fn shared_already() -> Self {
         Self::new(
             ErrorCode::FailedPrecondition,
-            "cannot `downgrade` to shared mode: the lock is already shared, or is a subtree lock (a path and \
-             everything below it), which is always exclusive",
+            "cannot `downgrade` to shared mode: the lock is already shared, or is a subtree lock \
+             (a path and everything below it), which is always exclusive",
         )
     }
 
@@ -187,8 +188,8 @@ impl ApiError {
         let more = members.len().saturating_sub(MAX_DEADLOCK_MEMBERS);
         let more = if more > 0 { format!("\n  and {more} more") } else { String::new() };
         let message = format!(
-            "deadlock detected; this request was the last to wait and was aborted to break the cycle: release \
-             the locks you hold and retry\n  {}{more}",
+            "deadlock detected; this request was the last to wait and was aborted to break the \
+             cycle: release the locks you hold and retry\n  {}{more}",
             lines.join("\n  ")
         );
         const KEYS: [&str; MAX_DEADLOCK_MEMBERS] = ["1", "2", "3", "4", "5"];
@@ -285,31 +286,35 @@ impl From<LimitExceeded> for ApiError {
         let failure = Self::exhausted(match pool {
             LimitedResource::Requests => {
                 format!(
-                    "this proxy has reached its limit of {bound} requests in flight (limits.max_inflight); nothing was done"
+                    "this proxy has reached its limit of {bound} requests in flight \
+                     (limits.max_inflight); nothing was done"
                 )
             }
             LimitedResource::Waiters => format!(
-                "this proxy has reached its limit of {bound} callers waiting for locks (limits.max_waiters); nothing \
-                 was done"
+                "this proxy has reached its limit of {bound} callers waiting for locks \
+                 (limits.max_waiters); nothing was done"
             ),
             LimitedResource::Watches => {
                 format!(
-                    "this proxy has reached its limit of {bound} watches; retry later or use another proxy"
+                    "this proxy has reached its limit of {bound} watches; retry later or use \
+                     another proxy"
                 )
             }
             LimitedResource::Sessions => {
                 format!(
-                    "this proxy has reached its limit of {bound} sessions; use another proxy, or hold several leases \
-                     in one session"
+                    "this proxy has reached its limit of {bound} sessions; use another proxy, or \
+                     hold several leases in one session"
                 )
             }
             LimitedResource::Lists => {
                 format!(
-                    "this proxy has reached its limit of {bound} concurrent List requests; nothing was done"
+                    "this proxy has reached its limit of {bound} concurrent List requests; nothing \
+                     was done"
                 )
             }
             LimitedResource::Others => format!(
-                "this proxy has reached its limit of {bound} concurrent operator, health and reflection calls; retry later"
+                "this proxy has reached its limit of {bound} concurrent operator, health and \
+                 reflection calls; retry later"
             ),
             LimitedResource::Connections => {
                 format!("this proxy has reached its limit of {bound} connections")
@@ -333,15 +338,17 @@ impl From<AcquireFailure> for ApiError {
             AcquireFailure::NoQuorum(no_quorum) => no_quorum.into(),
             AcquireFailure::NoToken(word) => Self::unavailable(
                 "NO_FENCING_TOKEN",
-                "no fencing token: the fencing counter did not respond, so the lock is being released. Use \
-                 TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is acceptable",
+                "no fencing token: the fencing counter did not respond, so the lock is being \
+                 released. Use TOKEN_REQUIREMENT_BEST_EFFORT if a lock without a token is \
+                 acceptable",
                 vec![word],
             ),
             AcquireFailure::TooLate { elapsed, ttl } => Self::unavailable(
                 "TOO_LATE",
                 format!(
-                    "lock acquired too late: acquiring took {} ms of the {} ms TTL, so the remaining time is \
-                     below the requested minimum validity. The lock is being released; request a longer TTL",
+                    "lock acquired too late: acquiring took {} ms of the {} ms TTL, so the \
+                     remaining time is below the requested minimum validity. The lock is being \
+                     released; request a longer TTL",
                     elapsed.as_millis(),
                     ttl.as_millis()
                 ),
@@ -352,8 +359,8 @@ impl From<AcquireFailure> for ApiError {
             AcquireFailure::Deadline => Self::deadline_exceeded(),
             AcquireFailure::LineFull(QueueFull { waiters, expected }) => {
                 let message = format!(
-                    "the wait queue for this lock is full: {waiters} callers are waiting on this proxy \
-                     (limits.max_waiters_per_name); nothing was done"
+                    "the wait queue for this lock is full: {waiters} callers are waiting on this \
+                     proxy (limits.max_waiters_per_name); nothing was done"
                 );
                 Self {
                     retry_after: Some(expected.unwrap_or_default().max(RETRY_AFTER)),
@@ -362,8 +369,9 @@ impl From<AcquireFailure> for ApiError {
             }
             AcquireFailure::Overloaded { expected } => {
                 let message = format!(
-                    "this proxy is overloaded: the request would be queued for about {} ms, which is too long \
-                     for its deadline; nothing was done. Retry later or use another proxy",
+                    "this proxy is overloaded: the request would be queued for about {} ms, which \
+                     is too long for its deadline; nothing was done. Retry later or use another \
+                     proxy",
                     expected.as_millis()
                 );
                 Self { retry_after: Some(expected.max(RETRY_AFTER)), ..Self::exhausted(message) }

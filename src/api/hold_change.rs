@@ -44,8 +44,9 @@ impl Api {
             HoldChange::Changed(value) => value,
             HoldChange::NoHold => return Ok(proto::ChangeHoldResponse { changed: false }),
             _ => {
-                let problem = "the hold belongs to a job that is still running or has crashed. `redlockd revoke` \
-                     stops a running job; after a crash, use `redlockd revoke --now`";
+                let problem = "the hold belongs to a job that is still running or has crashed. \
+                    `redlockd revoke` stops a running job; after a crash, use `redlockd revoke \
+                    --now`";
                 return Err(ApiError::new(ErrorCode::FailedPrecondition, problem.to_owned()));
             }
         };

@@ -86,8 +86,8 @@ impl Api {
     }
 }
 
-/// Returns the client address in stored metadata, and the identity behind the lease's long hold. The
-/// identity is `None` if the lease has no hold, or has outlasted it.
+/// Returns the client address in stored metadata, and the identity behind the lease's long hold.
+/// The identity is `None` if the lease has no hold, or has outlasted it.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     let (peer, origin) = HoldOrigin::split(stored);
     (

@@ -165,6 +165,7 @@ impl Api {
 
 fn too_many_views() -> ApiError {
     ApiError::exhausted(format!(
-        "this proxy is already serving the maximum of {MAX_VIEWS} Overview requests with different filters; retry later"
+        "this proxy is already serving the maximum of {MAX_VIEWS} Overview requests with different \
+         filters; retry later"
     ))
 }

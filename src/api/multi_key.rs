@@ -30,8 +30,8 @@ pub(super) fn keys(
     let field = if message.more_names.is_empty() { "name" } else { "more_names" };
     if keys.len() > MAX_KEYS || bytes > MAX_BYTES {
         let what = format!(
-            "the request is too large: counting locks on parent paths, it would need {} locks whose names total \
-             {bytes} bytes",
+            "the request is too large: counting locks on parent paths, it would need {} locks \
+             whose names total {bytes} bytes",
             keys.len()
         );
         return Err(invalid_field(
@@ -64,7 +64,8 @@ fn check_mode(
         return Err(invalid_field(
             "slots",
             format!(
-                "a semaphore ({slots} slots) cannot be combined with `{field}`; omit `slots` or `{field}`"
+                "a semaphore ({slots} slots) cannot be combined with `{field}`; omit `slots` or \
+                 `{field}`"
             ),
         ));
     }
@@ -72,8 +73,8 @@ fn check_mode(
         return Err(invalid_field(
             "mode",
             format!(
-                "set `mode` to LOCK_MODE_ALL (3) for an exclusive request that uses `{field}`; otherwise an \
-                 older proxy would silently ignore that field"
+                "set `mode` to LOCK_MODE_ALL (3) for an exclusive request that uses `{field}`; \
+                 otherwise an older proxy would silently ignore that field"
             ),
         ));
     }
@@ -101,7 +102,8 @@ fn names(message: &proto::AcquireRequest, name: &LockName) -> Result<Vec<LockNam
             return Err(invalid_field(
                 "more_names",
                 format!(
-                    "the lock name {:?} appears twice in `name` and `more_names`; list each name only once",
+                    "the lock name {:?} appears twice in `name` and `more_names`; list each name \
+                     only once",
                     abbreviate(text)
                 ),
             ));
@@ -111,8 +113,8 @@ fn names(message: &proto::AcquireRequest, name: &LockName) -> Result<Vec<LockNam
     match names.iter().position(|name| message.subtree && !multi_key::is_path(name)) {
         Some(at) => {
             let field = if at == 0 { "name" } else { "more_names" };
-            let why = "`subtree` requires a lock name that is a path: one that begins with `//`, has no empty segment and \
-                 does not end in `/`";
+            let why = "`subtree` requires a lock name that is a path: one that begins with `//`, \
+                has no empty segment and does not end in `/`";
             Err(invalid_field(
                 field,
                 format!("{:?} is not a path; {why}", abbreviate(names[at].as_str())),

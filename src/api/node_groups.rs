@@ -163,8 +163,8 @@ impl Api {
 }
 
 /// The precondition and the cost of a forced migration, for errors that suggest one.
-const FORCE_ADVICE: &str = "if its servers are off and will stay off, use `--force`, which ends the prefix's running \
-     leases and makes it unavailable for limits.max_ttl";
+const FORCE_ADVICE: &str = "if its servers are off and will stay off, use `--force`, which ends \
+    the prefix's running leases and makes it unavailable for limits.max_ttl";
 
 /// Converts the failure to start a migration to `group`. `lost` is the group without a quorum that
 /// `--force` would bypass, if any.
@@ -172,48 +172,58 @@ fn migration_error(why: MigrationStartError, group: &str, lost: Option<&str>) ->
     match why {
         MigrationStartError::Unknown(name) if *name == *group => invalid_field(
             "group",
-            format!("{:?} is not a node group configured on this proxy; `redlockd groups` lists the groups", abbreviate(group)),
+            format!(
+                "{:?} is not a node group configured on this proxy; `redlockd groups` lists the \
+                 groups",
+                abbreviate(group)
+            ),
         )
         .into(),
         MigrationStartError::Unknown(name) => {
             let what = format!(
-                "the name prefix belongs to node group {name}, which is not configured on this proxy; use a \
-                 proxy that has that group or, {FORCE_ADVICE}"
+                "the name prefix belongs to node group {name}, which is not configured on this \
+                 proxy; use a proxy that has that group or, {FORCE_ADVICE}"
             );
             ApiError::new(ErrorCode::FailedPrecondition, what)
         }
         MigrationStartError::Not(PrefixMigrationError::OnItsWay(prefix)) => {
             let what = format!(
-                "name prefix {prefix:?} is still migrating to another node group, and only one prefix can \
-                 migrate at a time; wait for that migration to finish, or abort it by moving the prefix to its source group"
+                "name prefix {prefix:?} is still migrating to another node group, and only one \
+                 prefix can migrate at a time; wait for that migration to finish, or abort it by \
+                 moving the prefix to its source group"
             );
             ApiError::new(ErrorCode::FailedPrecondition, what)
         }
-        MigrationStartError::Not(PrefixMigrationError::IsThere) => {
-            ApiError::new(ErrorCode::FailedPrecondition, "the name prefix already belongs to the requested node group")
-        }
+        MigrationStartError::Not(PrefixMigrationError::IsThere) => ApiError::new(
+            ErrorCode::FailedPrecondition,
+            "the name prefix already belongs to the requested node group",
+        ),
         MigrationStartError::Not(PrefixMigrationError::TooMany) => ApiError::new(
             ErrorCode::FailedPrecondition,
-            "the table that routes lock names to node groups has reached its maximum number of prefixes; merge \
-             some prefixes first",
+            "the table that routes lock names to node groups has reached its maximum number of \
+             prefixes; merge some prefixes first",
         ),
         MigrationStartError::TooSoon(left) => {
             let what = format!(
-                "cannot migrate this name prefix yet: its previous node group may still hold leases from an \
-                 earlier migration; retry in {} s",
+                "cannot migrate this name prefix yet: its previous node group may still hold \
+                 leases from an earlier migration; retry in {} s",
                 left.as_secs() + 1
             );
-            ApiError { retry_after: Some(left), ..ApiError::new(ErrorCode::FailedPrecondition, what) }
+            ApiError {
+                retry_after: Some(left),
+                ..ApiError::new(ErrorCode::FailedPrecondition, what)
+            }
         }
         MigrationStartError::Missing(NoQuorum { nodes, .. }) => {
             let message = match lost {
                 Some(lost) => format!(
-                    "cannot move the name prefix because node group {lost} has no quorum; restore that group and \
-                     retry or, {FORCE_ADVICE}"
+                    "cannot move the name prefix because node group {lost} has no quorum; restore \
+                     that group and retry or, {FORCE_ADVICE}"
                 ),
-                None => "cannot move the name prefix because the node groups are not ready; it is safe to retry. Check \
-                     that every node of both groups can vote, both groups can issue fencing tokens, max_ttl is high \
-                     enough, and the default group's first node is available"
+                None => "cannot move the name prefix because the node groups are not ready; it is \
+                    safe to retry. Check that every node of both groups can vote, both groups can \
+                    issue fencing tokens, max_ttl is high enough, and the default group's first \
+                    node is available"
                     .to_owned(),
             };
             ApiError::unavailable("NODES_MISSING", message, nodes)

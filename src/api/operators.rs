@@ -84,7 +84,8 @@ fn revocation(message: proto::RevokeRequest) -> Result<Revocation, InvalidField>
     let proto::RevokeRequest { name: text, reason, if_lease, now } = message;
     if !(1..=MAX_REASON).contains(&reason.len()) || reason.contains(char::is_control) {
         let problem = format!(
-            "the reason must have 1 to {MAX_REASON} bytes and no control characters; it has {} bytes",
+            "the reason must have 1 to {MAX_REASON} bytes and no control characters; it has {} \
+             bytes",
             reason.len()
         );
         return Err(invalid_field("reason", problem));
@@ -115,8 +116,8 @@ fn revoke_error(error: RevokeError) -> ApiError {
         RevokeError::NoQuorum(no_quorum) => no_quorum.into(),
         RevokeError::Denied(denied, _) => {
             let message = format!(
-                "nothing was revoked: this hierarchical lock is held in shared mode, so revoking it could also \
-                 revoke locks on its child paths, and {denied}"
+                "nothing was revoked: this hierarchical lock is held in shared mode, so revoking \
+                 it could also revoke locks on its child paths, and {denied}"
             );
             ApiError { message, ..denied.into() }
         }
@@ -156,8 +157,8 @@ fn revoke_response(revoked: RevokeOutcome) -> Result<proto::RevokeResponse, ApiE
             return Err(ApiError::new(ErrorCode::FailedPrecondition, what));
         }
         RevokeOutcome::Foreign => {
-            let what = "the lock's key was not written by redlockd and cannot be revoked; delete it on each Redis node with \
-                 DEL; nothing was done";
+            let what = "the lock's key was not written by redlockd and cannot be revoked; delete \
+                it on each Redis node with DEL; nothing was done";
             return Err(ApiError::new(ErrorCode::FailedPrecondition, what));
         }
     };

@@ -44,19 +44,26 @@ fn with_checksum(mut bytes: Vec<u8>) -> String {
 /// Decodes a token produced by [`encode`]. The error describes why the token is invalid.
 pub fn decode(text: &str) -> Result<LockName, String> {
     let bytes = verify_checksum(text).ok_or(
-        "the value is not a valid page token and may be truncated or modified; pass the exact next_page_token that List returned",
+        "the value is not a valid page token and may be truncated or modified; pass the exact \
+         next_page_token that List returned",
     )?;
     match bytes.split_first() {
-        Some((&VERSION, name)) => std::str::from_utf8(name).ok().and_then(|name| LockName::new(name).ok()),
+        Some((&VERSION, name)) => {
+            std::str::from_utf8(name).ok().and_then(|name| LockName::new(name).ok())
+        }
         Some((&UNORDERED_VERSION, _)) => {
             return Err(
-                "the page token belongs to an unordered listing; set `unordered` and use the same prefix for every page"
+                "the page token belongs to an unordered listing; set `unordered` and use the same \
+                 prefix for every page"
                     .to_owned(),
             );
         }
         _ => None,
     }
-    .ok_or_else(|| "the page token has an unsupported version; restart the listing from the first page".to_owned())
+    .ok_or_else(|| {
+        "the page token has an unsupported version; restart the listing from the first page"
+            .to_owned()
+    })
 }
 
 /// Decodes the base64 and returns the payload if its checksum matches.

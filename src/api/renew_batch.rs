@@ -25,7 +25,8 @@ impl Api {
         new_context().authorizer.authenticate()?;
         if renewals.len() > MAX_RENEWALS {
             let problem = format!(
-                "the batch has {} renewals, but the maximum is {MAX_RENEWALS}; split it into several calls",
+                "the batch has {} renewals, but the maximum is {MAX_RENEWALS}; split it into \
+                 several calls",
                 renewals.len()
             );
             return Err(invalid_field("renewals", problem).into());

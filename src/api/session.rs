@@ -167,7 +167,8 @@ fn request(
             let asked = acquire.request.ok_or_else(|| {
                 invalid_field(
                     "request",
-                    "the session's acquire message has no `request` field; set it to specify the lock to acquire",
+                    "the session's acquire message has no `request` field; set it to specify the \
+                     lock to acquire",
                 )
             })?;
             let caller_info = acquire_options::caller_info(&asked, caller_info, authorizer)?;
@@ -179,7 +180,8 @@ fn request(
                 max_hold.filter(|hold| hold.as_millis() < spec.min_validity_ms.into())
             {
                 let problem = format!(
-                    "the maximum hold time of {hold:?} is less than the requested min_validity of {} ms",
+                    "the maximum hold time of {hold:?} is less than the requested min_validity of \
+                     {} ms",
                     spec.min_validity_ms
                 );
                 return Err(invalid_field("max_hold", problem));
@@ -215,15 +217,16 @@ fn options(open: proto::SessionOpen) -> Result<SessionOptions, InvalidField> {
         return Err(invalid_field(
             "reattach",
             format!(
-                "the time allowed for resuming the session is {reattach:?}; the maximum is {MAX_REATTACH:?}"
+                "the time allowed for resuming the session is {reattach:?}; the maximum is \
+                 {MAX_REATTACH:?}"
             ),
         ));
     }
     if open.release_on_disconnect && !reattach.is_zero() {
         return Err(invalid_field(
             "release_on_disconnect",
-            "`release_on_disconnect` cannot be combined with `reattach`, because a resumed session cannot \
-             recover released leases; set only one of them",
+            "`release_on_disconnect` cannot be combined with `reattach`, because a resumed session \
+             cannot recover released leases; set only one of them",
         ));
     }
     let session_id = (!open.session_id.is_empty()).then_some(open.session_id);
@@ -394,17 +397,19 @@ fn failed(request: u64, why: SessionFailure) -> proto::SessionFailed {
         SessionFailure::Hindered(_) => ApiError::new(
             ErrorCode::FailedPrecondition,
             format!(
-                "cannot renew the lease: the requested TTL is too short, because it is measured from the \
-                 client's last message; request a TTL that is at least {} ms longer",
+                "cannot renew the lease: the requested TTL is too short, because it is measured \
+                 from the client's last message; request a TTL that is at least {} ms longer",
                 Ttl::SHORTEST_MS
             ),
         ),
         SessionFailure::SharedAlready => ApiError::shared_already(),
         SessionFailure::TooManyLeases => ApiError::exhausted(format!(
-            "this session has reached its limit of {MAX_LEASES} held or requested leases; nothing was done"
+            "this session has reached its limit of {MAX_LEASES} held or requested leases; nothing \
+             was done"
         )),
         SessionFailure::TooManyUnanswered => ApiError::exhausted(format!(
-            "this session has reached its limit of {MAX_PENDING_REQUESTS} requests in flight; nothing was done"
+            "this session has reached its limit of {MAX_PENDING_REQUESTS} requests in flight; \
+             nothing was done"
         )),
         SessionFailure::TooMany(full) => full.into(),
         SessionFailure::Unwritten(why) => why.into(),
@@ -425,13 +430,14 @@ fn end_error(end: SessionEndReason) -> ApiError {
         SessionEndReason::Disorder { seq, after } => invalid_field(
             "seq",
             format!(
-                "the session message with sequence number {seq} arrived after number {after}; sequence numbers \
-                 must increase with every message"
+                "the session message with sequence number {seq} arrived after number {after}; \
+                 sequence numbers must increase with every message"
             ),
         )
         .into(),
-        SessionEndReason::Resumed => {
-            ApiError::new(ErrorCode::Aborted, "this stream is closed because the session was resumed on another stream")
-        }
+        SessionEndReason::Resumed => ApiError::new(
+            ErrorCode::Aborted,
+            "this stream is closed because the session was resumed on another stream",
+        ),
     }
 }

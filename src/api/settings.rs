@@ -76,14 +76,20 @@ impl Api {
             .and_then(|duration| std::time::Duration::try_from(duration).ok())
             .unwrap_or_default();
         let ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        let max_ttl = Ttl::from_millis(ms, Ttl::LONGEST).filter(|ttl| *ttl >= self.ttls.default).ok_or_else(|| {
-            let [given, least, most] =
-                [duration, self.ttls.default.as_duration(), Ttl::LONGEST.as_duration()].map(format_duration);
-            invalid_field(
-                "max_ttl",
-                format!("{given} is out of range; choose a value from {least} (limits.default_ttl) to {most}"),
-            )
-        })?;
+        let max_ttl = Ttl::from_millis(ms, Ttl::LONGEST)
+            .filter(|ttl| *ttl >= self.ttls.default)
+            .ok_or_else(|| {
+                let [given, least, most] =
+                    [duration, self.ttls.default.as_duration(), Ttl::LONGEST.as_duration()]
+                        .map(format_duration);
+                invalid_field(
+                    "max_ttl",
+                    format!(
+                        "{given} is out of range; choose a value from {least} (limits.default_ttl) \
+                         to {most}"
+                    ),
+                )
+            })?;
         self.coordinator.check_can_change_settings()?;
         let stored = self
             .coordinator
@@ -109,7 +115,8 @@ impl Api {
 pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     if reason.len() > MAX_REASON || reason.contains(char::is_control) {
         let problem = format!(
-            "the reason must be at most {MAX_REASON} bytes long and must not contain control characters"
+            "the reason must be at most {MAX_REASON} bytes long and must not contain control \
+             characters"
         );
         return Err(invalid_field("reason", problem).into());
     }
@@ -130,9 +137,16 @@ pub(super) fn node_name(
     }
     // Such a text can contain a password, so an error must not repeat it.
     let address = match text.contains("://") || text.contains('@') {
-        true => RedisAddress::parse(text).map(|address| address.label().to_owned()).map_err(|_| {
-            invalid_field(field, "one node is not a valid Redis URL; give each node as `redlockd nodes` shows it".to_owned())
-        })?,
+        true => {
+            RedisAddress::parse(text).map(|address| address.label().to_owned()).map_err(|_| {
+                invalid_field(
+                    field,
+                    "one node is not a valid Redis URL; give each node as `redlockd nodes` shows \
+                     it"
+                    .to_owned(),
+                )
+            })?
+        }
         false => text.to_owned(),
     };
     let index = group.nodes().iter().position(|node| *node.address == *address);

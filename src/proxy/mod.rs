@@ -164,7 +164,8 @@ pub(crate) async fn serve_with(
     coordinator.announce_shutdown();
     health.set_service_status("", ServingStatus::NotServing).await;
     health.set_not_serving::<LockServiceServer<GrpcService>>().await;
-    info!(delay = ?config.drain_delay, "shutting down: still serving new requests until drain_delay has passed");
+    info!(delay = ?config.drain_delay, "shutting down: still serving new requests until \
+        drain_delay has passed");
     tokio::time::sleep(config.drain_delay).await;
     drain(&coordinator, &api, &ended, server, config.drain_timeout).await;
     reload::audit_shutdown(&rules).await;

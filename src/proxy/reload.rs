@@ -45,8 +45,9 @@ pub fn check_token_transport(config: &Config, access: &AccessPolicy) -> Result<(
         return Ok(());
     };
     Err(format!(
-        "the access file has tokens, but {address} accepts plaintext connections; set tls.cert_file (and \
-         tls.metrics), or set allow_unsafe = [\"{PLAINTEXT_TOKENS}\"] if another layer encrypts the traffic"
+        "the access file has tokens, but {address} accepts plaintext connections; set \
+         tls.cert_file (and tls.metrics), or set allow_unsafe = [\"{PLAINTEXT_TOKENS}\"] if \
+         another layer encrypts the traffic"
     ))
 }
 
@@ -72,7 +73,8 @@ pub fn certificate_expiry_warning(tls: &ServerTls) -> Option<String> {
     let left = tls.expiry()?.checked_sub(SystemEnv.wall_clock().duration_since(UNIX_EPOCH).ok()?);
     match left.map(|left| left.as_secs() / 24 / 3_600) {
         None => Some(
-            "tls.cert_file: the certificate or one in its chain has expired, so clients will reject it; install a new one"
+            "tls.cert_file: the certificate or one in its chain has expired, so clients will \
+             reject it; install a new one"
                 .to_owned(),
         ),
         Some(days) if days < EXPIRY_WARNING_PERIOD.as_secs() / 24 / 3_600 => {

@@ -100,7 +100,8 @@ mod tests {
         markup.void("br", &[]);
         assert_eq!(
             markup.finish(),
-            "<!DOCTYPE html>\n<p title=\"a &quot;b&quot; &amp; c\">&lt;script&gt;\u{fffd}1 &gt; 0 &amp; more</p><br/>\n"
+            "<!DOCTYPE html>\n<p title=\"a &quot;b&quot; &amp; c\">&lt;script&gt;\u{fffd}1 &gt; 0 \
+             &amp; more</p><br/>\n"
         );
     }
 }

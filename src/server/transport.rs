@@ -180,7 +180,8 @@ impl ConnectionAcceptor {
             None => self.refuse(
                 peer,
                 TlsHandshakeOutcome::Plaintext,
-                "the client uses TLS, but this port has no certificate; connect with http:// or set tls.cert_file",
+                "the client uses TLS, but this port has no certificate; connect with http:// or \
+                 set tls.cert_file",
             ),
         }
     }
@@ -225,7 +226,8 @@ impl ConnectionAcceptor {
     ) -> Option<ClientStream> {
         self.metrics.handshake(outcome);
         if self.log_throttle.is_due((peer.ip(), outcome as u8), self.env.now()) {
-            warn!(%peer, why, "a connection was refused; similar refusals for this address are not logged for one minute");
+            warn!(%peer, why, "a connection was refused; similar refusals for this address are not \
+                logged for one minute");
         }
         None
     }
@@ -251,8 +253,8 @@ impl UnixSocketListener {
         }
         let listener = UnixListener::bind(path).map_err(|error| {
             failed(format!(
-                "cannot bind the Unix socket: {error}. Check that no other redlockd is running, and that the \
-                 directory exists and is writable by this user"
+                "cannot bind the Unix socket: {error}. Check that no other redlockd is running, \
+                 and that the directory exists and is writable by this user"
             ))
         })?;
         let socket = Self { listener, path: path.to_owned() };

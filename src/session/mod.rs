@@ -58,7 +58,8 @@ pub use crate::compat::aliases::session::*;
 /// The error message for a release request that uses `keep_for` with an unsupported lock type.
 ///
 /// Only exclusive, single-name locks support `keep_for`.
-pub const KEEP_FOR_UNSUPPORTED: &str = "`keep_for` requires an exclusive lock on one name; omit it for shared, multi-name and subtree locks";
+pub const KEEP_FOR_UNSUPPORTED: &str = "`keep_for` requires an exclusive lock on one name; omit it \
+    for shared, multi-name and subtree locks";
 
 /// Maximum number of leases that one session can hold or be acquiring.
 pub const MAX_LEASES: usize = 100_000;

@@ -263,21 +263,22 @@ impl Session {
     pub(super) fn describe_blocker(&self, blocker: RenewalBlocker) -> String {
         let mut text = match blocker {
             RenewalBlocker::NotHeld => {
-                "the lease is not held on a quorum of nodes: it expired, or was released, deleted or moved to \
-                 another session"
+                "the lease is not held on a quorum of nodes: it expired, or was released, deleted \
+                 or moved to another session"
             }
             RenewalBlocker::NoQuorum => "cannot renew the lease: too few nodes respond in time",
             RenewalBlocker::NoKeepAlive => {
-                "no keep-alive received: the client must send at least six messages per TTL period to keep its lease"
+                "no keep-alive received: the client must send at least six messages per TTL period \
+                 to keep its lease"
             }
             RenewalBlocker::MaxHold => "the lease has reached its maximum hold time (max_hold)",
             RenewalBlocker::Revoked => {
-                "the lease was revoked and can no longer be renewed; the lock becomes free when the lease expires or \
-                 is released"
+                "the lease was revoked and can no longer be renewed; the lock becomes free when \
+                 the lease expires or is released"
             }
             RenewalBlocker::NotAllowed => {
-                "the proxy's access file no longer permits this client to hold the lock, or no longer accepts its \
-                 credentials"
+                "the proxy's access file no longer permits this client to hold the lock, or no \
+                 longer accepts its credentials"
             }
         }
         .to_owned();

@@ -90,7 +90,8 @@ impl Session {
             && let Some((one, other)) = self.coordinator.find_split_names(spec.names())
         {
             let problem = format!(
-                "all lock names of a request must be in the same node group, but {:?} and {:?} are in different groups",
+                "all lock names of a request must be in the same node group, but {:?} and {:?} are \
+                 in different groups",
                 one.as_str(),
                 other.as_str()
             );

@@ -211,7 +211,8 @@ impl SessionManager {
         if lease.is_some() {
             return revoke_one(lease).await;
         }
-        // The response describes the lease with the most time left, which shows when the lock is free.
+        // The response describes the lease with the most time left, which shows when the lock is
+        // free.
         let (mut seen, mut longest) = (BTreeSet::new(), None);
         for _ in 0..MAX_ATTEMPTS {
             let mut is_complete = true;

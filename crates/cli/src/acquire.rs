@@ -21,8 +21,8 @@ use crate::{OutputFormat, hold_lookup};
 /// Longest wait of one request. A load balancer closes a request that is silent for about a minute.
 const WAIT_SLICE: Duration = Duration::from_secs(20);
 
-/// Wait of the first request if there are several proxies. A proxy without a quorum reports that only
-/// when the wait ends.
+/// Wait of the first request if there are several proxies. A proxy without a quorum reports that
+/// only when the wait ends.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Arguments of `redlockd acquire`.
@@ -94,7 +94,9 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
                 .await?;
             Err(written.err().unwrap_or_else(|| {
                 CliError::output(
-                    "standard output was closed before the lock ID could be printed; the lock was released".to_owned(),
+                    "standard output was closed before the lock ID could be printed; the lock was \
+                     released"
+                        .to_owned(),
                 )
             }))
         }
@@ -107,8 +109,8 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
 
 /// Sends an acquire request, and waits up to `wait` for the lock.
 ///
-/// A long wait is a series of requests, so that a load balancer does not end it and a proxy without a
-/// quorum is passed over.
+/// A long wait is a series of requests, so that a load balancer does not end it and a proxy without
+/// a quorum is passed over.
 pub(crate) async fn send_acquire(
     client: &ClientArgs,
     request: proto::AcquireRequest,

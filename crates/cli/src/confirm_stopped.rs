@@ -15,9 +15,10 @@ use crate::output;
 /// Arguments of `redlockd nodes confirm-stopped`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "After a failover, a node does not vote until a majority of the other nodes has recorded the new \
-    server. If they are unreachable, stop the old server and run this command. The node then votes after limits.max_ttl. \
-    If the old server still runs, two clients can hold the same lock."
+    after_help = "After a failover, a node does not vote until a majority of the other nodes has \
+        recorded the new server. If they are unreachable, stop the old server and run this \
+        command. The node then votes after limits.max_ttl. If the old server still runs, two \
+        clients can hold the same lock."
 )]
 pub(crate) struct ConfirmStoppedArgs {
     /// Node that has failed over, by name, address or URL

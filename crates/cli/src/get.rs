@@ -245,8 +245,8 @@ fn tree_json(TreeHolder { name, holder }: &TreeHolder) -> JsonObject {
     JsonObject::new().text("name", name).merge(holder.as_ref().map(holder_json))
 }
 
-/// Formats the wait queue. `here` is the number of waiters at this proxy; `queue` lists waiters from
-/// all proxies.
+/// Formats the wait queue. `here` is the number of waiters at this proxy; `queue` lists waiters
+/// from all proxies.
 fn wait_queue_lines(here: u32, queue: &[Waiter]) -> Vec<String> {
     let head = (here > 0).then(|| format!("clients waiting at this proxy: {here}"));
     let more = queue.len().saturating_sub(MAX_WAITERS_SHOWN);

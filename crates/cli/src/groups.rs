@@ -24,9 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
-    after_help = "A group is a set of Redis nodes with its own fencing token counter, defined by `[groups.NAME]` in the proxy \
-         configuration. Each group is assigned lock name prefixes. A lock is stored in the group with the longest \
-         prefix that matches its name."
+    after_help = "A group is a set of Redis nodes with its own fencing token counter, defined by \
+        `[groups.NAME]` in the proxy configuration. Each group is assigned lock name prefixes. A \
+        lock is stored in the group with the longest prefix that matches its name."
 )]
 pub struct GroupsArgs {
     #[command(subcommand)]
@@ -39,11 +39,12 @@ pub struct GroupsArgs {
 enum GroupsSubcommand {
     /// Move all locks whose names start with a prefix to another node group
     #[command(
-        after_help = "The migration takes as long as the maximum lease duration (limits.max_ttl) and continues if this \
-             command is interrupted. No lease is lost. Until the migration completes, acquiring an affected lock \
-             requires a quorum in both the old and the new node group. To abort it, move the prefix to its old group. The \
-             proxies also abort it if the new group fails. After a migration, add the prefix to the new group \
-             in the proxy configuration, because a new cluster reads its initial prefixes from there."
+        after_help = "The migration takes as long as the maximum lease duration (limits.max_ttl) \
+            and continues if this command is interrupted. No lease is lost. Until the migration \
+            completes, acquiring an affected lock requires a quorum in both the old and the new \
+            node group. To abort it, move the prefix to its old group. The proxies also abort it \
+            if the new group fails. After a migration, add the prefix to the new group in the \
+            proxy configuration, because a new cluster reads its initial prefixes from there."
     )]
     Move(MoveArgs),
 }
@@ -103,15 +104,15 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
     };
     if force && !route.moves_to.is_empty() {
         output::note(format_args!(
-            "--force: unless group {} has a quorum, the running leases of locks with prefix {prefix:?} end, and these \
-             locks are unavailable for limits.max_ttl",
+            "--force: unless group {} has a quorum, the running leases of locks with prefix \
+             {prefix:?} end, and these locks are unavailable for limits.max_ttl",
             route.group
         ));
     }
     if !args.no_wait && !route.moves_to.is_empty() {
         output::note(format_args!(
-            "locks with prefix {prefix:?} are migrating from group {} to group {group}; the migration continues if \
-             this command is interrupted",
+            "locks with prefix {prefix:?} are migrating from group {} to group {group}; the \
+             migration continues if this command is interrupted",
             route.group
         ));
         while !route.moves_to.is_empty() {
@@ -127,9 +128,9 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
     let destination = if route.moves_to.is_empty() { &route.group } else { &route.moves_to };
     if *destination != group {
         return Err(Status::unavailable(format!(
-            "locks with prefix {prefix:?} end up in group {destination} instead of group {group}. The proxies abort a \
-             migration if they cannot use its destination, and refuse an abort once it has committed. Check `redlockd \
-             groups` and repeat the command"
+            "locks with prefix {prefix:?} end up in group {destination} instead of group {group}. \
+             The proxies abort a migration if they cannot use its destination, and refuse an abort \
+             once it has committed. Check `redlockd groups` and repeat the command"
         ))
         .into());
     }

@@ -23,9 +23,9 @@ use crate::output;
 /// Arguments of `redlockd history`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Each proxy remembers the last 16 events of each lock that it has handled, until it restarts. For a complete \
-         history, list every proxy in --server. All listed proxies are queried, and their timestamps are converted \
-         to this machine's clock."
+    after_help = "Each proxy remembers the last 16 events of each lock that it has handled, until \
+        it restarts. For a complete history, list every proxy in --server. All listed proxies are \
+        queried, and their timestamps are converted to this machine's clock."
 )]
 pub struct HistoryArgs {
     /// Lock name [default: all locks]
@@ -33,10 +33,12 @@ pub struct HistoryArgs {
     /// Show all locks whose names have this prefix
     #[arg(long, value_name = "PREFIX", conflicts_with = "name")]
     prefix: Option<String>,
-    /// Show only events since this time: a duration such as 15m, or a UTC time such as 2026-12-23T03:35:00Z
+    /// Show only events since this time: a duration such as 15m, or a UTC time such as
+    /// 2026-12-23T03:35:00Z
     #[arg(long, value_name = "TIME", value_parser = |text: &str| parse_since(text, wall_clock()))]
     since: Option<SystemTime>,
-    /// Maximum number of events to fetch from each proxy, 1 to 1000 [default: 100, or 1000 with --since]
+    /// Maximum number of events to fetch from each proxy, 1 to 1000 [default: 100, or 1000 with
+    /// --since]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=1_000))]
     limit: Option<u32>,
     #[command(flatten)]

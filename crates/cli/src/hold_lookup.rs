@@ -1,8 +1,8 @@
 //! Finds out when a hold ends.
 //!
-//! A proxy's `hold_left` is the time that is guaranteed even if the nodes' clocks run fast. The nodes
-//! keep the key longer by the drift margin, which is minutes for a hold of a day. The end that the
-//! commands show is therefore read from the nodes' own expiry times.
+//! A proxy's `hold_left` is the time that is guaranteed even if the nodes' clocks run fast. The
+//! nodes keep the key longer by the drift margin, which is minutes for a hold of a day. The end
+//! that the commands show is therefore read from the nodes' own expiry times.
 
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ pub(crate) async fn find(servers: &ServerOptions, name: &str) -> Option<StoredHo
     })
 }
 
-/// Returns the holder of the lock `name` and the nodes' votes. Returns `None` if the lock is free, or
-/// if the lookup fails.
+/// Returns the holder of the lock `name` and the nodes' votes. Returns `None` if the lock is free,
+/// or if the lookup fails.
 pub(crate) async fn find_holder(
     servers: &ServerOptions,
     name: &str,
@@ -48,9 +48,11 @@ pub(crate) async fn find_holder(
     Some((holder, response.votes))
 }
 
-/// Returns the time until the nodes free a lock with a hold, or `None` if `holder` has a plain lease.
+/// Returns the time until the nodes free a lock with a hold, or `None` if `holder` has a plain
+/// lease.
 ///
-/// This is the median of the nodes' times, so that one node with a stepped clock does not change it.
+/// This is the median of the nodes' times, so that one node with a stepped clock does not change
+/// it.
 pub(crate) fn time_left(holder: &Holder, votes: &[NodeVote]) -> Option<Duration> {
     let guaranteed = from_proto(holder.hold_left)?;
     let copies = votes.iter().filter(|vote| vote.state() == NodeVoteState::Holder);

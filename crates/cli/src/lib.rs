@@ -105,8 +105,8 @@ impl From<Status> for CliError {
         // Tonic reports an HTML error page as a bad compression flag. Such a page means that an
         // intermediary ended the call with an HTTP status.
         if status.code() == Code::Internal && status.message().contains("compression flag") {
-            let text = "the response did not come from redlockd; check whether a load balancer or reverse proxy is closing \
-                 long-running requests"
+            let text = "the response did not come from redlockd; check whether a load balancer or \
+                reverse proxy is closing long-running requests"
                 .to_owned();
             return Self { text, code: ExitCode::UNAVAILABLE };
         }
@@ -391,7 +391,8 @@ impl LockIdArg {
     fn read(self) -> Result<String, CliError> {
         match self.lock_id.as_deref() {
             None => Err(CliError::usage(
-                "no lock id given: pass it as an argument, set REDLOCK_LOCK_ID, or pass `-` to read it from standard input",
+                "no lock id given: pass it as an argument, set REDLOCK_LOCK_ID, or pass `-` to \
+                 read it from standard input",
             )),
             Some("-") => {
                 if std::io::stdin().is_terminal() {
@@ -435,7 +436,8 @@ fn time_of_day(at: SystemTime) -> String {
 
 fn unexpected_response() -> CliError {
     CliError {
-        text: "the proxy sent a response that this client does not understand; check that the client and proxy versions match"
+        text: "the proxy sent a response that this client does not understand; check that the \
+            client and proxy versions match"
             .to_owned(),
         code: ExitCode::SOFTWARE,
     }

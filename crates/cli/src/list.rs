@@ -28,9 +28,9 @@ const MAX_SORTED_PAGES: u32 = 4;
 /// Arguments of `redlockd list`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The list is not a snapshot: a lock that is acquired or released while this command runs may or may not \
-         appear. A lock that is found on fewer than a quorum of nodes is listed only if other nodes are unreachable \
-         or may have lost their data."
+    after_help = "The list is not a snapshot: a lock that is acquired or released while this \
+        command runs may or may not appear. A lock that is found on fewer than a quorum of nodes \
+        is listed only if other nodes are unreachable or may have lost their data."
 )]
 pub struct ListArgs {
     /// List only locks whose names have this prefix [default: all names]

@@ -14,9 +14,10 @@ use crate::json::JsonObject;
 /// Arguments of `redlockd revoke`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The holder is notified and can no longer renew its lease. The lock becomes free when the holder releases it \
-         or the lease expires, so there are never two holders unless you use --now.\n\nExit codes: 0 if the lease \
-         was revoked, 1 if the lock is free or its lease does not match --lease, 77 if permission was denied."
+    after_help = "The holder is notified and can no longer renew its lease. The lock becomes free \
+        when the holder releases it or the lease expires, so there are never two holders unless \
+        you use --now.\n\nExit codes: 0 if the lease was revoked, 1 if the lock is free or its \
+        lease does not match --lease, 77 if permission was denied."
 )]
 pub struct RevokeArgs {
     /// Lock name
@@ -55,7 +56,8 @@ pub async fn run(args: RevokeArgs) -> Result<ExitCode, CliError> {
             format_proto_duration(*free_in)
         ),
         Outcome::Deleted(Deleted { owner, works_for, .. }) => format!(
-            "free: {name}; its former holder, {}, may still assume that it holds the lock for another {}",
+            "free: {name}; its former holder, {}, may still assume that it holds the lock for \
+             another {}",
             owner_label(owner),
             format_proto_duration(*works_for)
         ),

@@ -39,9 +39,10 @@ struct ChangeArgs {
 /// Arguments of `redlockd nodes set`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "First give every proxy the URLs of all current and new nodes in nodes.urls. The proxies then add or \
-    remove one node at a time, twice limits.max_ttl apart, and continue if this command is interrupted. No lease is lost. \
-    To roll back, set the previous list. After this command, a change to nodes.urls no longer changes the stored list."
+    after_help = "First give every proxy the URLs of all current and new nodes in nodes.urls. The \
+        proxies then add or remove one node at a time, twice limits.max_ttl apart, and continue if \
+        this command is interrupted. No lease is lost. To roll back, set the previous list. After \
+        this command, a change to nodes.urls no longer changes the stored list."
 )]
 pub(crate) struct SetNodesArgs {
     /// All nodes of the new list, by name, address or URL
@@ -65,10 +66,11 @@ pub struct LimitsArgs {
 enum LimitsSubcommand {
     /// Change the maximum TTL that the Redis nodes store
     #[command(
-        after_help = "The stored maximum TTL is how long no locks are granted after a majority of the nodes loses its data. \
-        A lower value limits new leases and renewals at once, and is stored when all longer leases have expired. Stop all \
-        0.1.1 proxies first, and lower limits.max_ttl in the proxy configuration last. After this command, a change to \
-        limits.max_ttl no longer changes the stored value."
+        after_help = "The stored maximum TTL is how long no locks are granted after a majority of \
+            the nodes loses its data. A lower value limits new leases and renewals at once, and is \
+            stored when all longer leases have expired. Stop all 0.1.1 proxies first, and lower \
+            limits.max_ttl in the proxy configuration last. After this command, a change to \
+            limits.max_ttl no longer changes the stored value."
     )]
     Set {
         /// Longest TTL of a lease, such as 30s
@@ -134,7 +136,8 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
     let [before, after] = [stored, max_ttl].map(format_duration);
     let plan = match max_ttl.cmp(&stored) {
         std::cmp::Ordering::Less => format!(
-            "step 1: limit leases to {after}\nstep 2, {before} later: lower the stored max_ttl from {before} to {after}"
+            "step 1: limit leases to {after}\nstep 2, {before} later: lower the stored max_ttl \
+             from {before} to {after}"
         ),
         std::cmp::Ordering::Equal => format!("the stored max_ttl is already {after}"),
         std::cmp::Ordering::Greater => {
@@ -185,7 +188,8 @@ impl ChangeArgs {
             "planned"
         } else if self.no_wait {
             print(
-                "the proxies make the change in the background; `redlockd nodes` shows its progress",
+                "the proxies make the change in the background; `redlockd nodes` shows its \
+                 progress",
             )?;
             "started"
         } else {

@@ -51,8 +51,8 @@ pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
     if !holder.released {
         args.client.print(fields("contended").text("owner", &holder.owner), || {
             format!(
-                "contended: {} has not released {name}, so a job may still be running. `redlockd revoke` stops it; \
-                 after a crash, use `redlockd revoke --now`",
+                "contended: {} has not released {name}, so a job may still be running. `redlockd \
+                 revoke` stops it; after a crash, use `redlockd revoke --now`",
                 owner_label(&holder.owner)
             )
         });

@@ -19,9 +19,9 @@ const MAX_WAITERS_SHOWN: usize = 3;
 /// Arguments of `redlockd waits`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "Clients that wait at other proxies appear after a second or two. Deadlocks are detected only between \
-         clients that tell the proxy which locks they already hold. A `redlockd run` inside another `redlockd run` \
-         does this automatically."
+    after_help = "Clients that wait at other proxies appear after a second or two. Deadlocks are \
+        detected only between clients that tell the proxy which locks they already hold. A \
+        `redlockd run` inside another `redlockd run` does this automatically."
 )]
 pub struct WaitsArgs {
     /// Show only locks whose names have this prefix [default: all names]

@@ -17,8 +17,9 @@ use crate::output::WriteOutcome;
 /// Arguments of `redlockd watch`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "The output starts with a `complete` line, which confirms that every lock event from then on is reported. The \
-         command runs until you press Ctrl-C or the proxy stops (exit code 69)."
+    after_help = "The output starts with a `complete` line, which confirms that every lock event \
+        from then on is reported. The command runs until you press Ctrl-C or the proxy stops (exit \
+        code 69)."
 )]
 pub struct WatchArgs {
     /// Lock name [default: all locks]

@@ -182,13 +182,14 @@ impl fmt::Display for InvalidName {
             Self::Forbidden { character, at } => {
                 write!(
                     f,
-                    "is not valid: the value contains {character:?} at byte {at}; control characters are not \
-                     allowed, and an owner label must not contain `;`"
+                    "is not valid: the value contains {character:?} at byte {at}; control \
+                     characters are not allowed, and an owner label must not contain `;`"
                 )
             }
             Self::Reserved => write!(
                 f,
-                "is not a valid lock name: the name begins with `{RESERVED_PREFIX}`, which is reserved for redlockd itself"
+                "is not a valid lock name: the name begins with `{RESERVED_PREFIX}`, which is \
+                 reserved for redlockd itself"
             ),
         }
     }

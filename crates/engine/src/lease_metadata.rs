@@ -64,8 +64,8 @@ pub fn is_refresh_due(age: Duration, ttl: Duration) -> bool {
 /// Estimates the time since the last renewal of a lease that has `left` remaining on the nodes.
 ///
 /// Only some renewals are recorded. The latest record was written with the TTL `record_ttl` (see
-/// [`LeaseMetadata::key_ttl`]) and expires in `record_left`. A later renewal with the same TTL shows
-/// in the lease's remaining time.
+/// [`LeaseMetadata::key_ttl`]) and expires in `record_left`. A later renewal with the same TTL
+/// shows in the lease's remaining time.
 pub fn time_since_renewal(record_ttl: Duration, record_left: Duration, left: Duration) -> Duration {
     let recorded = record_ttl.saturating_sub(record_left);
     let ttl = record_ttl.saturating_sub(LeaseMetadata::key_ttl(Duration::ZERO));

@@ -308,7 +308,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const OLD: &str = "redlockd/1 run_id=abc max_ttl_ms=300000 counter=designated listed_ms=0 nodes=r1:6379,/run/my redis.sock";
+    const OLD: &str = "redlockd/1 run_id=abc max_ttl_ms=300000 counter=designated listed_ms=0 \
+        nodes=r1:6379,/run/my redis.sock";
 
     #[test]
     fn a_format_1_record_parses_with_zero_ids() {

@@ -63,13 +63,13 @@ pub fn match_node_list(
     match differ[..] {
         [_] if !was_ours && age_ms >= min_interval_ms => NodeListMatch::Follows,
         [one] => NodeListMatch::Not(format!(
-            "unfit: the node's stored node list changed {} s ago and differs in {one} from the list that this \
-             proxy uses; two changes must be {seconds} s apart",
+            "unfit: the node's stored node list changed {} s ago and differs in {one} from the \
+             list that this proxy uses; two changes must be {seconds} s apart",
             age_ms / 1_000
         )),
         _ => NodeListMatch::Not(format!(
-            "unfit: the node's stored node list is {}, which differs in {} from the list that this proxy uses. \
-             If the node belongs to no other cluster, delete its key redlockd:member",
+            "unfit: the node's stored node list is {}, which differs in {} from the list that this \
+             proxy uses. If the node belongs to no other cluster, delete its key redlockd:member",
             record.nodes.join(", "),
             differ.join(", "),
         )),

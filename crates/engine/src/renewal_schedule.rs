@@ -292,7 +292,8 @@ impl RenewalSchedule {
             return Err(RenewalBlocker::MaxHold);
         }
         let ttl = self.max_renewal_ttl(now, last_message)?;
-        // After a failed change to a shorter TTL, the loss would be due before any renewal gains time.
+        // After a failed change to a shorter TTL, the loss would be due before any renewal gains
+        // time.
         let end = end.min(self.started() + self.period());
         if now + ttl.as_duration() >= end + MIN_RENEWAL_GAIN {
             Ok(ttl)

@@ -221,7 +221,8 @@ impl fmt::Display for NodeErrorKind {
             Self::Suspended => {
                 write!(
                     f,
-                    "suspended: several consecutive requests timed out; the proxy probes the node twice a second"
+                    "suspended: several consecutive requests timed out; the proxy probes the node \
+                     twice a second"
                 )
             }
             Self::MailboxFull => write!(f, "the proxy's request queue for this node is full"),

@@ -282,7 +282,8 @@ mod tests {
                 prop_assert!(left >= least, "{left} after {waited:?}");
                 let longer = RequestTimeSpent { waited: waited + Duration::from_millis(3_000_000 / u64::from(millionths)), ..spent };
                 let left = validity(ttl(ms), longer, factor).map_or(0, Validity::as_millis);
-                prop_assert!(left < least + 2, "{left} after {longer:?}: it could have waited longer");
+                prop_assert!(left < least + 2, "{left} after {longer:?}: it could have waited \
+                    longer");
             }
         }
 

@@ -53,7 +53,8 @@ pub fn acquire(
         return Err(invalid_field(
             "slots",
             format!(
-                "a semaphore ({slots} slots) cannot be acquired in shared mode; omit `slots` or do not use LOCK_MODE_SHARED"
+                "a semaphore ({slots} slots) cannot be acquired in shared mode; omit `slots` or do \
+                 not use LOCK_MODE_SHARED"
             ),
         ));
     }
@@ -96,7 +97,8 @@ pub fn slots(field: u32, name: &LockName) -> Result<u32, InvalidField> {
         2..=MAX_SLOTS => Err(invalid_field(
             "name",
             format!(
-                "the name has {bytes} bytes, but the name of a semaphore can have at most {MAX_NAME_BYTES} bytes"
+                "the name has {bytes} bytes, but the name of a semaphore can have at most \
+                 {MAX_NAME_BYTES} bytes"
             ),
         )),
         _ => Err(invalid_field(
@@ -134,8 +136,8 @@ fn decode_page_token(token: &str, prefix: &NamePrefix) -> Result<Option<LockName
         return Err(invalid_field(
             "page_token",
             format!(
-                "the page token came from a List request with a different name prefix than {:?}; use the same \
-                 prefix for every page",
+                "the page token came from a List request with a different name prefix than {:?}; \
+                 use the same prefix for every page",
                 abbreviate(prefix.as_str())
             ),
         ));
@@ -176,7 +178,8 @@ pub(super) fn host(text: &str) -> Result<Option<&str>, InvalidField> {
         .map_err(|error| invalid_field("host", format!("{:?} {error}", abbreviate(text))))?;
     if text.contains('@') {
         let problem = format!(
-            "{text:?} contains `@`; pass only the host name, such as `web-3`, or filter by owner instead"
+            "{text:?} contains `@`; pass only the host name, such as `web-3`, or filter by owner \
+             instead"
         );
         return Err(invalid_field("host", problem));
     }
@@ -204,7 +207,8 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
         invalid_field(
             "ttl",
             format!(
-                "the requested TTL is {duration:?}; the allowed range is {} ms to {longest} (limits.max_ttl)",
+                "the requested TTL is {duration:?}; the allowed range is {} ms to {longest} \
+                 (limits.max_ttl)",
                 Ttl::SHORTEST_MS
             ),
         )
@@ -238,8 +242,8 @@ pub fn keep_for(
 
 /// Validates the `keep_for` of a lease that may have a long hold.
 ///
-/// The configured limits do not apply. `keep_for` never extends a key, and another proxy with higher
-/// limits may have granted the hold.
+/// The configured limits do not apply. `keep_for` never extends a key, and another proxy with
+/// higher limits may have granted the hold.
 pub(super) fn keep_for_any_hold(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
     keep_for_within(field, redlockd_engine::long_hold::MAX_HOLD_LIMIT)
 }
@@ -254,7 +258,8 @@ fn keep_for_within(
         return Err(invalid_field(
             "keep_for",
             format!(
-                "the lock cannot stay reserved for {keep_for:?} after its release; the maximum is {longest}"
+                "the lock cannot stay reserved for {keep_for:?} after its release; the maximum is \
+                 {longest}"
             ),
         ));
     }
@@ -280,7 +285,8 @@ fn min_validity(field: Option<ProtoDuration>, ttl: Ttl) -> Result<u64, InvalidFi
         return Err(invalid_field(
             "min_validity",
             format!(
-                "the requested minimum validity is {duration:?}; the allowed range is 1 ms to the TTL ({} ms)",
+                "the requested minimum validity is {duration:?}; the allowed range is 1 ms to the \
+                 TTL ({} ms)",
                 ttl.as_millis()
             ),
         ));
@@ -306,8 +312,8 @@ fn mode(field: i32) -> Result<HoldMode, InvalidField> {
         Err(_) => Err(invalid_field(
             "mode",
             format!(
-                "lock mode {field} is unknown; use LOCK_MODE_EXCLUSIVE (1), LOCK_MODE_SHARED (2), LOCK_MODE_ALL (3) or \
-                 LOCK_MODE_HOLD (4)"
+                "lock mode {field} is unknown; use LOCK_MODE_EXCLUSIVE (1), LOCK_MODE_SHARED (2), \
+                 LOCK_MODE_ALL (3) or LOCK_MODE_HOLD (4)"
             ),
         )),
     }
@@ -320,8 +326,8 @@ fn token_required(field: i32) -> Result<bool, InvalidField> {
         Err(_) => Err(invalid_field(
             "token",
             format!(
-                "fencing token requirement {field} is unknown; use TOKEN_REQUIREMENT_REQUIRED (1) or \
-                 TOKEN_REQUIREMENT_BEST_EFFORT (2)"
+                "fencing token requirement {field} is unknown; use TOKEN_REQUIREMENT_REQUIRED (1) \
+                 or TOKEN_REQUIREMENT_BEST_EFFORT (2)"
             ),
         )),
     }
@@ -335,8 +341,8 @@ fn request(message: &proto::AcquireRequest) -> Result<Option<(Vec<u8>, u32)>, In
             _ => Err(invalid_field(
                 "attempt",
                 format!(
-                    "the attempt number is {attempt}, but request_id is not set; set request_id to identify the \
-                     request being retried"
+                    "the attempt number is {attempt}, but request_id is not set; set request_id to \
+                     identify the request being retried"
                 ),
             )),
         };
@@ -345,7 +351,8 @@ fn request(message: &proto::AcquireRequest) -> Result<Option<(Vec<u8>, u32)>, In
         return Err(invalid_field(
             "request_id",
             format!(
-                "the request ID has {} bytes; use 16 to 64 bytes, such as 16 random bytes or a UUID string",
+                "the request ID has {} bytes; use 16 to 64 bytes, such as 16 random bytes or a \
+                 UUID string",
                 id.len()
             ),
         ));

@@ -57,7 +57,8 @@ impl Compression {
             Ok(length) if length > MAX_MESSAGE_SIZE => Err(too_long().into()),
             Ok(_) => Ok(output.into()),
             Err(error) => Err(Status::invalid_argument(format!(
-                "the request is declared as gzip, but cannot be decompressed ({error}); nothing was done"
+                "the request is declared as gzip, but cannot be decompressed ({error}); nothing \
+                 was done"
             ))),
         }
     }

@@ -1,4 +1,5 @@
-//! The Connect protocol (connectrpc.com): JSON or protobuf over HTTP POST, for clients without gRPC.
+//! The Connect protocol (connectrpc.com): JSON or protobuf over HTTP POST, for clients without
+//! gRPC.
 //!
 //! Each request is translated into the equivalent gRPC call, so both protocols behave identically.
 
@@ -121,7 +122,8 @@ pub fn accept<B>(request: &mut Request<B>) -> Result<MethodDescriptor, ConnectRe
         let [json, proto] = Codec::ALL.map(|codec| codec.content_type(is_stream));
         let kind = if is_stream { "streaming" } else { "unary" };
         let why = format!(
-            "the content-type header for the {kind} RPC {name} must be {json} or {proto}, or application/grpc over HTTP/2"
+            "the content-type header for the {kind} RPC {name} must be {json} or {proto}, or \
+             application/grpc over HTTP/2"
         );
         return refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, Some((ACCEPT, json)), why);
     };

@@ -46,8 +46,8 @@ impl AllowedOrigins {
         }
         let origin = String::from_utf8_lossy(origin.as_bytes());
         Err(Status::permission_denied(format!(
-            "browser requests from origin {:?} are not allowed; to allow them, add the origin to cors_origins in \
-             the proxy's configuration",
+            "browser requests from origin {:?} are not allowed; to allow them, add the origin to \
+             cors_origins in the proxy's configuration",
             abbreviate(&origin)
         )))
     }

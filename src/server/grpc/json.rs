@@ -53,7 +53,8 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
         }
         Err(error) => {
             return Status::invalid_argument(format!(
-                "the request body is not valid JSON (send {{}} for an empty request): {error}; nothing was done"
+                "the request body is not valid JSON (send {{}} for an empty request): {error}; \
+                 nothing was done"
             ));
         }
     };
@@ -77,7 +78,8 @@ fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
         }
     }
     Status::invalid_argument(
-        "the request sets several mutually exclusive fields; set only one of them; nothing was done",
+        "the request sets several mutually exclusive fields; set only one of them; nothing was \
+         done",
     )
 }
 

@@ -45,8 +45,8 @@ impl MemoryBudget {
             return Ok(());
         }
         let what = format!(
-            "incomplete requests and unread responses use {reserved} bytes on this connection, and the limit is \
-             {SOFT_LIMIT}; nothing was done"
+            "incomplete requests and unread responses use {reserved} bytes on this connection, and \
+             the limit is {SOFT_LIMIT}; nothing was done"
         );
         Err(ApiError::exhausted(what).into())
     }

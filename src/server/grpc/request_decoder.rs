@@ -30,7 +30,8 @@ pub(super) struct DecodedBody<B> {
     body: B,
     encoding: MessageEncoding,
     input: FrameBuffer,
-    /// The number of bytes that the body may still yield, or `None` if only each message is limited.
+    /// The number of bytes that the body may still yield, or `None` if only each message is
+    /// limited.
     remaining: Option<usize>,
     /// The peak size of the buffers in bytes. tonic keeps its buffer at the largest message's size.
     peak: usize,
@@ -70,7 +71,8 @@ impl<B> DecodedBody<B> {
             (COMPRESSED, gzip @ Compression::Gzip) => gzip.decompress(message)?,
             _ => {
                 return Err(Status::invalid_argument(format!(
-                    "a request message has the frame flags {flags}; expected 0, or 1 if the request declares gzip"
+                    "a request message has the frame flags {flags}; expected 0, or 1 if the \
+                     request declares gzip"
                 )));
             }
         };

@@ -164,7 +164,8 @@ impl ApiServer {
             };
             tokio::select! {
                 served = serving => served.unwrap_or_else(|error| debug!(%error, "client connection closed with an error")),
-                () = budget.overrun() => warn!(%peer, "closed a client connection because its unread responses exceed the memory limit"),
+                () = budget.overrun() => warn!(%peer, "closed a client connection because its \
+                    unread responses exceed the memory limit"),
             }
         });
     }

@@ -41,8 +41,8 @@ pub(super) fn render(page: &mut HtmlBuilder, history: &HistoryResponse) {
     page.tag("p", &[("class", &"soft")], |line| {
         text_with_code(
             line,
-            "Only events recorded by this proxy are shown. `redlockd history` merges the events of all proxies \
-             listed in `--server`.",
+            "Only events recorded by this proxy are shown. `redlockd history` merges the events of \
+             all proxies listed in `--server`.",
         );
     });
 }

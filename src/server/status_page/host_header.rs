@@ -56,10 +56,10 @@ fn normalize(name: &str) -> String {
 
 fn refusal(named: &str) -> ApiError {
     let message = format!(
-        "the host name {named:?} is not allowed for the status page\nThis check prevents DNS rebinding, in which \
-         another website reads the page through your browser.\nIf the name is yours, add it to page_hosts in the \
-         proxy's configuration and restart the proxy.\nUntil then, use the IP address, or localhost through `ssh \
-         -L`."
+        "the host name {named:?} is not allowed for the status page\nThis check prevents DNS \
+         rebinding, in which another website reads the page through your browser.\nIf the name is \
+         yours, add it to page_hosts in the proxy's configuration and restart the proxy.\nUntil \
+         then, use the IP address, or localhost through `ssh -L`."
     );
     ApiError::new(ErrorCode::PermissionDenied, message)
 }

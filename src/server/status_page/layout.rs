@@ -19,7 +19,8 @@ const REFRESH_SCRIPT: &str = include_str!("auto_refresh.js");
 pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     let hash = |text: &str| format!("'sha256-{}'", STANDARD.encode(Sha256::digest(text)));
     format!(
-        "default-src 'none'; style-src {}; script-src {}; img-src data:; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
+        "default-src 'none'; style-src {}; script-src {}; img-src data:; form-action 'self'; \
+         base-uri 'none'; frame-ancestors 'none'",
         hash(STYLE),
         hash(REFRESH_SCRIPT)
     )
@@ -93,7 +94,8 @@ impl PageLayout<'_> {
             HealthLevel::Bad => "c1121f",
         };
         format!(
-            "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 8 8'%3E%3Ccircle cx='4' cy='4' r='4' fill='%23{colour}'/%3E%3C/svg%3E"
+            "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 8 \
+             8'%3E%3Ccircle cx='4' cy='4' r='4' fill='%23{colour}'/%3E%3C/svg%3E"
         )
     }
 

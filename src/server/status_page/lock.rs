@@ -165,15 +165,17 @@ pub(super) fn revoke_consequences(page: &mut HtmlBuilder, holder: &Holder, lock:
         return page.leaf("p", &[], "Lifting the hold frees the lock at once.");
     }
     if holder.hold_left.is_some() {
-        let text = "A revocation with --now ends this hold at once, even if its job still runs. Without --now, a running job stops first.";
+        let text = "A revocation with --now ends this hold at once, even if its job still runs. \
+            Without --now, a running job stops first.";
         return page.leaf("p", &[], text);
     }
     page.tag("p", &[], |line| {
         owner(line, &holder.owner);
         let left = format_proto_duration(holder.time_left);
         line.text(format!(
-            " will be notified and may keep working for up to {left}. The revoked lease cannot be renewed, and \
-             the lock stays held until that lease ends, so there are never two holders. "
+            " will be notified and may keep working for up to {left}. The revoked lease cannot be \
+             renewed, and the lock stays held until that lease ends, so there are never two \
+             holders. "
         ));
         line.text(match lock.total_waiters {
             0 => "No clients are waiting for the lock.".to_owned(),
@@ -234,8 +236,14 @@ pub(super) fn revoke(page: &mut HtmlBuilder, name: &str, lock: &GetResponse, csr
             form.void("input", &[("type", &"hidden"), ("name", &field), ("value", &value)]);
         }
         form.tag("label", &[], |label| {
-            label.text("Reason for revoking (sent to the holder and recorded in the proxy's log and audit log)");
-            label.void("input", &[("name", &"reason"), ("maxlength", &256), ("required", &""), ("autofocus", &"")]);
+            label.text(
+                "Reason for revoking (sent to the holder and recorded in the proxy's log and audit \
+                 log)",
+            );
+            label.void(
+                "input",
+                &[("name", &"reason"), ("maxlength", &256), ("required", &""), ("autofocus", &"")],
+            );
         });
         form.tag("p", &[], |line| {
             line.leaf("button", &[("class", &"grave")], "Revoke");
@@ -244,7 +252,11 @@ pub(super) fn revoke(page: &mut HtmlBuilder, name: &str, lock: &GetResponse, csr
         });
     });
     page.tag("p", &[("class", &"soft")], |line| {
-        text_with_code(line, "If you know that the holder is dead, `redlockd revoke --now` frees the lock immediately.");
+        text_with_code(
+            line,
+            "If you know that the holder is dead, `redlockd revoke --now` frees the lock \
+             immediately.",
+        );
     });
 }
 

@@ -193,8 +193,8 @@ impl PageConnection {
             let failure = ApiError::new(
                 ErrorCode::PermissionDenied,
                 format!(
-                    "the access token was sent over an unencrypted connection and may have been exposed. \
-                     {TOKEN_TRANSPORT_HINT}"
+                    "the access token was sent over an unencrypted connection and may have been \
+                     exposed. {TOKEN_TRANSPORT_HINT}"
                 ),
             );
             return Err(page_request.error_response(&failure));
@@ -236,7 +236,8 @@ impl PageConnection {
 }
 
 /// Error text that explains how to send an access token securely.
-const TOKEN_TRANSPORT_HINT: &str = "Tokens are accepted only over TLS (tls.metrics = true) or from the proxy's own machine, for example through `ssh -L`";
+const TOKEN_TRANSPORT_HINT: &str = "Tokens are accepted only over TLS (tls.metrics = true) or from \
+    the proxy's own machine, for example through `ssh -L`";
 
 impl PageRequest {
     fn request_context(&self) -> RequestContext {
@@ -493,8 +494,8 @@ async fn revoke_page(State(connection): State<PageConnection>, request: Request)
     }
     let name = page_request.field("name").to_owned();
     let Some(who) = page_request.revoker_identity(&name) else {
-        let message = "revoking from the status page requires an authenticated client with the `force` permission on this \
-             lock; log in, or use `redlockd revoke`";
+        let message = "revoking from the status page requires an authenticated client with the \
+            `force` permission on this lock; log in, or use `redlockd revoke`";
         return page_request.error_response(&ApiError::new(ErrorCode::PermissionDenied, message));
     };
     if is_sent {
@@ -521,8 +522,8 @@ async fn revoke(
     who: &str,
 ) -> Response {
     if !connection.pages.csrf_tokens.redeem(page_request.field("slip"), who, name) {
-        let message = "the form was already submitted, is older than five minutes, or was not issued by this page; nothing \
-             was revoked. Open the form again";
+        let message = "the form was already submitted, is older than five minutes, or was not \
+            issued by this page; nothing was revoked. Open the form again";
         return page_request.error_response(&ApiError::new(ErrorCode::PermissionDenied, message));
     }
     let [reason, if_lease] = ["reason", "lease"].map(|field| page_request.field(field).to_owned());

@@ -81,8 +81,8 @@ pub(super) fn render_deadlock(page: &mut HtmlBuilder, deadlock: &Deadlock) {
     page.leaf(
         "p",
         &[],
-        "Deadlock: these clients are waiting for each other. None can continue until one of their locks is \
-         released or revoked:",
+        "Deadlock: these clients are waiting for each other. None can continue until one of their \
+         locks is released or revoked:",
     );
     page.tag("ul", &[], |list| {
         for member in &deadlock.members {

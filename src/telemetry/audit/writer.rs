@@ -127,7 +127,8 @@ impl AuditWriter {
             }
             WriterCommand::Reopen => {
                 if let Err(error) = self.target.reopen_if_rotated() {
-                    warn!(%error, "cannot reopen the audit file; still writing to the previous file");
+                    warn!(%error, "cannot reopen the audit file; still writing to the previous \
+                        file");
                 }
             }
         }
@@ -237,7 +238,8 @@ impl AuditWriter {
         self.buffer.clear();
         match (std::mem::replace(&mut self.is_broken, outcome.is_err()), &outcome) {
             (false, Err(error)) => {
-                warn!(%error, "cannot write to the audit file; entries are dropped and counted until writing succeeds")
+                warn!(%error, "cannot write to the audit file; entries are dropped and counted \
+                    until writing succeeds")
             }
             (true, Ok(())) => info!("the audit file is writable again"),
             _ => {}

@@ -58,12 +58,18 @@ impl SpanSender {
             let _ended = ended.drop_guard();
             let runtime = match Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => runtime,
-                Err(error) => return warn!(%error, "cannot start the trace exporter's runtime; traces will not be exported"),
+                Err(error) => {
+                    return warn!(%error, "cannot start the trace exporter's runtime; traces will \
+                        not be exported");
+                }
             };
             runtime.block_on(async {
                 let exporter = match exporter(endpoint, proxy) {
                     Ok(exporter) => exporter,
-                    Err(error) => return warn!(%error, "cannot create the OTLP exporter; traces will not be exported"),
+                    Err(error) => {
+                        return warn!(%error, "cannot create the OTLP exporter; traces will not be \
+                            exported");
+                    }
                 };
                 tokio::select! {
                     () = send(exporter, spans, &ending, &metrics) => {}
@@ -144,7 +150,8 @@ async fn send(
         metrics.spans_dropped(if failure.is_some() { count as u64 } else { 0 });
         match (&failure, is_failing) {
             (Some(why), false) => {
-                warn!(%why, "cannot export traces to the collector; spans are dropped until it recovers")
+                warn!(%why, "cannot export traces to the collector; spans are dropped until it \
+                    recovers")
             }
             (None, true) => info!("exporting traces to the collector works again"),
             _ => {}

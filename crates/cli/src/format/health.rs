@@ -46,7 +46,8 @@ pub fn summarize_health(
         }
         true if nodes.is_some_and(|nodes| nodes.groups.len() > 1) => {
             format!(
-                "Locks are granted. In the least healthy node group, {voting} of {all} nodes can vote (quorum: {quorum})."
+                "Locks are granted. In the least healthy node group, {voting} of {all} nodes can \
+                 vote (quorum: {quorum})."
             )
         }
         true => format!("Locks are granted. {voting} of {all} nodes can vote (quorum: {quorum})."),
@@ -139,8 +140,8 @@ fn step(node: &NodeStatus) -> String {
     match (node.state(), node.role()) {
         (NodeState::Down, NodeRole::Fence) => {
             format!(
-                "Restart the fencing counter's Redis server at {}, or start an empty server at that address. \
-                 Fencing tokens keep increasing either way.",
+                "Restart the fencing counter's Redis server at {}, or start an empty server at \
+                 that address. Fencing tokens keep increasing either way.",
                 node.node
             )
         }
@@ -152,8 +153,8 @@ fn step(node: &NodeStatus) -> String {
         }
         (NodeState::Silent | NodeState::Suspended, _) => {
             format!(
-                "Find out why the Redis server at {} responds slowly or not at all: check `redis-cli SLOWLOG GET`, \
-                 background saves and disk space.",
+                "Find out why the Redis server at {} responds slowly or not at all: check \
+                 `redis-cli SLOWLOG GET`, background saves and disk space.",
                 node.node
             )
         }

@@ -1,7 +1,7 @@
 //! Records in which calendar periods a `run --once-per` command has succeeded.
 //!
-//! The command runs under the job's ordinary lock, so runs never overlap. A success is recorded as a
-//! hold on a second name, `NAME@PERIOD`, which is called the *marker*. The marker is checked and
+//! The command runs under the job's ordinary lock, so runs never overlap. A success is recorded as
+//! a hold on a second name, `NAME@PERIOD`, which is called the *marker*. The marker is checked and
 //! stored only under the job's lock.
 //!
 //! Each period has its own marker, so no clock decides when the job may run again. A clock only
@@ -24,8 +24,8 @@ use crate::{CliError, ExitCode, hold_lookup, output, wall_clock};
 /// The maximum length of a lock name in bytes.
 const MAX_NAME_LENGTH: usize = 512;
 
-/// The time by which a marker outlasts its period. A machine whose clock is behind by less than this
-/// does not run the job again.
+/// The time by which a marker outlasts its period. A machine whose clock is behind by less than
+/// this does not run the job again.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
 
 /// The [`CLOCK_MARGIN`] of a minute, whose marker then fits in the default `limits.max_ttl`.
@@ -37,8 +37,8 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The options of `redlockd run` that select calendar periods.
 #[derive(Args, Debug)]
 pub(super) struct OncePerArgs {
-    /// Skip the command if it has already succeeded in this calendar period, on any machine. A failed
-    /// command runs again at the next attempt. Implies --try unless --wait is given
+    /// Skip the command if it has already succeeded in this calendar period, on any machine. A
+    /// failed command runs again at the next attempt. Implies --try unless --wait is given
     #[arg(long, value_enum, group = "period", conflicts_with_all = ["subtree", "shared", "slots"], value_name = "PERIOD")]
     pub(super) once_per: Option<CalendarUnit>,
     /// Time zone of the --once-per calendar, such as Europe/Berlin or UTC [default: this machine's]
@@ -68,7 +68,8 @@ impl<'a> PeriodicJob<'a> {
         if marker.len() > MAX_NAME_LENGTH {
             let most = MAX_NAME_LENGTH - (marker.len() - length);
             return Err(CliError::usage(format!(
-                "the lock name has {length} bytes; use at most {most}, because --once-per appends the period to it"
+                "the lock name has {length} bytes; use at most {most}, because --once-per appends \
+                 the period to it"
             )));
         }
         Ok(Some(job))
@@ -76,8 +77,8 @@ impl<'a> PeriodicJob<'a> {
 
     /// Returns whether the current period is known to be done, and prints a message if so.
     ///
-    /// This takes no lock, so it neither waits for a running job nor delays one that is about to start.
-    /// `false` is not final: [`Self::due_period`] decides.
+    /// This takes no lock, so it neither waits for a running job nor delays one that is about to
+    /// start. `false` is not final: [`Self::due_period`] decides.
     pub(super) async fn is_done(&self) -> bool {
         let Ok(period) = self.current_period() else { return false };
         self.report_if_done(&period).await
@@ -123,8 +124,8 @@ impl<'a> PeriodicJob<'a> {
                 outcome => outcome?,
             },
         };
-        // A job whose marker is too long for the proxy's limits would run at every attempt. The probe
-        // blocks this request, so the proxy validates it and stores nothing.
+        // A job whose marker is too long for the proxy's limits would run at every attempt. The
+        // probe blocks this request, so the proxy validates it and stores nothing.
         let trial = self
             .request(client, lease, period)
             .at_most_every(self.marker_length(period))
@@ -169,8 +170,8 @@ impl<'a> PeriodicJob<'a> {
             && hold_lookup::find(&self.args.server, &marker).await.is_none()
         {
             output::note(format_args!(
-                "{}: the command {result}, but it may run again because {} could not be marked as done ({why}); to prevent \
-                 that, run `redlockd hold {} --for {}m`",
+                "{}: the command {result}, but it may run again because {} could not be marked as \
+                 done ({why}); to prevent that, run `redlockd hold {} --for {}m`",
                 text::name(&self.args.name),
                 period.label,
                 text::name(&marker),
@@ -187,7 +188,8 @@ impl<'a> PeriodicJob<'a> {
             .ttl(self.args.ttl)
             .owner(self.args.lock.owner())
             .best_effort_token();
-        // Without these, a waiting subtree request would block the marker while it waits for the job.
+        // Without these, a waiting subtree request would block the marker while it waits for the
+        // job.
         let held = std::iter::once(lease.lock_id().as_str().to_owned())
             .chain(enclosing_lock_ids().into_iter().rev());
         held.take(MAX_ENCLOSING_LOCKS).fold(request, LockRequest::while_holding)

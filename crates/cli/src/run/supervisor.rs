@@ -136,8 +136,9 @@ impl SupervisedCommand {
             .collect();
         if !unreachable.is_empty() {
             let text = format!(
-                "{}: cannot forward {signal}, because the current user has no permission to signal {}; the lock stays held \
-                 until the command exits, so send the signal as the user that runs the command",
+                "{}: cannot forward {signal}, because the current user has no permission to signal \
+                 {}; the lock stays held until the command exits, so send the signal as the user \
+                 that runs the command",
                 text::name(&self.name),
                 unreachable.join(", ")
             );
@@ -184,8 +185,8 @@ impl SupervisedCommand {
         if !refusing.is_empty() && !self.has_warned {
             self.has_warned = true;
             let text = format!(
-                "{}: the lease is ending, but the current user has no permission to signal {}, which may keep running \
-                 after another client acquires the lock",
+                "{}: the lease is ending, but the current user has no permission to signal {}, \
+                 which may keep running after another client acquires the lock",
                 self.name,
                 refusing.join(", ")
             );
@@ -348,7 +349,8 @@ impl SupervisedCommand {
             if !has_job_control() {
                 let name = text::name(&self.name);
                 output::note(format_args!(
-                    "{name}: the command was terminated because it needs a terminal and none is available"
+                    "{name}: the command was terminated because it needs a terminal and none is \
+                     available"
                 ));
                 return self.kill();
             }

@@ -148,7 +148,8 @@ impl Dashboard {
         );
     }
 
-    /// Appends a table unless it has no rows. `widths` has the width of each column except the last.
+    /// Appends a table unless it has no rows. `widths` has the width of each column except the
+    /// last.
     fn table<const N: usize>(
         &mut self,
         widths: &[usize],

@@ -20,8 +20,8 @@ use terminal::{AlternateScreenGuard, TerminalEvent};
 /// Arguments of `redlockd top`.
 #[derive(Args, Debug)]
 #[command(
-    after_help = "In a terminal, the display refreshes until you press q or Ctrl-C. Otherwise it is printed once. Set \
-         NO_COLOR to disable colours."
+    after_help = "In a terminal, the display refreshes until you press q or Ctrl-C. Otherwise it \
+        is printed once. Set NO_COLOR to disable colours."
 )]
 pub struct TopArgs {
     /// Print the dashboard this many times, then exit

@@ -28,8 +28,8 @@ pub(crate) const HOLD_BATCH_SIZE: usize = 50;
 /// One page of a node's hold index: each member with its remaining time in milliseconds.
 pub(crate) type IndexPage = Vec<(Arc<str>, u64)>;
 
-/// Splits the reply to [`Op::read_hold_index`] into its members and the next cursor, which is `None`
-/// after the last page.
+/// Splits the reply to [`Op::read_hold_index`] into its members and the next cursor, which is
+/// `None` after the last page.
 pub(crate) fn index_page(reply: Reply) -> Result<(IndexPage, Option<Arc<str>>), NodeErrorKind> {
     let Reply::Notes(mut page) = reply else { return Err(error_of(reply)) };
     let next = page.pop().map(|(cursor, _)| cursor).filter(|cursor| &**cursor != "0");
@@ -64,8 +64,8 @@ pub(crate) enum GroupPart {
     Serves,
     /// The group's holds are in force, but another group may know better which of them have ended.
     Undecided,
-    /// The name may be migrating to the group. Only the migration writes its copies, because a repair
-    /// could spread an ended hold that the migration has just deleted on a quorum.
+    /// The name may be migrating to the group. Only the migration writes its copies, because a
+    /// repair could spread an ended hold that the migration has just deleted on a quorum.
     Receives,
     /// The name belongs to another group in this version of the routing table.
     Left(u64),
@@ -110,7 +110,8 @@ impl<'a> HoldStore<'a> {
         error.map_or(Ok(store), Err)
     }
 
-    /// Reads the hold indexes of `nodes`, and leaves out those that fail. Also returns one such error.
+    /// Reads the hold indexes of `nodes`, and leaves out those that fail. Also returns one such
+    /// error.
     pub(crate) async fn open_available(
         links: &'a [Arc<NodeLink>],
         env: &'a dyn Env,
@@ -202,8 +203,8 @@ impl<'a> HoldStore<'a> {
 
     /// Repairs the holds of this group.
     ///
-    /// `part_of` is called with each lock name after the nodes were read. Fails unless a quorum then
-    /// stores every hold that may be in force.
+    /// `part_of` is called with each lock name after the nodes were read. Fails unless a quorum
+    /// then stores every hold that may be in force.
     pub(crate) async fn repair(
         &self,
         part_of: impl Fn(&str) -> GroupPart,
@@ -299,7 +300,8 @@ impl<'a> HoldStore<'a> {
         }
     }
 
-    /// Makes the `targets` equal to the goal of each key, and copies the holds' metadata from `source`.
+    /// Makes the `targets` equal to the goal of each key, and copies the holds' metadata from
+    /// `source`.
     pub(crate) async fn copy(
         &self,
         source: &HoldStore<'_>,
@@ -354,8 +356,8 @@ impl<'a> HoldStore<'a> {
         outcome
     }
 
-    /// Copies the metadata of `holds` from `source` to those of `targets` that lack it, and renews it.
-    /// Metadata is best effort, so failures are ignored.
+    /// Copies the metadata of `holds` from `source` to those of `targets` that lack it, and renews
+    /// it. Metadata is best effort, so failures are ignored.
     async fn copy_metadata(&self, source: &HoldStore<'_>, targets: NodeSet, holds: Vec<&Hold>) {
         let keys: Vec<Key> = holds
             .iter()

@@ -109,7 +109,8 @@ impl Coordinator {
         Ok(self.all_holders(name).await?.0)
     }
 
-    /// Returns every lease on `name`, the first round of replies, and the nodes that store the lock.
+    /// Returns every lease on `name`, the first round of replies, and the nodes that store the
+    /// lock.
     async fn all_holders(
         &self,
         name: &LockName,

@@ -92,7 +92,8 @@ impl Coordinator {
     /// Rewrites a renewed lease's metadata on the nodes if a refresh is due or the lease has moved
     /// to a new lock ID.
     ///
-    /// `left` is the remaining time of the key. `before` is the previous lock value if the value changed.
+    /// `left` is the remaining time of the key. `before` is the previous lock value if the value
+    /// changed.
     pub(super) fn refresh_metadata(
         &self,
         id: &LockId,
@@ -113,7 +114,8 @@ impl Coordinator {
         }
     }
 
-    /// Posts a lease's metadata. `before` is the lock value before a renewal, or `None` for a grant.
+    /// Posts a lease's metadata. `before` is the lock value before a renewal, or `None` for a
+    /// grant.
     pub(super) fn write_metadata(
         &self,
         id: &LockId,

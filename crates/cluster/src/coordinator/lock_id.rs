@@ -75,13 +75,14 @@ pub struct LockId {
 pub enum LockIdError {
     /// The string does not start with a lock ID prefix.
     #[error(
-        "the value is not a lock ID (expected the prefix `{ID_PREFIX}1_` or `{ID_PREFIX}2_`); use the lock ID that Acquire returned"
+        "the value is not a lock ID (expected the prefix `{ID_PREFIX}1_` or `{ID_PREFIX}2_`); use \
+         the lock ID that Acquire returned"
     )]
     NotALockId,
     /// The ID has a format version that this proxy does not support.
     #[error(
-        "the value is a lock ID in format {0}, but this proxy supports only formats 1 and 2; use a proxy of the version that \
-         granted the lock"
+        "the value is a lock ID in format {0}, but this proxy supports only formats 1 and 2; use a \
+         proxy of the version that granted the lock"
     )]
     Version(String),
     /// The ID is truncated or modified.

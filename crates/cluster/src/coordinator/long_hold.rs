@@ -122,8 +122,8 @@ pub(crate) async fn extend(
 
 /// The lock names on which this coordinator has recently seen a hold.
 ///
-/// A refusal names only the holder's label. Reading the reason costs two more round trips, which the
-/// hint limits to holds. Names can displace each other, so the hint can be wrong either way.
+/// A refusal names only the holder's label. Reading the reason costs two more round trips, which
+/// the hint limits to holds. Names can displace each other, so the hint can be wrong either way.
 pub(super) struct HoldHints([AtomicU32; 256]);
 
 impl Default for HoldHints {
@@ -168,7 +168,8 @@ impl Coordinator {
         humantime::format_rfc3339_seconds(self.env.wall_clock() + hold_for + margin).to_string()
     }
 
-    /// Describes a hold for the history. `peer` is the stored client address with its [`HoldOrigin`].
+    /// Describes a hold for the history. `peer` is the stored client address with its
+    /// [`HoldOrigin`].
     pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
         let identity = HoldOrigin::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
         let (by, colon) = (
@@ -217,7 +218,8 @@ impl Coordinator {
         self.hold_changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a number that changes when a hold is granted or deleted, or when a node may have missed a write.
+    /// Returns a number that changes when a hold is granted or deleted, or when a node may have
+    /// missed a write.
     pub(crate) fn hold_activity(&self) -> u32 {
         self.links
             .iter()

@@ -295,7 +295,8 @@ impl MessageHandler for NodeMessageHandler {
         info!(
             node,
             why,
-            "cannot subscribe to release notifications from other proxies; waiters may poll more often"
+            "cannot subscribe to release notifications from other proxies; waiters may poll more \
+             often"
         );
         for (channel, wanted) in self.coordinator.channels.interests().iter_mut() {
             wanted.covered &= self.coordinator.subscription_count(*channel)

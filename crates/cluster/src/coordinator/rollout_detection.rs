@@ -1,7 +1,8 @@
 //! Detects when no running proxy announces that it uses a stored setting (protocol section 6).
 //!
-//! A proxy changes a stored setting to its configured value only at the end of a rollout, when every
-//! proxy with the stored value has stopped. A single misconfigured proxy therefore changes nothing.
+//! A proxy changes a stored setting to its configured value only at the end of a rollout, when
+//! every proxy with the stored value has stopped. A single misconfigured proxy therefore changes
+//! nothing.
 
 use std::sync::Arc;
 use std::time::Duration;

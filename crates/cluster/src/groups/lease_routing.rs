@@ -40,8 +40,8 @@ impl NodeGroupRouter {
             if repeats == MAX_CHECK_REPEATS {
                 return Err(run.no_time_confirmed());
             }
-            // A copy in the first quorum is about to expire, but other nodes may store the lease for
-            // longer. Once that copy is gone, they decide.
+            // A copy in the first quorum is about to expire, but other nodes may store the lease
+            // for longer. Once that copy is gone, they decide.
             let left = Duration::from_millis(verdict.left_ms.unwrap_or_default() + 1);
             self.env().sleep_until(self.now() + left.min(MAX_CHECK_PAUSE)).await;
             repeats += 1;
@@ -213,7 +213,8 @@ impl NodeGroupRouter {
                 && !request.ends_lease()
                 && !matches!(request, LeaseRequest::Check);
             if verdict.depends_on_commit() {
-                // An extension has just set both copies to the full TTL, so the ballot adds nothing.
+                // An extension has just set both copies to the full TTL, so the ballot adds
+                // nothing.
                 verdict = verdict.with_commit_in(if is_extended {
                     0
                 } else {

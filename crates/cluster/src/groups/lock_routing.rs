@@ -68,8 +68,8 @@ impl NodeGroupRouter {
         match routes.phase(prefix) {
             None => shard_of(place.group()).map(LockLocation::In),
             Some(MigrationPhase::Forced) => Err(routing_error(format!(
-                "this lock's prefix is being moved from the lost group {}, and is unavailable until that group's \
-                 leases have expired",
+                "this lock's prefix is being moved from the lost group {}, and is unavailable \
+                 until that group's leases have expired",
                 place.group()
             ))),
             Some(phase) => Ok(LockLocation::Moving {
@@ -174,7 +174,9 @@ impl NodeGroupRouter {
             let place = self.placement(&spec.name);
             if spec.keys.is_some() && self.find_split_names(spec.names()).is_some() {
                 return Err(AcquireFailure::NoQuorum(routing_error(
-                    "the requested names span more than one group because some of them are migrating".to_owned(),
+                    "the requested names span more than one group because some of them are \
+                     migrating"
+                        .to_owned(),
                 )));
             }
             let location = self.locate(&spec.name, &spec.name);
@@ -319,6 +321,7 @@ impl NodeGroupRouter {
 ///
 /// The destination group's fencing counter is raised during this pause.
 fn migration_in_progress() -> AcquireFailure {
-    let message = "this lock's prefix is migrating to another group and grants are briefly paused; retry shortly";
+    let message = "this lock's prefix is migrating to another group and grants are briefly paused; \
+        retry shortly";
     AcquireFailure::NoQuorum(routing_error(message.to_owned()))
 }

@@ -88,10 +88,12 @@ impl NodeGroupRouter {
                         info!(group = %group.name, writes, "repaired the copies of long holds")
                     }
                     Err(why) => {
-                        debug!(group = %group.name, %why, "cannot repair the copies of long holds; retrying")
+                        debug!(group = %group.name, %why, "cannot repair the copies of long holds; \
+                            retrying")
                     }
                 }
-                // A hold that ends while a node is missing needs its tombstone before that node returns.
+                // A hold that ends while a node is missing needs its tombstone before that node
+                // returns.
                 let is_done = outcome == Ok(CopyTotals::default())
                     && (!has_holds || nodes_read == quorum.listed());
                 pause = RETRY_DELAY.max(if outcome.is_ok() {
@@ -120,7 +122,8 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Copies the holds under the migrating prefix of `routes` to a quorum of the destination group.
+    /// Copies the holds under the migrating prefix of `routes` to a quorum of the destination
+    /// group.
     ///
     /// While the source group alone decides, this also deletes the destination's holds that have
     /// ended since an earlier migration.
@@ -141,7 +144,8 @@ impl NodeGroupRouter {
         {
             match self.migrate_holds_under(routes, &key_prefix).await {
                 Err(why) if is_denied(&why) => {
-                    warn!(%why, "cannot migrate the long holds under the key prefix of another proxy")
+                    warn!(%why, "cannot migrate the long holds under the key prefix of another \
+                        proxy")
                 }
                 outcome => outcome?,
             }
@@ -171,7 +175,8 @@ impl NodeGroupRouter {
             let (source_keys, keys) = (source.keys(names), destination.keys(names));
             let (readings, sources) =
                 (destination.read(&keys).await?, source.read(&source_keys).await?);
-            // The replies carry the nodes' routing table, and a source that has lost data has no vote.
+            // The replies carry the nodes' routing table, and a source that has lost data has no
+            // vote.
             if *self.routes() != *routes || !sources.iter().all(|reading| reading.is_from_voters())
             {
                 return Err(NodeErrorKind::NotAwaited);
@@ -204,7 +209,8 @@ impl NodeGroupRouter {
         (left > longest_lease || status.is_released()).then_some(left)
     }
 
-    /// Returns whether a lock with this remaining time outlasts every lease, and so has a long hold.
+    /// Returns whether a lock with this remaining time outlasts every lease, and so has a long
+    /// hold.
     #[doc(hidden)]
     pub fn outlasts_leases(&self, name: &LockName, left: Duration) -> bool {
         self.lease_time_within(name, left) < left
@@ -267,8 +273,8 @@ impl NodeGroupRouter {
             .is_ok_and(|coordinator| coordinator.may_be_hold(name, retry_after))
     }
 
-    /// Returns the lease and the remaining time of the hold on `name`, or `None` if the nodes confirm
-    /// none.
+    /// Returns the lease and the remaining time of the hold on `name`, or `None` if the nodes
+    /// confirm none.
     pub async fn blocking_hold(&self, name: &LockName) -> Option<(LeaseId, Duration)> {
         let status = self.get(name).await.ok()?;
         let Some(left) = self.hold_left(name, &status) else {

@@ -89,7 +89,8 @@ impl NodeGroupRouter {
         timers.blocked_for = if is_blocked { was_blocked_for + interval } else { Duration::ZERO };
         let wants_abort = timers.blocked_for >= ABORT_TIMEOUT;
         if wants_abort && was_blocked_for < ABORT_TIMEOUT {
-            warn!(%prefix, "the migration of a lock prefix is stalled because this proxy cannot use the destination group");
+            warn!(%prefix, "the migration of a lock prefix is stalled because this proxy cannot \
+                use the destination group");
         }
         let phase_age = timers.ready_since.map(|since| self.now() - since).unwrap_or_default();
         self.advance_migration(&timers.table, phase_age, wants_abort).await;

@@ -129,8 +129,9 @@ impl NodeGroupRouter {
     fn routing_mismatch(&self, (prefix, place): (&Arc<str>, &PrefixPlacement)) -> Option<String> {
         (!self.routing.current().has_prefix(prefix)).then(|| {
             format!(
-                "the configuration assigns prefix {prefix:?} to group {place}, but the routing table on the \
-                 nodes lacks this prefix; to grant locks under it, run `redlockd groups move {prefix:?} {place}`"
+                "the configuration assigns prefix {prefix:?} to group {place}, but the routing \
+                 table on the nodes lacks this prefix; to grant locks under it, run `redlockd \
+                 groups move {prefix:?} {place}`"
             )
         })
     }
@@ -286,8 +287,8 @@ impl NodeGroupRouter {
 /// Returns the error for a name that the routing table assigns to a group missing from this proxy's
 /// configuration.
 fn unknown_group_error(group: &str) -> NoQuorum {
-    let message = "the routing table assigns the lock to a group that is not configured on this proxy; add that group to the \
-         proxy's configuration";
+    let message = "the routing table assigns the lock to a group that is not configured on this \
+        proxy; add that group to the proxy's configuration";
     NoQuorum {
         needed: 0,
         nodes: vec![NodeDiagnostic {

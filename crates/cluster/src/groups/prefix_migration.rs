@@ -260,8 +260,9 @@ async fn check_readiness(from: &NodeGroup, to: &NodeGroup) -> Result<(), NoQuoru
     let (needed, allowed) = (from.longest_lease(), to.longest_lease());
     if allowed < needed {
         let message = format!(
-            "the destination group's stored max_ttl is lower than that of group {0} ({allowed:?} instead of \
-             {needed:?}, including drift); run `redlockd limits set --max-ttl` to give all groups the same value",
+            "the destination group's stored max_ttl is lower than that of group {0} ({allowed:?} \
+             instead of {needed:?}, including drift); run `redlockd limits set --max-ttl` to give \
+             all groups the same value",
             from.name
         );
         return Err(NoQuorum {

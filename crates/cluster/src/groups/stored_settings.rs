@@ -42,8 +42,8 @@ impl NodeGroup {
         self.wait_until_pins_are_stored().await
     }
 
-    /// Starts the quarantine of a node that waits for its old server, which an operator has stopped.
-    /// Returns whether the node was waiting.
+    /// Starts the quarantine of a node that waits for its old server, which an operator has
+    /// stopped. Returns whether the node was waiting.
     ///
     /// After [`SettingsError::Unreachable`], the change may still take effect.
     #[doc(hidden)]
@@ -79,7 +79,8 @@ impl NodeGroup {
         Ok(())
     }
 
-    /// Returns whether this group's node list is changing, or leases of the previous list may be valid.
+    /// Returns whether this group's node list is changing, or leases of the previous list may be
+    /// valid.
     pub(super) fn is_reconfiguring(&self) -> bool {
         let is_pending = |settings: StoredSettings| {
             settings.pinned_nodes.is_some() && settings.list_change.is_some()
@@ -125,7 +126,8 @@ impl NodeGroupRouter {
         TtlBounds { default: bounds.default.min(limit), longest: bounds.longest.min(limit) }
     }
 
-    /// Shortens a renewal to the `max_ttl` that an operator has set, so that lowering it ends no lease.
+    /// Shortens a renewal to the `max_ttl` that an operator has set, so that lowering it ends no
+    /// lease.
     pub fn clamp_ttl(&self, ttl: Ttl) -> Ttl {
         self.ttl_limit().map_or(ttl, |limit| ttl.min(limit))
     }

@@ -23,8 +23,8 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_hold_duration_seconds",
         MetricKind::Seconds,
-        "Time from the grant of a lease to its release, measured with the proxies' wall clocks. Times above \
-         30 days are ignored.",
+        "Time from the grant of a lease to its release, measured with the proxies' wall clocks. \
+         Times above 30 days are ignored.",
     ),
     ("redlock_waiters", MetricKind::Gauge, "Clients currently waiting for a lock."),
     (
@@ -35,20 +35,21 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_wakeups_total",
         MetricKind::Counter,
-        "Times that the first waiter for a lock was woken to try again, by cause: `released` (a release at this \
-         proxy), `told` (a release at another proxy), `listening` (a pub/sub subscription started) or `timer` (lease \
-         expiry or periodic retry).",
+        "Times that the first waiter for a lock was woken to try again, by cause: `released` (a \
+         release at this proxy), `told` (a release at another proxy), `listening` (a pub/sub \
+         subscription started) or `timer` (lease expiry or periodic retry).",
     ),
     (
         "redlock_hints_total",
         MetricKind::Counter,
-        "Non-waiting Acquire requests refused without contacting Redis, because an attempt in the last 20 ms found \
-         the lock held.",
+        "Non-waiting Acquire requests refused without contacting Redis, because an attempt in the \
+         last 20 ms found the lock held.",
     ),
     (
         "redlock_deadlocks",
         MetricKind::Gauge,
-        "Deadlock cycles currently detected. Only waiters that declare the locks they hold are considered.",
+        "Deadlock cycles currently detected. Only waiters that declare the locks they hold are \
+         considered.",
     ),
     ("redlock_watchers", MetricKind::Gauge, "Clients currently watching locks."),
     (
@@ -74,37 +75,39 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_leases_lost_total",
         MetricKind::Counter,
-        "Leases that a session lost or that a renewal found to be lost, by reason. The reason `adopted` means that \
-         the lease moved to another session and is still held. `too_late` means that a renewal took longer than \
-         its TTL and than the lease's remaining time.",
+        "Leases that a session lost or that a renewal found to be lost, by reason. The reason \
+         `adopted` means that the lease moved to another session and is still held. `too_late` \
+         means that a renewal took longer than its TTL and than the lease's remaining time.",
     ),
     (
         "redlock_tls_handshakes_total",
         MetricKind::Counter,
-        "TLS handshakes with clients, by outcome. `plaintext` means that only one side of the connection used TLS.",
+        "TLS handshakes with clients, by outcome. `plaintext` means that only one side of the \
+         connection used TLS.",
     ),
     (
         "redlock_tls_certificate_end_seconds",
         MetricKind::Gauge,
-        "Earliest expiry in the proxy's TLS certificate chain, as Unix time in seconds. 0 without TLS.",
+        "Earliest expiry in the proxy's TLS certificate chain, as Unix time in seconds. 0 without \
+         TLS.",
     ),
     (
         "redlock_access_refusals_total",
         MetricKind::Counter,
-        "Requests that the access control rules do not permit. Those labelled `enforced=\"false\"` were served \
-         anyway.",
+        "Requests that the access control rules do not permit. Those labelled `enforced=\"false\"` \
+         were served anyway.",
     ),
     (
         "redlock_access_version",
         MetricKind::Gauge,
-        "Fingerprint of the loaded access control file, for checking that all proxies use the same one. 0 if there is \
-         no such file.",
+        "Fingerprint of the loaded access control file, for checking that all proxies use the same \
+         one. 0 if there is no such file.",
     ),
     (
         "redlock_file_rejected",
         MetricKind::Gauge,
-        "1 while the access control file or the TLS files on disk are invalid, so that the proxy still uses \
-         their previous version.",
+        "1 while the access control file or the TLS files on disk are invalid, so that the proxy \
+         still uses their previous version.",
     ),
     (
         "redlock_audit_dropped_total",
@@ -119,8 +122,8 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_quorum_margin",
         MetricKind::Gauge,
-        "Number of voting nodes minus the quorum size, for the node group where this is lowest. Below 0, that group \
-         cannot grant locks.",
+        "Number of voting nodes minus the quorum size, for the node group where this is lowest. \
+         Below 0, that group cannot grant locks.",
     ),
     (
         "redlock_group_quorum_margin",
@@ -152,14 +155,15 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_fencing_blocks_total",
         MetricKind::Counter,
-        "Ranges of one million fencing tokens reserved for the dedicated token server. Expect one per million tokens \
-         issued, and one each time that server loses its data. A higher rate suggests that its hostname resolves to \
-         two servers.",
+        "Ranges of one million fencing tokens reserved for the dedicated token server. Expect one \
+         per million tokens issued, and one each time that server loses its data. A higher rate \
+         suggests that its hostname resolves to two servers.",
     ),
     (
         "redlock_fencing_unavailable_total",
         MetricKind::Counter,
-        "Acquire attempts that got no fencing token because the fencing token counter in Redis did not respond.",
+        "Acquire attempts that got no fencing token because the fencing token counter in Redis did \
+         not respond.",
     ),
     (
         "redlock_node_request_duration_seconds",
@@ -179,20 +183,20 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_node_up",
         MetricKind::Gauge,
-        "1 if the Redis server is usable: it is connected, responds and accepts writes. A node that stores locks must \
-         also be allowed to vote.",
+        "1 if the Redis server is usable: it is connected, responds and accepts writes. A node \
+         that stores locks must also be allowed to vote.",
     ),
     (
         "redlock_node_quarantined",
         MetricKind::Gauge,
-        "1 while a node is excluded from voting. The `reason` label gives the cause, such as possible data loss or a \
-         clock jump.",
+        "1 while a node is excluded from voting. The `reason` label gives the cause, such as \
+         possible data loss or a clock jump.",
     ),
     (
         "redlock_node_votes_lost_total",
         MetricKind::Counter,
-        "Successful replies that were ignored because the node was not allowed to vote, for example after data loss \
-         or a clock jump.",
+        "Successful replies that were ignored because the node was not allowed to vote, for \
+         example after data loss or a clock jump.",
     ),
     (
         "redlock_node_holds_restored_total",
@@ -207,13 +211,14 @@ pub const CATALOGUE: &[(&str, MetricKind, &str)] = &[
     (
         "redlock_node_clock_drift_ratio",
         MetricKind::Gauge,
-        "Recent drift of a node's clock relative to the proxy's. 0.001 means that it gains 1 ms per second.",
+        "Recent drift of a node's clock relative to the proxy's. 0.001 means that it gains 1 ms \
+         per second.",
     ),
     (
         "redlock_node_listening",
         MetricKind::Gauge,
-        "1 while the proxy is subscribed to this node's notifications of locks released through other proxies. The \
-         proxy subscribes only while it has waiters.",
+        "1 while the proxy is subscribed to this node's notifications of locks released through \
+         other proxies. The proxy subscribes only while it has waiters.",
     ),
     (
         "redlock_node_restarts_total",

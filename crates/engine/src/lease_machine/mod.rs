@@ -2,7 +2,8 @@
 //!
 //! A lease occupies one or more keys. Each key is stored in one group of nodes, or in two while its
 //! prefix migrates. A [`KeyMachine`] runs an operation on one key: it consumes node replies and
-//! returns the requests to send, until it has a [`Verdict`]. [`Verdict::and`] then combines the keys.
+//! returns the requests to send, until it has a [`Verdict`]. [`Verdict::and`] then combines the
+//! keys.
 //!
 //! An operation takes up to four steps:
 //!

@@ -30,8 +30,8 @@ pub struct HoldWrite {
     pub min_ms: u64,
     /// The longest TTL that the key may have afterwards. `None` never shortens the key.
     pub max_ms: Option<u64>,
-    /// Whether a release may have deleted the key on this node. The node then refuses the write if it
-    /// lists the hold but lacks the key.
+    /// Whether a release may have deleted the key on this node. The node then refuses the write if
+    /// it lists the hold but lacks the key.
     pub may_be_released: bool,
 }
 
@@ -116,7 +116,8 @@ fn lasts(stored: &StoredLock, hold: &Hold) -> bool {
 }
 
 impl CopyGoal<'_> {
-    /// Returns the longest time that a copy may have left. Only a release or a change shortens a hold.
+    /// Returns the longest time that a copy may have left. Only a release or a change shortens a
+    /// hold.
     fn max_ms(&self, hold: &Hold) -> Option<u64> {
         hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))
     }

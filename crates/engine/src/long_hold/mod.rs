@@ -67,8 +67,8 @@ impl Hold {
         Self { value: self.value.in_form(LeaseForm::MinimumHold), ..self }
     }
 
-    /// Returns the next version of this hold, which ends in `left_ms`. Returns `None` unless the lease
-    /// was released and a quorum stores the hold.
+    /// Returns the next version of this hold, which ends in `left_ms`. Returns `None` unless the
+    /// lease was released and a quorum stores the hold.
     pub fn with_time(&self, left_ms: u64) -> Option<Self> {
         (self.is_released() && self.evidence == Evidence::Confirmed).then(|| Self {
             value: self.value.next_version(),
@@ -77,7 +77,8 @@ impl Hold {
         })
     }
 
-    /// Returns the TTL in milliseconds to give this hold's metadata, or `None` if `stored_ms` is enough.
+    /// Returns the TTL in milliseconds to give this hold's metadata, or `None` if `stored_ms` is
+    /// enough.
     pub fn metadata_renewal(&self, stored_ms: u64) -> Option<u64> {
         let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
         let (due_ms, ttl_ms) =

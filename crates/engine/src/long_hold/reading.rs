@@ -66,7 +66,8 @@ impl<'a> KeyReading<'a> {
         self.nodes.has_quorum(|read| read.as_ref().is_some_and(|content| matches(content.as_ref())))
     }
 
-    /// Returns whether the nodes that were read are a quorum, and all have votes that count together.
+    /// Returns whether the nodes that were read are a quorum, and all have votes that count
+    /// together.
     pub fn is_from_voters(&self) -> bool {
         self.has_voting_quorum(|_| true)
             && self.nodes.voters(Option::is_some).count() == self.contents().count()
@@ -93,16 +94,16 @@ impl<'a> KeyReading<'a> {
 
     /// Returns whether this reading proves that a copy of an indexed lease has ended.
     ///
-    /// An index entry is written only after a quorum has granted the lease. A later reading in which
-    /// a quorum lacks the lease therefore cannot be that of an acquire in progress.
+    /// An index entry is written only after a quorum has granted the lease. A later reading in
+    /// which a quorum lacks the lease therefore cannot be that of an acquire in progress.
     pub(super) fn has_ended(&self, copy: &LeaseIdentity) -> bool {
         let hash = lease_hash(self.key, copy.key);
         self.index.tombstones.form_of(self.key, copy).is_none()
             || self.has_voting_quorum(|content| self.lacks(content, hash))
     }
 
-    /// Returns whether the guard on `node` stands for no lease. It would be a lease from before that
-    /// node rejoined, which agreeing voters know of.
+    /// Returns whether the guard on `node` stands for no lease. It would be a lease from before
+    /// that node rejoined, which agreeing voters know of.
     pub(super) fn is_guard_unused(&self, node: NodeIndex) -> bool {
         let voters = self.nodes.voters(|_| true);
         voters.has(node)
@@ -171,8 +172,8 @@ impl<'a> KeyReading<'a> {
             .into_values()
     }
 
-    /// Returns the hold that may be in force, or the longest if there are several. A quorum of nodes
-    /// must have been read.
+    /// Returns the hold that may be in force, or the longest if there are several. A quorum of
+    /// nodes must have been read.
     ///
     /// The time of a hold is the longest that enough nodes report. One node whose clock has stepped
     /// back therefore does not lengthen it.
@@ -202,11 +203,12 @@ impl<'a> KeyReading<'a> {
         Some(Hold { evidence: Evidence::Surviving, ..hold })
     }
 
-    /// Returns the index members to write on every node for the holds that have ended, each with its
-    /// TTL in milliseconds. Zero removes a member.
+    /// Returns the index members to write on every node for the holds that have ended, each with
+    /// its TTL in milliseconds. Zero removes a member.
     ///
-    /// A hold leaves nothing once every listed node votes and lacks it. Until then it gets a tombstone,
-    /// because a later quorum may consist of nodes that still store it and nodes that lost their data.
+    /// A hold leaves nothing once every listed node votes and lacks it. Until then it gets a
+    /// tombstone, because a later quorum may consist of nodes that still store it and nodes that
+    /// lost their data.
     pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {
         let is_complete =
             self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();

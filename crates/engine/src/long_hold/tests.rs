@@ -26,8 +26,8 @@ fn index() -> HoldIndex {
     index_on(5)
 }
 
-/// Returns the value for `g`, a guard, or for a lease number and a letter: `a` is active, `s` shared,
-/// `k` released, and a capital letter is the next version.
+/// Returns the value for `g`, a guard, or for a lease number and a letter: `a` is active, `s`
+/// shared, `k` released, and a capital letter is the next version.
 fn value(word: &str) -> String {
     let Ok(number) = word[..1].parse() else { return GUARD.to_owned() };
     let form = if word[1..2].eq_ignore_ascii_case("k") {
@@ -41,7 +41,8 @@ fn value(word: &str) -> String {
         .to_owned()
 }
 
-/// Reads one word per node: `?` is unread and `-` is empty. Other words are a [`value`], then seconds.
+/// Reads one word per node: `?` is unread and `-` is empty. Other words are a [`value`], then
+/// seconds.
 fn read<'a>(index: &'a HoldIndex, nodes: &str) -> KeyReading<'a> {
     let mut reading = KeyReading::new(KEY, index, Quorum::of(nodes.split(' ').count()).unwrap());
     for (node, word) in nodes.split(' ').enumerate().filter(|(_, word)| *word != "?") {

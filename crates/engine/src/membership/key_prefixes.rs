@@ -96,8 +96,8 @@ impl MembershipView {
         self.prefixes.0.keys().filter(is_stored).cloned().collect()
     }
 
-    /// Returns the prefixes that a recovery must scan: `own` and those of the other proxies, without
-    /// any that starts with another one.
+    /// Returns the prefixes that a recovery must scan: `own` and those of the other proxies,
+    /// without any that starts with another one.
     #[doc(hidden)]
     pub fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         let others = self.prefixes.0.keys().filter(|_| !mutant!("recovery-covers-one-prefix"));
@@ -166,7 +166,8 @@ mod tests {
     use super::*;
     use crate::membership_record::MembershipRecord;
 
-    const RECORD: &str = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 seats=0,0 nodes=a prefixes=b@1,c";
+    const RECORD: &str = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 id=0 \
+        seats=0,0 nodes=a prefixes=b@1,c";
 
     proptest! {
         #[test]

@@ -111,7 +111,8 @@ impl MembershipView {
         if can_serve { Ok(next) } else { Err(ListChangeBlocker::TooFewVoters) }
     }
 
-    /// Returns whether the named node responds and belongs to no other cluster than that of `stored`.
+    /// Returns whether the named node responds and belongs to no other cluster than that of
+    /// `stored`.
     pub(super) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
         self.index_of(name)
             .is_some_and(|node| self.nodes[node].reachable && self.is_unclaimed(node, stored))

@@ -470,8 +470,8 @@ impl MembershipView {
         self.verify_bootstrap();
     }
 
-    /// Chooses the node lists, and learns from the record of `node`. If the list has changed, learns
-    /// from all records, because others may have become compatible.
+    /// Chooses the node lists, and learns from the record of `node`. If the list has changed,
+    /// learns from all records, because others may have become compatible.
     fn choose_and_learn(&mut self, node: Option<NodeIndex>, now: Duration) {
         let has_changed = self.choose_lists();
         for node in (0..self.nodes.len()).filter(|other| has_changed || node == Some(*other)) {

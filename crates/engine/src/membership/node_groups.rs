@@ -124,8 +124,8 @@ impl MembershipView {
             .reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())
     }
 
-    /// Returns whether a reachable node has been recovering for so long that every lease that it may
-    /// have lost has expired.
+    /// Returns whether a reachable node has been recovering for so long that every lease that it
+    /// may have lost has expired.
     pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
         let has_lost_data_again =
             self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
@@ -176,7 +176,8 @@ impl MembershipView {
             if name.is_empty() { DEFAULT_GROUP.to_owned() } else { name.to_string() }
         };
         format!(
-            "unfit: the node belongs to the group {}, but this proxy's configuration lists it in the group {}",
+            "unfit: the node belongs to the group {}, but this proxy's configuration lists it in \
+             the group {}",
             display_name(&record.group),
             display_name(&self.cluster.group.name)
         )

@@ -66,20 +66,22 @@ impl MembershipView {
     fn missing_addresses_message(&self) -> String {
         let stored = &self.lists.current.names;
         format!(
-            "unfit: the cluster's stored node list is {}, and this proxy's configured list differs in {}. The proxy \
-             needs the addresses of a majority of the stored list; correct nodes.urls or nodes.names",
+            "unfit: the cluster's stored node list is {}, and this proxy's configured list differs \
+             in {}. The proxy needs the addresses of a majority of the stored list; correct \
+             nodes.urls or nodes.names",
             stored.join(", "),
             reconfiguration::difference(&self.cluster.nodes, stored).join(", "),
         )
     }
 
-    /// Returns whether the node's record lets it vote for `list`, provided that the list is committed.
+    /// Returns whether the node's record lets it vote for `list`, provided that the list is
+    /// committed.
     pub(super) fn status_in(&self, list: &NodeList, node: NodeIndex) -> VoteStatus {
         if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
             return VoteStatus::Foreign(
                 format!(
-                    "standby: the node is not in the stored node list ({}); add it with `redlockd nodes set`, or remove it \
-                     from nodes.urls",
+                    "standby: the node is not in the stored node list ({}); add it with `redlockd \
+                     nodes set`, or remove it from nodes.urls",
                     list.names.join(", ")
                 )
                 .into(),
@@ -98,8 +100,8 @@ impl MembershipView {
             MembershipRecordState::Absent => return quarantined(RecoveryReason::Missing),
             MembershipRecordState::Unreadable => {
                 return VoteStatus::Foreign(
-                    "unfit: the key redlockd:member was written by another version of redlockd; run a \
-                     single version, or delete the key so that the node rejoins"
+                    "unfit: the key redlockd:member was written by another version of redlockd; \
+                     run a single version, or delete the key so that the node rejoins"
                         .into(),
                 );
             }
@@ -114,10 +116,10 @@ impl MembershipView {
         if record.counter != self.cluster.counter {
             return VoteStatus::Foreign(
                 format!(
-                    "unfit: the node is set up for the `{}` kind of fencing token counter, but this proxy \
-                     is configured for the `{}` kind. To switch, stop every proxy, delete the key \
-                     redlockd:member on every node and redlockd:fence:counter on the designated server, and \
-                     start the proxies with the new counter",
+                    "unfit: the node is set up for the `{}` kind of fencing token counter, but \
+                     this proxy is configured for the `{}` kind. To switch, stop every proxy, \
+                     delete the key redlockd:member on every node and redlockd:fence:counter on \
+                     the designated server, and start the proxies with the new counter",
                     record.counter.as_str(),
                     self.cluster.counter.as_str()
                 )
@@ -230,7 +232,8 @@ impl MembershipView {
             _ if !self.list_quorum().includes(node) => return self.non_member_record(node),
             MembershipRecordState::Unread | MembershipRecordState::Unreadable => return None,
             MembershipRecordState::Record(record) if !self.must_join(node, record) => record,
-            // A recovery stores the current list, so an added node waits until the change has begun.
+            // A recovery stores the current list, so an added node waits until the change has
+            // begun.
             _ if self.lists.is_proposal => return None,
             _ => return Some(self.recovery_record(node, RecoveryReason::Missing, random)),
         };

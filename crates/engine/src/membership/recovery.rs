@@ -19,8 +19,8 @@ use crate::quorum::{NodeIndex, Quorum};
 pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 
 impl MembershipView {
-    /// Returns the recovery of `node` if this proxy runs it and can write to the node. The flag is set
-    /// if the node belongs to a new cluster.
+    /// Returns the recovery of `node` if this proxy runs it and can write to the node. The flag is
+    /// set if the node belongs to a new cluster.
     fn owned_recovery(&self, node: NodeIndex) -> Option<(&RecordedRecovery, bool)> {
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
@@ -133,8 +133,8 @@ impl MembershipView {
             || (self.list_quorum().listed() == 2 && sources.iter().any(was_only_node))
     }
 
-    /// Returns the rule of the node list for which `sources` can resync a node, or `None` if the list
-    /// has changed so that they cannot.
+    /// Returns the rule of the node list for which `sources` can resync a node, or `None` if the
+    /// list has changed so that they cannot.
     pub fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
         Some(self.list_quorum()).filter(|quorum| {
             sources.iter().all(|node| quorum.includes(node)) && self.are_enough_sources(sources)

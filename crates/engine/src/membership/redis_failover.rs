@@ -1,9 +1,9 @@
 //! Decides whether a new replication ID means that a node has lost data (protocol section 6).
 //!
 //! Redis changes `master_replid` on promotion, but also when the first replica connects and when it
-//! frees its replication backlog. Only a promotion sets `master_replid2`, and Redis clears that field
-//! after `repl-backlog-ttl`. A change is therefore harmless only if the proxy has seen the previous
-//! ID within that time.
+//! frees its replication backlog. Only a promotion sets `master_replid2`, and Redis clears that
+//! field after `repl-backlog-ttl`. A change is therefore harmless only if the proxy has seen the
+//! previous ID within that time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -19,7 +19,8 @@ pub const DEFAULT_FAILOVER_MARGIN: Duration = Duration::from_secs(30);
 const NOT_STARTED_MS: u64 = 100_000_000_000_000;
 
 impl RecordedRecovery {
-    /// Returns whether the quarantine has not started, because the node's old server may still vote.
+    /// Returns whether the quarantine has not started, because the node's old server may still
+    /// vote.
     pub(super) fn awaits_old_server(&self) -> bool {
         self.since_ms >= NOT_STARTED_MS
     }
@@ -32,8 +33,8 @@ impl MembershipView {
         self.failover_margin = margin;
     }
 
-    /// Records an operator's statement that the node's old server is stopped, so that the quarantine
-    /// starts with the next update of the record. Has no effect on a later recovery.
+    /// Records an operator's statement that the node's old server is stopped, so that the
+    /// quarantine starts with the next update of the record. Has no effect on a later recovery.
     #[doc(hidden)]
     pub fn confirm_old_server_stopped(&mut self, node: NodeIndex) {
         self.nodes[node].confirmed_recovery =
@@ -99,8 +100,8 @@ impl MembershipView {
 
     /// Returns whether another server has held the node's position since its record was written.
     ///
-    /// That is true after a promotion, and for a superseded server. A new replication ID in the same
-    /// process may be a failback whose traces Redis has already cleared.
+    /// That is true after a promotion, and for a superseded server. A new replication ID in the
+    /// same process may be a failback whose traces Redis has already cleared.
     fn may_replace_running_server(&self, node: NodeIndex) -> bool {
         let (known, record) = (&self.nodes[node], self.record(node));
         let current = &known.replication.current;
@@ -112,11 +113,12 @@ impl MembershipView {
         was_promoted || may_have_failed_back || known.superseded_since.is_some()
     }
 
-    /// Returns whether so many other nodes store `id` that an earlier server of `node` cannot be in a
-    /// quorum of `list`.
+    /// Returns whether so many other nodes store `id` that an earlier server of `node` cannot be in
+    /// a quorum of `list`.
     ///
-    /// A node that has failed over too does not count, because its own old server lacks `id`. If such
-    /// nodes are a quorum, as the only node of a list is, nothing but the margin protects them.
+    /// A node that has failed over too does not count, because its own old server lacks `id`. If
+    /// such nodes are a quorum, as the only node of a list is, nothing but the margin protects
+    /// them.
     fn excludes_old_server(&self, list: Quorum, node: NodeIndex, id: IncarnationId) -> bool {
         let has_failed_over =
             |other: &NodeIndex| *other == node || self.is_quarantine_delayed(*other);

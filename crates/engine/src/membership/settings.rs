@@ -101,24 +101,36 @@ pub enum SettingsError {
 impl fmt::Display for SettingsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NodeCount(count) => write!(f, "the list has {count} nodes; name between 1 and {MAX_NODES}"),
-            Self::Duplicate(name) => write!(f, "the list has node {name:?} twice; name each node once"),
+            Self::NodeCount(count) => {
+                write!(f, "the list has {count} nodes; name between 1 and {MAX_NODES}")
+            }
+            Self::Duplicate(name) => {
+                write!(f, "the list has node {name:?} twice; name each node once")
+            }
             Self::NotConfigured(name, configured) => write!(
                 f,
-                "node {name:?} is not one of this proxy's nodes ({}); add its URL to nodes.urls on every proxy first",
+                "node {name:?} is not one of this proxy's nodes ({}); add its URL to nodes.urls on \
+                 every proxy first",
                 configured.join(", ")
             ),
             Self::Unreachable(name) => {
-                write!(f, "node {name:?} is unreachable or unusable; `redlockd nodes` shows the reason")
+                write!(
+                    f,
+                    "node {name:?} is unreachable or unusable; `redlockd nodes` shows the reason"
+                )
             }
             Self::Claimed(name) => write!(
                 f,
-                "node {name:?} belongs to another cluster; if that cluster no longer uses it, delete its key redlockd:member"
+                "node {name:?} belongs to another cluster; if that cluster no longer uses it, \
+                 delete its key redlockd:member"
             ),
-            Self::Migration => {
-                f.write_str("a prefix migration is running; wait until `redlockd groups` shows that it has ended")
+            Self::Migration => f.write_str(
+                "a prefix migration is running; wait until `redlockd groups` shows that it has \
+                 ended",
+            ),
+            Self::NoQuorum => {
+                f.write_str("too few nodes can vote; `redlockd nodes` shows the reason")
             }
-            Self::NoQuorum => f.write_str("too few nodes can vote; `redlockd nodes` shows the reason"),
         }
     }
 }
@@ -133,7 +145,8 @@ impl MembershipView {
         SettingFlags { nodes, max_ttl: self.wants_configured_max_ttl() }
     }
 
-    /// Returns the settings that this proxy must announce as in use, so that no rollout changes them.
+    /// Returns the settings that this proxy must announce as in use, so that no rollout changes
+    /// them.
     pub fn settings_in_use(&self) -> SettingFlags {
         let (is_known, wanted) = (self.stored_list().is_some(), self.wanted_changes());
         SettingFlags {

@@ -13,7 +13,8 @@ use crate::quorum::NodeIndex;
 use crate::reconfiguration::{self, NodeListMatch, is_same};
 
 impl MembershipView {
-    /// Returns whether a configured node is outside the stored list and belongs to no other cluster.
+    /// Returns whether a configured node is outside the stored list and belongs to no other
+    /// cluster.
     pub fn is_standby(&self, node: NodeIndex) -> bool {
         self.has_enough_addresses()
             && !self.list_quorum().includes(node)
@@ -57,7 +58,8 @@ impl MembershipView {
             reconfiguration::difference(names, &record.nodes).len() > 1
                 && self.is_outdated(node, record)
         };
-        // A proxy that could reach no intact node has started this recovery with its configured list.
+        // A proxy that could reach no intact node has started this recovery with its configured
+        // list.
         let has_wrong_recovery = || {
             record.joining.is_some()
                 && self.match_node_list(node, record) == NodeListMatch::Follows

@@ -42,7 +42,8 @@ pub(super) struct NodeLists {
     pub previous: Option<NodeList>,
     /// Whether this proxy is about to start the change to `current`, which no node stores yet.
     pub is_proposal: bool,
-    /// Whether enough nodes of the previous list have stored `current`. Until then it gets no votes.
+    /// Whether enough nodes of the previous list have stored `current`. Until then it gets no
+    /// votes.
     pub is_committed: bool,
     /// Every list seen so far, starting with the configured one. The index is the list's number.
     known: Vec<Vec<Arc<str>>>,
@@ -129,7 +130,8 @@ impl MembershipView {
         }
     }
 
-    /// Returns the records of this proxy's group and counter kind, including those of standby nodes.
+    /// Returns the records of this proxy's group and counter kind, including those of standby
+    /// nodes.
     fn compatible_records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
         let records = (0..self.nodes.len()).filter_map(|node| Some((node, self.record(node)?)));
         records.filter(|(_, record)| {
@@ -161,7 +163,8 @@ impl MembershipView {
         same.map(|(node, record)| self.list_age_ms(node, record)).min().unwrap_or(i128::MAX)
     }
 
-    /// Returns whether a quorum of the nodes in `names` is reachable and has joined under that list.
+    /// Returns whether a quorum of the nodes in `names` is reachable and has joined under that
+    /// list.
     pub(super) fn is_stored_on_quorum(&self, names: &[Arc<str>]) -> bool {
         let has_joined = |(node, record): &(NodeIndex, &MembershipRecord)| {
             self.nodes[*node].reachable
@@ -346,7 +349,8 @@ impl MembershipView {
         self.lists.is_committed || is_first_list() || mutant!("any-list-is-accepted")
     }
 
-    /// Returns whether this proxy has the addresses of a quorum of the current or the previous list.
+    /// Returns whether this proxy has the addresses of a quorum of the current or the previous
+    /// list.
     pub(super) fn has_enough_addresses(&self) -> bool {
         self.list_quorum().reached(self.members().count()) || self.lists.previous.is_some()
     }

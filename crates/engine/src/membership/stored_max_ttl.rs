@@ -23,8 +23,8 @@ impl MembershipView {
         self.pins.ttl_limit_ms()
     }
 
-    /// Returns whether this proxy's configured `max_ttl` should replace the stored one once no other
-    /// proxy uses that value.
+    /// Returns whether this proxy's configured `max_ttl` should replace the stored one once no
+    /// other proxy uses that value.
     pub(super) fn wants_configured_max_ttl(&self) -> bool {
         self.pins.max_ttl_ms.is_none()
             && self.cluster.max_ttl.as_millis() > self.stored_max_ttl_ms()
@@ -68,8 +68,8 @@ impl MembershipView {
         }
         self.has_intact_quorum = has_intact_quorum && !mutant!("longest-ttl-is-not-read");
 
-        // A node's own limit counts, because a proxy that has yet to learn of a higher one can still
-        // lower that node's `max_ttl`.
+        // A node's own limit counts, because a proxy that has yet to learn of a higher one can
+        // still lower that node's `max_ttl`.
         let limits = self.listed_records().flat_map(|(node, record)| {
             [Some(record.max_ttl_ms), self.nodes[node].pins.ttl_limit_ms()]
         });
@@ -114,8 +114,8 @@ impl MembershipView {
 
     /// Returns whether every node is reachable and able to store another `max_ttl` now.
     ///
-    /// All must store a larger one before it is used, so that any node that keeps its data knows the
-    /// length of the quarantine.
+    /// All must store a larger one before it is used, so that any node that keeps its data knows
+    /// the length of the quarantine.
     fn all_can_record(&self) -> bool {
         let can_record = |node: &NodeIndex| {
             let known = &self.nodes[*node];

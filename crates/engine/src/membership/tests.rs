@@ -37,7 +37,8 @@ const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// Returns a record as written by a proxy of format 1.
 fn format_1_record(run_id: &str) -> String {
     format!(
-        "redlockd/1 run_id={run_id} max_ttl_ms={TTL_MS} counter=designated listed_ms=0 nodes=a,b,c,d,e"
+        "redlockd/1 run_id={run_id} max_ttl_ms={TTL_MS} counter=designated listed_ms=0 \
+         nodes=a,b,c,d,e"
     )
 }
 
@@ -564,8 +565,8 @@ fn a_list_without_one_node_is_written_and_then_counts() {
     assert_eq!(before.members.quorum().listed(), 4);
 }
 
-/// Starts the removal of `removed` from the list a, b, c, d, and cuts the proxy off from all nodes but
-/// `half` once these store the new list.
+/// Starts the removal of `removed` from the list a, b, c, d, and cuts the proxy off from all nodes
+/// but `half` once these store the new list.
 fn removal_on_half(removed: &str, half: [&str; 2]) -> TestCluster {
     let names: Vec<&str> = NAMES[..4].iter().copied().filter(|name| *name != removed).collect();
     let mut world = TestCluster::of(cluster(&names), &format_1_record(RUN).replace(",e", ""));

@@ -80,10 +80,13 @@ impl fmt::Display for RecoveryReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Missing => {
-                "the node had no membership record: it restarted without its data, was emptied or replaced, or \
-                 the cluster is new (if so, run `redlockd bootstrap`)"
+                "the node had no membership record: it restarted without its data, was emptied or \
+                 replaced, or the cluster is new (if so, run `redlockd bootstrap`)"
             }
-            Self::Restarted => "the node restarted, failed over, evicted keys or was replaced, so it may have lost locks",
+            Self::Restarted => {
+                "the node restarted, failed over, evicted keys or was replaced, so it may have \
+                 lost locks"
+            }
             Self::Clock => "the node's clock stepped forward, so leases may have expired early",
         })
     }
@@ -93,48 +96,63 @@ impl fmt::Display for VoteStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Votes => f.write_str("votes"),
-            Self::Unread => f.write_str("the node cannot vote until the proxy has verified its membership record"),
+            Self::Unread => f.write_str(
+                "the node cannot vote until the proxy has verified its membership record",
+            ),
             Self::Seating { because, read: 0 } => write!(f, "recovering: {because}"),
-            Self::Seating { because, read } => write!(f, "recovering ({read} locks read): {because}"),
+            Self::Seating { because, read } => {
+                write!(f, "recovering ({read} locks read): {because}")
+            }
             Self::New { left } => {
                 f.write_str(
-                    "bootstrapping: the node can vote once all nodes and the fencing counter are verified to be empty",
+                    "bootstrapping: the node can vote once all nodes and the fencing counter are \
+                     verified to be empty",
                 )?;
                 left.map_or(Ok(()), |left| {
                     write!(
                         f,
-                        "; if the cluster is not new, the node is quarantined for another {:.1} s and cannot vote until then",
+                        "; if the cluster is not new, the node is quarantined for another {:.1} s \
+                         and cannot vote until then",
                         left.as_secs_f64()
                     )
                 })
             }
             Self::Quarantined { because, left: None } => {
-                write!(f, "quarantined from now on, so the node cannot vote until its earlier leases have expired: {because}")
+                write!(
+                    f,
+                    "quarantined from now on, so the node cannot vote until its earlier leases \
+                     have expired: {because}"
+                )
             }
             Self::Quarantined { left: Some(INDEFINITE), .. } => f.write_str(
-                "quarantined until a majority of the other nodes is reachable: this server has taken over from another \
-                 one, which may still grant locks. If the old server is stopped, run `redlockd nodes confirm-stopped NODE`",
+                "quarantined until a majority of the other nodes is reachable: this server has \
+                 taken over from another one, which may still grant locks. If the old server is \
+                 stopped, run `redlockd nodes confirm-stopped NODE`",
             ),
             Self::Quarantined { because, left: Some(left) } => {
                 write!(f, "quarantined for another {:.1} s: {because}", left.as_secs_f64())
             }
             Self::OutNamed => f.write_str(
-                "superseded: the other nodes have recorded a newer server for this address, so the proxy is \
-                 resolving it again. If this persists, make the hostname resolve to the same server on all \
-                 proxies",
+                "superseded: the other nodes have recorded a newer server for this address, so the \
+                 proxy is resolving it again. If this persists, make the hostname resolve to the \
+                 same server on all proxies",
             ),
             Self::Suspect => f.write_str(
-                "the node's clock appears to have stepped forward; the proxy is comparing with the other nodes \
-                 to check whether its own host was suspended instead",
+                "the node's clock appears to have stepped forward; the proxy is comparing with the \
+                 other nodes to check whether its own host was suspended instead",
             ),
             Self::Raising => f.write_str(
-                "the requested TTL exceeds the max_ttl recorded on the nodes; raising it requires all nodes to \
-                     be reachable at the same time",
+                "the requested TTL exceeds the max_ttl recorded on the nodes; raising it requires \
+                 all nodes to be reachable at the same time",
             ),
-            Self::Listing => {
-                f.write_str("reconfiguring: waiting for a quorum of the previous nodes to store the new node list")
-            }
-            Self::Elsewhere => f.write_str("this lock name's prefix belongs to another group of nodes, or is migrating to one"),
+            Self::Listing => f.write_str(
+                "reconfiguring: waiting for a quorum of the previous nodes to store the new node \
+                 list",
+            ),
+            Self::Elsewhere => f.write_str(
+                "this lock name's prefix belongs to another group of nodes, or is migrating to \
+                 one",
+            ),
             Self::Foreign(diagnostic) => f.write_str(diagnostic),
         }
     }

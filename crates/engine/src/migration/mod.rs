@@ -1,7 +1,7 @@
 //! Decides the next step of a prefix migration between two groups of nodes (protocol section 12).
 //!
-//! Proxies keep no durable state, so each one calls [`next_step`] on what it observes. Any number of
-//! proxies can do so at once, and they all arrive at the same routing table.
+//! Proxies keep no durable state, so each one calls [`next_step`] on what it observes. Any number
+//! of proxies can do so at once, and they all arrive at the same routing table.
 
 use std::time::Duration;
 

@@ -112,7 +112,8 @@ impl LockHolderQuery {
     }
 
     /// Returns whether any node stores shared holders. The replies name only one holder per node,
-    /// so the lock's state must then be confirmed with a [`SharedHolderQuery`](super::SharedHolderQuery).
+    /// so the lock's state must then be confirmed with a
+    /// [`SharedHolderQuery`](super::SharedHolderQuery).
     pub fn has_shared_holders(&self) -> bool {
         self.replies.replies().filter_map(stored).any(|stored| stored.sharers > 0)
     }

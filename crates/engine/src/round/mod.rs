@@ -507,13 +507,19 @@ fn describe(stored: &StoredLock) -> String {
     };
     match (&stored.value, stored.owner()) {
         _ if stored.is_guard() => {
-            "refused: the key is guarded (temporarily blocked), because the lock's holder could not be determined \
-             when the node recovered"
+            "refused: the key is guarded (temporarily blocked), because the lock's holder could \
+             not be determined when the node recovered"
                 .to_owned()
         }
-        (Some(_), _) if stored.sharers > 0 => format!("refused: shared by {} {left}", stored.sharers),
-        (Some(value), _) if value.is_empty() => "refused: the lock is reserved for a caller that has waited longer".to_owned(),
-        (None, _) => format!("refused: wrong type, the key stores something other than a lock, {left}"),
+        (Some(_), _) if stored.sharers > 0 => {
+            format!("refused: shared by {} {left}", stored.sharers)
+        }
+        (Some(value), _) if value.is_empty() => "refused: the lock is reserved for a caller that \
+            has waited longer"
+            .to_owned(),
+        (None, _) => {
+            format!("refused: wrong type, the key stores something other than a lock, {left}")
+        }
         (Some(_), Some(owner)) => format!("refused: held by {} {left}", owner.as_str()),
         (Some(_), None) => format!("refused: held {left}"),
     }

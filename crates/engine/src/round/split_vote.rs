@@ -58,8 +58,8 @@ impl SplitVoteRetries {
 
     /// Returns the step after the refused `round`, which should include its late replies.
     ///
-    /// `elapsed` counts from the first refusal. `may_have_free_slot` is set for a semaphore that the
-    /// nodes have not reported as full.
+    /// `elapsed` counts from the first refusal. `may_have_free_slot` is set for a semaphore that
+    /// the nodes have not reported as full.
     pub fn next(
         &mut self,
         round: &AcquireRound,

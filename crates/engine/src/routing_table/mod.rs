@@ -175,19 +175,20 @@ pub fn prefix_error(prefix: &str) -> Option<&'static str> {
         prefix.strip_prefix("//").is_some_and(|rest| rest.trim_end_matches('/').contains('/'));
     match prefix {
         "" => Some(
-            "is empty; choose a non-empty prefix, because lock names that match no prefix already belong to the \
-             default group",
+            "is empty; choose a non-empty prefix, because lock names that match no prefix already \
+             belong to the default group",
         ),
         _ if prefix.len() > MAX_PREFIX_BYTES => {
             Some("is longer than 128 bytes, which is the limit for a routing prefix")
         }
         _ if splits_a_path => Some(
-            "is not a valid routing prefix: it would split a hierarchical lock name and its ancestors between \
-                 node groups; end the prefix after the first path segment, such as `//eu/`",
+            "is not a valid routing prefix: it would split a hierarchical lock name and its \
+             ancestors between node groups; end the prefix after the first path segment, such as \
+             `//eu/`",
         ),
         _ if prefix.starts_with("//") && prefix.contains('#') => Some(
-            "is not a valid routing prefix: a `#` in a hierarchical lock name could route that name and its \
-                 ancestors to different node groups",
+            "is not a valid routing prefix: a `#` in a hierarchical lock name could route that \
+             name and its ancestors to different node groups",
         ),
         _ if prefix.contains(char::is_control) => {
             Some("contains a control character, which a routing prefix must not have")
@@ -440,7 +441,8 @@ impl RoutingTable {
                 MigrationPhase::ALL.into_iter().find_map(split).unwrap_or((None, (place, place)));
             table.set(decoded(prefix)?.into(), phase, from.into(), to.into());
         }
-        // Version 0 stands for the table without prefixes. The upper limit leaves room for successors.
+        // Version 0 stands for the table without prefixes. The upper limit leaves room for
+        // successors.
         ((table.number > 0 || table.places.is_empty()) && table.number <= u64::MAX / 2)
             .then_some(table)
     }

@@ -56,8 +56,8 @@ impl Coordinator {
             let keys = parts.iter().zip(tokens.into_iter().flatten()).collect();
             if !self.raise_keys_to(keys, highest).await {
                 return Ok(Err(NodeErrorKind::ServerError(
-                    "all locks of the request were granted, but their common fencing token could not be stored \
-                     on a quorum of nodes"
+                    "all locks of the request were granted, but their common fencing token could \
+                     not be stored on a quorum of nodes"
                         .into(),
                 )));
             }

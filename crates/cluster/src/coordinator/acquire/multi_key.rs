@@ -283,8 +283,9 @@ impl MultiKeyAcquisition<'_> {
         }
     }
 
-    /// Prepares another attempt of a caller that may not wait, if `failure` may be due to a competitor
-    /// that has failed too (protocol section 3). Returns the request's failure otherwise.
+    /// Prepares another attempt of a caller that may not wait, if `failure` may be due to a
+    /// competitor that has failed too (protocol section 3). Returns the request's failure
+    /// otherwise.
     async fn prepare_retry(
         &self,
         mut failure: AcquireFailure,
@@ -302,7 +303,8 @@ impl MultiKeyAcquisition<'_> {
                 Err(refusal) => failure = with_contended_name(refusal, &self.keys[kept.len()].name),
             }
         }
-        // The competitor may have been refused by a kept key. Only the one with the earlier key retries.
+        // The competitor may have been refused by a kept key. Only the one with the earlier key
+        // retries.
         let is_contested = |key: &AcquiredKey| {
             key.id.mode == HoldMode::Exclusive
                 || is_requested(&key.id.name, key.id.mode, self.spec.mode)
@@ -320,7 +322,8 @@ impl MultiKeyAcquisition<'_> {
         Ok(())
     }
 
-    /// Builds the request for the key at `index`. `wait` counts from the arrival of the whole request.
+    /// Builds the request for the key at `index`. `wait` counts from the arrival of the whole
+    /// request.
     fn key_request(&self, index: usize, wait: Duration) -> KeyRequest {
         let key = &self.keys[index];
         KeyRequest {
@@ -444,7 +447,8 @@ impl MultiKeyAcquisition<'_> {
         {
             return Ok(Ok(highest));
         }
-        let reason = "all locks of the request were granted, but their common fencing token could not be stored on a quorum of nodes";
+        let reason = "all locks of the request were granted, but their common fencing token could \
+            not be stored on a quorum of nodes";
         if !self.spec.token_required {
             return Ok(Err(NodeErrorKind::ServerError(reason.into())));
         }

@@ -210,8 +210,8 @@ impl VoteCollector {
                 fence.request(self.clone());
             }
             FencingTokenVerdict::Tell(nodes) if nodes.is_empty() => {
-                let why = "a quorum granted the lock, but some of its nodes failed to store the newly reserved range \
-                           of fencing tokens";
+                let why = "a quorum granted the lock, but some of its nodes failed to store the \
+                    newly reserved range of fencing tokens";
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
             FencingTokenVerdict::Tell(nodes) => {
@@ -246,7 +246,8 @@ impl VoteCollector {
             }
             QuorumTokenStep::Failed => {
                 self.coordinator.metrics.tokens_unavailable(1);
-                let why = "a quorum granted the lock, but one of its nodes failed before it stored the fencing token";
+                let why = "a quorum granted the lock, but one of its nodes failed before it stored \
+                    the fencing token";
                 self.conclude(VoteResult::Quorum(Err(NodeErrorKind::ServerError(why.into()))));
             }
             QuorumTokenStep::Raise(nodes) => {

@@ -364,8 +364,8 @@ pub(crate) struct WaitQueueGuard {
 }
 
 impl WaitQueueGuard {
-    /// Joins the wait queue for `spec.name`, behind all callers that have waited longer. Fails if the
-    /// queue is full.
+    /// Joins the wait queue for `spec.name`, behind all callers that have waited longer. Fails if
+    /// the queue is full.
     pub(crate) fn join(
         coordinator: &Arc<Coordinator>,
         spec: &KeyRequest,

@@ -1,7 +1,8 @@
 //! Operations on a granted lease in one group of nodes.
 //!
 //! `redlockd_engine::lease_machine` makes every decision. `key_driver` performs the I/O for one
-//! key, and `run` starts it for all keys of a lease. The router uses the same two for several groups.
+//! key, and `run` starts it for all keys of a lease. The router uses the same two for several
+//! groups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -236,8 +237,8 @@ impl Coordinator {
 
     /// Builds the operation that stores a tombstone for `value` under the Redis key `key`.
     ///
-    /// A leftover copy lasts for up to the longest lease, and a renewal that was in flight can extend
-    /// it once. The tombstone lasts for both.
+    /// A leftover copy lasts for up to the longest lease, and a renewal that was in flight can
+    /// extend it once. The tombstone lasts for both.
     pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
         Op::add_tombstones(
             kind.member(&key, value).into(),

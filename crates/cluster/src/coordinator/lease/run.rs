@@ -274,7 +274,8 @@ impl LeaseRun {
         }
         let (took_ms, ttl_ms) = (ceil_millis(spent.elapsed), ttl.as_millis());
         coordinator.no_quorum_for(&format!(
-            "the renewal took {took_ms} ms, which leaves no validity of its {ttl_ms} ms TTL; retry, or use a longer TTL"
+            "the renewal took {took_ms} ms, which leaves no validity of its {ttl_ms} ms TTL; \
+             retry, or use a longer TTL"
         ))
     }
 

@@ -19,7 +19,8 @@ use crate::node::Key;
 const MAX_STEPS_PER_PAGE: usize = 250;
 
 impl Coordinator {
-    /// Continues an unordered listing until it has found `spec.size` locks, and advances `progress`.
+    /// Continues an unordered listing until it has found `spec.size` locks, and advances
+    /// `progress`.
     ///
     /// Returns the locks, whose expiry times count from `started`, and whether the listing of this
     /// group is complete.
@@ -106,7 +107,8 @@ impl Coordinator {
             return Ok(Vec::new());
         }
         let read = |node| self.start_scan(node, "").only(&keys);
-        // Retry timeouts only if the quorum depends on it, or one silent node would delay every step.
+        // Retry timeouts only if the quorum depends on it, or one silent node would delay every
+        // step.
         let (pages, quorum) = match self.scan_all_nodes(empty, started, read).await {
             Ok(scanned) => scanned,
             Err(_) => {

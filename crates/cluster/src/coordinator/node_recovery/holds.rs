@@ -32,8 +32,8 @@ impl NodeRecovery {
             .fold(NodeSet::default(), NodeSet::with)
     }
 
-    /// Starts copying the holds to each node that has entered a quarantine, and repeats this when other
-    /// nodes become reachable. Those nodes may be the next to restart.
+    /// Starts copying the holds to each node that has entered a quarantine, and repeats this when
+    /// other nodes become reachable. Those nodes may be the next to restart.
     pub(super) fn save_holds(self: &Arc<Self>) {
         if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")]
             .contains(&true)
@@ -63,8 +63,8 @@ impl NodeRecovery {
         }
     }
 
-    /// Copies the holds to a node whose quarantine has ended. Otherwise the nodes that lost their data
-    /// would outvote the ones that kept it.
+    /// Copies the holds to a node whose quarantine has ended. Otherwise the nodes that lost their
+    /// data would outvote the ones that kept it.
     pub(super) async fn restore_holds(
         &self,
         recovering: &RecoveringNode,
@@ -73,8 +73,8 @@ impl NodeRecovery {
         if restored > 0 {
             let link = &self.links[recovering.node];
             link.on_holds_restored(restored);
-            warn!(node = %link.address(), holds = restored, "restored long holds without a quorum after a quarantine; \
-                 check `redlockd list` for holds that had been cancelled");
+            warn!(node = %link.address(), holds = restored, "restored long holds without a quorum \
+                after a quarantine; check `redlockd list` for holds that had been cancelled");
         }
         Ok(())
     }

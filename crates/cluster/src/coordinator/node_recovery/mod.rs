@@ -118,8 +118,8 @@ impl NodeRecovery {
 
     /// Runs the loop that recovers nodes that cannot vote. Never returns.
     ///
-    /// Also detects the end of a rollout that changes a stored setting, and synchronizes the nodes' fencing
-    /// token counters before the node list changes.
+    /// Also detects the end of a rollout that changes a stored setting, and synchronizes the nodes'
+    /// fencing token counters before the node list changes.
     pub async fn run(self: Arc<Self>) {
         join(
             self.recover_nodes(),
@@ -147,7 +147,8 @@ impl NodeRecovery {
             .await
             .err();
             if let Some(why) = error.as_ref().filter(|_| error != last_error) {
-                warn!(%why, "cannot copy the fencing counters and long holds before the node list changes; retrying");
+                warn!(%why, "cannot copy the fencing counters and long holds before the node list \
+                    changes; retrying");
             }
             last_error = error;
             self.env.sleep_until(self.env.now() + POLL_INTERVAL).await;
@@ -307,8 +308,8 @@ impl NodeRecovery {
         Ok(())
     }
 
-    /// Returns the `outcome` of restoring the locks under `prefix`. If the Redis user may not access
-    /// that prefix of another proxy, waits until its leases have expired instead.
+    /// Returns the `outcome` of restoring the locks under `prefix`. If the Redis user may not
+    /// access that prefix of another proxy, waits until its leases have expired instead.
     async fn outlast_if_denied<T: Default>(
         &self,
         recovering: &RecoveringNode,
@@ -321,8 +322,8 @@ impl NodeRecovery {
             return outcome;
         }
         let (node, prefix) = (self.links[recovering.node].address(), text::visible(prefix));
-        warn!(%node, %prefix, "the Redis user may not access the key prefix of another proxy, so the node rejoins only \
-             after max_ttl; add the prefix to the user's ACL");
+        warn!(%node, %prefix, "the Redis user may not access the key prefix of another proxy, so \
+            the node rejoins only after max_ttl; add the prefix to the user's ACL");
         while self.membership.may_lack_leases(recovering, self.env.now()) {
             self.env.sleep_until(self.env.now() + RETRY_DELAY).await;
         }
@@ -439,7 +440,9 @@ fn verify_source(
         || mutant!("resync-precedes-incarnation-id");
     does.then_some(()).ok_or_else(|| {
         NodeErrorKind::ServerError(
-            "a node lost its cluster membership while its data was being copied to a recovering node".into(),
+            "a node lost its cluster membership while its data was being copied to a recovering \
+             node"
+                .into(),
         )
         .into()
     })

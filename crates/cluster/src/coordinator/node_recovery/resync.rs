@@ -144,8 +144,8 @@ impl<'a> Resync<'a> {
         Ok(locks)
     }
 
-    /// Copies every source's tombstones and hold index to the recovering node. Returns the tombstones,
-    /// and adds the index to `holds`.
+    /// Copies every source's tombstones and hold index to the recovering node. Returns the
+    /// tombstones, and adds the index to `holds`.
     async fn copy_tombstones(&self, holds: &mut HoldIndex) -> Result<Tombstones, RecoveryError> {
         let mut tombstones = Tombstones::default();
         for source in self.sources.iter() {
@@ -166,8 +166,8 @@ impl<'a> Resync<'a> {
         Ok(tombstones)
     }
 
-    /// Copies a source's hold index to the recovering node, and adds its members to `tombstones` and
-    /// `holds`.
+    /// Copies a source's hold index to the recovering node, and adds its members to `tombstones`
+    /// and `holds`.
     async fn copy_hold_index(
         &self,
         source: NodeIndex,
@@ -268,8 +268,8 @@ impl<'a> Resync<'a> {
                 text::visible(key),
                 blocked.len(),
             );
-            warn!(%node, %key, keys, "another program's key blocks the resync of locks to a recovering node; the node rejoins when the \
-                 conflict ends, or after max_ttl");
+            warn!(%node, %key, keys, "another program's key blocks the resync of locks to a \
+                recovering node; the node rejoins when the conflict ends, or after max_ttl");
         }
         // The other program could delete its key later, which would leave the lease without a
         // quorum.

@@ -101,7 +101,11 @@ impl TokenBlockAllocator {
     fn no_quorum(&self, what: &str) -> NodeErrorKind {
         let (needed, nodes) = (self.quorum().size(), self.quorum().listed());
         NodeErrorKind::Down(
-            format!("the range of fencing tokens could not be {what}: {needed} of {nodes} lock nodes must respond").into(),
+            format!(
+                "the range of fencing tokens could not be {what}: {needed} of {nodes} lock nodes \
+                 must respond"
+            )
+            .into(),
         )
     }
 

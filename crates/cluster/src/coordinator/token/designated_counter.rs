@@ -179,7 +179,8 @@ impl DesignatedCounter {
                     warn!(%node, %why, "the fencing counter is unavailable; retrying")
                 }
                 Some((why, false)) => {
-                    info!(%node, %why, "the fencing counter is waiting for a quorum of lock nodes that can vote")
+                    info!(%node, %why, "the fencing counter is waiting for a quorum of lock nodes \
+                        that can vote")
                 }
                 None => {}
             }
@@ -282,7 +283,8 @@ impl DesignatedCounter {
         match self.ask_counter(Op::GiveBlock { key: self.key.clone(), count, end, replid }).await.0
         {
             Reply::Tokens { last, block_end, run_id } => {
-                info!(node = %self.link.address(), end, "the fencing counter started a new range of tokens");
+                info!(node = %self.link.address(), end, "the fencing counter started a new range \
+                    of tokens");
                 Ok(Some(TokenBatch { last, block_end, owner: run_id }))
             }
             // The next request shows whether the block arrived. Never send it again.
@@ -307,9 +309,10 @@ impl DesignatedCounter {
             .unwrap_or_default();
         NodeErrorKind::ServerError(
             format!(
-                "the fencing counter reserved new token ranges too often; the next one is allowed in {:.0} s. \
-                 This proxy uses the Redis server with run_id {ours}, and the latest range went to run_id {other}. If \
-                 these differ, the counter's hostname resolves to two servers",
+                "the fencing counter reserved new token ranges too often; the next one is allowed \
+                 in {:.0} s. This proxy uses the Redis server with run_id {ours}, and the latest \
+                 range went to run_id {other}. If these differ, the counter's hostname resolves to \
+                 two servers",
                 after.as_secs_f64().ceil()
             )
             .into(),
@@ -346,7 +349,8 @@ impl DesignatedCounter {
         if self.min_block_end.fetch_max(later, Ordering::Relaxed) < later && !self.is_reconnecting()
         {
             self.state().resolved_at = Some(self.env.now());
-            warn!(node = %self.link.address(), "another fencing counter has reserved a newer range of tokens; resolving the counter's hostname again");
+            warn!(node = %self.link.address(), "another fencing counter has reserved a newer range \
+                of tokens; resolving the counter's hostname again");
             self.link.request_reconnect();
         }
     }

@@ -11,8 +11,8 @@ struct Failover {
 }
 
 impl Failover {
-    /// Promotes a replica of the first of `nodes`. The other reachable nodes have lost their data, so
-    /// that no resync is possible.
+    /// Promotes a replica of the first of `nodes`. The other reachable nodes have lost their data,
+    /// so that no resync is possible.
     fn new(nodes: usize, reachable: usize) -> Self {
         let names = NAMES[..nodes].join(",");
         let mut world = TestCluster::of(
