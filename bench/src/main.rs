@@ -1,18 +1,16 @@
 //! The `redlockd-bench` load generator. This file parses the arguments, starts the servers and the
 //! runtime, and sets the exit code.
 //!
-//! - [`load`], [`suite`] and [`contended`] implement the subcommands, and [`runner`] runs the
-//!   measurements that the first two share.
-//! - [`servers`] manages the servers under test, [`fault`] injects faults into them, and
-//!   [`machine`] describes the host.
-//! - [`client`] and [`targets`] implement a lock client for each target.
-//! - [`workers`] and [`contenders`] run the clients. [`lock_names`] and [`arrivals`] choose the
-//!   lock and the start time of each acquire/release cycle.
-//! - [`window`] runs one measurement window, [`process_stats`] reads resource use, [`checker`]
-//!   checks safety, and [`saturation`] searches for the saturation rate.
-//! - [`recorder`], [`latency`], [`stats`] and [`aggregate`] aggregate the measurements.
-//! - [`completion`] finishes a run. [`results`], [`text_report`], [`html`] and [`progress`] produce
-//!   the output.
+//! Each module uses only those that are listed after it:
+//!
+//! - [`commands`] implements the subcommands.
+//! - [`driver`] runs the clients, checks safety and collects the measurements.
+//! - [`report`] formats results as text or HTML.
+//! - [`targets`] implements a lock client for each target.
+//! - [`servers`] manages the servers under test and injects faults into them.
+//! - [`rpc_client`] makes unary calls to redlockd and etcd.
+//! - [`stats`] calculates statistics.
+//! - [`results`] defines the schema of `results.json`.
 
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -21,41 +19,22 @@ use clap::error::ErrorKind;
 use clap::{Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
-mod aggregate;
-mod arrivals;
-mod checker;
-mod client;
-mod completion;
-mod contended;
-mod contenders;
-mod fault;
-mod holder;
-mod html;
-mod latency;
-mod load;
-mod lock_names;
-mod machine;
-mod process_stats;
-mod progress;
-mod recorder;
+mod commands;
+mod driver;
+mod report;
 mod results;
 mod rpc_client;
-mod runner;
-mod saturation;
 mod servers;
 mod stats;
-mod suite;
 mod targets;
-mod text_report;
-mod window;
-mod workers;
 
-use completion::EarlyExit;
-use contended::ContendedArgs;
-use html::ReportArgs;
-use load::LoadArgs;
+use commands::completion::{self, EarlyExit};
+use commands::contended::{self, ContendedArgs};
+use commands::holder;
+use commands::load::{self, LoadArgs};
+use commands::report::ReportArgs;
+use commands::suite::{self, SuiteArgs};
 use servers::{BenchServers, ClusterSize};
-use suite::SuiteArgs;
 
 /// The allocator that redlockd uses. All in-process targets share it, so they are compared on equal
 /// terms.

@@ -4,6 +4,8 @@
 //!
 //! - [`proxy`] and [`etcd`] start those servers.
 //! - [`redis_admin`] queries Redis directly.
+//! - [`fault`] stops, kills or slows Redis nodes.
+//! - [`process_stats`] reads the servers' resource use, and [`machine`] describes the host.
 //! - [`external`] validates external servers that the user specifies.
 //! - `redlockd::dev::process` ties child processes and directories to the lifetime of this process.
 
@@ -16,17 +18,20 @@ use nix::unistd::Pid;
 use redlockd::dev::{self, Cluster, Server};
 
 use crate::Error;
-use crate::process_stats::{ServerKind, ServerProcess};
 
 mod delay_relay;
 pub mod etcd;
 pub mod external;
+pub mod fault;
+pub mod machine;
 mod ports;
+pub mod process_stats;
 pub mod proxy;
 pub mod redis_admin;
 
 use delay_relay::DelayRelay;
 use external::ExternalServerArgs;
+use process_stats::{ServerKind, ServerProcess};
 use proxy::{ProxyLauncher, ProxyProcess};
 use redis_admin::{RedisAdminClient, RedisCounters};
 

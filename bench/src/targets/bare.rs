@@ -19,9 +19,9 @@ use redlockd_engine::reply::Reply;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::Error;
-use crate::checker::ObservedLease;
-use crate::client::{LockClient, LockOptions, OperationError};
+use crate::driver::checker::ObservedLease;
 use crate::servers::BenchServers;
+use crate::targets::client::{LockClient, LockOptions, OperationError};
 
 /// The timeout for connecting to a Redis server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -19,8 +19,8 @@ use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use tokio::task::JoinSet;
 
 use crate::Error;
-use crate::checker::ObservedLease;
-use crate::client::{LockClient, LockOptions, OperationError};
+use crate::driver::checker::ObservedLease;
+use crate::targets::client::{LockClient, LockOptions, OperationError};
 
 /// The maximum time to wait for the coordinator to become ready.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);

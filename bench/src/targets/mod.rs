@@ -1,6 +1,9 @@
 //! The benchmark targets: the lock implementations that can be measured, each with its own client.
+//!
+//! [`client`] defines the interface that those clients implement.
 
 pub mod bare;
+pub mod client;
 pub mod direct;
 pub mod etcd;
 pub mod rslock;

@@ -6,8 +6,8 @@ use redis::Client as Node;
 use rslock::{Lock, LockManager};
 
 use crate::Error;
-use crate::checker::ObservedLease;
-use crate::client::{LockClient, LockOptions, OperationError};
+use crate::driver::checker::ObservedLease;
+use crate::targets::client::{LockClient, LockOptions, OperationError};
 
 /// A benchmark client that uses the rslock library.
 pub struct RslockClient {

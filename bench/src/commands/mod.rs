@@ -1,0 +1,8 @@
+//! The subcommands, each with its arguments. [`completion`] ends a run and writes its results.
+
+pub mod completion;
+pub mod contended;
+pub mod holder;
+pub mod load;
+pub mod report;
+pub mod suite;

@@ -1,0 +1,266 @@
+//! The `redlockd-bench suite` command, which measures redlockd against the project's performance
+//! goals.
+//!
+//! - [`standard`], [`overload`], [`threads`], [`feature_overhead`], [`distant`] and
+//!   [`redis_instructions`] make up the default suite, which takes about ten minutes.
+//! - [`long`], [`leases`] and [`sessions`] make up the `--long` suite.
+//! - [`goals`] defines the goals.
+
+mod distant;
+mod feature_overhead;
+mod goals;
+mod leases;
+mod long;
+mod overload;
+mod redis_instructions;
+mod session_close;
+mod sessions;
+mod standard;
+mod threads;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum, value_parser};
+
+use crate::Error;
+use crate::commands::completion::{self, EarlyExit};
+use crate::commands::load::{MAX_THREADS, parse_window_length};
+use crate::driver::lock_names::NameDistribution;
+use crate::driver::runner::{BenchRunner, RunSettings};
+use crate::servers::etcd::{EtcdArgs, EtcdServer};
+use crate::servers::{BenchServers, ServersArgs};
+use crate::targets::client::LockOptions;
+use crate::targets::{DEFAULT_TTL, direct};
+use goals::GoalTable;
+
+/// The number of clients for benchmarks that do not vary the client count.
+const CLIENTS: usize = 64;
+
+/// The ratio of the window length to the warm-up time.
+const WARM_UP_DIVISOR: u32 = 4;
+
+/// A benchmark of the suite that `--parts` can select.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum SuiteBenchmark {
+    /// Compare the throughput and latency of redlockd, rslock and etcd
+    Compare,
+    /// Measure throughput and latency while one of five nodes hangs for a minute
+    Hung,
+    /// Measure latency at a fixed request rate, find the saturation rate and test overload
+    Rates,
+    /// Compare the CPU use of a two-threaded and a single-threaded proxy
+    Threads,
+    /// Measure the overhead of access control, lease auditing and tracing on a session
+    AllOn,
+    /// Measure the round trips per acquire with Redis servers that are 10 ms away
+    Distant,
+    /// Count a Redis node's instructions per cycle with the quorum counter (needs valgrind)
+    Instructions,
+    /// Compare performance with a million held locks and with ten
+    Held,
+    /// Measure proxy memory with 50,000 session leases, and another client's latency while 100,000
+    /// are released
+    Leases,
+    /// Measure proxy memory with 100,000 sessions, and another client's latency while they close
+    Sessions,
+    /// Measure the proxy's CPU use with 1 to 7 Redis nodes
+    Nodes,
+    /// Measure the overhead of waiters on other proxies, with three proxies on the same nodes
+    Proxies,
+    /// Measure throughput and proxy memory while one of five nodes hangs for ten minutes
+    LongHung,
+}
+
+/// Run the benchmark suite and compare the results with the project's performance goals
+///
+/// The command starts temporary servers on loopback. The exit code is 1 after a safety violation,
+/// or if a request fails while all nodes are healthy. A missed performance goal is reported but
+/// does not affect the exit code.
+#[derive(Args, Debug)]
+pub struct SuiteArgs {
+    /// Run the long benchmarks (held, leases, sessions, nodes, proxies, long-hung) instead of the
+    /// standard ones (compare, hung, rates, threads, all-on, distant, instructions)
+    #[arg(long)]
+    long: bool,
+    /// Run only these benchmarks
+    #[arg(long, value_delimiter = ',', value_name = "PARTS", conflicts_with = "long")]
+    parts: Vec<SuiteBenchmark>,
+    /// Numbers of concurrent clients for the `compare` benchmark
+    #[arg(long, value_delimiter = ',', value_name = "COUNTS", default_value = "1,64,256",
+          value_parser = value_parser!(u16).range(1..=8192))]
+    clients: Vec<u16>,
+    /// Duration of each measurement window
+    #[arg(long, value_parser = parse_window_length, value_name = "DURATION", default_value = "2s")]
+    window: Duration,
+    /// Number of measurement windows per target
+    #[arg(long, value_parser = value_parser!(u16).range(1..=1000), default_value_t = 5)]
+    rounds: u16,
+    /// How long a node hangs in the `hung` benchmark; a quarter of this duration is also measured
+    /// before and after the fault
+    #[arg(long, value_parser = parse_window_length, value_name = "DURATION", default_value = "60s")]
+    hung: Duration,
+    /// How long a node hangs in the `long-hung` benchmark
+    #[arg(long, value_parser = parse_window_length, value_name = "DURATION", default_value = "10m")]
+    long_hung: Duration,
+    /// Number of locks to hold in the `held` benchmark
+    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
+    held: u64,
+    /// Number of session leases in the `leases` benchmark
+    #[arg(long, value_name = "COUNT", default_value_t = 50_000, value_parser = value_parser!(u64).range(1..=200_000))]
+    session_leases: u64,
+    /// Number of sessions in the `sessions` benchmark
+    #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = value_parser!(u64).range(1..=200_000))]
+    sessions: u64,
+    /// Number of load generator threads that run the clients. 1 uses a single-threaded runtime,
+    /// which is usually fastest if the servers need the other cores
+    #[arg(long, value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)), default_value_t = 1)]
+    pub threads: u8,
+    /// Also write the results to this file as JSON
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    #[command(flatten)]
+    etcd: EtcdArgs,
+    #[command(flatten)]
+    servers: ServersArgs,
+}
+
+impl SuiteArgs {
+    /// Rejects environment variables that would configure only the `direct` target and distort the
+    /// comparison.
+    pub fn check(&self) -> Result<(), Error> {
+        if self.parts().contains(&SuiteBenchmark::Compare) {
+            direct::check_environment()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that the results file is writable before the suite starts.
+    pub fn start(&self) -> Result<(), Error> {
+        completion::check_output_file(self.json.as_deref())
+    }
+
+    fn parts(&self) -> Vec<SuiteBenchmark> {
+        match (self.parts.is_empty(), self.long) {
+            (false, _) => self.parts.clone(),
+            (true, false) => vec![
+                SuiteBenchmark::Compare,
+                SuiteBenchmark::Hung,
+                SuiteBenchmark::Rates,
+                SuiteBenchmark::Threads,
+                SuiteBenchmark::AllOn,
+                SuiteBenchmark::Distant,
+                SuiteBenchmark::Instructions,
+            ],
+            (true, true) => vec![
+                SuiteBenchmark::Held,
+                SuiteBenchmark::Leases,
+                SuiteBenchmark::Sessions,
+                SuiteBenchmark::Nodes,
+                SuiteBenchmark::Proxies,
+                SuiteBenchmark::LongHung,
+            ],
+        }
+    }
+
+    fn settings(&self) -> RunSettings {
+        RunSettings {
+            names: NameDistribution::Distinct,
+            terms: LockOptions { ttl: DEFAULT_TTL, wait: Duration::ZERO },
+            hold: Duration::ZERO,
+            window: self.window,
+            rounds: self.rounds.into(),
+            warm_up: self.window / WARM_UP_DIVISOR,
+            ramp: Duration::ZERO,
+            interval: Duration::from_secs(1).min(self.window / 2),
+        }
+    }
+}
+
+/// A run of the benchmark suite, with the results and goal measurements collected so far.
+struct SuiteRunner<'a> {
+    args: &'a SuiteArgs,
+    bench: BenchRunner,
+    goals: GoalTable,
+}
+
+/// Runs the selected benchmarks, prints the results and returns the number of problems found.
+///
+/// Must be called from the main thread, because it starts server processes.
+pub async fn run(args: &SuiteArgs) -> Result<u64, EarlyExit> {
+    let mut suite = SuiteRunner {
+        args,
+        bench: BenchRunner::new(args.settings(), args.threads),
+        goals: GoalTable::default(),
+    };
+    let ended = completion::run_until_stopped(suite.measure(&args.parts()), None).await;
+    suite.bench.results.aims = suite.goals.into_results();
+    completion::finish(suite.bench, ended, args.json.as_deref(), true)
+}
+
+impl SuiteRunner<'_> {
+    async fn measure(&mut self, parts: &[SuiteBenchmark]) -> Result<(), Error> {
+        let standard = [
+            SuiteBenchmark::Compare,
+            SuiteBenchmark::Hung,
+            SuiteBenchmark::Rates,
+            SuiteBenchmark::LongHung,
+        ];
+        if parts.iter().any(|part| standard.contains(part)) {
+            self.run_on_default_cluster(parts).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Threads) {
+            threads::compare_thread_counts(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::AllOn) {
+            feature_overhead::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Distant) {
+            distant::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Instructions) {
+            redis_instructions::measure(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Held) {
+            long::held(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Leases) {
+            leases::memory(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Sessions) {
+            sessions::memory(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Nodes) {
+            long::nodes(self).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Proxies) {
+            long::proxies(self).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the selected benchmarks that share the default cluster of five nodes and one proxy.
+    async fn run_on_default_cluster(&mut self, parts: &[SuiteBenchmark]) -> Result<(), Error> {
+        let servers = BenchServers::start(&self.args.servers, Default::default())?;
+        servers.wait_until_ready().await?;
+        standard::measure_idle_memory(self, &servers).await;
+        if parts.contains(&SuiteBenchmark::Compare) {
+            self.bench.etcd = Some(EtcdServer::start(&self.args.etcd).await?);
+        }
+        self.bench.record_versions(&self.args.servers, &self.args.etcd, &servers).await?;
+        if parts.contains(&SuiteBenchmark::Compare) {
+            standard::compare(self, &servers).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Hung) {
+            standard::hung(self, &servers).await?;
+        }
+        if parts.contains(&SuiteBenchmark::Rates) {
+            standard::rates(self, &servers).await?;
+        }
+        if parts.contains(&SuiteBenchmark::LongHung) {
+            long::hung(self, &servers).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,19 @@
+//! Generates load and measures it.
+//!
+//! - [`runner`] runs the measurements of `load` and `suite` as a series of [`window`]s, and
+//!   [`aggregate`] converts those to results.
+//! - [`workers`] and [`contenders`] run the clients. [`lock_names`] and [`arrivals`] choose the
+//!   lock and the start time of each acquire/release cycle.
+//! - [`checker`] checks safety, [`recorder`] collects latencies and errors, and [`progress`] prints
+//!   the state of the run.
+
+pub mod aggregate;
+pub mod arrivals;
+pub mod checker;
+pub mod contenders;
+pub mod lock_names;
+mod progress;
+mod recorder;
+pub mod runner;
+pub mod window;
+mod workers;

@@ -1,0 +1,470 @@
+//! Runs the clients of one target, each of which repeatedly acquires, holds and releases a lock.
+//!
+//! In a closed loop, a client starts its next cycle as soon as the previous one ends. In an open
+//! loop, a free client takes the next start time from [`ArrivalSchedule`]. [`SafetyMonitor`] checks
+//! every grant for safety violations.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, FutureExt};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::task::JoinSet;
+
+use crate::Error;
+use crate::driver::arrivals::ArrivalSchedule;
+use crate::driver::checker::{ObservedLease, SafetyChecker, SafetyViolation};
+use crate::driver::lock_names::{NameDistribution, NameSampler};
+use crate::driver::recorder::ShardedRecorder;
+use crate::results::SafetyChecks;
+use crate::targets::client::{LockClient, OperationError};
+
+/// The pause after a failed closed-loop cycle, which prevents a busy loop while the target is down.
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
+
+/// The minimum interval between checks for the renewal of a held lease.
+const MIN_RENEWAL_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// The maximum number of safety violation messages to keep.
+const MAX_VIOLATION_EXAMPLES: usize = 10;
+
+/// The lock names and hold time that the benchmark clients use.
+#[derive(Clone, Debug)]
+pub struct ClientWorkload {
+    pub names: NameDistribution,
+    /// The prefix of each lock name. The name's index is appended to it.
+    pub prefix: String,
+    /// The time between a grant and its release.
+    pub hold: Duration,
+}
+
+/// The load mode and timing of the workers in one measurement window.
+#[derive(Clone, Debug)]
+pub struct WorkerSchedule {
+    pub mode: LoadMode,
+    /// The time after which no new cycle starts.
+    pub end: Instant,
+    /// The period over which the workers' start times are spread evenly.
+    pub ramp: Duration,
+}
+
+/// The choice between closed-loop and open-loop load.
+#[derive(Clone, Debug)]
+pub enum LoadMode {
+    /// Closed-loop load: each client starts a new cycle as soon as its previous one ends.
+    Closed,
+    /// Open-loop load: cycles start at scheduled times.
+    Open(Arc<ArrivalSchedule>),
+}
+
+/// A type-erased worker pool that generates load for any benchmark target.
+pub trait LoadDriver: Send {
+    /// Spawns a task for each worker.
+    fn start(&mut self, schedule: &WorkerSchedule);
+
+    /// Waits until all workers have finished. Cancel safe: the future can be dropped and the method
+    /// called again.
+    fn join(&mut self) -> BoxFuture<'_, Result<(), Error>>;
+
+    /// Returns the recorder that collects the workers' latencies and errors.
+    fn recorder(&self) -> &ShardedRecorder;
+
+    /// Returns the monitor that checks the workers' grants for safety violations.
+    fn monitor(&self) -> &SafetyMonitor;
+
+    /// Returns the number of cycles that each worker completed since the last call.
+    fn take_cycle_counts(&mut self) -> Vec<u64>;
+}
+
+/// A pool of workers, each of which generates load through one client of a benchmark target.
+pub struct WorkerPool<C: LockClient> {
+    workers: Vec<Worker<C>>,
+    running: JoinSet<Worker<C>>,
+    shared: Arc<PoolState>,
+}
+
+struct Worker<C> {
+    number: usize,
+    client: C,
+    random: SmallRng,
+    cycles: u64,
+}
+
+struct PoolState {
+    names: Vec<String>,
+    chooser: NameSampler,
+    hold: Duration,
+    recorder: ShardedRecorder,
+    monitor: SafetyMonitor,
+}
+
+impl<C: LockClient> WorkerPool<C> {
+    /// Creates a pool with one idle worker for each client.
+    pub fn new(clients: Vec<C>, workload: &ClientWorkload) -> Self {
+        let count = workload.names.count(clients.len());
+        let shared = PoolState {
+            names: (0..count).map(|i| format!("{}/{i}", workload.prefix)).collect(),
+            chooser: workload.names.sampler(),
+            hold: workload.hold,
+            recorder: ShardedRecorder::default(),
+            monitor: SafetyMonitor::new(count),
+        };
+        let worker = |(number, client)| Worker {
+            number,
+            client,
+            random: SmallRng::seed_from_u64(number as u64),
+            cycles: 0,
+        };
+        let workers = clients.into_iter().enumerate().map(worker).collect();
+        Self { workers, running: JoinSet::new(), shared: Arc::new(shared) }
+    }
+}
+
+impl<C: LockClient> LoadDriver for WorkerPool<C> {
+    fn start(&mut self, schedule: &WorkerSchedule) {
+        let (started, count) = (Instant::now(), self.workers.len() as u32);
+        for (place, worker) in self.workers.drain(..).enumerate() {
+            let from = started + schedule.ramp * place as u32 / count.max(1);
+            self.running.spawn(worker.run(self.shared.clone(), schedule.clone(), from));
+        }
+    }
+
+    fn join(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        async {
+            while let Some(worker) = self.running.join_next().await {
+                self.workers.push(worker?);
+            }
+            self.workers.sort_by_key(|worker| worker.number);
+            Ok(())
+        }
+        .boxed()
+    }
+
+    fn recorder(&self) -> &ShardedRecorder {
+        &self.shared.recorder
+    }
+
+    fn monitor(&self) -> &SafetyMonitor {
+        &self.shared.monitor
+    }
+
+    fn take_cycle_counts(&mut self) -> Vec<u64> {
+        self.workers.iter_mut().map(|worker| std::mem::take(&mut worker.cycles)).collect()
+    }
+}
+
+impl<C: LockClient> Worker<C> {
+    async fn run(
+        mut self,
+        shared: Arc<PoolState>,
+        schedule: WorkerSchedule,
+        from: Instant,
+    ) -> Self {
+        if from > Instant::now() {
+            tokio::time::sleep_until(from.into()).await;
+        }
+        match &schedule.mode {
+            LoadMode::Closed => {
+                while Instant::now() < schedule.end {
+                    if !self.run_cycle(&shared, Instant::now()).await {
+                        tokio::time::sleep(ERROR_BACKOFF).await;
+                    }
+                }
+            }
+            LoadMode::Open(arrivals) => {
+                while let Some(due) = arrivals.next(Instant::now()) {
+                    if due > Instant::now() {
+                        tokio::time::sleep_until(due.into()).await;
+                    }
+                    self.run_cycle(&shared, due).await;
+                }
+            }
+        }
+        self
+    }
+
+    /// Runs one acquire/release cycle and returns whether it succeeded. Latency is measured from
+    /// `due`.
+    async fn run_cycle(&mut self, shared: &PoolState, due: Instant) -> bool {
+        let (number, recorder, monitor) = (self.number, &shared.recorder, &shared.monitor);
+        let name = shared.chooser.choose(number, &mut self.random);
+        let failed = |failure: &OperationError| {
+            recorder.record_error(number, failure);
+            monitor.record_error(failure);
+            false
+        };
+        let (held, lease) = match self.client.acquire(&shared.names[name]).await {
+            Ok(taken) => taken,
+            Err(failure) => return failed(&failure),
+        };
+        let granted = Instant::now();
+        recorder.record_acquire(number, granted.saturating_duration_since(due));
+        monitor.record_grant(number, name, granted, lease);
+        if !shared.hold.is_zero() {
+            self.hold(shared, name, &held, lease.expires_at.saturating_duration_since(granted))
+                .await;
+        }
+        monitor.record_release(number, name);
+        if let Err(failure) = self.client.release(held).await {
+            return failed(&failure);
+        }
+        recorder.record_cycle(number, due.elapsed());
+        self.cycles += 1;
+        true
+    }
+
+    /// Holds the lock for the configured time. Polls for renewals often enough to update the safety
+    /// checker before the lease would expire.
+    async fn hold(&self, shared: &PoolState, name: usize, held: &C::Held, granted_for: Duration) {
+        let (release_at, poll_interval) =
+            (Instant::now() + shared.hold, (granted_for / 3).max(MIN_RENEWAL_POLL_INTERVAL));
+        loop {
+            let now = Instant::now();
+            tokio::time::sleep_until(release_at.min(now + poll_interval).into()).await;
+            if now + poll_interval >= release_at {
+                return;
+            }
+            if let Some(ends) = self.client.renewed_expiry(held) {
+                shared.monitor.checkers[name].record_renewal(self.number, ends);
+            }
+        }
+    }
+}
+
+/// The safety checkers for all locks of a worker pool, and the violations that they found.
+#[derive(Debug, Default)]
+pub struct SafetyMonitor {
+    checkers: Vec<SafetyChecker>,
+    overlaps: AtomicU64,
+    tokens_not_rising: AtomicU64,
+    invalid_responses: AtomicU64,
+    violations: Mutex<Vec<String>>,
+}
+
+impl SafetyMonitor {
+    fn new(names: usize) -> Self {
+        Self { checkers: (0..names).map(|_| SafetyChecker::default()).collect(), ..Self::default() }
+    }
+
+    fn record_grant(&self, client: usize, name: usize, now: Instant, lease: ObservedLease) {
+        let Err(violation) = self.checkers[name].record_grant(client, now, lease) else { return };
+        let count = match violation {
+            SafetyViolation::Overlap { .. } => &self.overlaps,
+            SafetyViolation::TokenNotIncreasing { .. } => &self.tokens_not_rising,
+        };
+        count.fetch_add(1, Ordering::Relaxed);
+        self.keep_example(format!("lock {name}: {violation}"));
+    }
+
+    fn record_release(&self, client: usize, name: usize) {
+        self.checkers[name].record_release(client);
+    }
+
+    fn record_error(&self, failure: &OperationError) {
+        if failure.is_violation {
+            self.invalid_responses.fetch_add(1, Ordering::Relaxed);
+            self.keep_example(failure.message.clone());
+        }
+    }
+
+    fn keep_example(&self, violation: String) {
+        let mut violations = self.violations.lock().unwrap_or_else(PoisonError::into_inner);
+        if violations.len() < MAX_VIOLATION_EXAMPLES {
+            violations.push(violation);
+        }
+    }
+
+    /// Returns the numbers of checked grants and of violations so far.
+    pub fn checks(&self) -> SafetyChecks {
+        SafetyChecks {
+            grants: self.checkers.iter().map(SafetyChecker::grants).sum(),
+            names: self.checkers.iter().filter(|checker| checker.grants() > 0).count() as u64,
+            overlaps: self.overlaps.load(Ordering::Relaxed),
+            tokens: self.checkers.iter().map(SafetyChecker::tokens_compared).sum(),
+            tokens_not_rising: self.tokens_not_rising.load(Ordering::Relaxed),
+            senseless_answers: self.invalid_responses.load(Ordering::Relaxed),
+            lies: self.violations.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            ..SafetyChecks::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::AtomicBool;
+
+    use super::*;
+    use crate::driver::arrivals::{ArrivalProcess, RateRamp};
+    use crate::driver::recorder::CycleStats;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A fake client that grants every request. Its token counter can be configured not to
+    /// increase.
+    struct AlwaysGrantClient {
+        tokens: Arc<AtomicU64>,
+        increments_tokens: bool,
+        every_third_fails: bool,
+        calls: u64,
+        slow: Arc<AtomicBool>,
+    }
+
+    impl LockClient for AlwaysGrantClient {
+        type Held = ();
+
+        async fn acquire(&mut self, _: &str) -> Result<((), ObservedLease), OperationError> {
+            self.calls += 1;
+            let pause = if self.slow.load(Ordering::Relaxed) { 50 } else { 1 };
+            tokio::time::sleep(Duration::from_millis(pause)).await;
+            if self.every_third_fails && self.calls.is_multiple_of(3) {
+                return Err(OperationError::new(
+                    "acquire: unavailable",
+                    format!("injected failure on call {}", self.calls),
+                ));
+            }
+            let token = self.tokens.fetch_add(u64::from(self.increments_tokens), Ordering::Relaxed);
+            Ok(((), ObservedLease { expires_at: Instant::now() + SECOND, token: Some(token) }))
+        }
+
+        async fn release(&mut self, (): ()) -> Result<(), OperationError> {
+            Ok(())
+        }
+    }
+
+    fn pool(
+        clients: usize,
+        names: NameDistribution,
+        hold: Duration,
+        increments_tokens: bool,
+        every_third_fails: bool,
+    ) -> WorkerPool<AlwaysGrantClient> {
+        let (tokens, slow) = (Arc::new(AtomicU64::new(1)), Arc::default());
+        let clients = (0..clients)
+            .map(|_| AlwaysGrantClient {
+                tokens: Arc::clone(&tokens),
+                increments_tokens,
+                every_third_fails,
+                calls: 0,
+                slow: Arc::clone(&slow),
+            })
+            .collect();
+        WorkerPool::new(clients, &ClientWorkload { names, prefix: "test".to_owned(), hold })
+    }
+
+    async fn work(pool: &mut impl LoadDriver, mode: LoadMode, time: Duration) -> CycleStats {
+        pool.start(&WorkerSchedule { mode, end: Instant::now() + time, ramp: Duration::ZERO });
+        pool.join().await.unwrap();
+        pool.recorder().drain()
+    }
+
+    #[tokio::test]
+    async fn correct_history_is_counted_without_violations() {
+        let mut crew = pool(3, NameDistribution::Distinct, Duration::ZERO, true, true);
+        let tally = work(&mut crew, LoadMode::Closed, Duration::from_millis(100)).await;
+        let calls: u64 = crew.workers.iter().map(|worker| worker.client.calls).sum();
+        assert_eq!(
+            (tally.completed_cycles() + tally.errors.count(), tally.acquire.count()),
+            (calls, tally.completed_cycles())
+        );
+        assert!(tally.errors.count() > 0 && tally.completed_cycles() > 3, "{tally:?}");
+        assert_eq!(crew.take_cycle_counts().iter().sum::<u64>(), tally.completed_cycles());
+        assert_eq!(crew.take_cycle_counts(), [0, 0, 0]);
+        let checks = crew.monitor().checks();
+        assert_eq!(
+            (checks.violation_count(), checks.grants, checks.names),
+            (0, tally.completed_cycles(), 3)
+        );
+        assert_eq!(
+            checks.tokens,
+            checks.grants - 3,
+            "the first token of each lock has no predecessor to compare with"
+        );
+    }
+
+    #[tokio::test]
+    async fn detects_two_holders_of_one_lock() {
+        let mut crew = pool(2, NameDistribution::One, Duration::from_millis(5), true, false);
+        work(&mut crew, LoadMode::Closed, Duration::from_millis(50)).await;
+        let checks = crew.monitor().checks();
+        assert!(checks.overlaps > 0 && checks.lies[0].contains("TWO HOLDERS"), "{checks:?}");
+    }
+
+    #[tokio::test]
+    async fn detects_overlap_with_a_renewed_lease() {
+        /// A fake client that grants 1-second leases and always reports them as renewed. One second
+        /// is long enough for a busy test machine.
+        struct RenewingClient(Arc<AtomicU64>);
+
+        impl LockClient for RenewingClient {
+            type Held = ();
+
+            async fn acquire(&mut self, _: &str) -> Result<((), ObservedLease), OperationError> {
+                let token = self.0.fetch_add(1, Ordering::Relaxed);
+                // The second grant arrives after the first lease would have expired without a
+                // renewal.
+                tokio::time::sleep(Duration::from_millis(1_200 * token)).await;
+                Ok(((), ObservedLease { expires_at: Instant::now() + SECOND, token: Some(token) }))
+            }
+
+            fn renewed_expiry(&self, (): &()) -> Option<Instant> {
+                Some(Instant::now() + 60 * SECOND)
+            }
+
+            async fn release(&mut self, (): ()) -> Result<(), OperationError> {
+                Ok(())
+            }
+        }
+
+        let tokens = Arc::new(AtomicU64::new(0));
+        let clients = vec![RenewingClient(tokens.clone()), RenewingClient(tokens)];
+        let workload = ClientWorkload {
+            names: NameDistribution::One,
+            prefix: "test".to_owned(),
+            hold: 5 * SECOND,
+        };
+        let mut pool = WorkerPool::new(clients, &workload);
+        work(&mut pool, LoadMode::Closed, Duration::from_millis(1)).await;
+        assert_eq!(pool.monitor().checks().overlaps, 1);
+    }
+
+    #[tokio::test]
+    async fn detects_tokens_that_do_not_increase() {
+        let mut crew = pool(1, NameDistribution::One, Duration::ZERO, false, false);
+        let tally = work(&mut crew, LoadMode::Closed, Duration::from_millis(50)).await;
+        let checks = crew.monitor().checks();
+        assert_eq!((checks.overlaps, checks.tokens_not_rising), (0, tally.completed_cycles() - 1));
+        assert!(checks.lies.len() <= MAX_VIOLATION_EXAMPLES && checks.violation_count() > 0);
+    }
+
+    #[tokio::test]
+    async fn open_loop_latency_includes_waiting_for_a_client() {
+        let mut crew = pool(1, NameDistribution::Distinct, Duration::ZERO, true, false);
+        crew.workers[0].client.slow.store(true, Ordering::Relaxed);
+        let (started, length) = (Instant::now(), Duration::from_millis(400));
+        let arrivals = Arc::new(ArrivalSchedule::new(
+            RateRamp::constant(100.0),
+            ArrivalProcess::Steady,
+            1,
+            started,
+            length,
+        ));
+        let tally = work(&mut crew, LoadMode::Open(arrivals.clone()), length).await;
+        // A cycle takes 50 ms but one is scheduled every 10 ms, so each waits 40 ms longer than the
+        // previous one.
+        assert_eq!(tally.completed_cycles(), arrivals.taken());
+        assert!(
+            tally.completed_cycles() >= 2 && tally.completed_cycles() <= 8,
+            "{}",
+            tally.completed_cycles()
+        );
+        let longest = tally.cycle.percentile_ms(100.0).unwrap();
+        assert!(
+            longest >= 50.0 + 40.0 * (tally.completed_cycles() - 1) as f64 - 11.0,
+            "maximum latency was {longest} ms after {} cycles",
+            tally.completed_cycles()
+        );
+        assert_eq!(arrivals.drain_unstarted().len() as u64, 39 - arrivals.taken());
+    }
+}

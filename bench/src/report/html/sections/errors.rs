@@ -1,0 +1,36 @@
+//! The report section that lists failed operations by measurement and error category.
+
+use crate::report::text::failures;
+use crate::results::ErrorCount;
+
+use super::super::HtmlReport;
+use super::super::markup::HtmlBuilder;
+use super::super::numbers::format_integer;
+use super::super::table;
+use super::heading;
+
+impl HtmlReport<'_> {
+    pub(in super::super) fn errors(&self, page: &mut HtmlBuilder) {
+        let failures = failures(self.results).into_iter();
+        let cells = |(place, error): (String, &ErrorCount)| {
+            vec![
+                place,
+                error.kind.clone(),
+                format_integer(error.count as f64),
+                error.example.clone(),
+            ]
+        };
+        let rows: Vec<Vec<String>> = failures.map(cells).collect();
+        if rows.is_empty() {
+            return;
+        }
+        heading(
+            page,
+            "Errors",
+            "Failed operations by category, with the first error message of each category.",
+        );
+        page.tag("div", &[("class", &"words")], |page| {
+            table::draw(page, &["measurement", "category", "count", "first error"], &rows)
+        });
+    }
+}

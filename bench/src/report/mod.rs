@@ -1,0 +1,4 @@
+//! Formats benchmark results as [`text`] for a terminal, or as an [`html`] page.
+
+pub mod html;
+pub mod text;

@@ -1,0 +1,473 @@
+//! Formats benchmark results as Markdown tables that are also readable in a terminal.
+
+use crate::results::{
+    BenchResults, ClosedLoopResult, ErrorCount, FaultResult, GoalDirection, GoalStatus,
+    OpenLoopResult, PerformanceGoal, RedisUsage, SafetyChecks, ServerSetup,
+};
+
+/// Formats a number with fewer decimal places the larger it is.
+pub fn number(value: f64) -> String {
+    match value.abs() {
+        large if large >= 1000.0 => format!("{value:.0}"),
+        large if large >= 10.0 => format!("{value:.1}"),
+        small if small < 0.1 => format!("{value:.3}"),
+        _ => format!("{value:.2}"),
+    }
+}
+
+/// Formats a Markdown table with padded columns. The first column is left-aligned and the others
+/// are right-aligned.
+pub fn markdown(head: &[&str], rows: &[Vec<String>]) -> String {
+    let head: Vec<String> = head.iter().map(ToString::to_string).collect();
+    let width = |column: usize| {
+        rows.iter().chain([&head]).filter_map(|row| row.get(column)).map(String::len).max()
+    };
+    let widths: Vec<usize> =
+        (0..head.len()).map(|column| width(column).unwrap_or_default().max(3)).collect();
+    let line = |row: &Vec<String>| {
+        let cells =
+            row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| match column {
+                0 => format!("{cell:<width$}"),
+                _ => format!("{cell:>width$}"),
+            });
+        format!("| {} |\n", cells.collect::<Vec<_>>().join(" | "))
+    };
+    let rule = widths.iter().enumerate().map(|(column, width)| match column {
+        0 => "-".repeat(*width),
+        _ => "-".repeat(width - 1) + ":",
+    });
+    line(&head) + &line(&rule.collect()) + &rows.iter().map(line).collect::<String>()
+}
+
+const DEBUG_BUILD_WARNING: &str = "These results are not meaningful, because the load generator is a debug build; rebuild it with --profile dist\n";
+
+/// Formats all results of a run as text, starting with the performance goals.
+pub fn text(results: &BenchResults) -> String {
+    let parts = [
+        if results.run.optimized { String::new() } else { DEBUG_BUILD_WARNING.to_owned() },
+        results
+            .run
+            .ended_early
+            .as_ref()
+            .map_or_else(String::new, |reason| format!("INCOMPLETE RESULTS: {reason}\n")),
+        goals_table(&results.aims),
+        rows(&results.rows),
+        results.open_loop.iter().map(open_loop).collect::<Vec<_>>().join("\n"),
+        faults(&results.faults),
+        errors(results),
+        checks(&results.checks),
+    ];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n")
+}
+
+fn goals_table(goals: &[PerformanceGoal]) -> String {
+    if goals.is_empty() {
+        return String::new();
+    }
+    let cells = |aim: &PerformanceGoal| {
+        let bound = |bound: Option<f64>| match (bound, aim.better) {
+            (None, _) => "-".to_owned(),
+            (Some(bound), GoalDirection::Higher) => format!(">= {bound}"),
+            (Some(bound), GoalDirection::Lower) => format!("<= {bound}"),
+        };
+        let spread = match (aim.least, aim.most) {
+            (Some(least), Some(most)) => format!("{}..{}", number(least), number(most)),
+            _ => String::new(),
+        };
+        let verdict = match aim.verdict() {
+            GoalStatus::GoalMet => "goal met",
+            GoalStatus::RequiredMet => "requirement met",
+            GoalStatus::Missed => "MISSED",
+            GoalStatus::NotMeasured => "not measured",
+        };
+        let what = if aim.unit.is_empty() {
+            aim.what.clone()
+        } else {
+            format!("{}, {}", aim.what, aim.unit)
+        };
+        vec![
+            what,
+            bound(aim.floor),
+            bound(aim.aim),
+            aim.measured.map_or("-".to_owned(), number),
+            spread,
+            verdict.to_owned(),
+        ]
+    };
+    let rows: Vec<Vec<String>> = goals.iter().map(cells).collect();
+    format!(
+        "Performance goals (ratios compare adjacent measurement windows)\n\n{}",
+        markdown(&["metric", "required", "goal", "measured", "min..max", ""], &rows)
+    )
+}
+
+const ROW_COLUMNS: [&str; 14] = [
+    "target",
+    "clients",
+    "cycles/s",
+    "min..max",
+    "vs. rslock",
+    "p50 ms",
+    "p99 ms",
+    "p99.99 ms",
+    "CPU us/cycle",
+    "client + proxy + servers",
+    "commands/cycle",
+    "Redis bytes/cycle, in + out",
+    "cycles per client, min / max",
+    "errors",
+];
+
+fn rows(rows: &[ClosedLoopResult]) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    let cells: Vec<Vec<String>> = rows.iter().map(row).collect();
+    format!(
+        "Closed-loop load: each client repeats an acquire/release cycle\n\n{}",
+        markdown(&ROW_COLUMNS, &cells)
+    )
+}
+
+fn row(row: &ClosedLoopResult) -> Vec<String> {
+    let format_optional = |value: Option<f64>| value.map_or("-".to_owned(), number);
+    let whole = |value: Option<f64>| value.map_or("-".to_owned(), |value| format!("{value:.0}"));
+    let servers = row.cpu.redis_us_per_pair.or(row.cpu.etcd_us_per_pair);
+    let split =
+        [row.cpu.client_us_per_pair, row.cpu.proxy_us_per_pair, servers].map(whole).join(" + ");
+    let shared = row.fairness.filter(|fairness| fairness.most_pairs > 0);
+    let fairness = shared.map(|fairness| fairness.least_pairs as f64 / fairness.most_pairs as f64);
+    let errors: u64 = row.errors.iter().map(|error| error.count).sum();
+    vec![
+        format!("{}{}", row.target, setup(&row.setup)),
+        row.clients.to_string(),
+        format!("{:.0}", row.pairs_per_s),
+        format!("{:.0}..{:.0}", row.pairs_per_s_least, row.pairs_per_s_most),
+        format_optional(row.ratio_to_rslock),
+        number(row.latency.p50_ms),
+        number(row.latency.p99_ms),
+        number(row.latency.p9999_ms),
+        whole(row.cpu_us_per_pair),
+        split,
+        format_optional(row.redis.as_ref().map(|redis| redis.commands_per_pair)),
+        row.redis.as_ref().map_or("-".to_owned(), bytes),
+        format_optional(fairness),
+        errors.to_string(),
+    ]
+}
+
+fn bytes(redis: &RedisUsage) -> String {
+    format!("{:.0} + {:.0}", redis.bytes_in_per_pair, redis.bytes_out_per_pair)
+}
+
+/// Formats a client count, such as `1 client` or `64 clients`.
+pub fn clients(number: u32) -> String {
+    if number == 1 { "1 client".to_owned() } else { format!("{number} clients") }
+}
+
+/// Formats the non-default parts of a setup as a suffix, such as ` (3 proxies)`. Returns an empty
+/// string for the default setup.
+pub fn setup(setup: &ServerSetup) -> String {
+    let mut words = Vec::new();
+    if setup.nodes != 0 && setup.nodes != u32::from(crate::servers::DEFAULT_NODE_COUNT) {
+        words.push(format!("{} node{}", setup.nodes, if setup.nodes == 1 { "" } else { "s" }));
+    }
+    if setup.proxies > 1 {
+        words.push(format!("{} proxies", setup.proxies));
+    }
+    if setup.all_on {
+        words.push("access control, audit log, tracing".to_owned());
+    }
+    if setup.threads > 0 {
+        words.push(format!("threads = {}", setup.threads));
+    }
+    if setup.held > 0 {
+        words.push(format!("{} held locks", setup.held));
+    }
+    if setup.waiters > 0 {
+        words.push(format!("{} waiting per other proxy", setup.waiters));
+    }
+    if words.is_empty() { String::new() } else { format!(" ({})", words.join(", ")) }
+}
+
+/// Lists the error categories with their counts and first messages.
+fn errors(results: &BenchResults) -> String {
+    let errors = failures(results);
+    if errors.is_empty() {
+        return String::new();
+    }
+    let line = |(place, error): &(String, &ErrorCount)| {
+        format!("- {place}: {} times {}: {}\n", error.count, error.kind, error.example)
+    };
+    format!(
+        "Errors, with the first message of each category\n\n{}",
+        errors.iter().map(line).collect::<String>()
+    )
+}
+
+/// Returns all error counts in the results, each with a label for the measurement in which it
+/// occurred.
+pub fn failures(results: &BenchResults) -> Vec<(String, &ErrorCount)> {
+    let of_row = |row: &ClosedLoopResult| {
+        format!("{}{}, {}", row.target, setup(&row.setup), clients(row.clients))
+    };
+    let rows = results.rows.iter().map(|row| (of_row(row), &row.errors));
+    let steps =
+        results.open_loop.iter().flat_map(|open| open.steps.iter().map(move |step| (open, step)));
+    let steps = steps.map(|(open, step)| {
+        (format!("{} at {:.0} cycles/s", open.target, step.offered_per_s), &step.errors)
+    });
+    let phases = results.faults.iter().flat_map(|fault| {
+        let phases = [
+            ("before", Some(&fault.before)),
+            ("during", Some(&fault.during)),
+            ("after", fault.after.as_ref()),
+        ];
+        let place = move |when| {
+            format!("{}, {}, {when}: {}", fault.target, clients(fault.clients), fault.what)
+        };
+        phases.into_iter().filter_map(move |(when, phase)| Some((place(when), &phase?.errors)))
+    });
+    let places = rows.chain(steps).chain(phases);
+    places
+        .flat_map(|(place, errors)| errors.iter().map(move |error| (place.clone(), error)))
+        .collect()
+}
+
+fn open_loop(open: &OpenLoopResult) -> String {
+    let cells = |step: &crate::results::RateStepResult| {
+        let errors: u64 = step.errors.iter().map(|error| error.count).sum();
+        let cpu = step.cpu_us_per_pair.map_or("-".to_owned(), |cpu| format!("{cpu:.0}"));
+        let [p50, p99, p999, max] =
+            [step.acquire.p50_ms, step.acquire.p99_ms, step.acquire.p999_ms, step.acquire.max_ms]
+                .map(number);
+        let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
+        let rates = [step.offered_per_s, step.achieved_per_s].map(|rate| format!("{rate:.0}"));
+        rates.into_iter().chain([p50, p99, p999, max, cpu, errors.to_string(), verdict]).collect()
+    };
+    let steps: Vec<Vec<String>> = open.steps.iter().map(cells).collect();
+    let head = [
+        "offered cycles/s",
+        "achieved",
+        "acquire p50 ms",
+        "p99 ms",
+        "p99.9 ms",
+        "max ms",
+        "CPU us/cycle",
+        "errors",
+        "",
+    ];
+    let mut text = format!(
+        "Open-loop load on {}{} ({} arrivals), up to {} cycles in flight; latency is measured from the scheduled \
+         start\n\n{}",
+        open.target,
+        setup(&open.setup),
+        open.arrivals,
+        open.clients,
+        markdown(&head, &steps)
+    );
+    if let Some(knee) = &open.knee {
+        let beyond = knee
+            .not_carried_per_s
+            .map_or(String::new(), |rate| format!(", but not {rate:.0} cycles/s"));
+        text += &format!(
+            "\nSaturation point: the target sustained {:.0} cycles/s{beyond}. A rate is sustained if {}.\n",
+            knee.pairs_per_s, knee.rule
+        );
+    }
+    text
+}
+
+fn faults(faults: &[FaultResult]) -> String {
+    if faults.is_empty() {
+        return String::new();
+    }
+    let mut rows = Vec::new();
+    for fault in faults {
+        let load = fault.offered_per_s.map_or(String::new(), |rate| format!(" at {rate:.0}/s"));
+        let load_label = format!("{}, {} clients{load}", fault.target, fault.clients);
+        let phases = [
+            ("before", Some(&fault.before)),
+            (&fault.what, Some(&fault.during)),
+            ("after", fault.after.as_ref()),
+        ];
+        for (when, phase) in phases {
+            let Some(phase) = phase else { continue };
+            let errors: u64 = phase.errors.iter().map(|error| error.count).sum();
+            let rss = phase
+                .proxy_rss_kib
+                .map_or("-".to_owned(), |kib| format!("{:.1}", kib as f64 / 1024.0));
+            let [p50, p99, max] =
+                [phase.acquire.p50_ms, phase.acquire.p99_ms, phase.acquire.max_ms].map(number);
+            let (seconds, rate) =
+                (format!("{:.0}", phase.seconds), format!("{:.0}", phase.pairs_per_s));
+            rows.push(vec![
+                load_label.clone(),
+                when.to_owned(),
+                seconds,
+                rate,
+                p50,
+                p99,
+                max,
+                errors.to_string(),
+                rss,
+            ]);
+        }
+        let ratios = [number(fault.throughput_ratio), String::new(), number(fault.p99_ratio)];
+        let [rate, p50, p99] = ratios;
+        let none = String::new;
+        rows.push(vec![
+            load_label,
+            "during fault vs. healthy".to_owned(),
+            none(),
+            rate,
+            p50,
+            p99,
+            none(),
+            none(),
+            none(),
+        ]);
+    }
+    let head = [
+        "load",
+        "phase",
+        "s",
+        "cycles/s",
+        "acquire p50 ms",
+        "p99 ms",
+        "max ms",
+        "errors",
+        "proxy MiB",
+    ];
+    format!("Faults under load\n\n{}", markdown(&head, &rows))
+}
+
+fn checks(checks: &SafetyChecks) -> String {
+    let mut text = format!(
+        "Checked: {} grants of {} locks with {} overlaps; {} fencing tokens with {} not increasing; {} invalid \
+         responses; {} key scans ({} nodes in total) with {} leftover keys\n",
+        checks.grants,
+        checks.names,
+        checks.overlaps,
+        checks.tokens,
+        checks.tokens_not_rising,
+        checks.senseless_answers,
+        checks.sweeps,
+        checks.servers_swept,
+        checks.keys_left
+    );
+    if checks.violation_count() > 0 {
+        text += &format!("{} SAFETY VIOLATIONS, including:\n", checks.violation_count());
+        checks.lies.iter().for_each(|violation| text += &format!("  {violation}\n"));
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::{FaultPhaseResult, RateStepResult};
+
+    #[test]
+    fn report_has_all_sections_and_starts_with_goals() {
+        let results: BenchResults =
+            serde_json::from_str(include_str!("../../tests/sample-results.json")).unwrap();
+        let text = text(&results);
+        assert!(text.starts_with("Performance goals"), "{text}");
+        for part in [
+            "| unary ",
+            "| etcd ",
+            "Saturation point: ",
+            "1 node of 5",
+            "during fault vs. healthy",
+            "Checked: ",
+            "deadline exceeded",
+        ] {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        assert!(!text.contains("VIOLATIONS"));
+    }
+
+    #[test]
+    fn errors_from_every_test_type_are_listed() {
+        let errors = |kind: &str| {
+            vec![ErrorCount { kind: kind.to_owned(), count: 2, example: "this".to_owned() }]
+        };
+        let row = ClosedLoopResult {
+            target: "unary".to_owned(),
+            clients: 1,
+            errors: errors("a"),
+            ..ClosedLoopResult::default()
+        };
+        let step = RateStepResult {
+            offered_per_s: 50.0,
+            errors: errors("b"),
+            ..RateStepResult::default()
+        };
+        let open = OpenLoopResult {
+            target: "tonic".to_owned(),
+            steps: vec![step],
+            ..OpenLoopResult::default()
+        };
+        let during = FaultPhaseResult { errors: errors("c"), ..FaultPhaseResult::default() };
+        let fault = FaultResult {
+            target: "stream".to_owned(),
+            clients: 8,
+            what: "hung".to_owned(),
+            during,
+            ..FaultResult::default()
+        };
+        let results = BenchResults {
+            rows: vec![row],
+            open_loop: vec![open],
+            faults: vec![fault],
+            ..BenchResults::default()
+        };
+        let text = text(&results);
+        for line in [
+            "- unary, 1 client: 2 times a: this",
+            "- tonic at 50 cycles/s: 2 times b: this",
+            "- stream, 8 clients, during: hung: 2 times c: this",
+        ] {
+            assert!(text.lines().any(|actual| actual == line), "{line}: {text}");
+        }
+    }
+
+    #[test]
+    fn safety_violations_are_prominent() {
+        let broken = SafetyChecks {
+            keys_left: 2,
+            lies: vec!["2 keys".to_owned()],
+            ..SafetyChecks::default()
+        };
+        assert!(
+            checks(&broken).contains("2 SAFETY VIOLATIONS")
+                && checks(&broken).ends_with("  2 keys\n")
+        );
+    }
+
+    #[test]
+    fn goal_row_shows_thresholds_and_status() {
+        let aim = |measured| PerformanceGoal {
+            what: "a over b".to_owned(),
+            floor: Some(1.3),
+            aim: Some(2.0),
+            measured,
+            ..PerformanceGoal::default()
+        };
+        let table = goals_table(&[aim(Some(1.9)), aim(None), aim(Some(1.0))]);
+        let lines: Vec<&str> = table.lines().collect();
+        assert!(
+            lines[4].contains(">= 1.3 | >= 2 |     1.90 |          | requirement met"),
+            "{table}"
+        );
+        assert!(lines[5].contains("not measured") && lines[6].contains("MISSED"), "{table}");
+    }
+
+    #[test]
+    fn numbers_have_about_three_digits() {
+        let numbers =
+            [12345.6, 123.45, 12.345, 1.2345, 0.12345, 0.012345, f64::INFINITY].map(number);
+        assert_eq!(numbers, ["12346", "123.5", "12.3", "1.23", "0.12", "0.012", "inf"]);
+    }
+}

@@ -1,0 +1,119 @@
+//! The lock client interface that every benchmark target implements.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use tonic::{Code, Status};
+
+use crate::driver::checker::ObservedLease;
+
+/// The TTL and wait timeout that a benchmark client uses for each acquire.
+#[derive(Clone, Copy, Debug)]
+pub struct LockOptions {
+    /// The lock's time to live, in whole milliseconds.
+    pub ttl: Duration,
+    /// How long to wait for a held lock. Zero means a single attempt.
+    pub wait: Duration,
+}
+
+/// A client of one benchmark target. Runs one acquire or release at a time.
+pub trait LockClient: Send + Sync + 'static {
+    /// The handle needed to release an acquired lock.
+    type Held: Send + Sync;
+
+    /// Acquires the lock and validates the response.
+    fn acquire(
+        &mut self,
+        name: &str,
+    ) -> impl Future<Output = Result<(Self::Held, ObservedLease), OperationError>> + Send;
+
+    /// Returns the lease's current expiry if it has been renewed since it was acquired.
+    fn renewed_expiry(&self, _held: &Self::Held) -> Option<Instant> {
+        None
+    }
+
+    /// Releases the lock. Fails if this client no longer holds it.
+    fn release(
+        &mut self,
+        held: Self::Held,
+    ) -> impl Future<Output = Result<(), OperationError>> + Send;
+}
+
+/// An error from an acquire or release operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OperationError {
+    /// A low-cardinality category for grouping errors, such as `acquire: unavailable`.
+    pub kind: Cow<'static, str>,
+    /// The full error message.
+    pub message: String,
+    /// Whether the response was invalid, which counts as a safety violation.
+    pub is_violation: bool,
+}
+
+impl OperationError {
+    /// Creates an ordinary error, which does not count as a safety violation.
+    pub fn new(kind: impl Into<Cow<'static, str>>, message: impl Into<String>) -> Self {
+        Self { kind: kind.into(), message: message.into(), is_violation: false }
+    }
+
+    /// Creates an error for a response that violates the API's guarantees.
+    pub fn invalid_response(message: impl Into<String>) -> Self {
+        Self { kind: "senseless answer".into(), message: message.into(), is_violation: true }
+    }
+
+    /// Creates an error from the gRPC status that `operation` returned.
+    pub fn from_status(operation: &'static str, status: &Status) -> Self {
+        Self::from_code(operation, status.code(), status.message())
+    }
+
+    /// Creates an error from a gRPC status code and message.
+    pub fn from_code(operation: &'static str, code: Code, message: &str) -> Self {
+        Self::new(
+            format!("{operation}: {}", code_name(code)),
+            format!("{operation}: {}: {message}", code_name(code)),
+        )
+    }
+}
+
+impl fmt::Display for OperationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+/// Returns the lowercase name of a gRPC status code.
+fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "ok",
+        Code::Cancelled => "cancelled",
+        Code::Unknown => "unknown",
+        Code::InvalidArgument => "invalid argument",
+        Code::DeadlineExceeded => "deadline exceeded",
+        Code::NotFound => "not found",
+        Code::AlreadyExists => "already exists",
+        Code::PermissionDenied => "permission denied",
+        Code::ResourceExhausted => "resource exhausted",
+        Code::FailedPrecondition => "failed precondition",
+        Code::Aborted => "aborted",
+        Code::OutOfRange => "out of range",
+        Code::Unimplemented => "unimplemented",
+        Code::Internal => "internal",
+        Code::Unavailable => "unavailable",
+        Code::DataLoss => "data loss",
+        Code::Unauthenticated => "unauthenticated",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_has_a_category_and_a_message() {
+        let failure = OperationError::from_status("acquire", &Status::unavailable("2 of 5 nodes"));
+        assert_eq!((failure.kind.as_ref(), failure.is_violation), ("acquire: unavailable", false));
+        assert_eq!(failure.to_string(), "acquire: unavailable: 2 of 5 nodes");
+        assert!(OperationError::invalid_response("no validity").is_violation);
+    }
+}
