@@ -1,5 +1,6 @@
 //! The subcommands, each with its arguments. [`completion`] ends a run and writes its results.
 
+mod arguments;
 pub mod completion;
 pub mod contended;
 pub mod holder;

@@ -4,14 +4,7 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The expiry and fencing token of a lease, as seen by the client that holds it.
-#[derive(Clone, Copy, Debug)]
-pub struct ObservedLease {
-    /// The time at which the client must consider the lease expired.
-    pub expires_at: Instant,
-    /// The fencing token, or `None` if the target does not issue tokens.
-    pub token: Option<u64>,
-}
+use crate::targets::client::ObservedLease;
 
 /// A checker that detects overlapping leases and non-increasing fencing tokens on one lock.
 ///

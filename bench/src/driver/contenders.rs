@@ -157,8 +157,7 @@ mod tests {
     use tokio::sync::{Mutex, OwnedMutexGuard};
 
     use super::*;
-    use crate::driver::checker::ObservedLease;
-    use crate::targets::client::OperationError;
+    use crate::targets::client::{ObservedLease, OperationError};
 
     /// A client of an in-process FIFO lock.
     struct FairLockClient {

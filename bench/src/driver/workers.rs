@@ -15,11 +15,11 @@ use tokio::task::JoinSet;
 
 use crate::Error;
 use crate::driver::arrivals::ArrivalSchedule;
-use crate::driver::checker::{ObservedLease, SafetyChecker, SafetyViolation};
+use crate::driver::checker::{SafetyChecker, SafetyViolation};
 use crate::driver::lock_names::{NameDistribution, NameSampler};
 use crate::driver::recorder::ShardedRecorder;
 use crate::results::SafetyChecks;
-use crate::targets::client::{LockClient, OperationError};
+use crate::targets::client::{LockClient, ObservedLease, OperationError};
 
 /// The pause after a failed closed-loop cycle, which prevents a busy loop while the target is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);

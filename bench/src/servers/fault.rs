@@ -13,7 +13,6 @@ use nix::unistd::Pid;
 
 use crate::Error;
 use crate::results::FaultKind;
-use crate::servers::PausedProcesses;
 
 /// How long a slow node runs between two pauses.
 const SLOW_NODE_RUN_TIME: Duration = Duration::from_millis(2);
@@ -115,6 +114,32 @@ impl fmt::Debug for ActiveFault {
             Self::Slow { .. } => "slow",
             Self::Killed => "killed",
         })
+    }
+}
+
+/// A guard that pauses processes with SIGSTOP to simulate a hung host, and resumes them when
+/// dropped.
+pub struct PausedProcesses {
+    pids: Vec<Pid>,
+}
+
+impl PausedProcesses {
+    /// Sends SIGSTOP to each of the processes.
+    fn new(pids: Vec<Pid>) -> Result<Self, Error> {
+        let stopped = Self { pids };
+        for pid in &stopped.pids {
+            kill(*pid, Signal::SIGSTOP)?;
+        }
+        Ok(stopped)
+    }
+}
+
+impl Drop for PausedProcesses {
+    fn drop(&mut self) {
+        for pid in &self.pids {
+            // Sending the signal fails only if the process has exited.
+            let _ = kill(*pid, Signal::SIGCONT);
+        }
     }
 }
 

@@ -13,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use redlockd::dev::{self, Cluster, Server};
 
@@ -335,32 +334,6 @@ async fn open(urls: impl Iterator<Item = &String>) -> Result<Vec<RedisAdminClien
         links.push(RedisAdminClient::open(url).await?);
     }
     Ok(links)
-}
-
-/// A guard that pauses processes with SIGSTOP to simulate a hung host, and resumes them when
-/// dropped.
-pub struct PausedProcesses {
-    pids: Vec<Pid>,
-}
-
-impl PausedProcesses {
-    /// Sends SIGSTOP to each of the processes.
-    pub fn new(pids: Vec<Pid>) -> Result<Self, Error> {
-        let stopped = Self { pids };
-        for pid in &stopped.pids {
-            kill(*pid, Signal::SIGSTOP)?;
-        }
-        Ok(stopped)
-    }
-}
-
-impl Drop for PausedProcesses {
-    fn drop(&mut self) {
-        for pid in &self.pids {
-            // Sending the signal fails only if the process has exited.
-            let _ = kill(*pid, Signal::SIGCONT);
-        }
-    }
 }
 
 #[cfg(test)]

@@ -19,9 +19,8 @@ use redlockd_engine::reply::Reply;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::Error;
-use crate::driver::checker::ObservedLease;
 use crate::servers::BenchServers;
-use crate::targets::client::{LockClient, LockOptions, OperationError};
+use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 
 /// The timeout for connecting to a Redis server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,7 +6,14 @@ use std::time::{Duration, Instant};
 
 use tonic::{Code, Status};
 
-use crate::driver::checker::ObservedLease;
+/// The expiry and fencing token of a lease, as seen by the client that holds it.
+#[derive(Clone, Copy, Debug)]
+pub struct ObservedLease {
+    /// The time at which the client must consider the lease expired.
+    pub expires_at: Instant,
+    /// The fencing token, or `None` if the target does not issue tokens.
+    pub token: Option<u64>,
+}
 
 /// The TTL and wait timeout that a benchmark client uses for each acquire.
 #[derive(Clone, Copy, Debug)]

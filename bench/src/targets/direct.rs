@@ -19,8 +19,7 @@ use redlockd_engine::lease::{HoldMode, LockName, Ttl};
 use tokio::task::JoinSet;
 
 use crate::Error;
-use crate::driver::checker::ObservedLease;
-use crate::targets::client::{LockClient, LockOptions, OperationError};
+use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 
 /// The maximum time to wait for the coordinator to become ready.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);

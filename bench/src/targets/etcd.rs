@@ -5,11 +5,10 @@ use std::time::{Duration, Instant};
 
 use super::unary::connect_clients;
 use crate::Error;
-use crate::driver::checker::ObservedLease;
 use crate::rpc_client::{H2Client, RpcClient};
 use crate::servers::etcd::EtcdServer;
 use crate::servers::etcd::api::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use crate::targets::client::{LockClient, OperationError};
+use crate::targets::client::{LockClient, ObservedLease, OperationError};
 
 /// The TTL of each client's etcd lease. It outlasts any benchmark, so leases need no renewal. Locks
 /// are released explicitly.

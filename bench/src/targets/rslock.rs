@@ -6,8 +6,7 @@ use redis::Client as Node;
 use rslock::{Lock, LockManager};
 
 use crate::Error;
-use crate::driver::checker::ObservedLease;
-use crate::targets::client::{LockClient, LockOptions, OperationError};
+use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 
 /// A benchmark client that uses the rslock library.
 pub struct RslockClient {

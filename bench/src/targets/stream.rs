@@ -19,9 +19,8 @@ use tonic::{Code, Streaming};
 
 use super::unary::{check_released, check_validity, request};
 use crate::Error;
-use crate::driver::checker::ObservedLease;
 use crate::rpc_client::channel;
-use crate::targets::client::{LockClient, LockOptions, OperationError};
+use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 
 /// The number of keep-alives sent per TTL. The proxy needs a message at least every sixth of the
 /// TTL to keep renewing a session's leases.

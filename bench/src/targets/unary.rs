@@ -10,9 +10,8 @@ use redlockd::proto::{
 };
 
 use crate::Error;
-use crate::driver::checker::ObservedLease;
 use crate::rpc_client::{H2Client, RpcClient};
-use crate::targets::client::{LockClient, LockOptions, OperationError};
+use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationError};
 
 /// The number of clients that share an HTTP/2 connection, as the tasks of one application process
 /// would.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 
 use crate::Error;
-use crate::commands::load::{MAX_THREADS, parse_window_length};
+use crate::commands::arguments::{MAX_THREADS, parse_window_length};
 use crate::driver::contenders::{ContentionStats, LockContenders};
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
 use crate::servers::{BenchServers, ServersArgs};

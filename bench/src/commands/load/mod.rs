@@ -20,9 +20,6 @@ use crate::stats::saturation::{ESTIMATED_SEARCH_WINDOWS, SaturationCriteria};
 use crate::targets::client::LockOptions;
 use crate::targets::{BenchTarget, direct};
 
-/// The maximum number of load generator threads.
-pub const MAX_THREADS: u8 = 64;
-
 /// The rate in cycles per second at which `--rate find` starts its search.
 const DEFAULT_SEARCH_START_RATE: f64 = 1000.0;
 
@@ -168,16 +165,6 @@ pub struct LoadArgs {
     pub servers: ServersArgs,
 }
 
-/// Parses a window length, which must be between 100 ms and 24 hours.
-pub fn parse_window_length(text: &str) -> Result<Duration, String> {
-    parse_duration_in_range(
-        text,
-        "the duration",
-        Duration::from_millis(100),
-        Duration::from_secs(86_400),
-    )
-}
-
 fn ttl(text: &str) -> Result<Duration, String> {
     parse_duration_in_range(text, "the TTL", Duration::from_millis(10), Duration::from_secs(3600))
 }
@@ -188,21 +175,6 @@ fn wait(text: &str) -> Result<Duration, String> {
 
 fn hold(text: &str) -> Result<Duration, String> {
     parse_duration_in_range(text, "the hold time", Duration::ZERO, Duration::from_secs(86_400))
-}
-
-fn parse_duration_in_range(
-    text: &str,
-    what: &str,
-    min: Duration,
-    max: Duration,
-) -> Result<Duration, String> {
-    let length = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let [from, to] = [min, max].map(humantime::format_duration);
-    if (min..=max).contains(&length) {
-        Ok(length)
-    } else {
-        Err(format!("{what} must be between {from} and {to}"))
-    }
 }
 
 fn rates(text: &str) -> Result<RatePlan, String> {

@@ -7,9 +7,9 @@ use tokio::task::JoinSet;
 
 use super::SuiteRunner;
 use super::goals::GoalId;
-use super::long::{ACQUIRE_CONCURRENCY, LONG_TTL, with_long_ttl};
+use super::long_ttl::{ACQUIRE_CONCURRENCY, LONG_TTL, with_long_ttl};
+use super::memory::SETTLE_TIME;
 use super::session_close::measure_close_slowdown;
-use super::standard::SETTLE_TIME;
 use crate::Error;
 use crate::servers::process_stats::proxy_resident_kib;
 use crate::servers::{BenchServers, ClusterSize};
@@ -28,7 +28,7 @@ const MIN_LEASES_FOR_GOAL: u64 = 50_000;
 /// First acquires and releases every lock, so that the proxy allocates its working memory. Then
 /// acquires and holds the locks, and attributes the memory growth to the leases. Finally doubles
 /// the number of leases and closes all sessions.
-pub async fn memory(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
+pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::default())?;
     servers.wait_until_ready().await?;
     let count = suite.args.session_leases;

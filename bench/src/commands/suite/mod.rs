@@ -1,21 +1,27 @@
 //! The `redlockd-bench suite` command, which measures redlockd against the project's performance
 //! goals.
 //!
-//! - [`standard`], [`overload`], [`threads`], [`feature_overhead`], [`distant`] and
+//! - [`compare`], [`hung`], [`rates`], [`threads`], [`feature_overhead`], [`distant`] and
 //!   [`redis_instructions`] make up the default suite, which takes about ten minutes.
-//! - [`long`], [`leases`] and [`sessions`] make up the `--long` suite.
-//! - [`goals`] defines the goals.
+//! - [`held`], [`leases`], [`sessions`], [`nodes`], [`proxies`] and a longer run of [`hung`] make
+//!   up the `--long` suite.
+//! - [`goals`] defines the goals. [`long_ttl`], [`memory`] and [`session_close`] are shared.
 
+mod compare;
 mod distant;
 mod feature_overhead;
 mod goals;
+mod held;
+mod hung;
 mod leases;
-mod long;
-mod overload;
+mod long_ttl;
+mod memory;
+mod nodes;
+mod proxies;
+mod rates;
 mod redis_instructions;
 mod session_close;
 mod sessions;
-mod standard;
 mod threads;
 
 use std::path::PathBuf;
@@ -24,8 +30,8 @@ use std::time::Duration;
 use clap::{Args, ValueEnum, value_parser};
 
 use crate::Error;
+use crate::commands::arguments::{MAX_THREADS, parse_window_length};
 use crate::commands::completion::{self, EarlyExit};
-use crate::commands::load::{MAX_THREADS, parse_window_length};
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::runner::{BenchRunner, RunSettings};
 use crate::servers::etcd::{EtcdArgs, EtcdServer};
@@ -223,19 +229,19 @@ impl SuiteRunner<'_> {
             redis_instructions::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Held) {
-            long::held(self).await?;
+            held::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Leases) {
-            leases::memory(self).await?;
+            leases::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Sessions) {
-            sessions::memory(self).await?;
+            sessions::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Nodes) {
-            long::nodes(self).await?;
+            nodes::measure(self).await?;
         }
         if parts.contains(&SuiteBenchmark::Proxies) {
-            long::proxies(self).await?;
+            proxies::measure(self).await?;
         }
         Ok(())
     }
@@ -244,22 +250,22 @@ impl SuiteRunner<'_> {
     async fn run_on_default_cluster(&mut self, parts: &[SuiteBenchmark]) -> Result<(), Error> {
         let servers = BenchServers::start(&self.args.servers, Default::default())?;
         servers.wait_until_ready().await?;
-        standard::measure_idle_memory(self, &servers).await;
+        memory::measure_idle(self, &servers).await;
         if parts.contains(&SuiteBenchmark::Compare) {
             self.bench.etcd = Some(EtcdServer::start(&self.args.etcd).await?);
         }
         self.bench.record_versions(&self.args.servers, &self.args.etcd, &servers).await?;
         if parts.contains(&SuiteBenchmark::Compare) {
-            standard::compare(self, &servers).await?;
+            compare::measure(self, &servers).await?;
         }
         if parts.contains(&SuiteBenchmark::Hung) {
-            standard::hung(self, &servers).await?;
+            hung::measure(self, &servers).await?;
         }
         if parts.contains(&SuiteBenchmark::Rates) {
-            standard::rates(self, &servers).await?;
+            rates::measure(self, &servers).await?;
         }
         if parts.contains(&SuiteBenchmark::LongHung) {
-            long::hung(self, &servers).await?;
+            hung::measure_long(self, &servers).await?;
         }
         Ok(())
     }

@@ -7,9 +7,9 @@ use futures::{StreamExt, TryStreamExt, stream};
 
 use super::SuiteRunner;
 use super::goals::GoalId;
-use super::long::{LONG_TTL, with_long_ttl};
+use super::long_ttl::{LONG_TTL, with_long_ttl};
+use super::memory::{SETTLE_TIME, megabytes};
 use super::session_close::measure_close_slowdown;
-use super::standard::{SETTLE_TIME, megabytes};
 use crate::Error;
 use crate::rpc_client::channel;
 use crate::servers::process_stats::proxy_resident_kib;
@@ -29,7 +29,7 @@ const CONNECT_CONCURRENCY: usize = 64;
 
 /// Opens the sessions, acquires one lock in each and measures the proxy's memory. Then measures
 /// another client's slowdown while the sessions close.
-pub async fn memory(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
+pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     let servers = BenchServers::start(&with_long_ttl(&suite.args.servers), ClusterSize::default())?;
     servers.wait_until_ready().await?;
     tokio::time::sleep(SETTLE_TIME).await;

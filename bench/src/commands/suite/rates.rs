@@ -1,14 +1,26 @@
-//! Measures a proxy's throughput during and after an overload.
+//! Measures latency at a fixed request rate, the saturation rate, and throughput during and after
+//! an overload.
 
 use std::time::Duration;
 
 use super::SuiteRunner;
 use super::goals::GoalId;
-use super::standard::open_loop_settings;
 use crate::Error;
-use crate::driver::runner::RatePlan;
+use crate::driver::arrivals::ArrivalProcess;
+use crate::driver::runner::{OpenLoopSettings, RatePlan};
 use crate::servers::BenchServers;
+use crate::stats::saturation::SaturationCriteria;
 use crate::targets::BenchTarget;
+
+/// The request rate in cycles per second at which the latency goal is measured.
+const REQUIRED_RATE: f64 = 5000.0;
+
+/// The rate in cycles per second at which the saturation search starts. Any practical machine
+/// sustains it.
+const SEARCH_START_RATE: f64 = 2000.0;
+
+/// The maximum number of cycles in flight in open-loop tests.
+const MAX_IN_FLIGHT: usize = 1024;
 
 /// The ratio of the overload rate to the highest sustained rate.
 const OVERLOAD_FACTOR: f64 = 2.0;
@@ -16,11 +28,52 @@ const OVERLOAD_FACTOR: f64 = 2.0;
 /// The time between the end of the overload and the next measurement.
 const RECOVERY_PAUSE: Duration = Duration::from_secs(5);
 
+/// Returns the suite's open-loop settings: Poisson arrivals and a p99 latency limit of 100 ms.
+fn open_loop_settings(rates: RatePlan) -> OpenLoopSettings {
+    OpenLoopSettings {
+        rates,
+        rhythm: ArrivalProcess::Poisson,
+        clients: MAX_IN_FLIGHT,
+        rule: SaturationCriteria { p99: Duration::from_millis(100) },
+    }
+}
+
+/// Measures latency at the required rate, searches for the saturation rate, and tests an overload
+/// at twice that rate.
+pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result<(), Error> {
+    // Use a longer window to collect enough samples for the 99.9th percentile.
+    let window = suite.bench.settings.window;
+    suite.bench.settings.window = 4 * window;
+    suite
+        .bench
+        .open_loop(
+            BenchTarget::Unary,
+            servers,
+            &open_loop_settings(RatePlan::Steps(vec![REQUIRED_RATE])),
+        )
+        .await?;
+    suite.bench.settings.window = window;
+    let step = suite.bench.results.open_loop.last().and_then(|open| open.steps.first());
+    suite.goals.set_single(GoalId::Rate5000, step.map(|step| step.acquire.p99_ms));
+    let targets = [
+        (BenchTarget::Unary, (GoalId::OverUnary, GoalId::AfterUnary)),
+        (BenchTarget::Stream, (GoalId::OverStream, GoalId::AfterStream)),
+    ];
+    for (target, keys) in targets {
+        suite
+            .bench
+            .open_loop(target, servers, &open_loop_settings(RatePlan::Search(SEARCH_START_RATE)))
+            .await?;
+        overload(suite, servers, target, keys).await?;
+    }
+    Ok(())
+}
+
 /// Measures throughput at the saturation rate, at twice that rate, and at the saturation rate
 /// again. Records the second and third result relative to the first under `keys`.
 ///
 /// Does nothing unless the preceding open-loop test found a saturation rate.
-pub async fn overload(
+async fn overload(
     suite: &mut SuiteRunner<'_>,
     servers: &BenchServers,
     target: BenchTarget,

@@ -1,0 +1,80 @@
+//! Compares the throughput and CPU time of redlockd, rslock and etcd.
+
+use super::goals::GoalId;
+use super::{CLIENTS, SuiteRunner};
+use crate::Error;
+use crate::driver::aggregate::{cpu_us_per_pair, ratio};
+use crate::driver::runner::TargetRun;
+use crate::driver::window::WindowResult;
+use crate::servers::BenchServers;
+use crate::servers::process_stats::ServerProcess;
+use crate::targets::BenchTarget;
+
+const TARGETS: [BenchTarget; 7] = [
+    BenchTarget::Unary,
+    BenchTarget::Tonic,
+    BenchTarget::Stream,
+    BenchTarget::Direct,
+    BenchTarget::Bare,
+    BenchTarget::Rslock,
+    BenchTarget::Etcd,
+];
+
+/// Compares the targets at each configured client count and records the related goals.
+pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result<(), Error> {
+    for clients in suite.args.clients.clone() {
+        let clients = usize::from(clients);
+        let mut sides = Vec::new();
+        for target in TARGETS {
+            sides.push(suite.bench.prepare_target(target, servers, clients).await?);
+        }
+        let sides = suite.bench.run_interleaved(sides, clients).await?;
+        record_goals(suite, &sides, clients, &suite.bench.processes(servers));
+        suite.bench.add_rows(sides, clients, &format!("comparison with {clients} clients"));
+        suite.bench.check_no_leftover_keys(servers).await?;
+    }
+    Ok(())
+}
+
+fn record_goals(
+    suite: &mut SuiteRunner<'_>,
+    sides: &[TargetRun<'_>],
+    clients: usize,
+    processes: &[ServerProcess],
+) {
+    let windows = |target| {
+        sides.iter().find(|side| side.target == target).map_or(&[][..], |side| &side.windows)
+    };
+    let rate = |one, other| {
+        ratio(windows(one), windows(other), |window: &WindowResult| Some(window.cycles_per_s()))
+    };
+    let goals = &mut suite.goals;
+    match clients {
+        64 => {
+            goals.set(GoalId::StreamBare64, rate(BenchTarget::Stream, BenchTarget::Bare));
+            goals.set(GoalId::UnaryRslock64, rate(BenchTarget::Unary, BenchTarget::Rslock));
+            goals.set(GoalId::StreamTonic64, rate(BenchTarget::Stream, BenchTarget::Tonic));
+            goals.set(GoalId::DirectBare64, rate(BenchTarget::Direct, BenchTarget::Bare));
+            goals.set(GoalId::UnaryEtcd64, rate(BenchTarget::Unary, BenchTarget::Etcd));
+            goals.set(GoalId::StreamEtcd64, rate(BenchTarget::Stream, BenchTarget::Etcd));
+            let cpu = |target| {
+                let of_window =
+                    move |window: &WindowResult| cpu_us_per_pair(window, target, processes);
+                windows(target)
+                    .iter()
+                    .map(of_window)
+                    .collect::<Option<Vec<f64>>>()
+                    .unwrap_or_default()
+            };
+            goals.set(
+                GoalId::StreamTonicCpu64,
+                ratio(&cpu(BenchTarget::Stream), &cpu(BenchTarget::Tonic), |cpu| Some(*cpu)),
+            );
+        }
+        256 => {
+            goals.set(GoalId::StreamBare256, rate(BenchTarget::Stream, BenchTarget::Bare));
+            goals.set(GoalId::UnaryRslock256, rate(BenchTarget::Unary, BenchTarget::Rslock));
+        }
+        _ => {}
+    }
+}
