@@ -1,4 +1,5 @@
 //! Formats benchmark results as [`text`] for a terminal, or as an [`html`] page.
 
 pub mod html;
+pub mod labels;
 pub mod text;

@@ -1,32 +1,30 @@
 //! Runs the measurements that the `load` and `suite` commands share: target comparisons, open-loop
 //! rate tests and fault injection. Collects their results.
 
+mod connect;
+mod fault;
+mod open_loop;
+
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::Error;
-use crate::driver::aggregate::{RowBuilder, cpu_us_per_pair, step};
-use crate::driver::arrivals::{ArrivalProcess, RateRamp};
+use crate::driver::aggregate::RowBuilder;
 use crate::driver::lock_names::NameDistribution;
 use crate::driver::progress::ProgressReporter;
 use crate::driver::window::{WindowResult, WindowRunner, WindowSpec};
-use crate::driver::workers::{ClientWorkload, LoadDriver, WorkerPool};
-use crate::report::text::setup;
+use crate::driver::workers::LoadDriver;
+use crate::report::labels::setup;
 use crate::results::{
-    self, BenchResults, ClosedLoopResult, FaultResult, OpenLoopResult, RateStepResult,
-    SaturationPoint, ServerSetup, SoftwareVersion, Timeline,
+    self, BenchResults, ClosedLoopResult, ServerSetup, SoftwareVersion, Timeline,
 };
-use crate::rpc_client::{H2Client, JsonClient, TonicClient};
 use crate::servers::etcd::{self, EtcdArgs, EtcdServer};
-use crate::servers::fault::FaultPlan;
-use crate::servers::machine;
 use crate::servers::process_stats::{ServerKind, ServerProcess, proxy_resident_kib};
 use crate::servers::proxy::version;
 use crate::servers::redis_admin::mask_passwords;
-use crate::servers::{BenchServers, ServersArgs};
-use crate::stats::saturation::{SaturationCriteria, SaturationSearch};
-use crate::targets;
+use crate::servers::{BenchServers, ServersArgs, machine};
+use crate::targets::BenchTarget;
 use crate::targets::client::LockOptions;
-use crate::targets::{BenchTarget, bare, direct, rslock, stream, unary};
+pub use open_loop::{OpenLoopSettings, RatePlan};
 
 /// The client behavior and measurement durations of a benchmark run.
 #[derive(Clone, Debug)]
@@ -42,25 +40,6 @@ pub struct RunSettings {
     pub ramp: Duration,
     /// The interval between timeline samples.
     pub interval: Duration,
-}
-
-/// The request rates of an open-loop test, in cycles per second.
-#[derive(Clone, Debug, PartialEq)]
-pub enum RatePlan {
-    /// A fixed list of rates, each measured for one window.
-    Steps(Vec<f64>),
-    /// A search for the saturation rate, starting at the given rate.
-    Search(f64),
-}
-
-/// The settings of an open-loop test, which starts requests at scheduled times.
-#[derive(Clone, Debug)]
-pub struct OpenLoopSettings {
-    pub rates: RatePlan,
-    pub rhythm: ArrivalProcess,
-    /// The maximum number of cycles in flight.
-    pub clients: usize,
-    pub rule: SaturationCriteria,
 }
 
 /// A benchmark run in progress, with the results collected so far.
@@ -160,73 +139,6 @@ impl BenchRunner {
             pid: etcd.pid(),
         });
         servers.processes().into_iter().chain(etcd).collect()
-    }
-
-    /// Connects `clients` clients for `target`, distributed over all proxies.
-    pub async fn prepare_target<'a>(
-        &mut self,
-        target: BenchTarget,
-        servers: &'a BenchServers,
-        clients: usize,
-    ) -> Result<TargetRun<'a>, Error> {
-        self.prepare_target_at(target, servers, &servers.proxies(), clients).await
-    }
-
-    /// Connects `clients` clients for `target`, distributed over the given proxies.
-    pub async fn prepare_target_at<'a>(
-        &mut self,
-        target: BenchTarget,
-        servers: &'a BenchServers,
-        proxies: &[String],
-        clients: usize,
-    ) -> Result<TargetRun<'a>, Error> {
-        self.pools_created += 1;
-        let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
-        let workload =
-            ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
-        let terms = self.settings.terms;
-        let work: Box<dyn LoadDriver> = match target {
-            BenchTarget::Unary => Box::new(WorkerPool::new(
-                unary::clients::<H2Client>(proxies, clients, terms).await?,
-                &workload,
-            )),
-            BenchTarget::Json => Box::new(WorkerPool::new(
-                unary::clients::<JsonClient>(proxies, clients, terms).await?,
-                &workload,
-            )),
-            BenchTarget::Tonic => Box::new(WorkerPool::new(
-                unary::clients::<TonicClient>(proxies, clients, terms).await?,
-                &workload,
-            )),
-            BenchTarget::Stream => Box::new(WorkerPool::new(
-                stream::clients(proxies, clients, terms).await?,
-                &workload,
-            )),
-            BenchTarget::Direct => Box::new(WorkerPool::new(
-                direct::clients(&servers.serve_arguments(), clients, terms).await?,
-                &workload,
-            )),
-            BenchTarget::Bare => {
-                Box::new(WorkerPool::new(bare::clients(servers, clients, terms).await?, &workload))
-            }
-            BenchTarget::Rslock => Box::new(WorkerPool::new(
-                rslock::clients(&servers.urls(), clients, terms)?,
-                &workload,
-            )),
-            BenchTarget::Etcd => {
-                let etcd = self
-                    .etcd
-                    .as_ref()
-                    .ok_or("cannot run the etcd target: no etcd server was started")?;
-                Box::new(WorkerPool::new(targets::etcd::clients(etcd, clients).await?, &workload))
-            }
-        };
-        let setup = ServerSetup {
-            nodes: if target == BenchTarget::Etcd { 0 } else { servers.urls().len() as u32 },
-            proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
-            ..ServerSetup::default()
-        };
-        Ok(TargetRun { target, servers, setup, work, windows: vec![] })
     }
 
     /// Returns the prefix of all lock names in this run.
@@ -385,149 +297,6 @@ impl BenchRunner {
         self.check_no_leftover_keys(servers).await
     }
 
-    /// Measures one target at each rate of an open-loop test and records the results.
-    pub async fn open_loop(
-        &mut self,
-        target: BenchTarget,
-        servers: &BenchServers,
-        open: &OpenLoopSettings,
-    ) -> Result<(), Error> {
-        let mut side = self.prepare_target(target, servers, open.clients).await?;
-        let (arrivals, setup, clients) =
-            (open.rhythm.name().to_owned(), side.setup.clone(), open.clients as u32);
-        let mut result = OpenLoopResult {
-            target: target.name().to_owned(),
-            setup,
-            arrivals,
-            clients,
-            ..OpenLoopResult::default()
-        };
-        let mut samples = Vec::new();
-        let mut search = match &open.rates {
-            RatePlan::Search(first) => Some(SaturationSearch::new(*first)),
-            RatePlan::Steps(_) => None,
-        };
-        self.warm_up_to(&mut side, open).await?;
-        loop {
-            let rate = match (&search, &open.rates) {
-                (Some(search), _) => search.next(),
-                (None, RatePlan::Steps(rates)) => rates.get(result.steps.len()).copied(),
-                (None, RatePlan::Search(_)) => None,
-            };
-            let Some(rate) = rate else { break };
-            let (step, more) = self.measure_rate(&mut side, open, rate).await?;
-            samples.extend(more);
-            if let Some(search) = &mut search {
-                search.record_result(rate, step.saturated.is_none());
-            }
-            result.steps.push(step);
-            result.steps.sort_by(|one, other| one.offered_per_s.total_cmp(&other.offered_per_s));
-            let (open_loop, checks) = (vec![result.clone()], side.work.monitor().checks());
-            self.partial_results = BenchResults { open_loop, checks, ..BenchResults::default() };
-        }
-        result.knee = search.and_then(|search| saturation_point(&search, &result.steps, open.rule));
-        self.results.open_loop.push(result);
-        self.add_timeline("open-loop load", target, open.clients, samples, vec![]);
-        self.finish_target(side);
-        self.check_no_leftover_keys(servers).await
-    }
-
-    /// Warms up an open-loop test by raising the rate from zero to the first measured rate.
-    async fn warm_up_to(
-        &self,
-        side: &mut TargetRun<'_>,
-        open: &OpenLoopSettings,
-    ) -> Result<(), Error> {
-        let length = self.settings.warm_up.max(self.settings.ramp);
-        if length.is_zero() {
-            return Ok(());
-        }
-        let to = match &open.rates {
-            RatePlan::Steps(rates) => rates.first().copied().unwrap_or_default(),
-            RatePlan::Search(first) => *first,
-        };
-        self.progress.step(format!("{}, warming up to {to:.0} cycles/s", side.target.name()));
-        let order = WindowSpec {
-            rate: Some((RateRamp { from: 0.0, to }, open.rhythm)),
-            ..self.window_spec(length)
-        };
-        self.window(side, &order).await.map(drop)
-    }
-
-    async fn measure_rate(
-        &self,
-        side: &mut TargetRun<'_>,
-        open: &OpenLoopSettings,
-        rate: f64,
-    ) -> Result<(RateStepResult, Vec<results::TimelineSample>), Error> {
-        self.progress.step(format!("{} at {rate:.0} cycles/s", side.target.name()));
-        let order = WindowSpec {
-            rate: Some((RateRamp::constant(rate), open.rhythm)),
-            ..self.window_spec(self.settings.window)
-        };
-        let window = self.window(side, &order).await?;
-        let cpu = cpu_us_per_pair(&window, side.target, &self.processes(side.servers));
-        let mut step = step(rate, self.settings.window.as_secs_f64(), &window, cpu);
-        let errors = window.stats.errors.count();
-        step.saturated = open
-            .rule
-            .saturation_reason(&step, window.stats.completed_cycles() + errors + window.backlog);
-        let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
-        let (target, p99) = (side.target.name(), step.acquire.p99_ms);
-        self.log(&format!(
-            "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; {verdict}",
-            step.achieved_per_s
-        ));
-        Ok((step, window.samples))
-    }
-
-    /// Injects a node fault while `target` is under load, and records the results before, during
-    /// and after the fault.
-    pub async fn fault(
-        &mut self,
-        target: BenchTarget,
-        servers: &BenchServers,
-        clients: usize,
-        plan: &FaultPlan,
-        rate: Option<(f64, ArrivalProcess)>,
-    ) -> Result<(), Error> {
-        let mut side = self.prepare_target(target, servers, clients).await?;
-        let what = plan.describe(servers.urls().len());
-        self.warm_up(&mut side, target.name()).await?;
-        self.progress.step(format!("{} with {clients} clients, {what}", target.name()));
-        let open = rate.map(|(rate, rhythm)| (RateRamp::constant(rate), rhythm));
-        let order =
-            WindowSpec { rate: open, fault: Some(*plan), ..self.window_spec(plan.length()) };
-        let window = self.window(&mut side, &order).await?;
-        let mut fault = FaultResult {
-            kind: plan.kind,
-            nodes: plan.nodes as u32,
-            what: what.clone(),
-            target: target.name().to_owned(),
-            clients: clients as u32,
-            setup: side.setup.clone(),
-            offered_per_s: rate.map(|(rate, _)| rate),
-            ..FaultResult::default()
-        };
-        if !fault.fill_from_window(&window) {
-            return Err(format!(
-                "cannot measure the fault ({what}): the load ended before the fault began"
-            )
-            .into());
-        }
-        self.log(&format!(
-            "{}: {what}: throughput {:.2}x and acquire p99 {:.2}x the healthy baseline",
-            fault.target, fault.throughput_ratio, fault.p99_ratio
-        ));
-        self.results.faults.push(fault);
-        self.add_timeline(&what, target, clients, window.samples, window.marks);
-        self.finish_target(side);
-        if plan.is_temporary() {
-            servers.wait_until_ready().await?;
-        }
-        self.check_no_leftover_keys(servers).await
-    }
-
     /// Checks that none of this run's lock keys remain on the nodes, and records any that do as
     /// safety violations. All locks must have been released.
     pub async fn check_no_leftover_keys(&mut self, servers: &BenchServers) -> Result<(), Error> {
@@ -564,22 +333,4 @@ impl TargetRun<'_> {
     fn label(&self) -> String {
         format!("{}{}", self.target.name(), setup(&self.setup))
     }
-}
-
-fn saturation_point(
-    search: &SaturationSearch,
-    steps: &[RateStepResult],
-    rule: SaturationCriteria,
-) -> Option<SaturationPoint> {
-    let (carried, not_carried_per_s) = search.bounds();
-    let pairs_per_s = carried?;
-    // Use the last measurement of this rate, because an earlier one may have failed and been
-    // retried.
-    let step = steps.iter().rev().find(|step| step.offered_per_s == pairs_per_s)?;
-    Some(SaturationPoint {
-        pairs_per_s,
-        not_carried_per_s,
-        p99_ms: step.acquire.p99_ms,
-        rule: rule.describe(),
-    })
 }

@@ -1,6 +1,6 @@
 //! The report section that lists failed operations by measurement and error category.
 
-use crate::report::text::failures;
+use crate::report::labels::failures;
 use crate::results::ErrorCount;
 
 use super::super::HtmlReport;

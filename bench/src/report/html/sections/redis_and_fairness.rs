@@ -1,7 +1,7 @@
 //! The report section that shows the Redis work per acquire/release cycle and the fairness between
 //! clients.
 
-use crate::report::text::setup;
+use crate::report::labels::setup;
 use crate::results::ClosedLoopResult;
 
 use super::super::HtmlReport;

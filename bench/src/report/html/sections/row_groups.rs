@@ -1,6 +1,6 @@
 //! Groups result rows by server setup, client count and target for the report's sections.
 
-pub(super) use crate::report::text::clients;
+pub(super) use crate::report::labels::clients;
 use crate::results::{ClosedLoopResult, ServerSetup};
 
 use super::super::HtmlReport;

@@ -1,0 +1,536 @@
+//! The arguments of `redlockd-bench load`, with their defaults and validation.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgGroup, Args, value_parser};
+
+use crate::Error;
+use crate::commands::arguments::{MAX_THREADS, parse_duration_in_range, parse_window_length};
+use crate::commands::completion;
+use crate::driver::arrivals::ArrivalProcess;
+use crate::driver::lock_names::NameDistribution;
+use crate::driver::runner::{RatePlan, RunSettings};
+use crate::results::FaultKind;
+use crate::servers::etcd::EtcdArgs;
+use crate::servers::external::ExternalServerArgs;
+use crate::servers::fault::{FaultPlan, FaultTiming};
+use crate::servers::{BenchServers, ClusterSize, DEFAULT_NODE_COUNT, ServersArgs};
+use crate::stats::saturation::ESTIMATED_SEARCH_WINDOWS;
+use crate::targets::client::LockOptions;
+use crate::targets::{BenchTarget, direct};
+
+/// The rate in cycles per second at which `--rate find` starts its search.
+const DEFAULT_SEARCH_START_RATE: f64 = 1000.0;
+
+/// The ratio of the window length to the default warm-up time.
+const WARM_UP_DIVISOR: u32 = 4;
+
+/// Run a configurable load test against redlockd, rslock or etcd, and check every response
+///
+/// Each client repeatedly acquires and releases a lock; this is one cycle. The targets run in
+/// alternating measurement windows (A B C A B C), so that machine noise affects them equally.
+/// Ratios are calculated from adjacent windows. With --rate or a fault, the targets run one after
+/// another instead.
+///
+/// With --rate, cycles start at scheduled times and latency is measured from the scheduled start.
+/// Latency therefore includes queueing behind slow requests, and up to 1 ms of timer granularity.
+/// With --stop-node, --kill-node or --slow-node, one long window reports results before, during and
+/// after the fault.
+///
+/// The command starts temporary servers on loopback unless you specify your own with --server or
+/// --nodes.
+///
+/// The exit code is 1 after a safety violation: overlapping leases, a fencing token that does not
+/// increase, an invalid response or a leftover lock key. It is also 1 if a target completes no
+/// cycle or, with --strict, if a request fails while all nodes are healthy. Performance does not
+/// affect the exit code.
+///
+/// CPU time per cycle is the user and system time of all processes in a window, divided by the
+/// number of cycles. The `client` share is this process, including the target's client code: the
+/// library for rslock, the coordinator for direct, the tonic client for tonic and stream, and a
+/// minimal HTTP/2 client for unary, json and etcd.
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("fault").args(["stop_node", "kill_node", "slow_node"])))]
+pub struct LoadArgs {
+    /// Measure these lock implementations [default: all except json and bare; etcd is omitted with
+    /// a fault, with external servers, or with contended names and no --wait; targets that external
+    /// servers cannot support are omitted]
+    #[arg(short, long, value_delimiter = ',', value_name = "TARGETS")]
+    pub targets: Vec<BenchTarget>,
+    /// Number of concurrent clients; each value in the list is measured separately. With --rate,
+    /// the maximum number of cycles in flight; further cycles wait for a free client [default: 64;
+    /// with --rate: 1024]
+    #[arg(short, long, value_delimiter = ',', value_name = "COUNTS", value_parser = value_parser!(u16).range(1..=8192))]
+    pub clients: Vec<u16>,
+    /// Start this many acquire/release cycles per second, whether or not earlier ones have
+    /// finished. Each rate in a list runs for one window. `find` or `find:FIRST` searches for the
+    /// highest rate that the target sustains [default: each client starts a new cycle when its
+    /// previous one ends]
+    #[arg(short, long, value_name = "RATES", value_parser = rates)]
+    pub rate: Option<RatePlan>,
+    /// Distribution of the intervals between requests with --rate
+    #[arg(long, value_enum, default_value = "poisson", requires = "rate")]
+    pub arrivals: ArrivalProcess,
+    /// Count a request rate as sustained only if the p99 acquire latency, measured from the
+    /// scheduled start, is at most this duration
+    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = humantime::parse_duration)]
+    pub p99: Duration,
+    /// Choose lock names with this distribution: `distinct` (one lock per client), `one` (all
+    /// clients use the same lock), `uniform:COUNT`, `zipf:COUNT` or `zipf:COUNT:EXPONENT`
+    #[arg(long, default_value = "distinct")]
+    pub names: NameDistribution,
+    /// Hold each lock for this duration before releasing it
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = hold)]
+    pub hold: Duration,
+    /// Time to live of each lock
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = ttl)]
+    pub ttl: Duration,
+    /// Wait up to this duration for a lock that another client holds; 0s makes a single attempt
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = wait)]
+    pub wait: Duration,
+    /// Duration of each measurement window [default: 3s; with --rate: 5s; with --quick: 1s]
+    #[arg(short, long, value_name = "DURATION", value_parser = parse_window_length, conflicts_with = "fault")]
+    pub window: Option<Duration>,
+    /// Number of measurement windows per target
+    #[arg(long, value_parser = value_parser!(u16).range(1..=1000), default_value_t = 3, conflicts_with = "fault")]
+    pub rounds: u16,
+    /// Run unmeasured load for this duration before the first window [default: a quarter of
+    /// --window]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub warm_up: Option<Duration>,
+    /// Start the clients gradually over this duration during the warm-up, extending the warm-up if
+    /// necessary. With --rate, the rate always rises from zero during the warm-up
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    pub ramp: Duration,
+    /// Interval between the samples in the results' timelines
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_window_length)]
+    pub interval: Duration,
+    /// Pause a Redis node with SIGSTOP at time AT and resume it after LENGTH, for example 15s+60s
+    #[arg(
+        long,
+        value_name = "AT+LENGTH",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
+    pub stop_node: Option<FaultTiming>,
+    /// Kill a Redis node at time AT and continue the load for LENGTH
+    #[arg(
+        long,
+        value_name = "AT+LENGTH",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
+    pub kill_node: Option<FaultTiming>,
+    /// Slow down a Redis node from time AT for LENGTH, by pausing it for --slow-by after every 2 ms
+    /// of running
+    #[arg(
+        long,
+        value_name = "AT+LENGTH",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
+    pub slow_node: Option<FaultTiming>,
+    /// Length of each pause with --slow-node, which is the maximum added response delay
+    #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = humantime::parse_duration, requires = "slow_node",
+          help_heading = "Fault injection (temporary servers only)")]
+    pub slow_by: Duration,
+    /// Number of Redis nodes to inject the fault into
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u8).range(1..=9), requires = "fault",
+          help_heading = "Fault injection (temporary servers only)")]
+    pub fault_nodes: u8,
+    /// Number of temporary Redis lock nodes to start
+    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_NODE_COUNT, value_parser = value_parser!(u8).range(1..=9),
+          conflicts_with_all = ["server", "nodes"], help_heading = "Temporary servers")]
+    pub start_nodes: u8,
+    /// Number of temporary proxies to start; the clients are distributed evenly among them
+    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u8).range(1..=9),
+          conflicts_with_all = ["server", "nodes"], help_heading = "Temporary servers")]
+    pub start_proxies: u8,
+    /// Number of load generator threads that run the clients. 1 uses a single-threaded runtime,
+    /// which is usually fastest if the servers need the other cores
+    #[arg(long, value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)), default_value_t = 1)]
+    pub threads: u8,
+    /// Use 1-second measurement windows for faster but less accurate results
+    #[arg(long)]
+    pub quick: bool,
+    /// Also exit with code 1 if a request fails while all nodes are healthy
+    #[arg(long)]
+    pub strict: bool,
+    /// Also write the results to this file as JSON
+    #[arg(long, value_name = "FILE")]
+    pub json: Option<PathBuf>,
+    #[command(flatten)]
+    pub named: ExternalServerArgs,
+    #[command(flatten)]
+    pub etcd: EtcdArgs,
+    #[command(flatten)]
+    pub servers: ServersArgs,
+}
+
+fn ttl(text: &str) -> Result<Duration, String> {
+    parse_duration_in_range(text, "the TTL", Duration::from_millis(10), Duration::from_secs(3600))
+}
+
+fn wait(text: &str) -> Result<Duration, String> {
+    parse_duration_in_range(text, "the wait timeout", Duration::ZERO, Duration::from_secs(3600))
+}
+
+fn hold(text: &str) -> Result<Duration, String> {
+    parse_duration_in_range(text, "the hold time", Duration::ZERO, Duration::from_secs(86_400))
+}
+
+fn rates(text: &str) -> Result<RatePlan, String> {
+    let rate = |text: &str| {
+        let rate = text.parse().ok().filter(|rate| (1.0..=10_000_000.0).contains(rate));
+        rate.ok_or_else(|| format!("invalid rate {text:?}: expected 1 to 10000000 cycles per second, `find` or `find:FIRST`"))
+    };
+    match text.strip_prefix("find") {
+        Some("") => Ok(RatePlan::Search(DEFAULT_SEARCH_START_RATE)),
+        Some(first) => Ok(RatePlan::Search(rate(first.strip_prefix(':').unwrap_or(first))?)),
+        None => Ok(RatePlan::Steps(text.split(',').map(rate).collect::<Result<_, _>>()?)),
+    }
+}
+
+impl LoadArgs {
+    fn window(&self) -> Duration {
+        let default = Duration::from_secs(if self.quick { 1 } else { 3 });
+        let open = Duration::from_secs(5);
+        self.window.unwrap_or(if self.rate.is_some() && !self.quick { open } else { default })
+    }
+
+    pub(super) fn clients(&self) -> Vec<usize> {
+        match (self.clients.is_empty(), &self.rate) {
+            (false, _) => self.clients.iter().copied().map(usize::from).collect(),
+            (true, None) => vec![64],
+            (true, Some(_)) => vec![1024],
+        }
+    }
+
+    pub(super) fn settings(&self) -> RunSettings {
+        let window = self.window();
+        RunSettings {
+            names: self.names,
+            terms: LockOptions { ttl: self.ttl, wait: self.wait },
+            hold: self.hold,
+            window,
+            rounds: self.rounds.into(),
+            warm_up: self.warm_up.unwrap_or(window / WARM_UP_DIVISOR),
+            ramp: self.ramp,
+            interval: self.interval,
+        }
+    }
+
+    pub(super) fn targets(&self) -> Vec<BenchTarget> {
+        if !self.targets.is_empty() {
+            return self.targets.clone();
+        }
+        let mut targets = vec![BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream];
+        if self.token_counter_is_known() {
+            targets.push(BenchTarget::Direct);
+        }
+        if !self.named.any() || !self.named.nodes.is_empty() {
+            targets.push(BenchTarget::Rslock);
+        }
+        if !self.named.any() && !self.needs_try_lock() && self.fault().is_none() {
+            targets.push(BenchTarget::Etcd);
+        }
+        targets
+    }
+
+    /// Returns whether the token counter configuration is known, so that the `direct` target can
+    /// use the same counter as the proxies.
+    fn token_counter_is_known(&self) -> bool {
+        let named = !self.named.nodes.is_empty()
+            && (self.named.fencing_url.is_some() || self.servers.quorum_counter);
+        !self.named.any() || named
+    }
+
+    /// Returns whether the workload needs a non-blocking attempt on a contended lock, which etcd's
+    /// lock API does not support.
+    fn needs_try_lock(&self) -> bool {
+        self.names.is_contended() && self.wait.is_zero()
+    }
+
+    pub(super) fn fault(&self) -> Option<FaultPlan> {
+        let kinds = [
+            (FaultKind::Stop, self.stop_node),
+            (FaultKind::Kill, self.kill_node),
+            (FaultKind::Slow, self.slow_node),
+        ];
+        let (kind, when) = kinds.into_iter().find_map(|(kind, when)| Some((kind, when?)))?;
+        Some(FaultPlan { kind, nodes: self.fault_nodes.into(), when, delay: self.slow_by })
+    }
+
+    /// Estimates the duration of the run, excluding server startup.
+    fn estimated_duration(&self) -> Duration {
+        let settings = self.settings();
+        let (targets, clients) = (self.targets().len() as u32, self.clients().len() as u32);
+        // Each window also waits for the cycles that started just before its end.
+        let wait = if self.names.is_contended() { self.wait } else { Duration::ZERO };
+        let with_overrun =
+            |length: Duration| if length.is_zero() { length } else { length + wait + self.hold };
+        let (window, warm_up) =
+            (with_overrun(settings.window), with_overrun(settings.warm_up.max(settings.ramp)));
+        let per_target = match (self.fault(), &self.rate) {
+            (Some(fault), _) => (with_overrun(fault.length()) + warm_up) * clients,
+            (None, Some(RatePlan::Steps(rates))) => window * rates.len() as u32 + warm_up,
+            (None, Some(RatePlan::Search(_))) => window * ESTIMATED_SEARCH_WINDOWS + warm_up,
+            (None, None) => (window * settings.rounds + warm_up) * clients,
+        };
+        per_target * targets
+    }
+
+    /// Rejects invalid flag combinations before any server is started.
+    pub fn check(&self) -> Result<(), Error> {
+        self.targets().into_iter().try_for_each(|target| self.check_target(target))?;
+        if let Some(plan) = self.fault() {
+            self.check_fault(&plan)?;
+        } else if self.rate.is_some() && self.clients().len() > 1 {
+            return Err("--rate accepts only one --clients value, which sets the maximum number of cycles in flight".into());
+        }
+        if !self.named.any() {
+            return Ok(());
+        }
+        self.named.check(self.servers.quorum_counter)?;
+        let length = self.estimated_duration();
+        if length <= self.named.at_most {
+            return Ok(());
+        }
+        Err(format!(
+            "this run would take about {length:.0?}, which exceeds the time limit for external servers; shorten \
+             it or pass --at-most {:.0?}",
+            length + Duration::from_secs(10)
+        )
+        .into())
+    }
+
+    fn check_target(&self, target: BenchTarget) -> Result<(), Error> {
+        let reason = match target {
+            _ if target.connects_to_nodes() && self.named.any() && self.named.nodes.is_empty() => {
+                return Err(format!(
+                    "target {} connects directly to the Redis nodes; specify them with --nodes",
+                    target.name()
+                )
+                .into());
+            }
+            BenchTarget::Direct if !self.token_counter_is_known() => {
+                "target direct needs the fencing token counter for --nodes; specify its Redis server with \
+                 --fencing-url, or pass --quorum-counter if the lock nodes issue the tokens"
+            }
+            BenchTarget::Direct => return direct::check_environment(),
+            BenchTarget::Etcd if self.needs_try_lock() => {
+                "etcd's lock API cannot try a contended lock without waiting; set --wait, or remove etcd from --targets"
+            }
+            BenchTarget::Etcd if self.fault().is_some() => {
+                "fault injection applies only to Redis nodes, which etcd does not use; remove etcd from --targets"
+            }
+            _ => return Ok(()),
+        };
+        Err(reason.into())
+    }
+
+    fn check_fault(&self, plan: &FaultPlan) -> Result<(), Error> {
+        if self.named.any() {
+            return Err(
+                "cannot inject faults into external servers; remove --server and --nodes".into()
+            );
+        }
+        if plan.nodes > self.start_nodes.into() {
+            let (nodes, failing) = (self.start_nodes, plan.nodes);
+            return Err(format!(
+                "--fault-nodes {failing} exceeds the number of nodes ({nodes}); lower it or raise --start-nodes"
+            )
+            .into());
+        }
+        match &self.rate {
+            None => Ok(()),
+            Some(RatePlan::Steps(rates)) if rates.len() == 1 => Ok(()),
+            Some(_) => Err(
+                "a fault test has a single measurement window; pass exactly one number to --rate"
+                    .into(),
+            ),
+        }
+    }
+
+    /// Checks the output file, then starts temporary servers or prepares the external ones. Must be
+    /// called from the main thread.
+    pub fn start(&self) -> Result<BenchServers, Error> {
+        completion::check_output_file(self.json.as_deref())?;
+        if self.named.any() {
+            BenchServers::external(&self.servers, &self.named)
+        } else {
+            self.start_servers()
+        }
+    }
+
+    /// Starts a new set of temporary servers. Must be called from the main thread.
+    pub(super) fn start_servers(&self) -> Result<BenchServers, Error> {
+        BenchServers::start(
+            &self.servers,
+            ClusterSize { nodes: self.start_nodes, proxies: self.start_proxies.into() },
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    #[derive(Parser)]
+    struct Cli {
+        #[command(flatten)]
+        args: LoadArgs,
+    }
+
+    fn parse(args: &[&str]) -> Result<LoadArgs, clap::Error> {
+        Cli::try_parse_from([&["load"], args].concat()).map(|cli| cli.args)
+    }
+
+    #[test]
+    fn explicit_flags_override_defaults() {
+        let default = parse(&[]).unwrap();
+        assert_eq!(
+            (default.window(), default.clients(), default.targets().len()),
+            (Duration::from_secs(3), vec![64], 6)
+        );
+        assert_eq!(
+            default.estimated_duration(),
+            Duration::from_secs(54) + 6 * Duration::from_millis(750)
+        );
+        let quick = parse(&["--quick", "--clients", "8,9", "--targets", "unary"]).unwrap();
+        assert_eq!((quick.window(), quick.clients()), (Duration::from_secs(1), vec![8, 9]));
+        assert_eq!(quick.estimated_duration(), Duration::from_millis(6500));
+        let open = parse(&["--rate", "100,200", "--targets", "unary", "--warm-up", "1s"]).unwrap();
+        assert_eq!(
+            (open.rate.clone(), open.estimated_duration()),
+            (Some(RatePlan::Steps(vec![100.0, 200.0])), Duration::from_secs(11))
+        );
+        assert_eq!(open.clients(), [1024]);
+        assert_eq!(parse(&["--rate", "find:500"]).unwrap().rate, Some(RatePlan::Search(500.0)));
+    }
+
+    #[test]
+    fn hold_and_wait_times_extend_the_estimate() {
+        let length = |args: &[&str]| {
+            parse(&[args, &["--targets", "unary", "--warm-up", "0s"]].concat())
+                .unwrap()
+                .estimated_duration()
+        };
+        let seconds = Duration::from_secs;
+        assert_eq!(length(&["--hold", "40s"]), seconds(3 * 43));
+        assert_eq!(
+            length(&["--wait", "5s"]),
+            seconds(9),
+            "clients never wait for uncontended locks"
+        );
+        assert_eq!(length(&["--wait", "5s", "--names", "one", "--hold", "1s"]), seconds(3 * 9));
+        assert_eq!(length(&["--rate", "find", "--quick"]), seconds(12));
+    }
+
+    #[test]
+    fn parses_fault_flags() {
+        let args = parse(&[
+            "--slow-node",
+            "2s+3s",
+            "--slow-by",
+            "7ms",
+            "--fault-nodes",
+            "2",
+            "--targets",
+            "unary",
+        ])
+        .unwrap();
+        let when = FaultTiming { at: Duration::from_secs(2), lasts: Duration::from_secs(3) };
+        assert_eq!(
+            args.fault(),
+            Some(FaultPlan {
+                kind: FaultKind::Slow,
+                nodes: 2,
+                when,
+                delay: Duration::from_millis(7)
+            })
+        );
+        assert!(
+            parse(&["--slow-node", "2s+3s", "--kill-node", "2s+3s"]).is_err(),
+            "only one fault flag is allowed"
+        );
+    }
+
+    #[test]
+    fn invalid_arguments_are_rejected() {
+        for args in [
+            &["--clients", "0"][..],
+            &["--rounds", "0"],
+            &["--window", "1ms"],
+            &["--threads", "0"],
+            &["--targets", "all"],
+            &["--rate", "0"],
+            &["--rate", "fast"],
+            &["--arrivals", "steady"],
+            &["--names", "many"],
+            &["--ttl", "1ms"],
+            &["--start-nodes", "3", "--nodes", "redis://r1"],
+            &["--fault-nodes", "0", "--stop-node", "1s+1s"],
+            &["--fault-nodes", "1"],
+            &["--rounds", "2", "--stop-node", "1s+1s"],
+        ] {
+            assert!(parse(args).is_err(), "{args:?}");
+        }
+        for args in [
+            &["--server", "http://h:1"][..],
+            &["--server", "http://h:1", "--yes-load", "h", "--targets", "rslock"],
+            &["--server", "http://h:1", "--yes-load", "h", "--stop-node", "1s+1s"],
+            &["--server", "http://h:1", "--yes-load", "h", "--window", "1h"],
+            &["--names", "one", "--targets", "etcd"],
+            &["--server", "http://h:1", "--yes-load", "h", "--rate", "find"],
+            &[
+                "--server",
+                "http://h:1",
+                "--nodes",
+                "redis://h:2",
+                "--yes-load",
+                "h",
+                "--targets",
+                "direct",
+            ],
+            &["--rate", "find", "--kill-node", "1s+1s"],
+            &["--rate", "500", "--clients", "1,2"],
+            &["--rate", "500,1000", "--stop-node", "1s+1s"],
+            &["--fault-nodes", "6", "--stop-node", "1s+1s"],
+            &["--targets", "etcd", "--stop-node", "1s+1s"],
+        ] {
+            assert!(parse(args).unwrap().check().is_err(), "{args:?}");
+        }
+        assert!(parse(&["--server", "http://h:1", "--yes-load", "h"]).unwrap().check().is_ok());
+    }
+
+    #[test]
+    fn default_targets_depend_on_the_external_servers() {
+        let args = parse(&["--server", "http://h:1", "--yes-load", "h"]).unwrap();
+        assert_eq!(args.targets(), [BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream]);
+        let args =
+            parse(&["--nodes", "redis://h:1", "--yes-load", "h", "--quorum-counter"]).unwrap();
+        assert_eq!(
+            args.targets(),
+            [
+                BenchTarget::Unary,
+                BenchTarget::Tonic,
+                BenchTarget::Stream,
+                BenchTarget::Direct,
+                BenchTarget::Rslock
+            ]
+        );
+        let args = parse(&["--server", "http://h:1", "--nodes", "redis://h:1", "--yes-load", "h"])
+            .unwrap();
+        assert_eq!(
+            args.targets(),
+            [BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream, BenchTarget::Rslock],
+            "direct should be omitted if the token counter is unknown"
+        );
+        let refused = parse(&["--server", "http://h:1", "--yes-load", "h", "--rounds", "50"])
+            .unwrap()
+            .check()
+            .unwrap_err();
+        assert!(refused.to_string().contains("--at-most"), "{refused}");
+    }
+}

@@ -1,0 +1,78 @@
+//! Connects the clients of a target to the servers.
+
+use super::{BenchRunner, TargetRun};
+use crate::Error;
+use crate::driver::workers::{ClientWorkload, LoadDriver, WorkerPool};
+use crate::results::ServerSetup;
+use crate::rpc_client::{H2Client, JsonClient, TonicClient};
+use crate::servers::BenchServers;
+use crate::targets::{BenchTarget, bare, direct, etcd, rslock, stream, unary};
+
+impl BenchRunner {
+    /// Connects `clients` clients for `target`, distributed over all proxies.
+    pub async fn prepare_target<'a>(
+        &mut self,
+        target: BenchTarget,
+        servers: &'a BenchServers,
+        clients: usize,
+    ) -> Result<TargetRun<'a>, Error> {
+        self.prepare_target_at(target, servers, &servers.proxies(), clients).await
+    }
+
+    /// Connects `clients` clients for `target`, distributed over the given proxies.
+    pub async fn prepare_target_at<'a>(
+        &mut self,
+        target: BenchTarget,
+        servers: &'a BenchServers,
+        proxies: &[String],
+        clients: usize,
+    ) -> Result<TargetRun<'a>, Error> {
+        self.pools_created += 1;
+        let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
+        let workload =
+            ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
+        let terms = self.settings.terms;
+        let work: Box<dyn LoadDriver> = match target {
+            BenchTarget::Unary => Box::new(WorkerPool::new(
+                unary::clients::<H2Client>(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Json => Box::new(WorkerPool::new(
+                unary::clients::<JsonClient>(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Tonic => Box::new(WorkerPool::new(
+                unary::clients::<TonicClient>(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Stream => Box::new(WorkerPool::new(
+                stream::clients(proxies, clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Direct => Box::new(WorkerPool::new(
+                direct::clients(&servers.serve_arguments(), clients, terms).await?,
+                &workload,
+            )),
+            BenchTarget::Bare => {
+                Box::new(WorkerPool::new(bare::clients(servers, clients, terms).await?, &workload))
+            }
+            BenchTarget::Rslock => Box::new(WorkerPool::new(
+                rslock::clients(&servers.urls(), clients, terms)?,
+                &workload,
+            )),
+            BenchTarget::Etcd => {
+                let etcd = self
+                    .etcd
+                    .as_ref()
+                    .ok_or("cannot run the etcd target: no etcd server was started")?;
+                Box::new(WorkerPool::new(etcd::clients(etcd, clients).await?, &workload))
+            }
+        };
+        let setup = ServerSetup {
+            nodes: if target == BenchTarget::Etcd { 0 } else { servers.urls().len() as u32 },
+            proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
+            ..ServerSetup::default()
+        };
+        Ok(TargetRun { target, servers, setup, work, windows: vec![] })
+    }
+}

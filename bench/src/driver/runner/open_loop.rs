@@ -1,0 +1,146 @@
+//! Runs open-loop tests, which measure one target at a series of request rates.
+
+use super::{BenchRunner, TargetRun};
+use crate::Error;
+use crate::driver::aggregate::{cpu_us_per_pair, step};
+use crate::driver::arrivals::{ArrivalProcess, RateRamp};
+use crate::driver::window::WindowSpec;
+use crate::results::{self, BenchResults, OpenLoopResult, RateStepResult, SaturationPoint};
+use crate::servers::BenchServers;
+use crate::stats::saturation::{SaturationCriteria, SaturationSearch};
+use crate::targets::BenchTarget;
+
+/// The request rates of an open-loop test, in cycles per second.
+#[derive(Clone, Debug, PartialEq)]
+pub enum RatePlan {
+    /// A fixed list of rates, each measured for one window.
+    Steps(Vec<f64>),
+    /// A search for the saturation rate, starting at the given rate.
+    Search(f64),
+}
+
+/// The settings of an open-loop test, which starts requests at scheduled times.
+#[derive(Clone, Debug)]
+pub struct OpenLoopSettings {
+    pub rates: RatePlan,
+    pub rhythm: ArrivalProcess,
+    /// The maximum number of cycles in flight.
+    pub clients: usize,
+    pub rule: SaturationCriteria,
+}
+
+impl BenchRunner {
+    /// Measures one target at each rate of an open-loop test and records the results.
+    pub async fn open_loop(
+        &mut self,
+        target: BenchTarget,
+        servers: &BenchServers,
+        open: &OpenLoopSettings,
+    ) -> Result<(), Error> {
+        let mut side = self.prepare_target(target, servers, open.clients).await?;
+        let (arrivals, setup, clients) =
+            (open.rhythm.name().to_owned(), side.setup.clone(), open.clients as u32);
+        let mut result = OpenLoopResult {
+            target: target.name().to_owned(),
+            setup,
+            arrivals,
+            clients,
+            ..OpenLoopResult::default()
+        };
+        let mut samples = Vec::new();
+        let mut search = match &open.rates {
+            RatePlan::Search(first) => Some(SaturationSearch::new(*first)),
+            RatePlan::Steps(_) => None,
+        };
+        self.warm_up_to(&mut side, open).await?;
+        loop {
+            let rate = match (&search, &open.rates) {
+                (Some(search), _) => search.next(),
+                (None, RatePlan::Steps(rates)) => rates.get(result.steps.len()).copied(),
+                (None, RatePlan::Search(_)) => None,
+            };
+            let Some(rate) = rate else { break };
+            let (step, more) = self.measure_rate(&mut side, open, rate).await?;
+            samples.extend(more);
+            if let Some(search) = &mut search {
+                search.record_result(rate, step.saturated.is_none());
+            }
+            result.steps.push(step);
+            result.steps.sort_by(|one, other| one.offered_per_s.total_cmp(&other.offered_per_s));
+            let (open_loop, checks) = (vec![result.clone()], side.work.monitor().checks());
+            self.partial_results = BenchResults { open_loop, checks, ..BenchResults::default() };
+        }
+        result.knee = search.and_then(|search| saturation_point(&search, &result.steps, open.rule));
+        self.results.open_loop.push(result);
+        self.add_timeline("open-loop load", target, open.clients, samples, vec![]);
+        self.finish_target(side);
+        self.check_no_leftover_keys(servers).await
+    }
+
+    /// Warms up an open-loop test by raising the rate from zero to the first measured rate.
+    async fn warm_up_to(
+        &self,
+        side: &mut TargetRun<'_>,
+        open: &OpenLoopSettings,
+    ) -> Result<(), Error> {
+        let length = self.settings.warm_up.max(self.settings.ramp);
+        if length.is_zero() {
+            return Ok(());
+        }
+        let to = match &open.rates {
+            RatePlan::Steps(rates) => rates.first().copied().unwrap_or_default(),
+            RatePlan::Search(first) => *first,
+        };
+        self.progress.step(format!("{}, warming up to {to:.0} cycles/s", side.target.name()));
+        let order = WindowSpec {
+            rate: Some((RateRamp { from: 0.0, to }, open.rhythm)),
+            ..self.window_spec(length)
+        };
+        self.window(side, &order).await.map(drop)
+    }
+
+    async fn measure_rate(
+        &self,
+        side: &mut TargetRun<'_>,
+        open: &OpenLoopSettings,
+        rate: f64,
+    ) -> Result<(RateStepResult, Vec<results::TimelineSample>), Error> {
+        self.progress.step(format!("{} at {rate:.0} cycles/s", side.target.name()));
+        let order = WindowSpec {
+            rate: Some((RateRamp::constant(rate), open.rhythm)),
+            ..self.window_spec(self.settings.window)
+        };
+        let window = self.window(side, &order).await?;
+        let cpu = cpu_us_per_pair(&window, side.target, &self.processes(side.servers));
+        let mut step = step(rate, self.settings.window.as_secs_f64(), &window, cpu);
+        let errors = window.stats.errors.count();
+        step.saturated = open
+            .rule
+            .saturation_reason(&step, window.stats.completed_cycles() + errors + window.backlog);
+        let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
+        let (target, p99) = (side.target.name(), step.acquire.p99_ms);
+        self.log(&format!(
+            "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; {verdict}",
+            step.achieved_per_s
+        ));
+        Ok((step, window.samples))
+    }
+}
+
+fn saturation_point(
+    search: &SaturationSearch,
+    steps: &[RateStepResult],
+    rule: SaturationCriteria,
+) -> Option<SaturationPoint> {
+    let (carried, not_carried_per_s) = search.bounds();
+    let pairs_per_s = carried?;
+    // Use the last measurement of this rate, because an earlier one may have failed and been
+    // retried.
+    let step = steps.iter().rev().find(|step| step.offered_per_s == pairs_per_s)?;
+    Some(SaturationPoint {
+        pairs_per_s,
+        not_carried_per_s,
+        p99_ms: step.acquire.p99_ms,
+        rule: rule.describe(),
+    })
+}
