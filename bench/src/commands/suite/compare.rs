@@ -1,7 +1,7 @@
 //! Compares the throughput and CPU time of redlockd, rslock and etcd.
 
+use super::SuiteRunner;
 use super::goals::GoalId;
-use super::{CLIENTS, SuiteRunner};
 use crate::Error;
 use crate::driver::aggregate::{cpu_us_per_pair, ratio};
 use crate::driver::runner::TargetRun;
