@@ -100,8 +100,8 @@ impl WindowRunner<'_> {
         let redis = self.servers.counters().await;
         let cpu = CpuTime::read(self.processes)?;
         let started = Instant::now();
-        let arrivals = spec.rate.map(|(rate, rhythm)| {
-            Arc::new(ArrivalSchedule::new(rate, rhythm, spec.seed, started, spec.length))
+        let arrivals = spec.rate.map(|(rate, arrivals)| {
+            Arc::new(ArrivalSchedule::new(rate, arrivals, spec.seed, started, spec.length))
         });
         let pace = arrivals.clone().map_or(LoadMode::Closed, LoadMode::Open);
         driver.start(&WorkerSchedule { mode: pace, end: started + spec.length, ramp: spec.ramp });

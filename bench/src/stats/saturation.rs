@@ -160,18 +160,19 @@ mod tests {
 
     #[test]
     fn backlog_errors_or_high_latency_mean_saturation() {
-        let rule = SaturationCriteria { p99: Duration::from_millis(100) };
+        let criteria = SaturationCriteria { p99: Duration::from_millis(100) };
         let good = RateStepResult {
             backlog: 10,
             acquire: LatencySummary { p99_ms: 100.0, ..LatencySummary::default() },
             ..RateStepResult::default()
         };
-        assert_eq!(rule.saturation_reason(&good, 1000), None);
+        assert_eq!(criteria.saturation_reason(&good, 1000), None);
         let late = RateStepResult { backlog: 11, ..good.clone() };
-        assert!(rule.saturation_reason(&late, 1000).unwrap().contains("did not start"));
+        assert!(criteria.saturation_reason(&late, 1000).unwrap().contains("did not start"));
         let failed = ErrorCount { count: 11, ..ErrorCount::default() };
         assert!(
-            rule.saturation_reason(&RateStepResult { errors: vec![failed], ..good.clone() }, 1000)
+            criteria
+                .saturation_reason(&RateStepResult { errors: vec![failed], ..good.clone() }, 1000)
                 .unwrap()
                 .contains("failed")
         );
@@ -179,6 +180,6 @@ mod tests {
             acquire: LatencySummary { p99_ms: 100.1, ..LatencySummary::default() },
             ..good
         };
-        assert!(rule.saturation_reason(&slow, 1000).unwrap().contains("p99"));
+        assert!(criteria.saturation_reason(&slow, 1000).unwrap().contains("p99"));
     }
 }

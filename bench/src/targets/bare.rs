@@ -44,7 +44,7 @@ struct NodeConnections {
 /// A benchmark client that sends redlockd's Redis commands without a coordinator.
 pub struct BareClient {
     connections: Arc<NodeConnections>,
-    terms: LockOptions,
+    options: LockOptions,
     ttl: Ttl,
 }
 
@@ -65,9 +65,9 @@ struct VoteCount {
 pub async fn clients(
     servers: &BenchServers,
     count: usize,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<Vec<BareClient>, Error> {
-    let ttl = Ttl::from_millis(terms.ttl.as_millis() as u64, Ttl::LONGEST)
+    let ttl = Ttl::from_millis(options.ttl.as_millis() as u64, Ttl::LONGEST)
         .ok_or("--ttl is outside the range that target bare supports")?;
     let fence = servers.fencing_url().ok_or(
         "target bare requires a separate Redis server for fencing tokens; remove --quorum-counter or specify --fencing-url",
@@ -87,7 +87,7 @@ pub async fn clients(
     let (prefix, wake) =
         (servers.key_prefix().to_owned(), ReleaseNotification { sender: "bare".into() });
     let connections = Arc::new(NodeConnections { nodes, counter, quorum, prefix, wake });
-    Ok((0..count).map(|_| BareClient { connections: connections.clone(), terms, ttl }).collect())
+    Ok((0..count).map(|_| BareClient { connections: connections.clone(), options, ttl }).collect())
 }
 
 async fn connect(url: &str, votes: bool) -> Result<(Box<dyn Connection>, ServerInfo), Error> {
@@ -221,7 +221,10 @@ impl LockClient for BareClient {
                 "acquire: the connection to the token counter was lost",
             )
         })?;
-        Ok(((key, value), ObservedLease { expires_at: sent + self.terms.ttl, token: Some(token) }))
+        Ok((
+            (key, value),
+            ObservedLease { expires_at: sent + self.options.ttl, token: Some(token) },
+        ))
     }
 
     async fn release(&mut self, (key, value): Self::Held) -> Result<(), OperationError> {

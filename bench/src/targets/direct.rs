@@ -36,7 +36,7 @@ struct EmbeddedCoordinator {
 /// A benchmark client that calls an in-process coordinator directly.
 pub struct DirectClient {
     embedded: Arc<EmbeddedCoordinator>,
-    terms: LockOptions,
+    options: LockOptions,
 }
 
 /// Starts a coordinator, configured with the `redlockd serve` arguments in `serve`, and creates
@@ -44,10 +44,10 @@ pub struct DirectClient {
 pub async fn clients(
     serve: &[String],
     count: usize,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<Vec<DirectClient>, Error> {
     let embedded = Arc::new(EmbeddedCoordinator::start(serve).await?);
-    Ok((0..count).map(|_| DirectClient { embedded: embedded.clone(), terms }).collect())
+    Ok((0..count).map(|_| DirectClient { embedded: embedded.clone(), options }).collect())
 }
 
 impl EmbeddedCoordinator {
@@ -121,7 +121,7 @@ impl LockClient for DirectClient {
         let coordinator = &self.embedded.coordinator;
         let (sent, received) = (Instant::now(), coordinator.now());
         let grant =
-            coordinator.acquire(spec(name, self.terms, received)?).await.map_err(failure)?;
+            coordinator.acquire(spec(name, self.options, received)?).await.map_err(failure)?;
         let Some((validity, served_for)) = grant.answer() else {
             return Err(OperationError::new(
                 "acquire: too late",
@@ -138,10 +138,10 @@ impl LockClient for DirectClient {
             expires_at: sent + served_for + validity.as_duration(),
             token: Some(token.get()),
         };
-        if validity.as_duration() > self.terms.ttl {
+        if validity.as_duration() > self.options.ttl {
             return Err(OperationError::invalid_response(format!(
                 "acquire: the grant's validity of {validity:?} exceeds the requested TTL of {:?}",
-                self.terms.ttl
+                self.options.ttl
             )));
         }
         let id = grant.lock_id();
@@ -165,14 +165,14 @@ impl LockClient for DirectClient {
 
 fn spec(
     name: &str,
-    terms: LockOptions,
+    options: LockOptions,
     received: tokio::time::Instant,
 ) -> Result<AcquireSpec, OperationError> {
     let invalid_argument = |what: String| OperationError::new("acquire: invalid argument", what);
     let name = LockName::new(name).map_err(|error| invalid_argument(error.to_string()))?;
-    let ttl = Ttl::from_millis(terms.ttl.as_millis() as u64, Ttl::LONGEST);
+    let ttl = Ttl::from_millis(options.ttl.as_millis() as u64, Ttl::LONGEST);
     let ttl = ttl.ok_or_else(|| {
-        invalid_argument(format!("TTL {:?} is outside the supported range", terms.ttl))
+        invalid_argument(format!("TTL {:?} is outside the supported range", options.ttl))
     })?;
     Ok(AcquireSpec {
         bundle: None,
@@ -181,7 +181,7 @@ fn spec(
         slots: 1,
         mode: HoldMode::Alone,
         ttl,
-        wait: terms.wait,
+        wait: options.wait,
         owner: None,
         token_required: true,
         request: None,

@@ -11,7 +11,7 @@ use crate::targets::client::{LockClient, LockOptions, ObservedLease, OperationEr
 /// A benchmark client that uses the rslock library.
 pub struct RslockClient {
     manager: LockManager,
-    terms: LockOptions,
+    options: LockOptions,
 }
 
 /// Creates `count` clients that share one lock manager, and therefore one connection per node, as
@@ -23,15 +23,15 @@ pub struct RslockClient {
 pub fn clients(
     nodes: &[String],
     count: usize,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<Vec<RslockClient>, Error> {
     let nodes: Vec<Node> =
         nodes.iter().map(|url| Node::open(url.as_str())).collect::<Result<_, _>>()?;
     let mut manager = LockManager::from_clients(nodes);
-    if terms.wait.is_zero() {
+    if options.wait.is_zero() {
         manager.set_retry(1, Duration::from_millis(1));
     }
-    Ok((0..count).map(|_| RslockClient { manager: manager.clone(), terms }).collect())
+    Ok((0..count).map(|_| RslockClient { manager: manager.clone(), options }).collect())
 }
 
 impl LockClient for RslockClient {
@@ -41,7 +41,7 @@ impl LockClient for RslockClient {
         // Use a separate key prefix, so that keys left by rslock are not attributed to the proxy.
         let (key, started) = (format!("rslock:{name}"), Instant::now());
         loop {
-            match self.manager.lock(key.as_str(), self.terms.ttl).await {
+            match self.manager.lock(key.as_str(), self.options.ttl).await {
                 Ok(lock) if lock.validity_time == 0 => {
                     return Err(OperationError::invalid_response(
                         "lock: rslock returned a lock with a validity of 0 ms",
@@ -54,7 +54,7 @@ impl LockClient for RslockClient {
                         ObservedLease { expires_at: Instant::now() + validity, token: None },
                     ));
                 }
-                Err(error) if started.elapsed() >= self.terms.wait => {
+                Err(error) if started.elapsed() >= self.options.wait => {
                     return Err(OperationError::new("lock: not taken", format!("lock: {error}")));
                 }
                 Err(_) => {}

@@ -29,28 +29,28 @@ const KEEP_ALIVES_PER_TTL: u32 = 7;
 /// A benchmark client that acquires locks over a session, which other clients may share.
 pub struct SessionClient {
     session: Arc<SharedSession>,
-    terms: LockOptions,
+    options: LockOptions,
 }
 
 /// Opens one session per proxy and distributes `count` clients among them.
 pub async fn clients(
     proxies: &[String],
     count: usize,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<Vec<SessionClient>, Error> {
     let mut sessions = Vec::new();
     for proxy in proxies {
-        sessions.push(SharedSession::open(channel(proxy).await?, terms).await?);
+        sessions.push(SharedSession::open(channel(proxy).await?, options).await?);
     }
     Ok((0..count)
-        .map(|i| SessionClient { session: sessions[i % sessions.len()].clone(), terms })
+        .map(|i| SessionClient { session: sessions[i % sessions.len()].clone(), options })
         .collect())
 }
 
 impl SessionClient {
     /// Creates a client with its own session on `channel`.
-    pub async fn open(channel: Channel, terms: LockOptions) -> Result<Self, Error> {
-        Ok(Self { session: SharedSession::open(channel, terms).await?, terms })
+    pub async fn open(channel: Channel, options: LockOptions) -> Result<Self, Error> {
+        Ok(Self { session: SharedSession::open(channel, options).await?, options })
     }
 }
 
@@ -81,7 +81,7 @@ struct PendingRequest {
 }
 
 impl SharedSession {
-    async fn open(channel: Channel, terms: LockOptions) -> Result<Arc<Self>, Error> {
+    async fn open(channel: Channel, options: LockOptions) -> Result<Arc<Self>, Error> {
         let (requests, messages) = mpsc::unbounded_channel();
         let next = async |mut messages: mpsc::UnboundedReceiver<_>| {
             Some((messages.recv().await?, messages))
@@ -90,7 +90,7 @@ impl SharedSession {
         let responses = LockServiceClient::new(channel).session(messages).await?.into_inner();
         let session = Arc::new(Self(Mutex::new(SessionState::new(requests))));
         tokio::spawn(read_responses(responses, Arc::downgrade(&session)));
-        tokio::spawn(keep_alive(Arc::downgrade(&session), terms.ttl / KEEP_ALIVES_PER_TTL));
+        tokio::spawn(keep_alive(Arc::downgrade(&session), options.ttl / KEEP_ALIVES_PER_TTL));
         Ok(session)
     }
 
@@ -261,12 +261,12 @@ impl LockClient for SessionClient {
 
     async fn acquire(&mut self, name: &str) -> Result<(u64, ObservedLease), OperationError> {
         let sent = Instant::now();
-        let acquire = SessionAcquire { request: Some(request(name, self.terms)), max_hold: None };
+        let acquire = SessionAcquire { request: Some(request(name, self.options)), max_hold: None };
         let (lease, answer) = self.session.acquire(acquire).await?;
         let served_for = since_ack(&answer);
         match answer.message {
             Some(ProxyMessage::Granted(granted)) => {
-                let (token, validity) = parse_grant(&granted, self.terms)?;
+                let (token, validity) = parse_grant(&granted, self.options)?;
                 Ok((
                     lease,
                     ObservedLease { expires_at: sent + served_for + validity, token: Some(token) },
@@ -294,7 +294,7 @@ fn since_ack(response: &SessionResponse) -> Duration {
 
 fn parse_grant(
     granted: &SessionGranted,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<(u64, Duration), OperationError> {
     let Some(Fencing::FencingToken(token)) = granted.fencing else {
         return Err(OperationError::invalid_response(format!(
@@ -302,7 +302,7 @@ fn parse_grant(
             granted.fencing
         )));
     };
-    Ok((token, check_validity(granted.validity, terms)?))
+    Ok((token, check_validity(granted.validity, options)?))
 }
 
 fn response_error(operation: &'static str, message: Option<ProxyMessage>) -> OperationError {

@@ -23,14 +23,14 @@ const RELEASE: &str = "/redlock.v1.LockService/Release";
 /// A benchmark client that acquires and releases locks with unary calls over the transport `C`.
 pub struct UnaryClient<C = H2Client> {
     caller: C,
-    terms: LockOptions,
+    options: LockOptions,
 }
 
 /// Connects `count` clients and distributes them evenly among the proxies.
 pub async fn clients<C: RpcClient>(
     proxies: &[String],
     count: usize,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<Vec<UnaryClient<C>>, Error> {
     let mut per_proxy = Vec::new();
     for proxy in proxies {
@@ -39,7 +39,7 @@ pub async fn clients<C: RpcClient>(
     let next_connection = |i: usize| per_proxy[i % proxies.len()].next();
     Ok((0..count)
         .filter_map(next_connection)
-        .map(|caller| UnaryClient::new(caller, terms))
+        .map(|caller| UnaryClient::new(caller, options))
         .collect())
 }
 
@@ -55,17 +55,17 @@ pub async fn connect_clients<C: RpcClient>(url: &str, clients: usize) -> Result<
 
 impl<C> UnaryClient<C> {
     /// Creates a lock client from an RPC client that is connected to a proxy.
-    pub fn new(caller: C, terms: LockOptions) -> Self {
-        Self { caller, terms }
+    pub fn new(caller: C, options: LockOptions) -> Self {
+        Self { caller, options }
     }
 }
 
 /// Builds the acquire request that both unary calls and sessions use.
-pub fn request(name: &str, terms: LockOptions) -> AcquireRequest {
-    let wait = (!terms.wait.is_zero()).then(|| proto_duration(terms.wait));
+pub fn request(name: &str, options: LockOptions) -> AcquireRequest {
+    let wait = (!options.wait.is_zero()).then(|| proto_duration(options.wait));
     AcquireRequest {
         name: name.to_owned(),
-        ttl: Some(proto_duration(terms.ttl)),
+        ttl: Some(proto_duration(options.ttl)),
         wait,
         ..AcquireRequest::default()
     }
@@ -78,10 +78,10 @@ impl<C: RpcClient> LockClient for UnaryClient<C> {
     async fn acquire(&mut self, name: &str) -> Result<(String, ObservedLease), OperationError> {
         let sent = Instant::now();
         let response: Result<AcquireResponse, _> =
-            self.caller.call(ACQUIRE, request(name, self.terms)).await;
+            self.caller.call(ACQUIRE, request(name, self.options)).await;
         let response =
             response.map_err(|status| OperationError::from_status("acquire", &status))?;
-        let grant = granted(response.outcome, self.terms)?;
+        let grant = granted(response.outcome, self.options)?;
         Ok((
             grant.lock_id,
             ObservedLease {
@@ -111,7 +111,10 @@ struct ValidatedGrant {
 
 /// Extracts and validates the grant from an acquire outcome. Fails if the lock is contended or the
 /// response is invalid.
-fn granted(outcome: Option<Outcome>, terms: LockOptions) -> Result<ValidatedGrant, OperationError> {
+fn granted(
+    outcome: Option<Outcome>,
+    options: LockOptions,
+) -> Result<ValidatedGrant, OperationError> {
     let granted = match outcome {
         Some(Outcome::Granted(granted)) => granted,
         Some(Outcome::Contended(contended)) => {
@@ -130,7 +133,7 @@ fn granted(outcome: Option<Outcome>, terms: LockOptions) -> Result<ValidatedGran
             "acquire: expected a fencing token in the grant, got {fencing:?}"
         )));
     };
-    let validity = check_validity(validity, terms)?;
+    let validity = check_validity(validity, options)?;
     match served_for.and_then(|time| Duration::try_from(time).ok()) {
         Some(served_for) => Ok(ValidatedGrant { lock_id, token, validity, served_for }),
         None => Err(OperationError::invalid_response(
@@ -142,13 +145,13 @@ fn granted(outcome: Option<Outcome>, terms: LockOptions) -> Result<ValidatedGran
 /// Returns a grant's validity. Fails unless it is positive and at most the requested TTL.
 pub fn check_validity(
     validity: Option<prost_types::Duration>,
-    terms: LockOptions,
+    options: LockOptions,
 ) -> Result<Duration, OperationError> {
     match validity.and_then(|time| Duration::try_from(time).ok()) {
-        Some(validity) if validity > Duration::ZERO && validity <= terms.ttl => Ok(validity),
+        Some(validity) if validity > Duration::ZERO && validity <= options.ttl => Ok(validity),
         validity => Err(OperationError::invalid_response(format!(
             "acquire: the grant's validity {validity:?} must be positive and at most the requested TTL of {:?}",
-            terms.ttl
+            options.ttl
         ))),
     }
 }
@@ -171,7 +174,7 @@ pub fn check_released(outcome: ReleaseOutcome) -> Result<(), OperationError> {
 mod tests {
     use super::*;
 
-    const TERMS: LockOptions = LockOptions { ttl: Duration::from_secs(1), wait: Duration::ZERO };
+    const OPTIONS: LockOptions = LockOptions { ttl: Duration::from_secs(1), wait: Duration::ZERO };
 
     fn grant(validity_ms: u64, fencing: Option<Fencing>) -> Option<Outcome> {
         let [validity, served_for] =
@@ -188,17 +191,17 @@ mod tests {
     #[test]
     fn a_grant_counts_only_with_a_token_and_some_validity() {
         let token = Some(Fencing::FencingToken(5));
-        let good = granted(grant(900, token.clone()), TERMS).unwrap();
+        let good = granted(grant(900, token.clone()), OPTIONS).unwrap();
         assert_eq!((good.token, good.validity), (5, Duration::from_millis(900)));
-        assert!(granted(grant(1000, token.clone()), TERMS).is_ok());
+        assert!(granted(grant(1000, token.clone()), OPTIONS).is_ok());
         for bad in [grant(0, token.clone()), grant(1001, token), grant(900, None), None] {
-            assert!(granted(bad.clone(), TERMS).unwrap_err().is_violation, "{bad:?}");
+            assert!(granted(bad.clone(), OPTIONS).unwrap_err().is_violation, "{bad:?}");
         }
     }
 
     #[test]
     fn contended_lock_is_not_a_violation() {
-        let failure = granted(Some(Outcome::Contended(Default::default())), TERMS).unwrap_err();
+        let failure = granted(Some(Outcome::Contended(Default::default())), OPTIONS).unwrap_err();
         assert_eq!((failure.kind.as_ref(), failure.is_violation), ("acquire: contended", false));
         assert_eq!(check_released(ReleaseOutcome::NotHeld).unwrap_err().kind, "release: not held");
         assert!(check_released(ReleaseOutcome::Released).is_ok());

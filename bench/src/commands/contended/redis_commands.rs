@@ -50,10 +50,10 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
         ));
     }
     for round in 1..=bench.rounds {
-        for (line, counts) in &mut queues {
-            let (window, checker) = (bench.window, line.checker());
+        for (queue, counts) in &mut queues {
+            let (window, checker) = (bench.window, queue.checker());
             let (stats, count) = tokio::join!(
-                bench.run_window(line, QUEUE_FILL_TIME + window + TRAILING_LOAD_TIME),
+                bench.run_window(queue, QUEUE_FILL_TIME + window + TRAILING_LOAD_TIME),
                 count(&mut links, checker, window)
             );
             stats?;
@@ -133,7 +133,7 @@ fn cells(waiters: usize, counts: &[CommandCount], window: Duration) -> Vec<Strin
 fn figure(counts: &[Vec<CommandCount>]) -> GoalMetric {
     let [short, long] = WAITERS;
     let [few, many] =
-        [0, 1].map(|line| counts.get(line).map_or(f64::NAN, |counts| commands_per_grant(counts)));
+        [0, 1].map(|queue| counts.get(queue).map_or(f64::NAN, |counts| commands_per_grant(counts)));
     let what = format!("Redis commands per grant, {long} waiters vs. {short} waiters");
     GoalMetric { description: what, goal: GoalThreshold::AtMost(1.3), measured: many / few }
 }

@@ -158,7 +158,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
     #[command(flatten)]
-    pub named: ExternalServerArgs,
+    pub external: ExternalServerArgs,
     #[command(flatten)]
     pub etcd: EtcdArgs,
     #[command(flatten)]
@@ -208,7 +208,7 @@ impl LoadArgs {
         let window = self.window();
         RunSettings {
             names: self.names,
-            terms: LockOptions { ttl: self.ttl, wait: self.wait },
+            options: LockOptions { ttl: self.ttl, wait: self.wait },
             hold: self.hold,
             window,
             rounds: self.rounds.into(),
@@ -226,10 +226,10 @@ impl LoadArgs {
         if self.token_counter_is_known() {
             targets.push(BenchTarget::Direct);
         }
-        if !self.named.any() || !self.named.nodes.is_empty() {
+        if !self.external.any() || !self.external.nodes.is_empty() {
             targets.push(BenchTarget::Rslock);
         }
-        if !self.named.any() && !self.needs_try_lock() && self.fault().is_none() {
+        if !self.external.any() && !self.needs_try_lock() && self.fault().is_none() {
             targets.push(BenchTarget::Etcd);
         }
         targets
@@ -238,9 +238,9 @@ impl LoadArgs {
     /// Returns whether the token counter configuration is known, so that the `direct` target can
     /// use the same counter as the proxies.
     fn token_counter_is_known(&self) -> bool {
-        let named = !self.named.nodes.is_empty()
-            && (self.named.fencing_url.is_some() || self.servers.quorum_counter);
-        !self.named.any() || named
+        let external = !self.external.nodes.is_empty()
+            && (self.external.fencing_url.is_some() || self.servers.quorum_counter);
+        !self.external.any() || external
     }
 
     /// Returns whether the workload needs a non-blocking attempt on a contended lock, which etcd's
@@ -286,12 +286,12 @@ impl LoadArgs {
         } else if self.rate.is_some() && self.clients().len() > 1 {
             return Err("--rate accepts only one --clients value, which sets the maximum number of cycles in flight".into());
         }
-        if !self.named.any() {
+        if !self.external.any() {
             return Ok(());
         }
-        self.named.check(self.servers.quorum_counter)?;
+        self.external.check(self.servers.quorum_counter)?;
         let length = self.estimated_duration();
-        if length <= self.named.at_most {
+        if length <= self.external.at_most {
             return Ok(());
         }
         Err(format!(
@@ -304,7 +304,10 @@ impl LoadArgs {
 
     fn check_target(&self, target: BenchTarget) -> Result<(), Error> {
         let reason = match target {
-            _ if target.connects_to_nodes() && self.named.any() && self.named.nodes.is_empty() => {
+            _ if target.connects_to_nodes()
+                && self.external.any()
+                && self.external.nodes.is_empty() =>
+            {
                 return Err(format!(
                     "target {} connects directly to the Redis nodes; specify them with --nodes",
                     target.name()
@@ -328,7 +331,7 @@ impl LoadArgs {
     }
 
     fn check_fault(&self, plan: &FaultPlan) -> Result<(), Error> {
-        if self.named.any() {
+        if self.external.any() {
             return Err(
                 "cannot inject faults into external servers; remove --server and --nodes".into()
             );
@@ -354,8 +357,8 @@ impl LoadArgs {
     /// called from the main thread.
     pub fn start(&self) -> Result<BenchServers, Error> {
         completion::check_output_file(self.json.as_deref())?;
-        if self.named.any() {
-            BenchServers::external(&self.servers, &self.named)
+        if self.external.any() {
+            BenchServers::external(&self.servers, &self.external)
         } else {
             self.start_servers()
         }

@@ -18,7 +18,7 @@ pub use args::LoadArgs;
 /// Must be called from the main thread, because it can start server processes.
 pub async fn run(args: &LoadArgs, servers: &BenchServers) -> Result<u64, EarlyExit> {
     let mut bench = BenchRunner::new(args.settings(), args.threads);
-    let at_most = args.named.any().then_some(args.named.at_most);
+    let at_most = args.external.any().then_some(args.external.at_most);
     let ended = completion::run_until_stopped(measure(args, servers, &mut bench), at_most).await;
     completion::finish(bench, ended, args.json.as_deref(), args.strict)
 }
@@ -40,9 +40,9 @@ async fn measure(
             let clients = args.clients().into_iter().max().unwrap_or_default();
             let open = OpenLoopSettings {
                 rates: rates.clone(),
-                rhythm: args.arrivals,
+                arrivals: args.arrivals,
                 clients,
-                rule: SaturationCriteria { p99: args.p99 },
+                criteria: SaturationCriteria { p99: args.p99 },
             };
             for target in &targets {
                 bench.open_loop(*target, servers, &open).await?;

@@ -24,13 +24,13 @@ const TARGETS: [BenchTarget; 7] = [
 pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Result<(), Error> {
     for clients in suite.args.clients.clone() {
         let clients = usize::from(clients);
-        let mut sides = Vec::new();
+        let mut runs = Vec::new();
         for target in TARGETS {
-            sides.push(suite.bench.prepare_target(target, servers, clients).await?);
+            runs.push(suite.bench.prepare_target(target, servers, clients).await?);
         }
-        let sides = suite.bench.run_interleaved(sides, clients).await?;
-        record_goals(suite, &sides, clients, &suite.bench.processes(servers));
-        suite.bench.add_rows(sides, clients, &format!("comparison with {clients} clients"));
+        let runs = suite.bench.run_interleaved(runs, clients).await?;
+        record_goals(suite, &runs, clients, &suite.bench.processes(servers));
+        suite.bench.add_rows(runs, clients, &format!("comparison with {clients} clients"));
         suite.bench.check_no_leftover_keys(servers).await?;
     }
     Ok(())
@@ -38,13 +38,12 @@ pub async fn measure(suite: &mut SuiteRunner<'_>, servers: &BenchServers) -> Res
 
 fn record_goals(
     suite: &mut SuiteRunner<'_>,
-    sides: &[TargetRun<'_>],
+    runs: &[TargetRun<'_>],
     clients: usize,
     processes: &[ServerProcess],
 ) {
-    let windows = |target| {
-        sides.iter().find(|side| side.target == target).map_or(&[][..], |side| &side.windows)
-    };
+    let windows =
+        |target| runs.iter().find(|run| run.target == target).map_or(&[][..], |run| &run.windows);
     let rate = |one, other| {
         ratio(windows(one), windows(other), |window: &WindowResult| Some(window.cycles_per_s()))
     };

@@ -43,23 +43,23 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         BenchServers::start(&suite.args.servers, ClusterSize::default())?,
         BenchServers::start(&all_on, ClusterSize::default())?,
     ];
-    let mut sides = Vec::new();
+    let mut runs = Vec::new();
     for servers in &clusters {
         servers.wait_until_ready().await?;
-        sides.push(suite.bench.prepare_target(BenchTarget::Stream, servers, CLIENTS).await?);
+        runs.push(suite.bench.prepare_target(BenchTarget::Stream, servers, CLIENTS).await?);
     }
-    sides[1].setup.all_on = true;
-    let mut sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
+    runs[1].setup.all_on = true;
+    let mut runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
     tokio::time::timeout(FIRST_TRACE_TIMEOUT, has_traces.changed())
         .await
         .map_err(|_| "the proxy exported no traces during the benchmark; increase --window")??;
     suite.goals.set(
         GoalId::AllOn,
-        ratio(&sides[1].windows, &sides[0].windows, |window| Some(window.cycles_per_s())),
+        ratio(&runs[1].windows, &runs[0].windows, |window| Some(window.cycles_per_s())),
     );
     // Omit the baseline's row, because the target comparison already reports it.
-    suite.bench.finish_target(sides.remove(0));
-    suite.bench.add_rows(sides, CLIENTS, "access control, audit log and tracing");
+    suite.bench.finish_target(runs.remove(0));
+    suite.bench.add_rows(runs, CLIENTS, "access control, audit log and tracing");
     for servers in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
     }

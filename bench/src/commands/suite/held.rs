@@ -31,17 +31,17 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         hold(&servers, held).await?;
         clusters.push((servers, held));
     }
-    let mut sides = Vec::new();
+    let mut runs = Vec::new();
     for target in TARGETS {
         for (servers, held) in &clusters {
-            let mut side = suite.bench.prepare_target(target, servers, CLIENTS).await?;
-            side.setup.held = *held;
-            sides.push(side);
+            let mut run = suite.bench.prepare_target(target, servers, CLIENTS).await?;
+            run.setup.held = *held;
+            runs.push(run);
         }
     }
-    let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
+    let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
     if suite.args.held >= MIN_HELD_LOCKS_FOR_GOAL {
-        for (pair, key) in sides.chunks(2).zip([GoalId::HeldUnary, GoalId::HeldStream]) {
+        for (pair, key) in runs.chunks(2).zip([GoalId::HeldUnary, GoalId::HeldStream]) {
             suite.goals.set(
                 key,
                 ratio(&pair[1].windows, &pair[0].windows, |window: &WindowResult| {
@@ -58,7 +58,7 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         }
     }
     suite.bench.add_rows(
-        sides,
+        runs,
         CLIENTS,
         &format!("{} held locks vs. {BASELINE_HELD_LOCKS}", suite.args.held),
     );

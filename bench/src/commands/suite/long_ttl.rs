@@ -27,9 +27,9 @@ pub fn with_long_ttl(args: &ServersArgs) -> ServersArgs {
 /// Acquires `count` locks with unary calls and does not release them.
 pub async fn hold(servers: &BenchServers, count: u64) -> Result<(), Error> {
     let client_count = ACQUIRE_CONCURRENCY.min(count);
-    let terms = LockOptions { ttl: LONG_TTL, wait: Duration::ZERO };
+    let options = LockOptions { ttl: LONG_TTL, wait: Duration::ZERO };
     let clients =
-        unary::clients::<H2Client>(&servers.proxies(), client_count as usize, terms).await?;
+        unary::clients::<H2Client>(&servers.proxies(), client_count as usize, options).await?;
     let mut tasks = JoinSet::new();
     for (first, mut client) in (0..).zip(clients) {
         tasks.spawn(async move {

@@ -173,7 +173,7 @@ impl SuiteArgs {
     fn settings(&self) -> RunSettings {
         RunSettings {
             names: NameDistribution::Distinct,
-            terms: LockOptions { ttl: DEFAULT_TTL, wait: Duration::ZERO },
+            options: LockOptions { ttl: DEFAULT_TTL, wait: Duration::ZERO },
             hold: Duration::ZERO,
             window: self.window,
             rounds: self.rounds.into(),

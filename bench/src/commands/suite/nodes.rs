@@ -36,31 +36,31 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
         servers.wait_until_ready().await?;
         clusters.push(servers);
     }
-    let mut sides = Vec::new();
+    let mut runs = Vec::new();
     for target in TARGETS {
         for servers in &clusters {
-            sides.push(suite.bench.prepare_target(target, servers, CLIENTS).await?);
+            runs.push(suite.bench.prepare_target(target, servers, CLIENTS).await?);
         }
     }
     // Run rslock as a reference for the current speed of the machine.
     for servers in
         clusters.iter().filter(|servers| servers.urls().len() == usize::from(DEFAULT_NODE_COUNT))
     {
-        sides.push(suite.bench.prepare_target(BenchTarget::Rslock, servers, CLIENTS).await?);
+        runs.push(suite.bench.prepare_target(BenchTarget::Rslock, servers, CLIENTS).await?);
     }
     let settings = suite.bench.settings.clone();
     (suite.bench.settings.window, suite.bench.settings.rounds) =
         (settings.window * WINDOW_FACTOR / SLICES_PER_ROUND, settings.rounds * SLICES_PER_ROUND);
-    let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
+    let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
     suite.bench.settings = settings;
-    if let Some((rslock, sides)) = sides.split_last() {
+    if let Some((rslock, runs)) = runs.split_last() {
         for (of_target, key) in
-            sides.chunks(NODE_COUNTS.len()).zip([GoalId::NodesUnary, GoalId::NodesStream])
+            runs.chunks(NODE_COUNTS.len()).zip([GoalId::NodesUnary, GoalId::NodesStream])
         {
             suite.goals.set(key, cpu_per_added_node(of_target, rslock));
         }
     }
-    suite.bench.add_rows(sides, CLIENTS, "1 to 7 nodes");
+    suite.bench.add_rows(runs, CLIENTS, "1 to 7 nodes");
     for servers in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
     }
@@ -71,18 +71,18 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 /// each added node, in microseconds.
 ///
 /// Scales the values to a machine on which an rslock cycle takes [`REFERENCE_RSLOCK_CPU_US`].
-fn cpu_per_added_node(sides: &[TargetRun<'_>], rslock: &TargetRun<'_>) -> Option<[f64; 3]> {
-    let rounds = sides.iter().chain([rslock]).map(|side| side.windows.len()).min()?
-        / SLICES_PER_ROUND as usize;
+fn cpu_per_added_node(runs: &[TargetRun<'_>], rslock: &TargetRun<'_>) -> Option<[f64; 3]> {
+    let rounds =
+        runs.iter().chain([rslock]).map(|run| run.windows.len()).min()? / SLICES_PER_ROUND as usize;
     let slope_of = |round| {
-        let point = |side: &TargetRun<'_>| {
-            Some((f64::from(side.setup.nodes), mean_cost_in_round(side, round, proxy_us_per_pair)?))
+        let point = |run: &TargetRun<'_>| {
+            Some((f64::from(run.setup.nodes), mean_cost_in_round(run, round, proxy_us_per_pair)?))
         };
         let speed = REFERENCE_RSLOCK_CPU_US
             / mean_cost_in_round(rslock, round, |part, processes| {
                 cpu_us_per_pair(part, BenchTarget::Rslock, processes)
             })?;
-        Some(speed * slope(&sides.iter().map(point).collect::<Option<Vec<_>>>()?)?)
+        Some(speed * slope(&runs.iter().map(point).collect::<Option<Vec<_>>>()?)?)
     };
     let slopes: Vec<f64> = (0..rounds).filter_map(slope_of).collect();
     let (least, most) = min_max(slopes.iter().copied());
@@ -92,12 +92,12 @@ fn cpu_per_added_node(sides: &[TargetRun<'_>], rslock: &TargetRun<'_>) -> Option
 
 /// Returns the mean of `cost` over the slices of one round.
 fn mean_cost_in_round(
-    side: &TargetRun<'_>,
+    run: &TargetRun<'_>,
     round: usize,
     cost: impl Fn(&WindowResult, &[ServerProcess]) -> Option<f64>,
 ) -> Option<f64> {
-    let processes = side.servers.processes();
-    let parts = side.windows.chunks(SLICES_PER_ROUND as usize).nth(round)?;
+    let processes = run.servers.processes();
+    let parts = run.windows.chunks(SLICES_PER_ROUND as usize).nth(round)?;
     let costs: Vec<f64> = parts.iter().map(|part| cost(part, &processes)).collect::<Option<_>>()?;
     Some(costs.iter().sum::<f64>() / costs.len() as f64)
 }

@@ -29,33 +29,33 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
     }
     let (_, waiting) =
         (hold(&clusters[2].0, 1).await?, spawn_remote_waiters(&clusters[2].0).await?);
-    let mut sides = Vec::new();
+    let mut runs = Vec::new();
     for (servers, waiters) in &clusters {
         // Send all load to the first proxy.
-        let mut side = suite
+        let mut run = suite
             .bench
             .prepare_target_at(BenchTarget::Unary, servers, &[servers.proxy()], CLIENTS)
             .await?;
-        (side.setup.proxies, side.setup.waiters) = (servers.proxies().len() as u32, *waiters);
-        sides.push(side);
+        (run.setup.proxies, run.setup.waiters) = (servers.proxies().len() as u32, *waiters);
+        runs.push(run);
     }
-    let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
+    let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
     drop(waiting);
-    let (without, with) = (&sides[1], &sides[2]);
+    let (without, with) = (&runs[1], &runs[2]);
     suite.goals.set(
         GoalId::ProxiesRate,
         ratio(&with.windows, &without.windows, |window: &WindowResult| Some(window.cycles_per_s())),
     );
-    let cpu = |side: &TargetRun<'_>| {
-        let processes = side.servers.processes();
-        let windows = side
+    let cpu = |run: &TargetRun<'_>| {
+        let processes = run.servers.processes();
+        let windows = run
             .windows
             .iter()
             .map(|window| cpu_us_per_pair(window, BenchTarget::Unary, &processes));
         windows.collect::<Option<Vec<f64>>>().unwrap_or_default()
     };
     suite.goals.set(GoalId::ProxiesCpu, ratio(&cpu(with), &cpu(without), |cpu| Some(*cpu)));
-    suite.bench.add_rows(sides, CLIENTS, "three proxies");
+    suite.bench.add_rows(runs, CLIENTS, "three proxies");
     for (servers, _) in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
     }
@@ -67,8 +67,8 @@ pub async fn measure(suite: &mut SuiteRunner<'_>) -> Result<(), Error> {
 async fn spawn_remote_waiters(servers: &BenchServers) -> Result<JoinSet<()>, Error> {
     let mut waiting = JoinSet::new();
     for proxy in servers.proxies().split_off(1) {
-        let terms = LockOptions { ttl: LONG_TTL, wait: LONG_TTL };
-        for mut client in unary::clients::<H2Client>(&[proxy], 1, terms).await? {
+        let options = LockOptions { ttl: LONG_TTL, wait: LONG_TTL };
+        for mut client in unary::clients::<H2Client>(&[proxy], 1, options).await? {
             waiting.spawn(async move {
                 let _never = client.acquire("held/0").await;
             });

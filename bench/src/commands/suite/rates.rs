@@ -32,9 +32,9 @@ const RECOVERY_PAUSE: Duration = Duration::from_secs(5);
 fn open_loop_settings(rates: RatePlan) -> OpenLoopSettings {
     OpenLoopSettings {
         rates,
-        rhythm: ArrivalProcess::Poisson,
+        arrivals: ArrivalProcess::Poisson,
         clients: MAX_IN_FLIGHT,
-        rule: SaturationCriteria { p99: Duration::from_millis(100) },
+        criteria: SaturationCriteria { p99: Duration::from_millis(100) },
     }
 }
 

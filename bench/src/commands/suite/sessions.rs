@@ -66,11 +66,11 @@ async fn open_sessions(
     proxy: &str,
     numbers: std::ops::Range<u64>,
 ) -> Result<Vec<SessionClient>, Error> {
-    let (channel, terms) =
+    let (channel, options) =
         (channel(proxy).await?, LockOptions { ttl: LONG_TTL, wait: Duration::ZERO });
     let mut sessions = Vec::new();
     for number in numbers {
-        let mut session = SessionClient::open(channel.clone(), terms).await?;
+        let mut session = SessionClient::open(channel.clone(), options).await?;
         session.acquire(&format!("session/{number}")).await.map_err(|failure| failure.message)?;
         sessions.push(session);
     }

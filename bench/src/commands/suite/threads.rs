@@ -26,18 +26,18 @@ pub async fn compare_thread_counts(suite: &mut SuiteRunner<'_>) -> Result<(), Er
     for (target, key) in
         [(BenchTarget::Unary, GoalId::ThreadsUnary), (BenchTarget::Stream, GoalId::ThreadsStream)]
     {
-        let mut sides = Vec::new();
+        let mut runs = Vec::new();
         for (servers, threads) in &clusters {
-            let mut side = suite
+            let mut run = suite
                 .bench
                 .prepare_target_at(target, servers, &[servers.proxy(), servers.proxy()], CLIENTS)
                 .await?;
-            (side.setup.proxies, side.setup.threads) = (1, *threads);
-            sides.push(side);
+            (run.setup.proxies, run.setup.threads) = (1, *threads);
+            runs.push(run);
         }
-        let sides = suite.bench.run_interleaved(sides, CLIENTS).await?;
-        suite.goals.set(key, ratio(&costs(&sides[1]), &costs(&sides[0]), |cost| *cost));
-        suite.bench.add_rows(sides, CLIENTS, "two proxy threads vs. one");
+        let runs = suite.bench.run_interleaved(runs, CLIENTS).await?;
+        suite.goals.set(key, ratio(&costs(&runs[1]), &costs(&runs[0]), |cost| *cost));
+        suite.bench.add_rows(runs, CLIENTS, "two proxy threads vs. one");
     }
     for (servers, _) in &clusters {
         suite.bench.check_no_leftover_keys(servers).await?;
@@ -45,7 +45,7 @@ pub async fn compare_thread_counts(suite: &mut SuiteRunner<'_>) -> Result<(), Er
     Ok(())
 }
 
-fn costs(side: &TargetRun<'_>) -> Vec<Option<f64>> {
-    let processes = side.servers.processes();
-    side.windows.iter().map(|window| proxy_us_per_pair(window, &processes)).collect()
+fn costs(run: &TargetRun<'_>) -> Vec<Option<f64>> {
+    let processes = run.servers.processes();
+    run.windows.iter().map(|window| proxy_us_per_pair(window, &processes)).collect()
 }

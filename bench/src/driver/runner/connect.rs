@@ -31,33 +31,34 @@ impl BenchRunner {
         let prefix = format!("{}{}-{}", self.prefix(), target.name(), self.pools_created);
         let workload =
             ClientWorkload { names: self.settings.names, prefix, hold: self.settings.hold };
-        let terms = self.settings.terms;
-        let work: Box<dyn LoadDriver> = match target {
+        let options = self.settings.options;
+        let driver: Box<dyn LoadDriver> = match target {
             BenchTarget::Unary => Box::new(WorkerPool::new(
-                unary::clients::<H2Client>(proxies, clients, terms).await?,
+                unary::clients::<H2Client>(proxies, clients, options).await?,
                 &workload,
             )),
             BenchTarget::Json => Box::new(WorkerPool::new(
-                unary::clients::<JsonClient>(proxies, clients, terms).await?,
+                unary::clients::<JsonClient>(proxies, clients, options).await?,
                 &workload,
             )),
             BenchTarget::Tonic => Box::new(WorkerPool::new(
-                unary::clients::<TonicClient>(proxies, clients, terms).await?,
+                unary::clients::<TonicClient>(proxies, clients, options).await?,
                 &workload,
             )),
             BenchTarget::Stream => Box::new(WorkerPool::new(
-                stream::clients(proxies, clients, terms).await?,
+                stream::clients(proxies, clients, options).await?,
                 &workload,
             )),
             BenchTarget::Direct => Box::new(WorkerPool::new(
-                direct::clients(&servers.serve_arguments(), clients, terms).await?,
+                direct::clients(&servers.serve_arguments(), clients, options).await?,
                 &workload,
             )),
-            BenchTarget::Bare => {
-                Box::new(WorkerPool::new(bare::clients(servers, clients, terms).await?, &workload))
-            }
+            BenchTarget::Bare => Box::new(WorkerPool::new(
+                bare::clients(servers, clients, options).await?,
+                &workload,
+            )),
             BenchTarget::Rslock => Box::new(WorkerPool::new(
-                rslock::clients(&servers.urls(), clients, terms)?,
+                rslock::clients(&servers.urls(), clients, options)?,
                 &workload,
             )),
             BenchTarget::Etcd => {
@@ -73,6 +74,6 @@ impl BenchRunner {
             proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
             ..ServerSetup::default()
         };
-        Ok(TargetRun { target, servers, setup, work, windows: vec![] })
+        Ok(TargetRun { target, servers, setup, driver, windows: vec![] })
     }
 }

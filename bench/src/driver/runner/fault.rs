@@ -20,21 +20,20 @@ impl BenchRunner {
         plan: &FaultPlan,
         rate: Option<(f64, ArrivalProcess)>,
     ) -> Result<(), Error> {
-        let mut side = self.prepare_target(target, servers, clients).await?;
+        let mut run = self.prepare_target(target, servers, clients).await?;
         let what = plan.describe(servers.urls().len());
-        self.warm_up(&mut side, target.name()).await?;
+        self.warm_up(&mut run, target.name()).await?;
         self.progress.step(format!("{} with {clients} clients, {what}", target.name()));
-        let open = rate.map(|(rate, rhythm)| (RateRamp::constant(rate), rhythm));
-        let order =
-            WindowSpec { rate: open, fault: Some(*plan), ..self.window_spec(plan.length()) };
-        let window = self.window(&mut side, &order).await?;
+        let open = rate.map(|(rate, arrivals)| (RateRamp::constant(rate), arrivals));
+        let spec = WindowSpec { rate: open, fault: Some(*plan), ..self.window_spec(plan.length()) };
+        let window = self.window(&mut run, &spec).await?;
         let mut fault = FaultResult {
             kind: plan.kind,
             nodes: plan.nodes as u32,
             what: what.clone(),
             target: target.name().to_owned(),
             clients: clients as u32,
-            setup: side.setup.clone(),
+            setup: run.setup.clone(),
             offered_per_s: rate.map(|(rate, _)| rate),
             ..FaultResult::default()
         };
@@ -50,7 +49,7 @@ impl BenchRunner {
         ));
         self.results.faults.push(fault);
         self.add_timeline(&what, target, clients, window.samples, window.marks);
-        self.finish_target(side);
+        self.finish_target(run);
         if plan.is_temporary() {
             servers.wait_until_ready().await?;
         }

@@ -30,7 +30,7 @@ pub use open_loop::{OpenLoopSettings, RatePlan};
 #[derive(Clone, Debug)]
 pub struct RunSettings {
     pub names: NameDistribution,
-    pub terms: LockOptions,
+    pub options: LockOptions,
     pub hold: Duration,
     pub window: Duration,
     pub rounds: u32,
@@ -61,7 +61,7 @@ pub struct TargetRun<'a> {
     pub target: BenchTarget,
     pub servers: &'a BenchServers,
     pub setup: ServerSetup,
-    work: Box<dyn LoadDriver>,
+    driver: Box<dyn LoadDriver>,
     pub windows: Vec<WindowResult>,
 }
 
@@ -70,9 +70,9 @@ impl BenchRunner {
     pub fn new(settings: RunSettings, threads: u8) -> Self {
         let load = results::WorkloadInfo {
             names: settings.names.to_string(),
-            ttl_ms: settings.terms.ttl.as_millis() as u64,
+            ttl_ms: settings.options.ttl.as_millis() as u64,
             hold_ms: settings.hold.as_secs_f64() * 1000.0,
-            wait_ms: settings.terms.wait.as_millis() as u64,
+            wait_ms: settings.options.wait.as_millis() as u64,
             window_s: settings.window.as_secs_f64(),
             rounds: settings.rounds,
             warm_up_s: settings.warm_up.as_secs_f64(),
@@ -154,105 +154,102 @@ impl BenchRunner {
             ramp: Duration::ZERO,
             interval: self.settings.interval,
             fault: None,
-            wait_and_hold: self.settings.terms.wait + self.settings.hold,
+            wait_and_hold: self.settings.options.wait + self.settings.hold,
         }
     }
 
     async fn window(
         &self,
-        side: &mut TargetRun<'_>,
-        order: &WindowSpec,
+        run: &mut TargetRun<'_>,
+        spec: &WindowSpec,
     ) -> Result<WindowResult, Error> {
-        let processes = self.processes(side.servers);
-        let stage = WindowRunner {
-            servers: side.servers,
+        let processes = self.processes(run.servers);
+        let runner = WindowRunner {
+            servers: run.servers,
             processes: &processes,
             progress: &self.progress,
             began: self.began,
         };
-        stage.run(side.work.as_mut(), order).await
+        runner.run(run.driver.as_mut(), spec).await
     }
 
     /// Runs the clients for the warm-up period and discards the measurements.
-    async fn warm_up(&self, side: &mut TargetRun<'_>, label: &str) -> Result<(), Error> {
+    async fn warm_up(&self, run: &mut TargetRun<'_>, label: &str) -> Result<(), Error> {
         let length = self.settings.warm_up.max(self.settings.ramp);
         if length.is_zero() {
             return Ok(());
         }
         self.progress.step(format!("{label}, warming up"));
-        let order = WindowSpec { ramp: self.settings.ramp, ..self.window_spec(length) };
-        self.window(side, &order).await.map(drop)
+        let spec = WindowSpec { ramp: self.settings.ramp, ..self.window_spec(length) };
+        self.window(run, &spec).await.map(drop)
     }
 
     /// Measures the targets in alternating windows for the configured number of rounds. Returns
     /// them with their windows filled in.
     pub async fn run_interleaved<'a>(
         &mut self,
-        mut sides: Vec<TargetRun<'a>>,
+        mut runs: Vec<TargetRun<'a>>,
         clients: usize,
     ) -> Result<Vec<TargetRun<'a>>, Error> {
-        for side in &mut sides {
-            let what = format!("{} with {clients} clients", side.target.name());
-            self.warm_up(side, &what).await?;
+        for run in &mut runs {
+            let what = format!("{} with {clients} clients", run.target.name());
+            self.warm_up(run, &what).await?;
         }
         let rounds = self.settings.rounds;
         for round in 1..=rounds {
-            for side in &mut sides {
-                self.progress.step(format!(
-                    "{clients} clients, round {round} of {rounds}: {}",
-                    side.label()
-                ));
-                let window = self.window(side, &self.window_spec(self.settings.window)).await?;
-                side.windows.push(window);
+            for run in &mut runs {
+                self.progress
+                    .step(format!("{clients} clients, round {round} of {rounds}: {}", run.label()));
+                let window = self.window(run, &self.window_spec(self.settings.window)).await?;
+                run.windows.push(window);
             }
             let rate =
-                |side: &TargetRun| side.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
-            let rates = sides.iter().map(|side| format!("{} {:.0}", side.label(), rate(side)));
+                |run: &TargetRun| run.windows.last().map_or(f64::NAN, WindowResult::cycles_per_s);
+            let rates = runs.iter().map(|run| format!("{} {:.0}", run.label(), rate(run)));
             self.log(&format!(
                 "{clients} clients, round {round} of {rounds}, cycles/s: {}",
                 rates.collect::<Vec<_>>().join(", ")
             ));
             self.partial_results =
-                BenchResults { rows: self.rows(&sides, clients), ..BenchResults::default() };
-            sides
-                .iter()
-                .for_each(|side| self.partial_results.checks.add(&side.work.monitor().checks()));
+                BenchResults { rows: self.rows(&runs, clients), ..BenchResults::default() };
+            runs.iter()
+                .for_each(|run| self.partial_results.checks.add(&run.driver.monitor().checks()));
         }
-        Ok(sides)
+        Ok(runs)
     }
 
-    fn rows(&self, sides: &[TargetRun<'_>], clients: usize) -> Vec<ClosedLoopResult> {
-        let rslock = sides
+    fn rows(&self, runs: &[TargetRun<'_>], clients: usize) -> Vec<ClosedLoopResult> {
+        let rslock = runs
             .iter()
-            .find(|side| side.target == BenchTarget::Rslock)
-            .map_or(&[][..], |side| &side.windows);
-        let row = |side: &TargetRun<'_>| {
-            let processes = self.processes(side.servers);
+            .find(|run| run.target == BenchTarget::Rslock)
+            .map_or(&[][..], |run| &run.windows);
+        let row = |run: &TargetRun<'_>| {
+            let processes = self.processes(run.servers);
             let proxy_rss_kib = proxy_resident_kib(&processes);
-            let (target, setup) = (side.target, &side.setup);
+            let (target, setup) = (run.target, &run.setup);
             RowBuilder {
                 target,
                 clients,
                 setup,
-                windows: &side.windows,
+                windows: &run.windows,
                 rslock,
                 processes: &processes,
                 proxy_rss_kib,
             }
             .build()
         };
-        sides.iter().map(row).collect()
+        runs.iter().map(row).collect()
     }
 
     /// Adds the result rows and timelines of finished targets to the results.
-    pub fn add_rows(&mut self, sides: Vec<TargetRun<'_>>, clients: usize, title: &str) {
-        let rows = self.rows(&sides, clients);
+    pub fn add_rows(&mut self, runs: Vec<TargetRun<'_>>, clients: usize, title: &str) {
+        let rows = self.rows(&runs, clients);
         self.results.rows.extend(rows);
-        for side in sides {
+        for run in runs {
             let samples =
-                side.windows.iter().flat_map(|window| window.samples.iter().cloned()).collect();
-            self.add_timeline(title, side.target, clients, samples, vec![]);
-            self.finish_target(side);
+                run.windows.iter().flat_map(|window| window.samples.iter().cloned()).collect();
+            self.add_timeline(title, run.target, clients, samples, vec![]);
+            self.finish_target(run);
         }
     }
 
@@ -276,9 +273,9 @@ impl BenchRunner {
 
     /// Adds a finished target's safety checks to the results and clears the partial results. The
     /// caller must already have recorded any measurements it needs.
-    pub fn finish_target(&mut self, side: TargetRun<'_>) {
+    pub fn finish_target(&mut self, run: TargetRun<'_>) {
         self.partial_results = BenchResults::default();
-        self.results.checks.add(&side.work.monitor().checks());
+        self.results.checks.add(&run.driver.monitor().checks());
     }
 
     /// Compares `targets` with the given number of clients and records the results.
@@ -288,12 +285,12 @@ impl BenchRunner {
         servers: &BenchServers,
         clients: usize,
     ) -> Result<(), Error> {
-        let mut sides = Vec::new();
+        let mut runs = Vec::new();
         for target in targets {
-            sides.push(self.prepare_target(*target, servers, clients).await?);
+            runs.push(self.prepare_target(*target, servers, clients).await?);
         }
-        let sides = self.run_interleaved(sides, clients).await?;
-        self.add_rows(sides, clients, &format!("comparison with {clients} clients"));
+        let runs = self.run_interleaved(runs, clients).await?;
+        self.add_rows(runs, clients, &format!("comparison with {clients} clients"));
         self.check_no_leftover_keys(servers).await
     }
 

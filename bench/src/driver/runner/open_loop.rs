@@ -23,10 +23,10 @@ pub enum RatePlan {
 #[derive(Clone, Debug)]
 pub struct OpenLoopSettings {
     pub rates: RatePlan,
-    pub rhythm: ArrivalProcess,
+    pub arrivals: ArrivalProcess,
     /// The maximum number of cycles in flight.
     pub clients: usize,
-    pub rule: SaturationCriteria,
+    pub criteria: SaturationCriteria,
 }
 
 impl BenchRunner {
@@ -37,9 +37,9 @@ impl BenchRunner {
         servers: &BenchServers,
         open: &OpenLoopSettings,
     ) -> Result<(), Error> {
-        let mut side = self.prepare_target(target, servers, open.clients).await?;
+        let mut run = self.prepare_target(target, servers, open.clients).await?;
         let (arrivals, setup, clients) =
-            (open.rhythm.name().to_owned(), side.setup.clone(), open.clients as u32);
+            (open.arrivals.name().to_owned(), run.setup.clone(), open.clients as u32);
         let mut result = OpenLoopResult {
             target: target.name().to_owned(),
             setup,
@@ -52,7 +52,7 @@ impl BenchRunner {
             RatePlan::Search(first) => Some(SaturationSearch::new(*first)),
             RatePlan::Steps(_) => None,
         };
-        self.warm_up_to(&mut side, open).await?;
+        self.warm_up_to(&mut run, open).await?;
         loop {
             let rate = match (&search, &open.rates) {
                 (Some(search), _) => search.next(),
@@ -60,27 +60,28 @@ impl BenchRunner {
                 (None, RatePlan::Search(_)) => None,
             };
             let Some(rate) = rate else { break };
-            let (step, more) = self.measure_rate(&mut side, open, rate).await?;
+            let (step, more) = self.measure_rate(&mut run, open, rate).await?;
             samples.extend(more);
             if let Some(search) = &mut search {
                 search.record_result(rate, step.saturated.is_none());
             }
             result.steps.push(step);
             result.steps.sort_by(|one, other| one.offered_per_s.total_cmp(&other.offered_per_s));
-            let (open_loop, checks) = (vec![result.clone()], side.work.monitor().checks());
+            let (open_loop, checks) = (vec![result.clone()], run.driver.monitor().checks());
             self.partial_results = BenchResults { open_loop, checks, ..BenchResults::default() };
         }
-        result.knee = search.and_then(|search| saturation_point(&search, &result.steps, open.rule));
+        result.knee =
+            search.and_then(|search| saturation_point(&search, &result.steps, open.criteria));
         self.results.open_loop.push(result);
         self.add_timeline("open-loop load", target, open.clients, samples, vec![]);
-        self.finish_target(side);
+        self.finish_target(run);
         self.check_no_leftover_keys(servers).await
     }
 
     /// Warms up an open-loop test by raising the rate from zero to the first measured rate.
     async fn warm_up_to(
         &self,
-        side: &mut TargetRun<'_>,
+        run: &mut TargetRun<'_>,
         open: &OpenLoopSettings,
     ) -> Result<(), Error> {
         let length = self.settings.warm_up.max(self.settings.ramp);
@@ -91,34 +92,34 @@ impl BenchRunner {
             RatePlan::Steps(rates) => rates.first().copied().unwrap_or_default(),
             RatePlan::Search(first) => *first,
         };
-        self.progress.step(format!("{}, warming up to {to:.0} cycles/s", side.target.name()));
-        let order = WindowSpec {
-            rate: Some((RateRamp { from: 0.0, to }, open.rhythm)),
+        self.progress.step(format!("{}, warming up to {to:.0} cycles/s", run.target.name()));
+        let spec = WindowSpec {
+            rate: Some((RateRamp { from: 0.0, to }, open.arrivals)),
             ..self.window_spec(length)
         };
-        self.window(side, &order).await.map(drop)
+        self.window(run, &spec).await.map(drop)
     }
 
     async fn measure_rate(
         &self,
-        side: &mut TargetRun<'_>,
+        run: &mut TargetRun<'_>,
         open: &OpenLoopSettings,
         rate: f64,
     ) -> Result<(RateStepResult, Vec<results::TimelineSample>), Error> {
-        self.progress.step(format!("{} at {rate:.0} cycles/s", side.target.name()));
-        let order = WindowSpec {
-            rate: Some((RateRamp::constant(rate), open.rhythm)),
+        self.progress.step(format!("{} at {rate:.0} cycles/s", run.target.name()));
+        let spec = WindowSpec {
+            rate: Some((RateRamp::constant(rate), open.arrivals)),
             ..self.window_spec(self.settings.window)
         };
-        let window = self.window(side, &order).await?;
-        let cpu = cpu_us_per_pair(&window, side.target, &self.processes(side.servers));
+        let window = self.window(run, &spec).await?;
+        let cpu = cpu_us_per_pair(&window, run.target, &self.processes(run.servers));
         let mut step = step(rate, self.settings.window.as_secs_f64(), &window, cpu);
         let errors = window.stats.errors.count();
         step.saturated = open
-            .rule
+            .criteria
             .saturation_reason(&step, window.stats.completed_cycles() + errors + window.backlog);
         let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
-        let (target, p99) = (side.target.name(), step.acquire.p99_ms);
+        let (target, p99) = (run.target.name(), step.acquire.p99_ms);
         self.log(&format!(
             "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; {verdict}",
             step.achieved_per_s
@@ -130,10 +131,10 @@ impl BenchRunner {
 fn saturation_point(
     search: &SaturationSearch,
     steps: &[RateStepResult],
-    rule: SaturationCriteria,
+    criteria: SaturationCriteria,
 ) -> Option<SaturationPoint> {
-    let (carried, not_carried_per_s) = search.bounds();
-    let pairs_per_s = carried?;
+    let (sustained, not_carried_per_s) = search.bounds();
+    let pairs_per_s = sustained?;
     // Use the last measurement of this rate, because an earlier one may have failed and been
     // retried.
     let step = steps.iter().rev().find(|step| step.offered_per_s == pairs_per_s)?;
@@ -141,6 +142,6 @@ fn saturation_point(
         pairs_per_s,
         not_carried_per_s,
         p99_ms: step.acquire.p99_ms,
-        rule: rule.describe(),
+        rule: criteria.describe(),
     })
 }

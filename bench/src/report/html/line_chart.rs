@@ -154,9 +154,10 @@ impl ChartLayout<'_> {
     fn non_overlapping_ticks(&self) -> Vec<&(f64, String)> {
         let mut written_to = f64::NEG_INFINITY;
         let has_room = |tick: &&(f64, String)| {
-            let (x, half) = (self.x(tick.0), tick.1.chars().count() as f64 * MAX_CHAR_SIZE.0 / 2.0);
-            let fits = x - half > written_to + MAX_CHAR_SIZE.0;
-            written_to = if fits { x + half } else { written_to };
+            let (x, half_width) =
+                (self.x(tick.0), tick.1.chars().count() as f64 * MAX_CHAR_SIZE.0 / 2.0);
+            let fits = x - half_width > written_to + MAX_CHAR_SIZE.0;
+            written_to = if fits { x + half_width } else { written_to };
             fits
         };
         self.plot.x.ticks.iter().filter(has_room).collect()

@@ -16,9 +16,9 @@ impl HtmlReport<'_> {
         if self.results.faults.is_empty() {
             return;
         }
-        let about = "Client throughput and latency during a node fault. Each ratio is the value during the fault divided by \
+        let description = "Client throughput and latency during a node fault. Each ratio is the value during the fault divided by \
              the mean of the values before and after it.";
-        heading(page, "Faults", about);
+        heading(page, "Faults", description);
         for fault in &self.results.faults {
             fault_summary(page, fault);
         }

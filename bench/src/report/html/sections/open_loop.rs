@@ -17,9 +17,9 @@ impl HtmlReport<'_> {
         if self.results.open_loop.is_empty() {
             return;
         }
-        let about = "Cycles start at a fixed average rate, whether or not earlier cycles have finished. Latency is measured \
+        let description = "Cycles start at a fixed average rate, whether or not earlier cycles have finished. Latency is measured \
              from the scheduled start time, so it includes queueing delay.";
-        heading(page, "Open-loop load", about);
+        heading(page, "Open-loop load", description);
         for open in &self.results.open_loop {
             self.one_open_loop(page, open);
         }

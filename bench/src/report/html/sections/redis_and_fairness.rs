@@ -27,10 +27,10 @@ impl HtmlReport<'_> {
         if self.results.rows.is_empty() {
             return;
         }
-        let about = "Commands and network traffic per acquire/release cycle, summed over all Redis servers, and the \
+        let description = "Commands and network traffic per acquire/release cycle, summed over all Redis servers, and the \
              distribution of cycles among the clients. A fairness index of 1 means that all clients completed the \
              same number of cycles.";
-        heading(page, "Redis and fairness", about);
+        heading(page, "Redis and fairness", description);
         table::draw(page, &COLUMNS, &self.results.rows.iter().map(cells).collect::<Vec<_>>());
     }
 }

@@ -89,7 +89,7 @@ impl HtmlReport<'_> {
             .iter()
             .map(|program| format!("{} {}", program.name, program.version))
             .collect();
-        let facts = [
+        let fields = [
             ("Command", run.command.clone()),
             (
                 "Date",
@@ -135,9 +135,9 @@ impl HtmlReport<'_> {
             ),
         ];
         page.tag("dl", &[], |list| {
-            for (name, fact) in &facts {
+            for (name, value) in &fields {
                 list.leaf("dt", &[], name);
-                list.leaf("dd", &[], fact);
+                list.leaf("dd", &[], value);
             }
         });
         page.leaf(

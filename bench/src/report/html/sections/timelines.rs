@@ -50,9 +50,9 @@ impl HtmlReport<'_> {
         if shown.is_empty() {
             return;
         }
-        let about = "Each target runs only during its own measurement windows and is idle in between. Times are relative to \
+        let description = "Each target runs only during its own measurement windows and is idle in between. Times are relative to \
              the start of the benchmark.";
-        heading(page, "Timelines", about);
+        heading(page, "Timelines", description);
         shown.into_iter().for_each(|group| self.draw_timeline_group(page, group));
     }
 
@@ -127,8 +127,8 @@ impl HtmlReport<'_> {
             mark: None,
         };
         let one = group.timelines.first().filter(|_| group.timelines.len() == 1);
-        let about = one.map_or("", |timeline| timeline.target.as_str());
-        figure(page, &format!("{what}: {}", group.title), about, |page| {
+        let description = one.map_or("", |timeline| timeline.target.as_str());
+        figure(page, &format!("{what}: {}", group.title), description, |page| {
             plot.draw_wide(page);
             self.legend(page, group.timelines.iter().map(|timeline| timeline.target.as_str()));
         });
