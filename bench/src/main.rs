@@ -140,7 +140,8 @@ fn measure<S>(
         Ok(0) => ExitCode::SUCCESS,
         Ok(problems) => exit_with_error(
             &format!(
-                "the benchmark found {problems} safety violation(s) or other failure(s); see the output above"
+                "the benchmark found {problems} safety violation(s) or other failure(s); see the \
+                 output above"
             ),
             EXIT_FAILED,
         ),

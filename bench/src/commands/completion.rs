@@ -29,7 +29,8 @@ impl fmt::Display for EarlyExit {
             Self::Interrupted => f.write_str("interrupted before all measurements were complete"),
             Self::TimedOut(at_most) => write!(
                 f,
-                "the run exceeded the time limit of {} for external servers; raise the limit with --at-most",
+                "the run exceeded the time limit of {} for external servers; raise the limit with \
+                 --at-most",
                 humantime::format_duration(*at_most)
             ),
             Self::Failed(error) => error.fmt(f),

@@ -63,12 +63,13 @@ async fn hold(
     release: oneshot::Receiver<()>,
 ) -> Result<&'static str, Error> {
     let lease = client.lock(name).ttl(ttl).acquire().await?;
-    println!(
-        "{}",
-        json!({ "id": id, "is": "held", "token": lease.token().map(|token| token.get()), "slot": lease.slot() })
-    );
+    let token = lease.token().map(|token| token.get());
+    println!("{}", json!({ "id": id, "is": "held", "token": token, "slot": lease.slot() }));
     tokio::select! {
         _ = lease.lost() => Ok("lost"),
-        _ = release => Ok(if matches!(lease.release().await?, Released::Freed) { "released" } else { "not_held" }),
+        _ = release => {
+            let is_freed = matches!(lease.release().await?, Released::Freed);
+            Ok(if is_freed { "released" } else { "not_held" })
+        }
     }
 }

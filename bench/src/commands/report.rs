@@ -34,7 +34,8 @@ impl ReportArgs {
         let input = self.input.display();
         let text = fs::read_to_string(&self.input).map_err(|error| {
             format!(
-                "cannot read {input}: {error}; run a benchmark to create the results file, or select another file with --in"
+                "cannot read {input}: {error}; run a benchmark to create the results file, or \
+                 select another file with --in"
             )
         })?;
         let page = html::page(&parse(&text).map_err(|error| format!("{input}: {error}"))?);
@@ -57,8 +58,9 @@ fn parse(text: &str) -> Result<BenchResults, String> {
         .map_err(|error| format!("not a redlockd-bench results file: {error}"))?;
     if head.version != VERSION {
         return Err(format!(
-            "the results file has format version {}, but this redlockd-bench supports version {VERSION}. Create \
-             the report with the build that produced the results, or rerun the benchmark",
+            "the results file has format version {}, but this redlockd-bench supports version \
+             {VERSION}. Create the report with the build that produced the results, or rerun the \
+             benchmark",
             head.version
         ));
     }

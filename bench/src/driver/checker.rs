@@ -43,8 +43,8 @@ impl fmt::Display for SafetyViolation {
             Self::Overlap { client, holder, left } => {
                 write!(
                     f,
-                    "TWO HOLDERS: client {client} was granted the lock while the lease of client {holder} was valid \
-                     for another {left:?}"
+                    "TWO HOLDERS: client {client} was granted the lock while the lease of client \
+                     {holder} was valid for another {left:?}"
                 )
             }
             Self::TokenNotIncreasing { token, last } => {

@@ -85,7 +85,10 @@ impl<C: LockClient> LockContenders<C> {
             Ok::<_, Error>(done)
         });
         let mut all = all.await.map_err(|_| {
-            format!("a client was still acquiring or releasing the lock {timeout:?} after the measurement window ended")
+            format!(
+                "a client was still acquiring or releasing the lock {timeout:?} after the \
+                 measurement window ended"
+            )
         })??;
         all.sort_by_key(|(number, _, _)| *number);
         let mut sum = ContentionStats { duration: time, ..ContentionStats::default() };

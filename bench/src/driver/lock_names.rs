@@ -57,8 +57,8 @@ impl FromStr for NameDistribution {
     fn from_str(text: &str) -> Result<Self, String> {
         let expected = || {
             format!(
-                "invalid name distribution {text:?}: expected distinct, one, uniform:COUNT, zipf:COUNT or \
-             zipf:COUNT:EXPONENT, with a COUNT from 1 to 1000000"
+                "invalid name distribution {text:?}: expected distinct, one, uniform:COUNT, \
+                 zipf:COUNT or zipf:COUNT:EXPONENT, with a COUNT from 1 to 1000000"
             )
         };
         let count = |count: &str| {
@@ -75,7 +75,10 @@ impl FromStr for NameDistribution {
                 Ok(Self::Zipf(
                     count(of)?,
                     exponent.ok_or_else(|| {
-                        format!("invalid name distribution {text:?}: the Zipf exponent must be between 0 and 10")
+                        format!(
+                            "invalid name distribution {text:?}: the Zipf exponent must be between \
+                             0 and 10"
+                        )
                     })?,
                 ))
             }

@@ -191,10 +191,17 @@ impl<'a> WindowProgress<'a> {
                     ended?;
                     break;
                 }
-                () = sleep_until(change.unwrap_or(deadline).into()), if change.is_some() => self.toggle_fault(driver)?,
+                () = sleep_until(change.unwrap_or(deadline).into()), if change.is_some() => {
+                    self.toggle_fault(driver)?;
+                }
                 _ = ticks.tick() => self.sample(driver, spec).await,
                 () = sleep_until(deadline.into()) => {
-                    return Err(format!("an acquire/release cycle was still running {:?} after the measurement window ended", spec.wait_and_hold + COMPLETION_GRACE_PERIOD).into());
+                    let overrun = spec.wait_and_hold + COMPLETION_GRACE_PERIOD;
+                    let message = format!(
+                        "an acquire/release cycle was still running {overrun:?} after the \
+                         measurement window ended"
+                    );
+                    return Err(message.into());
                 }
             }
         }

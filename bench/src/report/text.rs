@@ -40,7 +40,8 @@ pub fn markdown(head: &[&str], rows: &[Vec<String>]) -> String {
     line(&head) + &line(&rule.collect()) + &rows.iter().map(line).collect::<String>()
 }
 
-const DEBUG_BUILD_WARNING: &str = "These results are not meaningful, because the load generator is a debug build; rebuild it with --profile dist\n";
+const DEBUG_BUILD_WARNING: &str = "These results are not meaningful, because the load generator is \
+    a debug build; rebuild it with --profile dist\n";
 
 /// Formats all results of a run as text, starting with the performance goals.
 pub fn text(results: &BenchResults) -> String {
@@ -200,8 +201,8 @@ fn open_loop(open: &OpenLoopResult) -> String {
         "",
     ];
     let mut text = format!(
-        "Open-loop load on {}{} ({} arrivals), up to {} cycles in flight; latency is measured from the scheduled \
-         start\n\n{}",
+        "Open-loop load on {}{} ({} arrivals), up to {} cycles in flight; latency is measured from \
+         the scheduled start\n\n{}",
         open.target,
         setup(&open.setup),
         open.arrivals,
@@ -213,7 +214,8 @@ fn open_loop(open: &OpenLoopResult) -> String {
             .not_carried_per_s
             .map_or(String::new(), |rate| format!(", but not {rate:.0} cycles/s"));
         text += &format!(
-            "\nSaturation point: the target sustained {:.0} cycles/s{beyond}. A rate is sustained if {}.\n",
+            "\nSaturation point: the target sustained {:.0} cycles/s{beyond}. A rate is sustained \
+             if {}.\n",
             knee.pairs_per_s, knee.rule
         );
     }
@@ -286,8 +288,9 @@ fn faults(faults: &[FaultResult]) -> String {
 
 fn checks(checks: &SafetyChecks) -> String {
     let mut text = format!(
-        "Checked: {} grants of {} locks with {} overlaps; {} fencing tokens with {} not increasing; {} invalid \
-         responses; {} key scans ({} nodes in total) with {} leftover keys\n",
+        "Checked: {} grants of {} locks with {} overlaps; {} fencing tokens with {} not \
+         increasing; {} invalid responses; {} key scans ({} nodes in total) with {} leftover \
+         keys\n",
         checks.grants,
         checks.names,
         checks.overlaps,

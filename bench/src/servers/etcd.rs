@@ -114,7 +114,10 @@ impl EtcdServer {
         let addresses = free_addresses(2)?;
         let mut command = command(&args.etcd, directory.path(), addresses[0], addresses[1])?;
         let process = ChildGuard::spawn_server(&mut command).map_err(|error| {
-            format!("{error}. Install etcd (package etcd-server on Debian and Ubuntu), or specify its path with --etcd")
+            format!(
+                "{error}. Install etcd (package etcd-server on Debian and Ubuntu), or specify its \
+                 path with --etcd"
+            )
         })?;
         let mut etcd = Self { process, directory, address: addresses[0] };
         etcd.wait_until_ready().await?;

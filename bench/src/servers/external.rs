@@ -36,7 +36,12 @@ pub struct ExternalServerArgs {
     pub yes_load: Vec<String>,
     /// Limit the duration of a run against external servers. A run is rejected if its estimated
     /// duration is longer, and stopped if it reaches the limit
-    #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = humantime::parse_duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "2m",
+        value_parser = humantime::parse_duration
+    )]
     pub at_most: Duration,
 }
 
@@ -60,8 +65,8 @@ impl ExternalServerArgs {
             && self.fencing_url.is_none()
             && !quorum_counter
         {
-            return Err("--nodes requires a fencing token counter; specify its Redis server with --fencing-url, or pass \
-                 --quorum-counter to issue tokens from the lock nodes"
+            return Err("--nodes requires a fencing token counter; specify its Redis server with \
+                --fencing-url, or pass --quorum-counter to issue tokens from the lock nodes"
                 .into());
         }
         for url in self.server.iter().chain(&self.nodes).chain(&self.fencing_url) {
@@ -69,7 +74,8 @@ impl ExternalServerArgs {
             if !self.yes_load.contains(&host) {
                 let url = mask_passwords(url);
                 return Err(format!(
-                    "{url}: the benchmark would put this server under maximum load; pass --yes-load {host} to confirm"
+                    "{url}: the benchmark would put this server under maximum load; pass \
+                     --yes-load {host} to confirm"
                 )
                 .into());
             }

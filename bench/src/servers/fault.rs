@@ -49,7 +49,8 @@ impl FromStr for FaultTiming {
         match bounds.contains(&when.at) && bounds.contains(&when.lasts) {
             true => Ok(when),
             false => Err(format!(
-                "invalid fault timing {text:?}: the start and the length must each be between 100ms and 24h"
+                "invalid fault timing {text:?}: the start and the length must each be between \
+                 100ms and 24h"
             )),
         }
     }

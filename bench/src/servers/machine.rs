@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn fields_are_found_by_their_names() {
-        let text = "processor\t: 0\nmodel name\t: X Y\nprocessor\t: 1\nmodel name\t: Z\nMemTotal:       2048 kB\n";
+        let text = "processor\t: 0\nmodel name\t: X Y\n\
+                    processor\t: 1\nmodel name\t: Z\nMemTotal:       2048 kB\n";
         assert_eq!(field(text, "model name").as_deref(), Some("X Y"));
         assert_eq!(field(text, "MemTotal").and_then(|total| kib(&total)), Some(2048));
         assert_eq!(field(text, "flags"), None);

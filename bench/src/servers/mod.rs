@@ -265,7 +265,8 @@ impl BenchServers {
         };
         if count > cluster.nodes.len() {
             return Err(format!(
-                "the cluster has only {} nodes, so a fault cannot be injected into {count}; lower --fault-nodes",
+                "the cluster has only {} nodes, so a fault cannot be injected into {count}; lower \
+                 --fault-nodes",
                 cluster.nodes.len()
             )
             .into());

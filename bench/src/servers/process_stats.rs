@@ -113,7 +113,8 @@ fn resident_kib(status: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    const STAT: &str = "4711 (redis-server 12) S 1 4711 4711 0 -1 4194304 1033 7 0 3 1200 345 9 8 20 0 5 0 987654 1 2 3";
+    const STAT: &str = "4711 (redis-server 12) S 1 4711 4711 0 -1 4194304 1033 7 0 3 1200 345 9 8 \
+        20 0 5 0 987654 1 2 3";
 
     fn process(kind: ServerKind, pid: u32) -> ServerProcess {
         ServerProcess { name: "x".to_owned(), kind, pid }

@@ -111,7 +111,8 @@ pub async fn wait_until_ready(url: &str) -> Result<(), Error> {
         }
         if started.elapsed() > STARTUP_TIMEOUT {
             return Err(format!(
-                "proxy {url} still has Redis nodes that are not ready after {STARTUP_TIMEOUT:?}: {}",
+                "proxy {url} still has Redis nodes that are not ready after {STARTUP_TIMEOUT:?}: \
+                 {}",
                 describe_nodes(&nodes)
             )
             .into());

@@ -166,9 +166,9 @@ pub fn mask_passwords(text: &str) -> String {
 mod tests {
     use super::*;
 
-    const INFO: &str = "# Stats\r\ntotal_commands_processed:700\r\ntotal_net_input_bytes:50\r\ntotal_net_output_bytes:60\r\n\
-                        # Commandstats\r\ncmdstat_set:calls=9,usec=1\r\ncmdstat_evalsha:calls=30,usec=7,usec_per_call=1.0\r\n\
-                        cmdstat_eval:calls=2,usec=3\r\n";
+    const INFO: &str = "# Stats\r\ntotal_commands_processed:700\r\ntotal_net_input_bytes:50\r\n\
+        total_net_output_bytes:60\r\n# Commandstats\r\ncmdstat_set:calls=9,usec=1\r\n\
+        cmdstat_evalsha:calls=30,usec=7,usec_per_call=1.0\r\ncmdstat_eval:calls=2,usec=3\r\n";
 
     #[test]
     fn parses_counters_from_info() {

@@ -31,8 +31,9 @@ impl SaturationCriteria {
     pub fn describe(self) -> String {
         let percent = TOLERANCE * 100.0;
         format!(
-            "at most {percent}% of the scheduled cycles have not started by the end of the window, at most \
-             {percent}% fail, and the p99 acquire latency from the scheduled start is at most {:?}",
+            "at most {percent}% of the scheduled cycles have not started by the end of the window, \
+             at most {percent}% fail, and the p99 acquire latency from the scheduled start is at \
+             most {:?}",
             self.p99
         )
     }

@@ -70,7 +70,8 @@ pub async fn clients(
     let ttl = Ttl::from_millis(options.ttl.as_millis() as u64, Ttl::LONGEST)
         .ok_or("--ttl is outside the range that target bare supports")?;
     let fence = servers.fencing_url().ok_or(
-        "target bare requires a separate Redis server for fencing tokens; remove --quorum-counter or specify --fencing-url",
+        "target bare requires a separate Redis server for fencing tokens; remove --quorum-counter \
+         or specify --fencing-url",
     )?;
     let (connection, probe) = connect(fence, false).await?;
     let (counter, waiting) = mpsc::unbounded_channel();

@@ -60,7 +60,8 @@ impl EmbeddedCoordinator {
         while let Err(reasons) = coordinator.ready() {
             if started.elapsed() > STARTUP_TIMEOUT {
                 return Err(format!(
-                    "the in-process coordinator of target direct is not ready after {STARTUP_TIMEOUT:?}: {}",
+                    "the in-process coordinator of target direct is not ready after \
+                     {STARTUP_TIMEOUT:?}: {}",
                     reasons.join(", ")
                 )
                 .into());
@@ -75,10 +76,13 @@ impl EmbeddedCoordinator {
 /// without these variables, so the comparison would be skewed. Call this before starting any
 /// server.
 pub fn check_environment() -> Result<(), Error> {
-    match std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned()).find(|name| configures_proxy(name)) {
+    match std::env::vars_os()
+        .map(|(name, _)| name.to_string_lossy().into_owned())
+        .find(|name| configures_proxy(name))
+    {
         Some(name) => Err(format!(
-            "environment variable {name} would configure target direct but not the proxies, which skews the \
-             comparison; unset it"
+            "environment variable {name} would configure target direct but not the proxies, which \
+             skews the comparison; unset it"
         )
         .into()),
         None => Ok(()),

@@ -150,7 +150,8 @@ pub fn check_validity(
     match validity.and_then(|time| Duration::try_from(time).ok()) {
         Some(validity) if validity > Duration::ZERO && validity <= options.ttl => Ok(validity),
         validity => Err(OperationError::invalid_response(format!(
-            "acquire: the grant's validity {validity:?} must be positive and at most the requested TTL of {:?}",
+            "acquire: the grant's validity {validity:?} must be positive and at most the requested \
+             TTL of {:?}",
             options.ttl
         ))),
     }

@@ -67,7 +67,8 @@ pub async fn measure(bench: &mut ContentionRunner<'_>, trials: u16) -> Result<()
     }
     bench.check_no_leftover_keys().await?;
     let title = format!(
-        "Delay until the next grant after a crashed holder's {TTL:?} lease expires on a quorum of nodes"
+        "Delay until the next grant after a crashed holder's {TTL:?} lease expires on a quorum of \
+         nodes"
     );
     let rows =
         WAITER_LOCATIONS.iter().zip(&timings).map(|(place, trials)| trials.cells(place)).collect();

@@ -127,7 +127,8 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
         ]);
     }
     let title = format!(
-        "Redis cost of a fully used semaphore, including the token counter; each grant is held for {:?}",
+        "Redis cost of a fully used semaphore, including the token counter; each grant is held for \
+         {:?}",
         20 * MS
     );
     bench.report.add(ResultTable { title, head: COST_COLUMNS.to_vec(), rows }, []);

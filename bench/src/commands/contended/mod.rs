@@ -76,7 +76,11 @@ pub struct ContendedArgs {
     #[arg(long, value_parser = value_parser!(u16).range(1..=10_000), value_name = "COUNT")]
     trials: Option<u16>,
     /// Number of load generator threads that run the clients; 1 uses a single-threaded runtime
-    #[arg(long, value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)), default_value_t = 1)]
+    #[arg(
+        long,
+        value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)),
+        default_value_t = 1
+    )]
     pub threads: u8,
     /// Finish in less than a minute, with less accurate results
     #[arg(long)]

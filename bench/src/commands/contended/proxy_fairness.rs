@@ -36,8 +36,8 @@ pub async fn measure(bench: &mut ContentionRunner<'_>) -> Result<(), Error> {
         bench.run_window(&mut LockContenders::new("contended/proxies", clients), time).await?;
     bench.check_no_leftover_keys().await?;
     let title = format!(
-        "{PROXIES} proxies with {WAITERS} waiters each, competing for one lock that is released immediately, for \
-             {time:?}"
+        "{PROXIES} proxies with {WAITERS} waiters each, competing for one lock that is released \
+         immediately, for {time:?}"
     );
     bench.report.add(
         ResultTable { title, head: COLUMNS.to_vec(), rows: vec![cells(&stats)] },

@@ -150,8 +150,14 @@ mod tests {
             measured: 1.234,
         };
         report.add(table, [figure]);
-        let text = "T\n\n| a    |   b |\n| ---- | --: |\n| long |   1 |\n\nGoals\n\n| metric |        goal | measured |     \
-             |\n| ------ | ----------: | -------: | --: |\n| ratio  | at most 1.5 |     1.23 | met |\n";
+        let text = "T\n\n\
+                    | a    |   b |\n\
+                    | ---- | --: |\n\
+                    | long |   1 |\n\
+                    \nGoals\n\n\
+                    | metric |        goal | measured |     |\n\
+                    | ------ | ----------: | -------: | --: |\n\
+                    | ratio  | at most 1.5 |     1.23 | met |\n";
         assert_eq!(report.text(), text);
         report.record_failure("violation".to_owned());
         assert!(report.text().ends_with("\n1 FAILURES, including:\n  violation\n"));

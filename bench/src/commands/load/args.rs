@@ -61,7 +61,13 @@ pub struct LoadArgs {
     /// Number of concurrent clients; each value in the list is measured separately. With --rate,
     /// the maximum number of cycles in flight; further cycles wait for a free client [default: 64;
     /// with --rate: 1024]
-    #[arg(short, long, value_delimiter = ',', value_name = "COUNTS", value_parser = value_parser!(u16).range(1..=8192))]
+    #[arg(
+        short,
+        long,
+        value_delimiter = ',',
+        value_name = "COUNTS",
+        value_parser = value_parser!(u16).range(1..=8192)
+    )]
     pub clients: Vec<u16>,
     /// Start this many acquire/release cycles per second, whether or not earlier ones have
     /// finished. Each rate in a list runs for one window. `find` or `find:FIRST` searches for the
@@ -74,7 +80,12 @@ pub struct LoadArgs {
     pub arrivals: ArrivalProcess,
     /// Count a request rate as sustained only if the p99 acquire latency, measured from the
     /// scheduled start, is at most this duration
-    #[arg(long, value_name = "DURATION", default_value = "100ms", value_parser = humantime::parse_duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "100ms",
+        value_parser = humantime::parse_duration
+    )]
     pub p99: Duration,
     /// Choose lock names with this distribution: `distinct` (one lock per client), `one` (all
     /// clients use the same lock), `uniform:COUNT`, `zipf:COUNT` or `zipf:COUNT:EXPONENT`
@@ -90,10 +101,21 @@ pub struct LoadArgs {
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = wait)]
     pub wait: Duration,
     /// Duration of each measurement window [default: 3s; with --rate: 5s; with --quick: 1s]
-    #[arg(short, long, value_name = "DURATION", value_parser = parse_window_length, conflicts_with = "fault")]
+    #[arg(
+        short,
+        long,
+        value_name = "DURATION",
+        value_parser = parse_window_length,
+        conflicts_with = "fault"
+    )]
     pub window: Option<Duration>,
     /// Number of measurement windows per target
-    #[arg(long, value_parser = value_parser!(u16).range(1..=1000), default_value_t = 3, conflicts_with = "fault")]
+    #[arg(
+        long,
+        value_parser = value_parser!(u16).range(1..=1000),
+        default_value_t = 3,
+        conflicts_with = "fault"
+    )]
     pub rounds: u16,
     /// Run unmeasured load for this duration before the first window [default: a quarter of
     /// --window]
@@ -101,7 +123,12 @@ pub struct LoadArgs {
     pub warm_up: Option<Duration>,
     /// Start the clients gradually over this duration during the warm-up, extending the warm-up if
     /// necessary. With --rate, the rate always rises from zero during the warm-up
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = humantime::parse_duration)]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "0s",
+        value_parser = humantime::parse_duration
+    )]
     pub ramp: Duration,
     /// Interval between the samples in the results' timelines
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_window_length)]
@@ -129,24 +156,52 @@ pub struct LoadArgs {
     )]
     pub slow_node: Option<FaultTiming>,
     /// Length of each pause with --slow-node, which is the maximum added response delay
-    #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = humantime::parse_duration, requires = "slow_node",
-          help_heading = "Fault injection (temporary servers only)")]
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "20ms",
+        value_parser = humantime::parse_duration,
+        requires = "slow_node",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
     pub slow_by: Duration,
     /// Number of Redis nodes to inject the fault into
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u8).range(1..=9), requires = "fault",
-          help_heading = "Fault injection (temporary servers only)")]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 1,
+        value_parser = value_parser!(u8).range(1..=9),
+        requires = "fault",
+        help_heading = "Fault injection (temporary servers only)"
+    )]
     pub fault_nodes: u8,
     /// Number of temporary Redis lock nodes to start
-    #[arg(long, value_name = "COUNT", default_value_t = DEFAULT_NODE_COUNT, value_parser = value_parser!(u8).range(1..=9),
-          conflicts_with_all = ["server", "nodes"], help_heading = "Temporary servers")]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = DEFAULT_NODE_COUNT,
+        value_parser = value_parser!(u8).range(1..=9),
+        conflicts_with_all = ["server", "nodes"],
+        help_heading = "Temporary servers"
+    )]
     pub start_nodes: u8,
     /// Number of temporary proxies to start; the clients are distributed evenly among them
-    #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u8).range(1..=9),
-          conflicts_with_all = ["server", "nodes"], help_heading = "Temporary servers")]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 1,
+        value_parser = value_parser!(u8).range(1..=9),
+        conflicts_with_all = ["server", "nodes"],
+        help_heading = "Temporary servers"
+    )]
     pub start_proxies: u8,
     /// Number of load generator threads that run the clients. 1 uses a single-threaded runtime,
     /// which is usually fastest if the servers need the other cores
-    #[arg(long, value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)), default_value_t = 1)]
+    #[arg(
+        long,
+        value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)),
+        default_value_t = 1
+    )]
     pub threads: u8,
     /// Use 1-second measurement windows for faster but less accurate results
     #[arg(long)]
@@ -180,7 +235,12 @@ fn hold(text: &str) -> Result<Duration, String> {
 fn rates(text: &str) -> Result<RatePlan, String> {
     let rate = |text: &str| {
         let rate = text.parse().ok().filter(|rate| (1.0..=10_000_000.0).contains(rate));
-        rate.ok_or_else(|| format!("invalid rate {text:?}: expected 1 to 10000000 cycles per second, `find` or `find:FIRST`"))
+        rate.ok_or_else(|| {
+            format!(
+                "invalid rate {text:?}: expected 1 to 10000000 cycles per second, `find` or \
+                 `find:FIRST`"
+            )
+        })
     };
     match text.strip_prefix("find") {
         Some("") => Ok(RatePlan::Search(DEFAULT_SEARCH_START_RATE)),
@@ -284,7 +344,11 @@ impl LoadArgs {
         if let Some(plan) = self.fault() {
             self.check_fault(&plan)?;
         } else if self.rate.is_some() && self.clients().len() > 1 {
-            return Err("--rate accepts only one --clients value, which sets the maximum number of cycles in flight".into());
+            return Err(
+                "--rate accepts only one --clients value, which sets the maximum number of cycles \
+                 in flight"
+                    .into(),
+            );
         }
         if !self.external.any() {
             return Ok(());
@@ -295,8 +359,8 @@ impl LoadArgs {
             return Ok(());
         }
         Err(format!(
-            "this run would take about {length:.0?}, which exceeds the time limit for external servers; shorten \
-             it or pass --at-most {:.0?}",
+            "this run would take about {length:.0?}, which exceeds the time limit for external \
+             servers; shorten it or pass --at-most {:.0?}",
             length + Duration::from_secs(10)
         )
         .into())
@@ -315,15 +379,18 @@ impl LoadArgs {
                 .into());
             }
             BenchTarget::Direct if !self.token_counter_is_known() => {
-                "target direct needs the fencing token counter for --nodes; specify its Redis server with \
-                 --fencing-url, or pass --quorum-counter if the lock nodes issue the tokens"
+                "target direct needs the fencing token counter for --nodes; specify its Redis \
+                 server with --fencing-url, or pass --quorum-counter if the lock nodes issue the \
+                 tokens"
             }
             BenchTarget::Direct => return direct::check_environment(),
             BenchTarget::Etcd if self.needs_try_lock() => {
-                "etcd's lock API cannot try a contended lock without waiting; set --wait, or remove etcd from --targets"
+                "etcd's lock API cannot try a contended lock without waiting; set --wait, or \
+                 remove etcd from --targets"
             }
             BenchTarget::Etcd if self.fault().is_some() => {
-                "fault injection applies only to Redis nodes, which etcd does not use; remove etcd from --targets"
+                "fault injection applies only to Redis nodes, which etcd does not use; remove etcd \
+                 from --targets"
             }
             _ => return Ok(()),
         };
@@ -339,7 +406,8 @@ impl LoadArgs {
         if plan.nodes > self.start_nodes.into() {
             let (nodes, failing) = (self.start_nodes, plan.nodes);
             return Err(format!(
-                "--fault-nodes {failing} exceeds the number of nodes ({nodes}); lower it or raise --start-nodes"
+                "--fault-nodes {failing} exceeds the number of nodes ({nodes}); lower it or raise \
+                 --start-nodes"
             )
             .into());
         }

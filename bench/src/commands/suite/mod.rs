@@ -113,14 +113,28 @@ pub struct SuiteArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     held: u64,
     /// Number of session leases in the `leases` benchmark
-    #[arg(long, value_name = "COUNT", default_value_t = 50_000, value_parser = value_parser!(u64).range(1..=200_000))]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 50_000,
+        value_parser = value_parser!(u64).range(1..=200_000)
+    )]
     session_leases: u64,
     /// Number of sessions in the `sessions` benchmark
-    #[arg(long, value_name = "COUNT", default_value_t = 100_000, value_parser = value_parser!(u64).range(1..=200_000))]
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 100_000,
+        value_parser = value_parser!(u64).range(1..=200_000)
+    )]
     sessions: u64,
     /// Number of load generator threads that run the clients. 1 uses a single-threaded runtime,
     /// which is usually fastest if the servers need the other cores
-    #[arg(long, value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)), default_value_t = 1)]
+    #[arg(
+        long,
+        value_parser = value_parser!(u8).range(1..=i64::from(MAX_THREADS)),
+        default_value_t = 1
+    )]
     pub threads: u8,
     /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]

@@ -58,8 +58,8 @@ pub async fn measure_close_slowdown<S>(
     let (took, [baseline, during_close]) =
         (began.elapsed(), [baseline, during_close].map(median_and_longest));
     suite.bench.log(&format!(
-        "{leases} leases were released in {took:.1?}; another client's cycles took {:.2?} (median) and {:.2?} \
-         (max) during that time, and {:.2?} and {:.2?} before",
+        "{leases} leases were released in {took:.1?}; another client's cycles took {:.2?} (median) \
+         and {:.2?} (max) during that time, and {:.2?} and {:.2?} before",
         during_close.0, during_close.1, baseline.0, baseline.1
     ));
     Ok(during_close.0.div_duration_f64(baseline.0))

@@ -121,7 +121,8 @@ impl BenchRunner {
         let verdict = step.saturated.clone().unwrap_or_else(|| "sustained".to_owned());
         let (target, p99) = (run.target.name(), step.acquire.p99_ms);
         self.log(&format!(
-            "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; {verdict}",
+            "{target} at {rate:.0} cycles/s: achieved {:.0} cycles/s, acquire p99 {p99:.2} ms; \
+             {verdict}",
             step.achieved_per_s
         ));
         Ok((step, window.samples))

@@ -16,8 +16,8 @@ impl HtmlReport<'_> {
         if self.results.faults.is_empty() {
             return;
         }
-        let description = "Client throughput and latency during a node fault. Each ratio is the value during the fault divided by \
-             the mean of the values before and after it.";
+        let description = "Client throughput and latency during a node fault. Each ratio is the \
+            value during the fault divided by the mean of the values before and after it.";
         heading(page, "Faults", description);
         for fault in &self.results.faults {
             fault_summary(page, fault);

@@ -18,8 +18,8 @@ impl HtmlReport<'_> {
         if by_clients.is_empty() {
             return;
         }
-        let description = "Time from the start of the acquire to the end of the release, by percentile. At the 99th percentile, 1% \
-             of the cycles took longer.";
+        let description = "Time from the start of the acquire to the end of the release, by \
+            percentile. At the 99th percentile, 1% of the cycles took longer.";
         heading(page, "Latency", description);
         plots(page, |page| {
             for (number, rows) in by_clients {

@@ -17,8 +17,9 @@ impl HtmlReport<'_> {
         if self.results.open_loop.is_empty() {
             return;
         }
-        let description = "Cycles start at a fixed average rate, whether or not earlier cycles have finished. Latency is measured \
-             from the scheduled start time, so it includes queueing delay.";
+        let description = "Cycles start at a fixed average rate, whether or not earlier cycles \
+            have finished. Latency is measured from the scheduled start time, so it includes \
+            queueing delay.";
         heading(page, "Open-loop load", description);
         for open in &self.results.open_loop {
             self.one_open_loop(page, open);
@@ -185,7 +186,8 @@ fn saturation_summary(open: &OpenLoopResult) -> String {
     );
     let (at, p99) = (format_integer(point.pairs_per_s), format_significant(point.p99_ms));
     format!(
-        "The highest sustained rate is {at} cycles/s, with an acquire p99 of {p99} ms; {beyond}. A rate is sustained if {}.",
+        "The highest sustained rate is {at} cycles/s, with an acquire p99 of {p99} ms; {beyond}. A \
+         rate is sustained if {}.",
         point.rule
     )
 }

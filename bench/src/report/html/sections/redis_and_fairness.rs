@@ -27,9 +27,9 @@ impl HtmlReport<'_> {
         if self.results.rows.is_empty() {
             return;
         }
-        let description = "Commands and network traffic per acquire/release cycle, summed over all Redis servers, and the \
-             distribution of cycles among the clients. A fairness index of 1 means that all clients completed the \
-             same number of cycles.";
+        let description = "Commands and network traffic per acquire/release cycle, summed over all \
+            Redis servers, and the distribution of cycles among the clients. A fairness index of 1 \
+            means that all clients completed the same number of cycles.";
         heading(page, "Redis and fairness", description);
         table::draw(page, &COLUMNS, &self.results.rows.iter().map(cells).collect::<Vec<_>>());
     }

@@ -29,7 +29,10 @@ impl HtmlReport<'_> {
         });
         if !run.optimized {
             page.tag("div", &[("class", &"verdict bad")], |warning| {
-                warning.text("These results are not meaningful, because the load generator was built without optimization.");
+                warning.text(
+                    "These results are not meaningful, because the load generator was built \
+                     without optimization.",
+                );
             });
         }
         if let Some(reason) = &run.ended_early {
@@ -54,14 +57,16 @@ impl HtmlReport<'_> {
                 "strong",
                 &[],
                 match checks.violation_count() {
-                    0 if checks.grants == 0 => "No grants were checked for safety violations.".to_owned(),
+                    0 if checks.grants == 0 => {
+                        "No grants were checked for safety violations.".to_owned()
+                    }
                     0 => "\u{2713} No safety violations were detected under load.".to_owned(),
                     broken => format!("\u{2717} Safety violations detected: {}", count(broken)),
                 },
             );
             verdict.text(format_args!(
-                " Checked {} grants of {} locks: {} overlapping leases; {} of {} fencing tokens did not \
-                 increase; {} invalid responses; {} leftover keys in {} node scans.",
+                " Checked {} grants of {} locks: {} overlapping leases; {} of {} fencing tokens \
+                 did not increase; {} invalid responses; {} leftover keys in {} node scans.",
                 count(checks.grants),
                 count(checks.names),
                 count(checks.overlaps),
@@ -73,7 +78,11 @@ impl HtmlReport<'_> {
             ));
             if !checks.lies.is_empty() {
                 verdict.tag("ul", &[], |list| {
-                    checks.lies.iter().take(MAX_VIOLATIONS_SHOWN).for_each(|violation| list.leaf("li", &[], violation));
+                    checks
+                        .lies
+                        .iter()
+                        .take(MAX_VIOLATIONS_SHOWN)
+                        .for_each(|violation| list.leaf("li", &[], violation));
                 });
             }
         });
@@ -110,8 +119,8 @@ impl HtmlReport<'_> {
             (
                 "Each client",
                 format!(
-                    "repeatedly acquires and releases a lock; lock names: {}; TTL {} ms; hold time {} ms; wait \
-                     timeout {} ms",
+                    "repeatedly acquires and releases a lock; lock names: {}; TTL {} ms; hold time \
+                     {} ms; wait timeout {} ms",
                     load.names,
                     format_integer(load.ttl_ms as f64),
                     format_significant(load.hold_ms),
@@ -121,8 +130,8 @@ impl HtmlReport<'_> {
             (
                 "Windows",
                 format!(
-                    "{} windows of {} after a warm-up of {}, alternating between targets; clients run on {} of \
-                     the load generator",
+                    "{} windows of {} after a warm-up of {}, alternating between targets; clients \
+                     run on {} of the load generator",
                     load.rounds,
                     format_duration(load.window_s),
                     format_duration(load.warm_up_s),
@@ -143,9 +152,10 @@ impl HtmlReport<'_> {
         page.leaf(
             "p",
             &[("class", &"soft")],
-            "A cycle is one acquire and one release of a lock. Rates are the median over all measurement windows, and \
-             ranges show the minimum and maximum. Ratios are calculated between adjacent windows, and the median ratio \
-             is shown. CPU time includes user and system time.",
+            "A cycle is one acquire and one release of a lock. Rates are the median over all \
+             measurement windows, and ranges show the minimum and maximum. Ratios are calculated \
+             between adjacent windows, and the median ratio is shown. CPU time includes user and \
+             system time.",
         );
     }
 }

@@ -50,8 +50,8 @@ impl HtmlReport<'_> {
         if shown.is_empty() {
             return;
         }
-        let description = "Each target runs only during its own measurement windows and is idle in between. Times are relative to \
-             the start of the benchmark.";
+        let description = "Each target runs only during its own measurement windows and is idle in \
+            between. Times are relative to the start of the benchmark.";
         heading(page, "Timelines", description);
         shown.into_iter().for_each(|group| self.draw_timeline_group(page, group));
     }
