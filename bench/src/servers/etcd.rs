@@ -82,6 +82,16 @@ pub mod api {
 
 const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 
+/// The maximum number of times to start etcd. Another process can take a free port before etcd
+/// binds it.
+const MAX_PORT_ATTEMPTS: usize = 10;
+
+/// The text that etcd logs after it has bound its ports and started.
+const READY_MESSAGE: &str = "ready to serve client requests";
+
+/// The text that etcd logs before it exits because one of its ports is taken.
+const PORT_TAKEN_MESSAGE: &str = "address already in use";
+
 /// The command-line options for the temporary etcd server.
 #[derive(Args, Debug)]
 pub struct EtcdArgs {
@@ -107,6 +117,19 @@ impl EtcdServer {
     /// Starts etcd and waits until it accepts requests. Must be called from the main thread; see
     /// [`ChildGuard::spawn_server`].
     pub async fn start(args: &EtcdArgs) -> Result<Self, Error> {
+        let mut attempts = 0;
+        loop {
+            let mut etcd = Self::spawn(args)?;
+            let Err(error) = etcd.wait_until_ready().await else { return Ok(etcd) };
+            attempts += 1;
+            if attempts == MAX_PORT_ATTEMPTS || !etcd.read_log().contains(PORT_TAKEN_MESSAGE) {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Starts the etcd process with a new data directory, on ports that are currently free.
+    fn spawn(args: &EtcdArgs) -> Result<Self, Error> {
         let directory = TempDirectory::create(
             args.etcd_data.as_deref().unwrap_or(&std::env::temp_dir()),
             "redlockd-bench",
@@ -119,9 +142,7 @@ impl EtcdServer {
                  path with --etcd"
             )
         })?;
-        let mut etcd = Self { process, directory, address: addresses[0] };
-        etcd.wait_until_ready().await?;
-        Ok(etcd)
+        Ok(Self { process, directory, address: addresses[0] })
     }
 
     /// Returns the URL of etcd's client endpoint.
@@ -146,12 +167,9 @@ impl EtcdServer {
     async fn wait_until_ready(&mut self) -> Result<(), Error> {
         let started = Instant::now();
         loop {
-            let probe = async {
-                self.grant_lease(&mut H2Client::connect(&self.url()).await?, STARTUP_TIMEOUT).await
-            };
-            let Err(error) = probe.await else { return Ok(()) };
+            let Err(error) = self.probe().await else { return Ok(()) };
             if self.process.has_exited() || started.elapsed() > STARTUP_TIMEOUT {
-                let log = std::fs::read_to_string(log(self.directory.path())).unwrap_or_default();
+                let log = self.read_log();
                 return Err(format!(
                     "etcd did not become ready: {error}; last log line: {}",
                     log.lines().last().unwrap_or("(the log is empty)")
@@ -160,6 +178,20 @@ impl EtcdServer {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Requests a lease, but only after this process has logged that it serves clients. Until then,
+    /// a response could come from another process that took the port.
+    async fn probe(&self) -> Result<(), Error> {
+        if !self.read_log().contains(READY_MESSAGE) {
+            return Err(format!("its log does not contain {READY_MESSAGE:?}").into());
+        }
+        let mut caller = H2Client::connect(&self.url()).await?;
+        self.grant_lease(&mut caller, STARTUP_TIMEOUT).await.map(drop)
+    }
+
+    fn read_log(&self) -> String {
+        std::fs::read_to_string(log(self.directory.path())).unwrap_or_default()
     }
 }
 
