@@ -1,0 +1,277 @@
+//! Runs `redlockd serve`, and reads its status and metrics.
+
+use std::io::{BufRead, BufReader, Read};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use redlockd::proto;
+use redlockd::proto::lock_service_client::LockServiceClient;
+use redlockd::proto::operator_service_client::OperatorServiceClient;
+use tonic::transport::Channel;
+
+use super::commands::{PROGRAM, command};
+use super::{Cluster, Process, TEST_TIMEOUT, node_names, until};
+
+/// A running `redlockd serve` process.
+pub struct Proxy {
+    pub process: Process,
+    /// Address of the gRPC and JSON APIs.
+    pub grpc: SocketAddr,
+    /// Address of the status page, metrics and health probes.
+    pub http: SocketAddr,
+    program: PathBuf,
+    /// Command-line arguments for restarts, excluding the default listen addresses.
+    args: Vec<String>,
+    log: PathBuf,
+    _directory: tempfile::TempDir,
+}
+
+/// Starts `program serve` on the given addresses, unless `args` overrides them, and returns the
+/// process and its bound addresses.
+///
+/// Returns `None` if the process exits before listening. The reason is in `log`.
+async fn serve(
+    program: &Path,
+    args: &[String],
+    [grpc, http]: [SocketAddr; 2],
+    log: &Path,
+) -> Option<(Process, SocketAddr, SocketAddr)> {
+    let mut command = command(program);
+    command.arg("serve");
+    for (flag, address) in [("--listen", grpc), ("--metrics-listen", http)] {
+        if !args.iter().any(|arg| arg == flag) {
+            command.args([flag, &address.to_string()]);
+        }
+    }
+    command
+        .args(args)
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(std::fs::File::create(log).unwrap());
+    let mut process = Process::spawn(&mut command);
+    let mut lines = BufReader::new(process.stdout()).lines();
+    // Read on another thread: this one may run the gates that the proxy's startup checks go
+    // through.
+    let line = tokio::task::spawn_blocking(move || lines.next()).await.unwrap()?.unwrap();
+    let mut addresses = line.split_whitespace().filter_map(|word| word.parse().ok());
+    Some((process, addresses.next().unwrap(), addresses.next().unwrap()))
+}
+
+/// Default node and counter timeout, long enough for tests that are not about timeouts.
+const NODES_TIMEOUT: &str = "1s";
+
+impl Proxy {
+    /// Starts a proxy for `cluster` and waits until it can grant locks.
+    pub async fn start(cluster: &Cluster, flags: &[&str]) -> Self {
+        let proxy = Self::start_unready(&cluster.urls(), &cluster.fence.url(), flags).await;
+        proxy.ready().await;
+        proxy
+    }
+
+    /// Starts a proxy and waits until every node can vote.
+    ///
+    /// Use this in tests that inspect individual nodes, because a node that is not yet connected
+    /// does not store a granted lock.
+    pub async fn start_all_voting(cluster: &Cluster, flags: &[&str]) -> Self {
+        let proxy = Self::start(cluster, flags).await;
+        let all = u32::try_from(cluster.nodes.len()).unwrap();
+        until("every node to vote", || async { (proxy.nodes().await.voting == all).then_some(()) })
+            .await;
+        proxy
+    }
+
+    /// Starts a proxy for these node and counter URLs, without waiting for it to become ready.
+    pub async fn start_unready(urls: &[String], fence: &str, flags: &[&str]) -> Self {
+        Self::launch(Path::new(PROGRAM), urls, &[&["--fencing-url", fence], flags].concat()).await
+    }
+
+    /// Starts a proxy without a default `--fencing-url`. `flags` must configure the fencing
+    /// counter.
+    pub async fn start_without_counter_server(urls: &[String], flags: &[&str]) -> Self {
+        Self::launch(Path::new(PROGRAM), urls, flags).await
+    }
+
+    /// Starts a proxy from another binary. A restart switches it to the binary under test.
+    pub async fn start_version(program: &Path, cluster: &Cluster) -> Self {
+        Self::start_version_with(program, &cluster.urls(), &["--fencing-url", &cluster.fence.url()])
+            .await
+    }
+
+    /// Starts another version like [`Self::start_version`], with these node URLs and flags.
+    pub async fn start_version_with(program: &Path, urls: &[String], flags: &[&str]) -> Self {
+        let proxy = Self::launch(program, urls, flags).await;
+        Self { program: PROGRAM.into(), ..proxy }
+    }
+
+    /// Starts a proxy for a benchmark from `program`, or from the binary under test if `None`, and
+    /// waits until it is ready.
+    pub async fn start_measured(program: Option<&Path>, cluster: &Cluster, flags: &[&str]) -> Self {
+        let fence = cluster.fence.url();
+        let flags = [&["--fencing-url", &fence], flags].concat();
+        let proxy =
+            Self::launch(program.unwrap_or(Path::new(PROGRAM)), &cluster.urls(), &flags).await;
+        proxy.wait_for_readyz().await;
+        proxy
+    }
+
+    /// Waits until `/readyz` succeeds, which works whether or not the gRPC port uses TLS.
+    async fn wait_for_readyz(&self) {
+        until("the proxy to be ready", || async {
+            (self.http_get("/readyz").await.0 == 200).then_some(())
+        })
+        .await;
+    }
+
+    async fn launch(program: &Path, urls: &[String], flags: &[&str]) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let log = directory.path().join("log");
+        let mut args = vec!["--nodes-urls".to_owned(), urls.join(",")];
+        for (flag, value) in [
+            ("--nodes-timeout", NODES_TIMEOUT),
+            ("--fencing-timeout", NODES_TIMEOUT),
+            ("--nodes-bootstrap", "now"),
+            // Tests use these unsafe setups deliberately.
+            ("--allow-unsafe", "replica,cluster-mode,same-server"),
+            ("--nodes-names", &node_names(urls.len())),
+        ] {
+            if !flags.contains(&flag) {
+                args.extend([flag.to_owned(), value.to_owned()]);
+            }
+        }
+        args.extend(flags.iter().map(ToString::to_string));
+        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        let serving = serve(program, &args, [any, any], &log).await;
+        let (process, grpc, http) =
+            serving.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(&log).unwrap()));
+        Self { process, grpc, http, program: program.into(), args, log, _directory: directory }
+    }
+
+    /// Restarts a proxy that has exited, on the same addresses. Its log is truncated.
+    pub async fn restart(&mut self) {
+        assert!(self.process.exit_status().is_some(), "the proxy at {} has not ended", self.grpc);
+        let started = Instant::now();
+        loop {
+            if let Some((process, _, _)) =
+                serve(&self.program, &self.args, [self.grpc, self.http], &self.log).await
+            {
+                self.process = process;
+                return;
+            }
+            // An unrelated outgoing connection may briefly occupy the port.
+            assert!(
+                started.elapsed() < TEST_TIMEOUT,
+                "the proxy failed to restart: {}",
+                self.log()
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    pub async fn ready(&self) {
+        until("the proxy to be ready", || async {
+            (self.http_get("/readyz").await.0 == 200).then_some(())
+        })
+        .await;
+    }
+
+    pub fn url(&self) -> String {
+        format!("http://{}", self.grpc)
+    }
+
+    pub async fn channel(&self) -> Channel {
+        Channel::from_shared(self.url()).unwrap().connect().await.unwrap()
+    }
+
+    pub async fn client(&self) -> LockServiceClient<Channel> {
+        LockServiceClient::new(self.channel().await)
+    }
+
+    pub async fn nodes(&self) -> proto::ListNodesResponse {
+        let mut client = OperatorServiceClient::new(self.channel().await);
+        client.list_nodes(proto::ListNodesRequest {}).await.unwrap().into_inner()
+    }
+
+    /// Sends a GET request to the admin port and returns the status and body. The status is 0 if
+    /// there is no HTTP response.
+    pub async fn http_get(&self, path: &str) -> (u16, String) {
+        let (address, request) = (self.http, format!("GET {path} HTTP/1.0\r\n\r\n"));
+        let answer = tokio::task::spawn_blocking(move || {
+            use std::io::Write;
+            let mut stream = std::net::TcpStream::connect(address)?;
+            stream.write_all(request.as_bytes())?;
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).map(|_| answer)
+        });
+        let answer = answer.await.unwrap().unwrap_or_default();
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+        let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or_default();
+        (status, body.to_owned())
+    }
+
+    /// Returns the value of a metric series, or 0 if it is absent. `series` is the name and labels
+    /// exactly as `/metrics` prints them.
+    pub async fn metric(&self, series: &str) -> f64 {
+        let (_, text) = self.http_get("/metrics").await;
+        let line = text
+            .lines()
+            .find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')));
+        line.and_then(|line| line.rsplit(' ').next()?.parse().ok()).unwrap_or_default()
+    }
+
+    /// Waits until the proxy has no running tasks, in-flight requests or pending node operations.
+    pub async fn idle(&self) {
+        until("the proxy to be idle", || async {
+            let busy =
+                self.metric("redlock_tasks").await + self.metric("redlock_inflight_requests").await;
+            let pending: u32 =
+                self.nodes().await.nodes.iter().map(|node| node.queued + node.in_flight).sum();
+            (busy == 0.0 && pending == 0).then_some(())
+        })
+        .await;
+    }
+
+    /// Returns the sum of all series of metric `name` whose line contains `label`.
+    pub async fn metric_sum(&self, name: &str, label: &str) -> f64 {
+        let (_, text) = self.http_get("/metrics").await;
+        let series = text
+            .lines()
+            .filter(|line| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{')));
+        series
+            .filter(|line| line.contains(label))
+            .filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+            .sum()
+    }
+
+    /// Returns the proxy's status for the node at `index`.
+    pub async fn node(&self, index: usize) -> proto::NodeStatus {
+        self.nodes().await.nodes.swap_remove(index)
+    }
+
+    /// Returns the number of file descriptors that the proxy has open.
+    pub fn descriptors(&self) -> usize {
+        std::fs::read_dir(format!("/proc/{}/fd", self.process.id())).unwrap().count()
+    }
+
+    /// Returns the proxy's resident memory in KiB.
+    pub fn resident_kib(&self) -> u64 {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+        line.trim().trim_end_matches(" kB").parse().unwrap()
+    }
+
+    /// Returns the CPU time (user and system) that the proxy has used so far.
+    pub fn cpu(&self) -> Duration {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.id())).unwrap();
+        // The process name may contain spaces.
+        let fields: Vec<&str> = stat.rsplit_once(") ").unwrap().1.split(' ').collect();
+        let ticks: u64 = fields[11].parse::<u64>().unwrap() + fields[12].parse::<u64>().unwrap();
+        Duration::from_millis(10 * ticks)
+    }
+
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
+    }
+}

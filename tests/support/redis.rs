@@ -1,0 +1,341 @@
+//! Runs real Redis servers, alone or as a cluster.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+
+use super::{Process, TEST_TIMEOUT, free_port, until};
+
+/// A Redis server running as a child process, with its own temporary data directory.
+pub struct Redis {
+    process: Process,
+    pub port: u16,
+    program: PathBuf,
+    options: Vec<String>,
+    /// Additional environment variables for the server process.
+    environment: Vec<(String, String)>,
+    directory: tempfile::TempDir,
+    /// Additional `redis-cli` options needed to connect, such as a password.
+    client: Vec<String>,
+}
+
+impl Redis {
+    /// Starts `redis-server` with additional command-line options. Persistence is off by default.
+    pub fn start(options: &[&str]) -> Self {
+        Self::start_with_client(options, &[])
+    }
+
+    /// Starts a server that needs additional `redis-cli` options, such as `-a PASSWORD`.
+    pub fn start_with_client(options: &[&str], client: &[&str]) -> Self {
+        Self::start_custom(Path::new("redis-server"), options, client, Vec::new())
+    }
+
+    /// Starts the given server binary, such as Valkey or another Redis version.
+    pub fn start_program(program: &Path, options: &[&str], client: &[&str]) -> Self {
+        Self::start_custom(program, options, client, Vec::new())
+    }
+
+    /// Starts a server with additional environment variables.
+    pub fn start_with_env(
+        options: &[&str],
+        client: &[&str],
+        environment: Vec<(String, String)>,
+    ) -> Self {
+        Self::start_custom(Path::new("redis-server"), options, client, environment)
+    }
+
+    fn start_custom(
+        program: &Path,
+        options: &[&str],
+        client: &[&str],
+        environment: Vec<(String, String)>,
+    ) -> Self {
+        let mut directory = tempfile::tempdir().unwrap();
+        let options: Vec<String> = options.iter().map(ToString::to_string).collect();
+        loop {
+            let port = free_port();
+            let process = launch(program, port, directory.path(), &options, &environment);
+            let client = client.iter().map(ToString::to_string).collect();
+            let (program, options, environment) =
+                (program.to_owned(), options.clone(), environment.clone());
+            let mut redis =
+                Self { process, port, program, options, environment, directory, client };
+            if redis.wait_until_started() {
+                return redis;
+            }
+            // Another process took the port. Retry with a different one.
+            directory = redis.directory;
+        }
+    }
+
+    /// Waits for the server to respond. Returns `false` if it exited or another server has its
+    /// port.
+    fn wait_until_started(&mut self) -> bool {
+        let started = Instant::now();
+        while started.elapsed() < TEST_TIMEOUT {
+            if self.process.exit_status().is_some() {
+                return false;
+            }
+            if self.try_cli(&["PING"]).is_some_and(|answer| answer == "PONG") {
+                // Another test's server may have taken the port, and answer before ours has ended.
+                let ours = format!("process_id:{}", self.process.id());
+                return self
+                    .try_cli(&["INFO", "server"])
+                    .is_some_and(|info| info.lines().any(|line| line.trim() == ours));
+            }
+            std::thread::sleep(Duration::from_millis(20));
+        }
+        panic!("the Redis server on port {} did not respond to PING", self.port);
+    }
+
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.port)
+    }
+
+    pub fn url(&self) -> String {
+        format!("redis://{}", self.address())
+    }
+
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    fn try_cli(&self, args: &[&str]) -> Option<String> {
+        let output = Command::new("redis-cli")
+            .args(["-h", "127.0.0.1", "-p", &self.port.to_string(), "--no-auth-warning"])
+            .args(&self.client)
+            .args(args)
+            .output()
+            .expect("redis-cli");
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+    }
+
+    /// Runs a command with `redis-cli` and returns its output.
+    pub fn cli(&self, args: &[&str]) -> String {
+        self.try_cli(args)
+            .unwrap_or_else(|| panic!("redis-cli {args:?} failed on port {}", self.port))
+    }
+
+    /// Writes a membership record for a cluster of `nodes` nodes, so that the node can vote without
+    /// bootstrap or recovery.
+    pub fn seed_membership(&self, nodes: usize) {
+        self.seed_membership_with_max_ttl(nodes, 300_000);
+    }
+
+    /// Writes a membership record for a cluster of `nodes` nodes with the given `max_ttl_ms`.
+    pub fn seed_membership_with_max_ttl(&self, nodes: usize, max_ttl_ms: u64) {
+        let record = format!(
+            "redlockd/1 run_id={} max_ttl_ms={max_ttl_ms} counter=designated listed_ms=0 id=0 seats={} replid={} \
+             prefixes=lock:@{} nodes={}",
+            self.info("run_id"),
+            vec!["0"; nodes].join(","),
+            self.info("master_replid"),
+            self.cli(&["TIME"]).lines().next().unwrap(),
+            node_names(nodes)
+        );
+        assert_eq!(self.cli(&["SET", "redlockd:member", &record]), "OK");
+    }
+
+    /// Returns the value of a field of the server's `INFO` reply.
+    pub fn info(&self, name: &str) -> String {
+        let info = self.cli(&["INFO"]);
+        let value = info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        value.unwrap_or_else(|| panic!("no {name} in {info}")).trim().to_owned()
+    }
+
+    /// Returns all lock keys stored on the server, including their `lock:` prefix.
+    pub fn keys(&self) -> Vec<String> {
+        self.cli(&["KEYS", "lock:*"])
+            .lines()
+            .filter(|line| !line.is_empty())
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Returns the remaining TTL of a lock's key in milliseconds, or `None` if the key does not
+    /// exist.
+    pub fn pttl(&self, name: &str) -> Option<i64> {
+        let left: i64 = self.cli(&["PTTL", &format!("lock:{name}")]).parse().unwrap();
+        (left != -2).then_some(left)
+    }
+
+    /// Returns the value of a lock's key, or an empty string if the key does not exist.
+    pub fn value(&self, name: &str) -> String {
+        self.cli(&["GET", &format!("lock:{name}")])
+    }
+
+    /// Returns how many `SET` commands the server has run on lock keys.
+    ///
+    /// Writes of lease metadata are subtracted. The proxy writes that metadata when a lease is a
+    /// second old, and at most once a minute.
+    pub fn lock_set_count(&self) -> u64 {
+        let notes = || {
+            self.cli(&["KEYS", "redlockd:about:*"]).lines().filter(|line| !line.is_empty()).count()
+                as u64
+        };
+        loop {
+            let (before, sets) = (notes(), self.command_count("set"));
+            if notes() == before {
+                return sets - before;
+            }
+        }
+    }
+
+    /// Returns how often the server has run `command` (in lower case) since it started, including
+    /// calls from scripts.
+    pub fn command_count(&self, command: &str) -> u64 {
+        let stats = self.cli(&["INFO", "commandstats"]);
+        let head = format!("cmdstat_{command}:calls=");
+        let calls = stats
+            .lines()
+            .find_map(|line| line.strip_prefix(&head)?.split(',').next()?.parse().ok());
+        calls.unwrap_or_default()
+    }
+
+    /// Suspends the server with SIGSTOP. Its connections stay open, but it does not reply.
+    pub fn pause(&self) {
+        self.process.signal(Signal::SIGSTOP);
+    }
+
+    pub fn resume(&self) {
+        self.process.signal(Signal::SIGCONT);
+    }
+
+    pub fn kill(&mut self) {
+        self.process.kill();
+    }
+
+    /// Shuts the server down with SIGTERM and waits for it to exit.
+    pub async fn shut_down(&mut self) {
+        self.process.signal(Signal::SIGTERM);
+        self.process.wait_for_exit().await;
+    }
+
+    /// Kills the server and restarts it on the same port, keeping its data directory.
+    pub fn restart(&mut self) {
+        self.process.kill();
+        let started = Instant::now();
+        loop {
+            self.process = launch(
+                &self.program,
+                self.port,
+                self.directory.path(),
+                &self.options,
+                &self.environment,
+            );
+            if self.wait_until_started() {
+                return;
+            }
+            assert!(
+                started.elapsed() < TEST_TIMEOUT,
+                "cannot restart the server: port {} is still in use",
+                self.port
+            );
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Kills the server and restarts it on the same port with an empty data directory.
+    pub fn restart_empty(&mut self) {
+        self.process.kill();
+        for entry in std::fs::read_dir(self.directory.path()).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }
+                .unwrap();
+        }
+        self.restart();
+    }
+}
+
+fn launch(
+    program: &Path,
+    port: u16,
+    directory: &Path,
+    options: &[String],
+    environment: &[(String, String)],
+) -> Process {
+    let mut command = Command::new(program);
+    command.envs(environment.iter().map(|(name, value)| (name, value)));
+    command
+        .args([
+            "--bind",
+            "127.0.0.1",
+            "--daemonize",
+            "no",
+            "--maxmemory-policy",
+            "noeviction",
+            "--dir",
+        ])
+        .arg(directory);
+    if !options.iter().any(|option| option == "--port") {
+        command.args(["--port", &port.to_string()]);
+    }
+    if !options.iter().any(|option| option == "--appendonly") {
+        command.args(["--save", "", "--appendonly", "no"]);
+    }
+    let port = port.to_string();
+    command.args(options.iter().map(|option| option.replace("{port}", &port)));
+    Process::spawn(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()))
+}
+
+/// A set of Redis lock nodes and the server of the designated fencing counter.
+pub struct Cluster {
+    pub nodes: Vec<Redis>,
+    /// The server that stores the designated counter.
+    pub fence: Redis,
+}
+
+/// Redis options that fsync every write before replying, as used for the designated counter.
+pub const DURABLE: [&str; 4] = ["--appendonly", "yes", "--appendfsync", "always"];
+
+/// Proxy flags that limit leases to ten seconds.
+pub const SHORT_TTL_FLAGS: [&str; 4] = ["--limits-max-ttl", "10s", "--limits-default-ttl", "10s"];
+
+/// Returns a `--nodes-names` value (`n1,n2,...`). Fixed names let proxies reach the same nodes at
+/// different addresses.
+pub fn node_names(count: usize) -> String {
+    (1..=count).map(|number| format!("n{number}")).collect::<Vec<_>>().join(",")
+}
+
+impl Cluster {
+    /// Starts nodes without persistence that already have membership records, with a `max_ttl` of
+    /// five minutes.
+    pub fn start(nodes: usize) -> Self {
+        Self::start_with_max_ttl(nodes, 300_000)
+    }
+
+    /// Starts a cluster for proxies that use `SHORT_TTL_FLAGS`. Its quarantine after a majority
+    /// loses data lasts only ten seconds.
+    pub fn start_short(nodes: usize) -> Self {
+        Self::start_with_max_ttl(nodes, 10_000)
+    }
+
+    fn start_with_max_ttl(nodes: usize, max_ttl_ms: u64) -> Self {
+        let cluster = Self {
+            nodes: (0..nodes).map(|_| Redis::start(&[])).collect(),
+            fence: Redis::start(&DURABLE),
+        };
+        cluster.nodes.iter().for_each(|node| node.seed_membership_with_max_ttl(nodes, max_ttl_ms));
+        cluster
+    }
+
+    pub fn urls(&self) -> Vec<String> {
+        self.nodes.iter().map(Redis::url).collect()
+    }
+
+    /// Returns the lock keys on the nodes with these indices, with one entry per copy.
+    pub fn keys_on(&self, nodes: &[usize]) -> Vec<String> {
+        nodes.iter().flat_map(|node| self.nodes[*node].keys()).collect()
+    }
+
+    /// Waits until no node stores a lock key.
+    pub async fn wait_for_no_keys(&self) {
+        let all: Vec<usize> = (0..self.nodes.len()).collect();
+        until("no key on any node", || async { self.keys_on(&all).is_empty().then_some(()) }).await;
+    }
+}
