@@ -337,40 +337,36 @@ stream: bench-build
 contended: bench-build
 	$(BENCH) contended $(ARGS)
 
-prove-tokens: need-redis
-	GRANTS=50000 $(CARGO_TEST) --test servers node_failures::tokens -- --nocapture
+# $(call prove,FILTER,VARIABLES,OPTIONS) runs the tests on real servers that FILTER selects.
+prove = $(strip $(2) $(CARGO_TEST) --test servers $(1) -- --nocapture $(3))
+
+$(addprefix prove-,tokens counter replace rolling failover run jobs groups regions client restarts upgrade greed access page): need-redis
+
+prove-tokens:   ; $(call prove,node_failures::tokens,GRANTS=50000)
+prove-counter:  ; $(call prove,membership::counter::no_loss,TOKENS=100000)
+prove-replace:  ; $(call prove,rolling::replace,ROLLS=$(or $(ROLLS),3))
+prove-rolling:  ; $(call prove,rolling::rolling_restarts,ROLLS=$(or $(ROLLS),5),--test-threads 1)
+prove-failover: ; $(call prove,rust_client::failover,LEASES=$(or $(LEASES),1000),--test-threads 1)
+prove-run:      ; $(call prove,cli::run::a_proxy_that_stops,TRIALS=$(or $(TRIALS),100))
+prove-jobs:     ; $(call prove,jobs::a_job_runs_once,PERIODS=$(or $(PERIODS),1000))
+prove-groups:   ; $(call prove,rolling::groups,DURATION=$(DURATION))
+prove-regions:  ; $(call prove,groups::regions,,--ignored)
+# Tests a git dependency on the last commit, and crates packaged from the working tree.
+prove-client:   ; $(call prove,compatibility::dependent,,--ignored)
 
 # Restarts one node at a time with 10,000 locks held, then with a million. Then erases majorities,
 # and repeats that run with the quarantine disabled to show that the check can fail.
 prove-restarts: export RESTARTS_SEED := $(or $(RESTARTS_SEED),1)
-prove-restarts: need-redis
-	RESTARTS=$(or $(RESTARTS),500) LOCKS=10000 $(CARGO_TEST) --test servers restarts::resync -- --nocapture
-	RESTARTS=5 LOCKS=1000000 $(CARGO_TEST) --test servers restarts::resync -- --nocapture
-	RESTARTS=100 $(CARGO_TEST) --test servers restarts::a_majority -- --nocapture
+prove-restarts:
+	$(call prove,restarts::resync,RESTARTS=$(or $(RESTARTS),500) LOCKS=10000)
+	$(call prove,restarts::resync,RESTARTS=5 LOCKS=1000000)
+	$(call prove,restarts::a_majority,RESTARTS=100)
 	RESTARTS=100 MUTANT=quarantine-ignored $(CARGO_TEST) --features redlockd/mutants --test servers restarts::a_majority -- --nocapture
-
-# Replaces all five nodes, one at a time, at 500 acquire/release cycles per second.
-prove-replace: need-redis
-	ROLLS=$(or $(ROLLS),3) $(CARGO_TEST) --test servers rolling::replace -- --nocapture
-
-# Suspends the proxy while `redlockd run` holds a lock.
-prove-run: need-redis
-	TRIALS=$(or $(TRIALS),100) $(CARGO_TEST) --test servers cli::run::a_proxy_that_stops -- --nocapture
-
-prove-jobs: need-redis
-	PERIODS=$(or $(PERIODS),1000) $(CARGO_TEST) --test servers jobs::a_job_runs_once -- --nocapture
-
-prove-failover: need-redis
-	LEASES=$(or $(LEASES),1000) $(CARGO_TEST) --test servers rust_client::failover -- --nocapture --test-threads 1
-
-# Runs once for each counter kind.
-prove-rolling: need-redis
-	ROLLS=$(or $(ROLLS),5) $(CARGO_TEST) --test servers rolling::rolling_restarts -- --nocapture --test-threads 1
 
 # Upgrades from each commit in FROM, also with only the ACL rules that the commit documented. Then
 # checks that both versions serve each other's leases, and compares their Redis command counts.
 prove-upgrade: FROM := $(or $(FROM),362faa5 04e3ea4 ad4384d)
-prove-upgrade: need-redis
+prove-upgrade:
 	@set -e; for from in $(FROM); do \
 	  commit=$$(git rev-parse --verify --short=7 "$$from^{commit}"); \
 	  echo "== upgrade from $$commit"; \
@@ -388,34 +384,19 @@ target/upgrade/%/redlockd:
 	cp $(@D)/output/debug/redlockd $@
 
 # Runs each kind of greedy client against the same proxy and against another one.
-prove-greed: need-redis
+prove-greed:
 	$(CARGO) build --release --locked --workspace --bin redlockd
-	GREED_MS=$(or $(GREED_MS),5000) GREED_AT=$(abspath $(TARGET))/release/redlockd \
-	  $(CARGO_TEST) --test servers neighbour -- --nocapture
+	$(call prove,neighbour,GREED_MS=$(or $(GREED_MS),5000) GREED_AT=$(abspath $(TARGET))/release/redlockd)
 
-prove-access: need-redis
+prove-access:
 	$(CARGO) build --release --locked --workspace --bin redlockd
-	ACCESS_MS=$(or $(ACCESS_MS),3000) ACCESS_AT=$(abspath $(TARGET))/release/redlockd \
-	  $(CARGO_TEST) --test servers access::overhead -- --nocapture
+	$(call prove,access::overhead,ACCESS_MS=$(or $(ACCESS_MS),3000) ACCESS_AT=$(abspath $(TARGET))/release/redlockd)
 
 # Measures a release build. PROFILE=dist selects the packaged build.
-prove-page: need-redis
+prove-page:
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
-	PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd \
-	  $(CARGO_TEST) --test servers monitoring::status_page_load -- --nocapture
-
-# Tests a git dependency on the last commit, and crates packaged from the working tree.
-prove-client: need-redis
-	$(CARGO_TEST) --test servers compatibility::dependent -- --ignored --nocapture
-
-prove-groups: need-redis
-	DURATION=$(DURATION) $(CARGO_TEST) --test servers rolling::groups -- --nocapture
-
-prove-regions: need-redis
-	$(CARGO_TEST) --test servers groups::regions -- --ignored --nocapture
-
-prove-counter: need-redis
-	TOKENS=100000 $(CARGO_TEST) --test servers membership::counter::no_loss -- --nocapture
+	$(call prove,monitoring::status_page_load,PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) \
+	  PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd)
 
 prove-sim:
 	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO_TEST) --test sim -- --nocapture

@@ -7,7 +7,10 @@ use super::*;
 fn every_makefile_filter_selects_a_test() {
     let list = Command::new(std::env::current_exe().unwrap()).arg("--list").output().unwrap();
     let (tests, makefile) = (String::from_utf8(list.stdout).unwrap(), read("Makefile"));
-    let arguments = makefile.lines().filter_map(|line| Some(line.split_once("--test servers ")?.1));
+    let arguments = makefile.lines().filter_map(|line| match line.split_once("$(call prove,") {
+        Some((_, call)) => call.split([',', ')']).next(),
+        None => Some(line.split_once("--test servers ")?.1),
+    });
     let is_filter = |word: &&str| word.starts_with(|c: char| c.is_ascii_lowercase());
     let filters: Vec<&str> =
         arguments.flat_map(|words| words.split([' ', ';']).filter(is_filter)).collect();
