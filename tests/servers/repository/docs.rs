@@ -1,5 +1,8 @@
 //! Checks the documents and alert rules against the code.
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+
+use super::command_lines::{self, CommandLine};
 use super::*;
 
 #[test]
@@ -230,6 +233,74 @@ fn every_command_is_documented() {
             "docs/commands.md does not mention {command}"
         );
     }
+}
+
+/// Makes `command` and its subcommands ignore the environment, and optionally accept any value.
+fn adapt_parser(command: clap::Command, accepts_any_value: bool) -> clap::Command {
+    command
+        .mut_args(|arg| match accepts_any_value && arg.get_action().takes_values() {
+            true => arg.env(None).value_parser(clap::value_parser!(String)),
+            false => arg.env(None),
+        })
+        .mut_subcommands(|subcommand| adapt_parser(subcommand, accepts_any_value))
+}
+
+/// Returns the parser's error for `line`, if any.
+///
+/// Inline code may omit arguments and a flag's value. Values are not checked in a line with a
+/// placeholder: a shell expansion or, in inline code, an upper-case word such as `DURATION`.
+fn parse_error(line: &CommandLine) -> Option<String> {
+    let is_placeholder = |word: &String| {
+        word.contains('$') || (line.is_inline && word.starts_with(|c: char| c.is_ascii_uppercase()))
+    };
+    let has_placeholder = line.words.iter().any(is_placeholder);
+    let parser = adapt_parser(redlockd::commands::args::command_line(), has_placeholder);
+    let error = parser.try_get_matches_from(&line.words).err()?;
+    let lacks_value =
+        error.get(ContextKind::InvalidValue) == Some(&ContextValue::String(String::new()));
+    let is_accepted = match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => true,
+        ErrorKind::MissingRequiredArgument
+        | ErrorKind::MissingSubcommand
+        | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => line.is_inline,
+        ErrorKind::InvalidValue => line.is_inline && lacks_value,
+        _ => false,
+    };
+    let message = error.to_string();
+    (!is_accepted).then(|| message.split("\n\n").next().unwrap().to_owned())
+}
+
+#[test]
+fn the_parser_accepts_every_documented_command_line() {
+    let parser = redlockd::commands::args::command_line();
+    let subcommands: Vec<&str> = parser.get_subcommands().map(clap::Command::get_name).collect();
+    // Each of these has one wrong command line, which shows that the check can fail.
+    for wrong in [
+        "`redlockd aquire`",
+        "`redlockd hold NAME --for DURATION\n--wrong`",
+        "`redlockd acquire a --ttl soon`",
+        "```sh\nredlockd acquire  # a\n```",
+        "```sh\nredlockd acquire a \\\n  --wrong\n```",
+        "```sh\nredlockd acquire -q a 2>&1 | A=b redlockd relase -\n```",
+        "```sh\nID=\"$(redlockd acquire a --wrong)\"\n```",
+        "```text\n*/5 * * * * root /usr/bin/redlockd run --wrong a -- true\n```",
+        "```console\n$ redlockd get a b\nredlockd get prints this\n```",
+    ] {
+        let lines = command_lines::find(wrong, &subcommands);
+        assert_eq!(lines.iter().filter_map(parse_error).count(), 1, "{wrong}");
+    }
+
+    let (mut inline, mut in_blocks, mut errors) = (0, 0, Vec::new());
+    for document in documents(&root()) {
+        for line in command_lines::find(&fs::read_to_string(&document).unwrap(), &subcommands) {
+            *if line.is_inline { &mut inline } else { &mut in_blocks } += 1;
+            if let Some(error) = parse_error(&line) {
+                errors.push(format!("{}: {}\n  {error}", document.display(), line.words.join(" ")));
+            }
+        }
+    }
+    assert!(errors.is_empty(), "the parser rejects these command lines:\n{}", errors.join("\n"));
+    assert!(inline > 100 && in_blocks > 50, "the test checked too little: {inline}, {in_blocks}");
 }
 
 #[test]

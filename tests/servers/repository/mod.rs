@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+mod command_lines;
 mod docs;
 mod lua;
 mod modules;
