@@ -12,7 +12,7 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 use tonic::transport::Channel;
 
 use super::commands::{PROGRAM, command};
-use super::{Cluster, Process, TEST_TIMEOUT, node_names, until};
+use super::{Cluster, Process, TEST_TIMEOUT, free_port, node_names, until};
 
 /// A running `redlockd serve` process.
 pub struct Proxy {
@@ -141,8 +141,9 @@ impl Proxy {
             }
         }
         args.extend(flags.iter().map(ToString::to_string));
-        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-        let serving = serve(program, &args, [any, any], &log).await;
+        // With port 0, the OS could assign the address of a stopped proxy to another test's server.
+        let addresses = [(); 2].map(|()| SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())));
+        let serving = serve(program, &args, addresses, &log).await;
         let (process, grpc, http) =
             serving.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(&log).unwrap()));
         Self { process, grpc, http, program: program.into(), args, log, _directory: directory }
@@ -159,7 +160,7 @@ impl Proxy {
                 self.process = process;
                 return;
             }
-            // An unrelated outgoing connection may briefly occupy the port.
+            // A port that the OS assigned may briefly be in use by an outgoing connection.
             assert!(
                 started.elapsed() < TEST_TIMEOUT,
                 "the proxy failed to restart: {}",

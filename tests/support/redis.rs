@@ -8,6 +8,8 @@ use nix::sys::signal::Signal;
 
 use super::{Process, TEST_TIMEOUT, free_port, until};
 
+const MAX_START_ATTEMPTS: usize = 20;
+
 /// A Redis server running as a child process, with its own temporary data directory.
 pub struct Redis {
     process: Process,
@@ -54,7 +56,7 @@ impl Redis {
     ) -> Self {
         let mut directory = tempfile::tempdir().unwrap();
         let options: Vec<String> = options.iter().map(ToString::to_string).collect();
-        loop {
+        for _ in 0..MAX_START_ATTEMPTS {
             let port = free_port();
             let process = launch(program, port, directory.path(), &options, &environment);
             let client = client.iter().map(ToString::to_string).collect();
@@ -68,6 +70,7 @@ impl Redis {
             // Another process took the port. Retry with a different one.
             directory = redis.directory;
         }
+        panic!("{} does not start with the options {options:?}", program.display());
     }
 
     /// Waits for the server to respond. Returns `false` if it exited or another server has its
