@@ -2,8 +2,8 @@
 //! drop traffic, and close, reset or refuse connections.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -33,6 +33,25 @@ enum DisconnectMode {
     Reset,
 }
 
+/// Starts holding back replies when a request with a given key passes the gate.
+struct ReplyTrigger {
+    /// The awaited Redis key, or `None` if the trigger is not armed.
+    key: Mutex<Option<String>>,
+    hold: watch::Sender<GateFaults>,
+}
+
+impl ReplyTrigger {
+    /// Fires if `data` contains the key. A small request on loopback arrives in one piece.
+    fn on_request(&self, data: &[u8]) {
+        let mut key = self.key.lock().unwrap();
+        let is_in_data =
+            |key: &mut String| data.windows(key.len()).any(|bytes| bytes == key.as_bytes());
+        if key.take_if(is_in_data).is_some() {
+            self.hold.send_modify(|hold| hold.replies = true);
+        }
+    }
+}
+
 /// A TCP relay that injects faults between clients and a server.
 ///
 /// Data that is held back is delivered when the gate opens, even if the client has disconnected
@@ -42,6 +61,7 @@ pub struct FaultGate {
     hold: watch::Sender<GateFaults>,
     cuts: watch::Sender<DisconnectMode>,
     swallow: Arc<AtomicBool>,
+    trigger: Arc<ReplyTrigger>,
     port: Arc<AtomicU16>,
     _tasks: JoinSet<()>,
 }
@@ -54,7 +74,13 @@ impl FaultGate {
         let (hold, watched) = watch::channel(GateFaults::default());
         let (cuts, cut) = watch::channel(DisconnectMode::default());
         let swallow = Arc::new(AtomicBool::new(false));
-        let valve = ConnectionRelay { hold: watched, cut, swallow: swallow.clone() };
+        let trigger = Arc::new(ReplyTrigger { key: Mutex::new(None), hold: hold.clone() });
+        let valve = ConnectionRelay {
+            hold: watched,
+            cut,
+            swallow: swallow.clone(),
+            trigger: trigger.clone(),
+        };
         let port = Arc::new(AtomicU16::new(port));
         let target_port = port.clone();
         let mut tasks = JoinSet::new();
@@ -79,7 +105,7 @@ impl FaultGate {
                 pumps.spawn(valve.relay(client, server));
             }
         });
-        Self { address, hold, cuts, swallow, port, _tasks: tasks }
+        Self { address, hold, cuts, swallow, trigger, port, _tasks: tasks }
     }
 
     /// Forwards to the server on `port` from now on, and closes all existing connections.
@@ -97,7 +123,9 @@ impl FaultGate {
         format!("redis://{}", self.address)
     }
 
+    /// Replaces the faults, including a pending `hold_replies_from_lock`.
     pub fn set(&self, hold: GateFaults) {
+        *self.trigger.key.lock().unwrap() = None;
         self.hold.send_replace(hold);
     }
 
@@ -113,6 +141,21 @@ impl FaultGate {
 
     pub fn hold_replies(&self) {
         self.set(GateFaults { replies: true, ..GateFaults::default() });
+    }
+
+    /// Passes all traffic until a request for the lock `name` arrives, and holds back the replies
+    /// from then on.
+    ///
+    /// Use this if that request must reach the server. A proxy has one call in flight per node, so
+    /// with `hold_replies` a background command can block the request in the proxy's queue.
+    pub fn hold_replies_from_lock(&self, name: &str) {
+        self.set(GateFaults::default());
+        *self.trigger.key.lock().unwrap() = Some(format!("lock:{name}"));
+    }
+
+    /// Returns whether the gate holds back replies.
+    pub fn is_holding_replies(&self) -> bool {
+        self.hold.borrow().replies
     }
 
     /// Closes all existing connections and discards their held-back data. New connections are still
@@ -149,6 +192,7 @@ struct ConnectionRelay {
     hold: watch::Receiver<GateFaults>,
     cut: watch::Receiver<DisconnectMode>,
     swallow: Arc<AtomicBool>,
+    trigger: Arc<ReplyTrigger>,
 }
 
 /// Error indicating that a reply was dropped, which closes the connection in both directions.
@@ -159,10 +203,17 @@ impl ConnectionRelay {
         let reset = {
             let ((from_client, to_client), (from_server, to_server)) =
                 (client.split(), server.split());
+            let on_request = |data: &[u8]| {
+                self.trigger.on_request(data);
+                Ok(())
+            };
+            let on_reply = |_: &[u8]| match self.swallow.swap(false, Ordering::Relaxed) {
+                true => Err(ReplyDropped),
+                false => Ok(()),
+            };
             let requests =
-                pump(from_client, to_server, self.hold.clone(), |hold| hold.requests, None);
-            let replies =
-                pump(from_server, to_client, self.hold, |hold| hold.replies, Some(&self.swallow));
+                pump(from_client, to_server, self.hold.clone(), |hold| hold.requests, on_request);
+            let replies = pump(from_server, to_client, self.hold, |hold| hold.replies, on_reply);
             tokio::select! {
                 biased;
                 _ = self.cut.changed() => *self.cut.borrow() == DisconnectMode::Reset,
@@ -175,19 +226,18 @@ impl ConnectionRelay {
     }
 }
 
-/// Copies data in one direction, pausing while `held` returns true.
+/// Copies data in one direction, pausing while `held` returns true. Calls `inspect` before it forwards
+/// data.
 async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,
     mut hold: watch::Receiver<GateFaults>,
     held: fn(&GateFaults) -> bool,
-    swallow: Option<&AtomicBool>,
+    inspect: impl Fn(&[u8]) -> Result<(), ReplyDropped>,
 ) -> Result<(), ReplyDropped> {
     let mut buffer = vec![0; 64 * 1024];
     while let Ok(length @ 1..) = from.read(&mut buffer).await {
-        if swallow.is_some_and(|swallow| swallow.swap(false, Ordering::Relaxed)) {
-            return Err(ReplyDropped);
-        }
+        inspect(&buffer[..length])?;
         let delay = hold.borrow().delay;
         if delay > Duration::ZERO {
             tokio::time::sleep(delay).await;

@@ -50,7 +50,7 @@ impl BatchFixture {
     ) -> T {
         self.proxy.idle().await;
         let (calls, operations) = self.batch_counts().await;
-        self.gates.iter().for_each(FaultGate::hold_replies);
+        self.gates.iter().for_each(|gate| gate.hold_replies_from_lock("plug"));
         let mut client = self.proxy.client().await;
         let plug = tokio::spawn(async move { client.acquire(long_lease_request("plug")).await });
         until("the blocking request to be in flight", || async {

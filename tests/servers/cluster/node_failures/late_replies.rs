@@ -47,12 +47,9 @@ async fn keys_are_cleaned_up_when_replies_time_out() {
     let client = proxy.client().await;
     let late = [0, 1, 2];
     for round in 0..3 {
-        late.iter().for_each(|node| gates[*node].hold_replies());
-        let status = client
-            .clone()
-            .acquire(long_lease_request(&format!("orders/{round}")))
-            .await
-            .unwrap_err();
+        let name = format!("orders/{round}");
+        late.iter().for_each(|node| gates[*node].hold_replies_from_lock(&name));
+        let status = client.clone().acquire(long_lease_request(&name)).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         wait_for_keys(&cluster, &late).await;
         until("no key on the others", || async {
@@ -270,11 +267,10 @@ async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
     let proxy = proxy_behind(&gates, &cluster.fence.url(), &["--nodes-timeout", "500ms"]).await;
     let late = [2, 3, 4];
     for (round, cut) in [(0, false), (1, true)] {
-        late.iter().for_each(|node| gates[*node].hold_replies());
+        let name = format!("orders/{round}");
+        late.iter().for_each(|node| gates[*node].hold_replies_from_lock(&name));
         let mut client = proxy.client().await;
-        let attempt = tokio::spawn(async move {
-            client.acquire(long_lease_request(&format!("orders/{round}"))).await
-        });
+        let attempt = tokio::spawn(async move { client.acquire(long_lease_request(&name)).await });
         wait_for_keys(&cluster, &late).await;
         late.iter().for_each(|node| cluster.nodes[*node].pause());
         if cut {

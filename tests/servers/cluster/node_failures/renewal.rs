@@ -22,7 +22,7 @@ async fn renew_and_release_on_slow_node(together: bool, lost: bool) {
         node.cli(&["DEL", "lock:orders/42"]);
     }
     let mut leases = Vec::new();
-    gate.hold_replies();
+    gate.hold_replies_from_lock(if together { "plug" } else { "orders/42" });
     if together {
         leases.push(granted(&mut client, long_lease_request("plug")).await);
         until("the plug on node 0", || async {
@@ -36,7 +36,7 @@ async fn renew_and_release_on_slow_node(together: bool, lost: bool) {
     assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
     if !together {
         until("the renewal to be run on node 0", || async {
-            (node.command_count("get") > reads).then_some(())
+            (gate.is_holding_replies() && node.command_count("get") > reads).then_some(())
         })
         .await;
     }

@@ -186,11 +186,10 @@ async fn only_releases_are_resent_after_a_reconnect() {
         until("the old lease on node 0", || async { (node.keys() == ["lock:old"]).then_some(()) })
             .await;
         let sets = node.lock_set_count();
-        // Make sure that the in-flight call is not a probe.
         proxy.idle().await;
         // Queue three SETs and a release behind one in-flight call. The other nodes form the
         // quorum.
-        gates[0].hold_replies();
+        gates[0].hold_replies_from_lock("plug");
         let plug = granted(&mut client, long_lease_request("plug")).await;
         until("the plug on node 0", || async {
             node.keys().contains(&"lock:plug".to_owned()).then_some(())
