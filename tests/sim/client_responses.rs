@@ -66,13 +66,8 @@ pub fn scenarios() -> Vec<ScriptedScenario> {
     ]
 }
 
-/// Checks that Bob gets the lock at one proxy while many waiters hand it over at the other.
-async fn waiter_at_another_proxy(stage: ScenarioDriver) {
-    let crowd = (0..16).map(|number| {
-        let caller = Arc::new(Client::new(&stage.world, format!("caller {number}"), 0));
-        tokio::spawn(async move { while acquire_and_release(&caller, 0).await.is_some() {} })
-    });
-    let crowd: Vec<_> = crowd.collect();
+/// Requires that Bob gets the lock at proxy 1 within three seconds, and then stops the `crowd`.
+async fn check_bob_is_served(stage: &ScenarioDriver, crowd: Vec<tokio::task::JoinHandle<()>>) {
     stage.wait(500).await;
     let (bob, asked) = (Arc::new(Client::new(&stage.world, "bob", 0)), stage.world.shared.now());
     let due = asked + Duration::from_secs(3);
@@ -89,6 +84,15 @@ async fn waiter_at_another_proxy(stage: ScenarioDriver) {
     crowd.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
+/// Checks that Bob gets the lock at one proxy while many waiters hand it over at the other.
+async fn waiter_at_another_proxy(stage: ScenarioDriver) {
+    let crowd = (0..16).map(|number| {
+        let caller = Arc::new(Client::new(&stage.world, format!("caller {number}"), 0));
+        tokio::spawn(async move { while acquire_and_release(&caller, 0).await.is_some() {} })
+    });
+    check_bob_is_served(&stage, crowd.collect()).await;
+}
+
 /// Checks that Bob gets an exclusive lock although readers at both proxies always overlap.
 async fn writer_among_readers(stage: ScenarioDriver) {
     let crowd = (0..8).map(|number| {
@@ -101,21 +105,7 @@ async fn writer_among_readers(stage: ScenarioDriver) {
             {}
         })
     });
-    let crowd: Vec<_> = crowd.collect();
-    stage.wait(500).await;
-    let (bob, asked) = (Arc::new(Client::new(&stage.world, "bob", 0)), stage.world.shared.now());
-    let due = asked + Duration::from_secs(3);
-    let granted = tokio::select! {
-        granted = acquire_and_release(&bob, 1) => granted,
-        () = stage.world.shared.time.until(due) => None,
-    };
-    stage.world.shared.state().history.recoveries.push(RecoveryCheck {
-        name: "bob".to_owned(),
-        asked,
-        granted,
-        due,
-    });
-    crowd.iter().for_each(tokio::task::JoinHandle::abort);
+    check_bob_is_served(&stage, crowd.collect()).await;
 }
 
 /// Checks that Bob retains the first of two locks against Carol while he waits, for longer than its

@@ -2,14 +2,9 @@
 //!
 //! The nodes are servers 0, 1 and 2.
 
-use redlockd_engine::lease::Ttl;
-
+use crate::partial::ttl;
 use crate::scripted::{LONG_TTL_MS, SIZE, ScenarioDriver, ScriptedScenario, boxed};
 use crate::world::{SecondProxyConfig, WorldConfig};
-
-fn ttl(ms: u64) -> Ttl {
-    Ttl::from_millis(ms, Ttl::LONGEST).expect("a good TTL")
-}
 
 pub fn scenarios() -> Vec<ScriptedScenario> {
     // This is the length of the quarantine after a majority loses data.

@@ -15,21 +15,12 @@ use crate::oracle::history::{History, RunTime};
 use crate::run::{settle, simulate};
 use crate::world::client::{Client, HeldLease, Outcome};
 use crate::world::operator::revoke;
-use crate::world::{SecondProxyConfig, World, WorldConfig};
+use crate::world::{World, WorldConfig};
 
 const NAME: &str = "orders/42";
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=25;
-const SIZE: WorldConfig = WorldConfig {
-    nodes: 5,
-    proxies: 2,
-    node_timeout: Duration::from_millis(50),
-    latency: Duration::from_millis(1),
-    max_ttl: Ttl::LONGEST,
-    established: true,
-    counter: FencingCounterKind::Designated,
-    second: SecondProxyConfig::Same,
-    moves: false,
-};
+const SIZE: WorldConfig =
+    WorldConfig { nodes: 5, node_timeout: Duration::from_millis(50), ..crate::scripted::SIZE };
 
 /// How long clients wait for the lock. Longer than any TTL in these scenarios.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

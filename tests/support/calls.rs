@@ -10,6 +10,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+use super::until;
+
 pub fn seconds(seconds: u64) -> Option<prost_types::Duration> {
     millis(seconds * 1000)
 }
@@ -75,6 +77,24 @@ pub async fn release(
 ) -> proto::ReleaseOutcome {
     let request = proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() };
     client.release(request).await.unwrap().into_inner().outcome()
+}
+
+/// Releases a lease, retrying on `UNAVAILABLE` until a quorum responds.
+pub async fn release_with_retries(
+    client: &LockServiceClient<Channel>,
+    lock_id: &str,
+) -> proto::ReleaseOutcome {
+    let request = proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() };
+    until("a release to be answered by a quorum", || async {
+        match client.clone().release(request.clone()).await {
+            Ok(answer) => Some(answer.into_inner().outcome()),
+            Err(status) => {
+                assert_eq!(status.code(), Code::Unavailable, "{status:?}");
+                None
+            }
+        }
+    })
+    .await
 }
 
 /// Calls `Acquire` and returns its error status. Panics if the call succeeds.

@@ -4,6 +4,7 @@
 //! The test binaries include `fake_redis` and `oracle` directly, because not all need real servers.
 #![allow(clippy::unwrap_used, dead_code, missing_docs, unsafe_code)]
 
+pub mod background_load;
 mod calls;
 pub mod certificates;
 pub mod clock;
@@ -13,6 +14,7 @@ pub mod old_version;
 mod ports;
 mod process;
 mod proxy;
+pub mod recorder;
 mod redis;
 mod wait;
 

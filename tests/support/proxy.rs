@@ -76,9 +76,7 @@ impl Proxy {
     /// does not store a granted lock.
     pub async fn start_all_voting(cluster: &Cluster, flags: &[&str]) -> Self {
         let proxy = Self::start(cluster, flags).await;
-        let all = u32::try_from(cluster.nodes.len()).unwrap();
-        until("every node to vote", || async { (proxy.nodes().await.voting == all).then_some(()) })
-            .await;
+        wait_for_voting(&proxy, u32::try_from(cluster.nodes.len()).unwrap()).await;
         proxy
     }
 
@@ -112,16 +110,8 @@ impl Proxy {
         let flags = [&["--fencing-url", &fence], flags].concat();
         let proxy =
             Self::launch(program.unwrap_or(Path::new(PROGRAM)), &cluster.urls(), &flags).await;
-        proxy.wait_for_readyz().await;
+        proxy.ready().await;
         proxy
-    }
-
-    /// Waits until `/readyz` succeeds, which works whether or not the gRPC port uses TLS.
-    async fn wait_for_readyz(&self) {
-        until("the proxy to be ready", || async {
-            (self.http_get("/readyz").await.0 == 200).then_some(())
-        })
-        .await;
     }
 
     async fn launch(program: &Path, urls: &[String], flags: &[&str]) -> Self {
@@ -170,6 +160,7 @@ impl Proxy {
         }
     }
 
+    /// Waits until `/readyz` succeeds, which works whether or not the gRPC port uses TLS.
     pub async fn ready(&self) {
         until("the proxy to be ready", || async {
             (self.http_get("/readyz").await.0 == 200).then_some(())
@@ -275,4 +266,10 @@ impl Proxy {
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
     }
+}
+
+/// Waits until exactly `count` nodes can vote at `proxy`.
+pub async fn wait_for_voting(proxy: &Proxy, count: u32) {
+    let what = format!("{count} nodes to vote");
+    until(&what, || async { (proxy.nodes().await.voting == count).then_some(()) }).await;
 }

@@ -342,3 +342,14 @@ impl Cluster {
         until("no key on any node", || async { self.keys_on(&all).is_empty().then_some(()) }).await;
     }
 }
+
+/// Writes `count` ten-minute locks owned by `ann` directly to the nodes, as if another proxy had
+/// granted them.
+///
+/// Blocks the calling thread, so connections need another thread to answer the proxy's keep-alives.
+pub fn seed_locks(nodes: &[Redis], prefix: &str, count: u32) {
+    let script = "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
+    for node in nodes {
+        node.cli(&["EVAL", script, "0", &format!("lock:{prefix}"), &count.to_string()]);
+    }
+}

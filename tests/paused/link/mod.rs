@@ -1000,18 +1000,17 @@ fn single_node_config() -> ClusterConfig {
     }
 }
 
+fn single_node_membership() -> Arc<SharedMembershipState> {
+    SharedMembershipState::new(single_node_config(), Quorum::of(1).unwrap(), Instant::now(), 0)
+}
+
 /// A key may expire early if the node's clock was wrong when the key was set, even if the clock is
 /// correct again at the end of the call.
 #[tokio::test(start_paused = true)]
 async fn a_vote_needs_a_correct_clock_in_every_round_trip() {
     let record = "redlockd/1 run_id=first max_ttl_ms=10000 counter=designated listed_ms=0 nodes=n0";
     for (earlier, votes) in [(42, true), (42 + 5_000_000, false)] {
-        let membership = SharedMembershipState::new(
-            single_node_config(),
-            Quorum::of(1).unwrap(),
-            Instant::now(),
-            0,
-        );
+        let membership = single_node_membership();
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;
@@ -1048,12 +1047,7 @@ async fn a_handover_on_a_recovering_node_is_not_a_vote() {
         let record = format!(
             "redlockd/1 run_id=first{state} max_ttl_ms=10000 counter=designated listed_ms=0 nodes=n0"
         );
-        let membership = SharedMembershipState::new(
-            single_node_config(),
-            Quorum::of(1).unwrap(),
-            Instant::now(),
-            0,
-        );
+        let membership = single_node_membership();
         let mut fixture = LinkFixture::at(0, Some(MembershipHandle::new(&membership, 0)));
         fixture.run();
         settle().await;

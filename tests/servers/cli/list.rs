@@ -5,15 +5,6 @@ use std::process::Stdio;
 use super::{DONE, UNAVAILABLE, USAGE, assert_failed, fields, objects};
 use crate::support::*;
 
-/// Writes `count` locks owned by `ann` directly to every node, as if another proxy had granted
-/// them.
-fn seed_locks(cluster: &Cluster, prefix: &str, count: usize) {
-    let script = "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
-    for node in &cluster.nodes {
-        node.cli(&["EVAL", script, "0", &format!("lock:{prefix}"), &count.to_string()]);
-    }
-}
-
 /// Asserts that `list -o json` succeeded and returns the lock names that it printed.
 #[track_caller]
 fn names(ran: &CommandOutput) -> Vec<String> {
@@ -29,7 +20,7 @@ async fn list_fetches_all_pages() {
     assert_eq!((nothing.code, nothing.stdout.as_str(), nothing.stderr.as_str()), (DONE, "", ""));
     assert_contains(&run(&proxy, &["list"]).stdout, &["NAME", "0 locks\n"]);
 
-    seed_locks(&cluster, "orders/", 25);
+    seed_locks(&cluster.nodes, "orders/", 25);
     let acquire = ["acquire", "orders/0", "--ttl", "4m", "--owner", "bob", "-o", "json"];
     let granted = objects(&run(&proxy, &acquire)).remove(0);
     assert_eq!(run(&proxy, &["acquire", "users/1", "--ttl", "4m"]).code, DONE);
@@ -103,7 +94,7 @@ async fn list_fetches_all_pages() {
 async fn list_succeeds_when_its_output_pipe_is_closed() {
     let cluster = Cluster::start(1);
     let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    seed_locks(&cluster, "a", 3_000);
+    seed_locks(&cluster.nodes, "a", 3_000);
     let mut command = redlockd();
     command
         .args(["list", "--page-size", "100", "--server", &proxy.url()])
@@ -131,7 +122,7 @@ async fn list_cost_is_linear_in_the_number_of_locks() {
         // A long script would make the proxy treat the node as down.
         while seeded < total {
             let batch = (total - seeded).min(2_000);
-            seed_locks(&cluster, &format!("{seeded}/"), batch);
+            seed_locks(&cluster.nodes, &format!("{seeded}/"), batch);
             seeded += batch;
         }
         let before = commands();

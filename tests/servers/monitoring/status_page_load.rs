@@ -34,7 +34,7 @@ fn env_number(variable: &str, usual: usize) -> usize {
 
 /// Writes one-hour locks directly to a node, each with the metadata key that records when it was
 /// granted.
-fn seed_locks(node: &Redis, locks: usize) {
+fn seed_locks_with_metadata(node: &Redis, locks: usize) {
     let script = "for i = ARGV[1], ARGV[2] do
         local value = string.format('%032x;app@web-%d:%d', 4096 + i, i % 500, i)
         redis.call('SET', 'lock:held/' .. i, value, 'PX', 3600000)
@@ -126,7 +126,10 @@ async fn status_page_responds_with_many_locks_and_waiters() {
     let proxy = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
     let other = Proxy::start_measured(program.as_deref(), &cluster, &[]).await;
     std::thread::scope(|scope| {
-        cluster.nodes.iter().for_each(|node| drop(scope.spawn(|| seed_locks(node, locks))))
+        cluster
+            .nodes
+            .iter()
+            .for_each(|node| drop(scope.spawn(|| seed_locks_with_metadata(node, locks))))
     });
     let mut all = JoinSet::new();
     spawn_waiters(&proxy, 0..waiters / 2, &mut all).await;

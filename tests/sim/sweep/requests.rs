@@ -1,35 +1,14 @@
 //! The conflicting acquire requests of each lock kind.
 
-use std::time::Duration;
-
-use redlockd_engine::lease::{HoldMode, LockName, Ttl};
+use redlockd_engine::lease::{HoldMode, Ttl};
 
 use super::case::{Case, Kind, Operation};
+pub use crate::partial::ttl;
 use crate::world::proxy::LockRequest;
+pub use crate::world::proxy::exclusive;
 
 /// Every name that a holder or a rival can be granted.
 pub const NAMES: [&str; 5] = ["jobs/a", "jobs/a#1", "jobs/b", "//jobs/a", "//jobs/a/b"];
-
-pub fn ttl(ms: u64) -> Ttl {
-    Ttl::from_millis(ms, Ttl::LONGEST).unwrap()
-}
-
-/// Returns an exclusive request that does not wait.
-pub fn exclusive(name: &str, client: &str, ttl: Ttl) -> LockRequest {
-    let (name, client) = (LockName::new(name).unwrap(), client.to_owned());
-    LockRequest {
-        name,
-        more: Vec::new(),
-        subtree: false,
-        slots: 1,
-        mode: HoldMode::Alone,
-        ttl,
-        wait: Duration::ZERO,
-        hold_for: None,
-        request: None,
-        client,
-    }
-}
 
 impl Kind {
     pub fn holder_request(self, ttl: Ttl) -> LockRequest {

@@ -76,20 +76,8 @@ impl Client {
     }
 
     pub fn request(&self, name: &str, ttl_ms: u64, wait: Duration) -> LockRequest {
-        let name = LockName::new(name).expect("a good name");
         let ttl = Ttl::from_millis(ttl_ms, Ttl::LONGEST).expect("a good TTL");
-        LockRequest {
-            name,
-            more: Vec::new(),
-            subtree: false,
-            slots: 1,
-            mode: HoldMode::Alone,
-            ttl,
-            wait,
-            hold_for: None,
-            request: None,
-            client: self.label.clone(),
-        }
+        LockRequest { wait, ..super::proxy::exclusive(name, &self.label, ttl) }
     }
 
     fn is_lost(&self) -> bool {

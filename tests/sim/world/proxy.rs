@@ -123,6 +123,23 @@ pub struct LockRequest {
     pub client: String,
 }
 
+/// Returns an exclusive request that does not wait.
+pub fn exclusive(name: &str, client: &str, ttl: Ttl) -> LockRequest {
+    let (name, client) = (LockName::new(name).unwrap(), client.to_owned());
+    LockRequest {
+        name,
+        more: Vec::new(),
+        subtree: false,
+        slots: 1,
+        mode: HoldMode::Alone,
+        ttl,
+        wait: Duration::ZERO,
+        hold_for: None,
+        request: None,
+        client,
+    }
+}
+
 impl LockRequest {
     /// Converts the request into the coordinator's form, with `received` as its arrival time.
     pub fn spec(&self, received: Instant) -> AcquireSpec {

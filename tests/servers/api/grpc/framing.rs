@@ -45,13 +45,7 @@ async fn acquire(
     for (name, value) in headers {
         head = head.header(*name, *value);
     }
-    let (response, mut sender) = requests
-        .clone()
-        .ready()
-        .await
-        .unwrap()
-        .send_request(head.body(()).unwrap(), false)
-        .unwrap();
+    let (response, mut sender) = super::resource_limits::open_stream(requests, head).await;
     for frame in frames {
         sender.send_data(frame.clone(), false).unwrap();
     }

@@ -50,17 +50,6 @@ async fn all(client: &mut Client, prefix: &str) -> Vec<String> {
     pages(client, prefix, 0, 100).await.concat().into_iter().map(|lock| lock.name).collect()
 }
 
-/// Writes `count` ten-minute locks owned by `ann` directly to the nodes, as if another proxy had
-/// granted them.
-///
-/// Blocks the calling thread, so connections need another thread to answer the proxy's keep-alives.
-fn seed_locks(nodes: &[Redis], prefix: &str, count: u32) {
-    let script = "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.format('%032x;ann', 4096 + i), 'PX', 600000) end";
-    for node in nodes {
-        node.cli(&["EVAL", script, "0", &format!("lock:{prefix}"), &count.to_string()]);
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn list_is_sorted_paginated_and_omits_secrets() {
     let cluster = Cluster::start(3);

@@ -17,11 +17,6 @@ async fn wait_for_node_state(proxy: &Proxy, node: &str, state: NodeState, fragme
     .await;
 }
 
-async fn wait_for_voting(proxy: &Proxy, count: u32) {
-    until("the voting nodes", || async { (proxy.nodes().await.voting == count).then_some(()) })
-        .await;
-}
-
 /// Starts a Redis server in cluster mode, which needs a second port.
 fn in_cluster_mode() -> Redis {
     Redis::start(&["--cluster-enabled", "yes", "--cluster-port", &free_port().to_string()])

@@ -27,6 +27,15 @@ pub async fn connect(proxy: SocketAddr, from: &str, window: u32) -> SendRequest<
     requests
 }
 
+/// Sends the headers of a request, and returns its response and the stream for its body.
+pub async fn open_stream(
+    requests: &SendRequest<Bytes>,
+    head: http::request::Builder,
+) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+    let mut requests = requests.clone().ready().await.unwrap();
+    requests.send_request(head.body(()).unwrap(), false).unwrap()
+}
+
 async fn start_request(
     requests: &SendRequest<Bytes>,
     method: &str,
@@ -176,13 +185,7 @@ async fn unsupported_content_type_acquires_no_lock() {
     for kind in ["text/plain", "application/json+grpc", "application/grpcx"] {
         let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
             .header("content-type", kind);
-        let (response, mut body) = requests
-            .clone()
-            .ready()
-            .await
-            .unwrap()
-            .send_request(head.body(()).unwrap(), false)
-            .unwrap();
+        let (response, mut body) = open_stream(&requests, head).await;
         body.send_data(Bytes::from_static(b"\0\0\0\0\x03\x0a\x01x"), true).unwrap();
         assert_eq!(response.await.unwrap().status(), 415, "{kind}");
     }

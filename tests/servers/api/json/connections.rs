@@ -77,13 +77,8 @@ async fn undelivered_grant_is_released() {
     let requests = crate::api::grpc::resource_limits::connect(proxy.grpc, "127.0.0.1", 0).await;
     let head = http::Request::post("http://proxy/redlock.v1.LockService/Acquire")
         .header("content-type", "application/json");
-    let (response, mut body) = requests
-        .clone()
-        .ready()
-        .await
-        .unwrap()
-        .send_request(head.body(()).unwrap(), false)
-        .unwrap();
+    let (response, mut body) =
+        crate::api::grpc::resource_limits::open_stream(&requests, head).await;
     body.send_data(Bytes::from_static(br#"{"name": "a", "ttl": "280s"}"#), true).unwrap();
     let response = response.await.unwrap();
     assert_eq!(response.status(), 200);

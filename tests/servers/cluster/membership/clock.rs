@@ -1,10 +1,9 @@
 //! Tests nodes whose wall clocks step forward while they run.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use super::*;
+use crate::support::background_load::BackgroundLoad;
 use crate::support::clock::FakeWallClock;
 
 /// Stores a lease on only three of five nodes, then steps the clocks of `stepped` of them past its
@@ -45,8 +44,8 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
         cluster.nodes[node].cli(&["DEL", "lock:orders/42"]);
     }
 
-    let load = BackgroundLoad::start(&rival).await;
-    load.wait_for_progress().await;
+    let load = start_load(&rival).await;
+    load.wait_for_more_grants(21).await;
     for clock in &clocks[..stepped] {
         clock.set_offset(40_000_000);
     }
@@ -71,7 +70,7 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
         }
         assert!(rival.node(node).await.votes_lost > 0, "it was asked, and did not count");
     }
-    load.wait_for_progress().await;
+    load.wait_for_more_grants(21).await;
     println!(
         "{stepped} clocks set: {tries} tries in vain while {} other grants went on",
         load.end().await
@@ -79,50 +78,19 @@ async fn assert_stepped_clocks_cannot_vote(stepped: usize) {
     assert_eq!(rival.nodes().await.voting as usize, 5 - stepped);
 }
 
-/// A client that continuously acquires and releases an unrelated lock.
-struct BackgroundLoad {
-    stop: Arc<AtomicBool>,
-    grants: Arc<AtomicUsize>,
-    worker: tokio::task::JoinHandle<()>,
-}
-
-impl BackgroundLoad {
-    async fn start(proxy: &Proxy) -> Self {
-        let (stop, grants, mut client) =
-            (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)), proxy.client().await);
-        let (stopped, counted) = (stop.clone(), grants.clone());
-        let worker = tokio::spawn(async move {
-            while !stopped.load(Ordering::Relaxed) {
-                let Ok(answer) = client.acquire(request_for("load")).await else { continue };
-                if let Some(proto::acquire_response::Outcome::Granted(grant)) =
-                    answer.into_inner().outcome
-                {
-                    counted.fetch_add(1, Ordering::Relaxed);
-                    let _ = client
-                        .release(proto::ReleaseRequest {
-                            lock_id: grant.lock_id,
-                            ..Default::default()
-                        })
-                        .await;
-                }
-            }
-        });
-        Self { stop, grants, worker }
-    }
-
-    async fn wait_for_progress(&self) {
-        let before = self.grants.load(Ordering::Relaxed);
-        until("grants to go on", || async {
-            (self.grants.load(Ordering::Relaxed) > before + 20).then_some(())
-        })
-        .await;
-    }
-
-    async fn end(self) -> usize {
-        self.stop.store(true, Ordering::Relaxed);
-        self.worker.await.unwrap();
-        self.grants.load(Ordering::Relaxed)
-    }
+/// Starts a client that acquires and releases an unrelated lock, and ignores errors.
+async fn start_load(proxy: &Proxy) -> BackgroundLoad {
+    BackgroundLoad::start(vec![proxy.client().await], |mut client, name| async move {
+        let response = client.acquire(request_for(&name)).await;
+        let Ok(Some(proto::acquire_response::Outcome::Granted(grant))) =
+            response.map(|response| response.into_inner().outcome)
+        else {
+            return false;
+        };
+        let request = proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() };
+        let _ = client.release(request).await;
+        true
+    })
 }
 
 #[tokio::test]

@@ -26,11 +26,6 @@ fn max_ttl_flags(max_ttl: &'static str) -> [&'static str; 4] {
     ["--limits-max-ttl", max_ttl, "--limits-default-ttl", max_ttl]
 }
 
-async fn wait_for_voting(proxy: &Proxy, count: u32) {
-    until("the nodes to vote", || async { (proxy.nodes().await.voting == count).then_some(()) })
-        .await;
-}
-
 async fn wait_for_quarantine(proxy: &Proxy, node: usize) -> proto::NodeStatus {
     until("a node to be quarantined", || async {
         let node = proxy.node(node).await;

@@ -27,11 +27,10 @@ async fn wait_for_keys(cluster: &Cluster, nodes: &[usize]) {
 async fn assert_clean_and_healthy(cluster: &Cluster, proxy: &Proxy) {
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) })
-        .await;
+    wait_for_voting(proxy, 5).await;
     let mut client = proxy.client().await;
     let grant = granted(&mut client, waiting_request("orders/42")).await;
-    assert_eq!(release_with_retries(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
+    assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
     cluster.wait_for_no_keys().await;
     // Wait for the last reply, so that a gate that closes next cannot hold it back.
     proxy.idle().await;
@@ -130,7 +129,7 @@ async fn cleanup_continues_after_a_connection_breaks() {
             if let Ok(Some(acquire_response::Outcome::Granted(grant))) =
                 attempt.await.unwrap().map(|response| response.into_inner().outcome)
             {
-                release_with_retries(&mut proxy.client().await, &grant.lock_id).await;
+                release_with_retries(&proxy.client().await, &grant.lock_id).await;
             }
             assert_clean_and_healthy(&cluster, &proxy).await;
             continue;
@@ -256,7 +255,7 @@ async fn a_stopped_node_that_runs_the_set_later_is_cleaned_up() {
         assert_clean_and_healthy(&cluster, &proxy).await;
     }
     let grant = granted(&mut client, waiting_request("orders/0")).await;
-    release_with_retries(&mut client, &grant.lock_id).await;
+    release_with_retries(&client, &grant.lock_id).await;
 }
 
 /// Suspends nodes after they ran the SET but before their replies are delivered, then resumes them.
@@ -288,7 +287,7 @@ async fn nodes_stopped_between_set_and_reply_are_cleaned_up() {
                     panic!("contended")
                 };
                 late.iter().for_each(|node| cluster.nodes[*node].resume());
-                release_with_retries(&mut proxy.client().await, &grant.lock_id).await;
+                release_with_retries(&proxy.client().await, &grant.lock_id).await;
             }
         }
         late.iter().for_each(|node| cluster.nodes[*node].resume());

@@ -42,25 +42,6 @@ fn waiting_request(name: &str) -> proto::AcquireRequest {
     proto::AcquireRequest { wait: seconds(50), ..long_lease_request(name) }
 }
 
-/// Releases a lease, retrying on `UNAVAILABLE` until a quorum responds.
-async fn release_with_retries(
-    client: &mut LockServiceClient<Channel>,
-    lock_id: &str,
-) -> ReleaseOutcome {
-    let (client, request) =
-        (&*client, proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() });
-    until("a release to be answered by a quorum", || async {
-        match client.clone().release(request.clone()).await {
-            Ok(answer) => Some(answer.into_inner().outcome()),
-            Err(status) => {
-                assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-                None
-            }
-        }
-    })
-    .await
-}
-
 /// Returns the Redis URL of each gate.
 fn gate_urls(gates: &[FaultGate]) -> Vec<String> {
     gates.iter().map(FaultGate::url).collect()
@@ -97,7 +78,7 @@ async fn warm_up(proxy: &Proxy) {
         votes.iter().all(|vote| vote.state() == proto::NodeVoteState::Holder).then_some(())
     })
     .await;
-    release_with_retries(&mut client, &grant.lock_id).await;
+    release_with_retries(&client, &grant.lock_id).await;
     proxy.idle().await;
 }
 

@@ -35,11 +35,6 @@ impl NodeOutage {
     }
 }
 
-async fn all_up(proxy: &Proxy) {
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) })
-        .await;
-}
-
 /// Runs `rounds` acquire/release cycles on each of eight locks, asserting that tokens increase.
 /// Returns the number of grants.
 async fn work(proxy: &Proxy, rounds: usize) -> usize {
@@ -53,7 +48,7 @@ async fn work(proxy: &Proxy, rounds: usize) -> usize {
                     granted(&mut client, waiting_request(&format!("orders/{caller}"))).await;
                 assert!(token(&grant) > newest, "{} after {newest}", token(&grant));
                 newest = token(&grant);
-                release_with_retries(&mut client, &grant.lock_id).await;
+                release_with_retries(&client, &grant.lock_id).await;
             }
             rounds
         })
@@ -68,7 +63,7 @@ async fn work(proxy: &Proxy, rounds: usize) -> usize {
 async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
     let mut cluster = Cluster::start(5);
     let proxy = Proxy::start(&cluster, &[]).await;
-    all_up(&proxy).await;
+    wait_for_voting(&proxy, 5).await;
     let mut client = proxy.client().await;
     let before = granted(&mut client, long_lease_request("held over the fault")).await;
 
@@ -103,7 +98,7 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
         .unwrap();
     let during = granted(&mut client, waiting_request("taken during the fault")).await;
     fault.end(&mut cluster, &[1, 3]);
-    all_up(&proxy).await;
+    wait_for_voting(&proxy, 5).await;
     contended(&mut client, long_lease_request("taken during the fault")).await;
     contended(&mut client, long_lease_request("held over the fault")).await;
     let restarts: Vec<u64> = proxy.nodes().await.nodes.iter().map(|node| node.restarts).collect();
@@ -112,10 +107,7 @@ async fn assert_minority_outage_is_tolerated(fault: NodeOutage) {
 
     assert_eq!(work(&proxy, 5).await, 40);
     for lease in [before, during] {
-        assert_eq!(
-            release_with_retries(&mut client, &lease.lock_id).await,
-            ReleaseOutcome::Released
-        );
+        assert_eq!(release_with_retries(&client, &lease.lock_id).await, ReleaseOutcome::Released);
     }
     cluster.wait_for_no_keys().await;
     proxy.idle().await;
@@ -151,7 +143,7 @@ fn words(status: &Status) -> HashMap<String, String> {
 async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
     let mut cluster = Cluster::start(5);
     let proxy = Proxy::start(&cluster, &["--nodes-timeout", "500ms"]).await;
-    all_up(&proxy).await;
+    wait_for_voting(&proxy, 5).await;
     let client = proxy.client().await;
     let addresses: Vec<String> = cluster.nodes.iter().map(Redis::address).collect();
     let (dead, living) = ([0, 2, 4], [1, 3]);
@@ -223,7 +215,7 @@ async fn assert_majority_outage_grants_nothing(fault: NodeOutage) {
         let status = client.clone().acquire(long_lease_request("orders/42")).await.unwrap_err();
         return assert_unavailable(&status, &["quarantined for another"]);
     }
-    all_up(&proxy).await;
+    wait_for_voting(&proxy, 5).await;
     cluster.wait_for_no_keys().await;
     assert_eq!(work(&proxy, 5).await, 40);
     cluster.wait_for_no_keys().await;
@@ -252,7 +244,7 @@ async fn reconnecting_to_a_suspended_node_leaks_no_connections() {
     let before = proxy.descriptors();
 
     cluster.nodes[0].pause();
-    release_with_retries(&mut client, &grant.lock_id).await;
+    release_with_retries(&client, &grant.lock_id).await;
     let connects = format!(
         "redlock_node_errors_total{{node=\"{}\",kind=\"connect\"}}",
         cluster.nodes[0].address()

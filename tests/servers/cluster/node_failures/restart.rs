@@ -1,70 +1,20 @@
 //! Tests nodes that lose their script cache, their connection or all their data.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-
 use rand::Rng;
 
 use super::*;
+use crate::support::background_load::BackgroundLoad;
 
-/// Eight clients that acquire, renew and release locks until stopped. Any failed request panics.
-struct BackgroundLoad {
-    stop: Arc<AtomicBool>,
-    grants: Arc<AtomicUsize>,
-    callers: Vec<tokio::task::JoinHandle<()>>,
-}
-
-impl BackgroundLoad {
-    async fn start(proxy: &Proxy) -> Self {
-        let (stop, grants) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let mut callers = Vec::new();
-        for caller in 0..8 {
-            let (mut client, stop, grants) = (proxy.client().await, stop.clone(), grants.clone());
-            callers.push(tokio::spawn(async move {
-                let name = format!("load/{caller}");
-                while !stop.load(Ordering::Relaxed) {
-                    let grant = granted(&mut client, long_lease_request(&name)).await;
-                    let renewal = proto::RenewRequest {
-                        lock_id: grant.lock_id.clone(),
-                        ttl: seconds(LONG_TTL_SECONDS),
-                        ..Default::default()
-                    };
-                    let renewed =
-                        client.renew(renewal).await.unwrap().into_inner().outcome.unwrap();
-                    assert!(
-                        matches!(renewed, proto::renew_response::Outcome::Renewed(_)),
-                        "{renewed:?}"
-                    );
-                    assert_eq!(
-                        release(&mut client, &grant.lock_id).await,
-                        ReleaseOutcome::Released
-                    );
-                    grants.fetch_add(1, Ordering::Relaxed);
-                }
-            }));
-        }
-        Self { stop, grants, callers }
-    }
-
-    fn grants(&self) -> usize {
-        self.grants.load(Ordering::Relaxed)
-    }
-
-    async fn wait_for_grants(&self, wanted: usize) {
-        until("more grants", || async {
-            let failed = self.callers.iter().any(tokio::task::JoinHandle::is_finished);
-            (failed || self.grants() >= wanted).then_some(())
-        })
-        .await;
-    }
-
-    async fn end(self) -> usize {
-        self.stop.store(true, Ordering::Relaxed);
-        for caller in self.callers {
-            caller.await.unwrap();
-        }
-        self.grants.load(Ordering::Relaxed)
-    }
+/// Starts eight clients that acquire, renew and release locks. No request may fail.
+async fn start_load(proxy: &Proxy) -> BackgroundLoad {
+    let clients = futures::future::join_all((0..8).map(|_| proxy.client())).await;
+    BackgroundLoad::start(clients, |mut client, name| async move {
+        let grant = granted(&mut client, long_lease_request(&name)).await;
+        let renewed = renew(&mut client, &grant.lock_id, seconds(LONG_TTL_SECONDS)).await;
+        assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
+        assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
+        true
+    })
 }
 
 #[tokio::test]
@@ -75,7 +25,7 @@ async fn script_cache_flush_fails_no_request() {
     warm_up(&proxy).await;
     let servers: Vec<&Redis> = cluster.nodes.iter().chain([&cluster.fence]).collect();
     let texts_before: u64 = servers.iter().map(|server| server.command_count("eval")).sum();
-    let load = BackgroundLoad::start(&proxy).await;
+    let load = start_load(&proxy).await;
     for _ in 0..60 {
         let enough = load.grants() + 5;
         // All at once every now and then.
@@ -117,7 +67,7 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
     assert!(before.iter().all(|node| node.restarts == 0));
 
     for round in 1..=3 {
-        let load = BackgroundLoad::start(&proxy).await;
+        let load = start_load(&proxy).await;
         load.wait_for_grants(20).await;
         // In-flight replies are lost, but the other four nodes form a quorum, so no request fails.
         cluster.nodes[0].restart();
@@ -126,7 +76,7 @@ async fn empty_restart_is_detected_and_renewal_restores_the_lease() {
             (node.state() == proto::NodeState::Quarantined && node.restarts == round).then_some(())
         })
         .await;
-        load.wait_for_grants(load.grants() + 20).await;
+        load.wait_for_more_grants(20).await;
         println!("{} grants around restart {round}", load.end().await);
         let now = proxy.nodes().await.nodes;
         assert_ne!(now[0].run_id, before[0].run_id);

@@ -24,7 +24,7 @@ const TTL_MS: u64 = 4_000;
 
 /// Tokens and outcome counts, updated in the order in which clients receive responses.
 #[derive(Default)]
-struct GrantHistory {
+struct TokenOutcomes {
     tokens: BTreeSet<u64>,
     /// The highest token received so far, across all lock names.
     highest: u64,
@@ -36,7 +36,7 @@ struct GrantHistory {
     lost: usize,
 }
 
-impl GrantHistory {
+impl TokenOutcomes {
     fn grants(&self) -> usize {
         self.tokens.len() + self.without_token
     }
@@ -69,7 +69,7 @@ fn lazy_client(proxy: &Proxy) -> LockServiceClient<Channel> {
     LockServiceClient::new(Channel::from_shared(proxy.url()).unwrap().connect_lazy())
 }
 
-async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex<GrantHistory>) {
+async fn run_one_cycle(rng: &mut StdRng, clients: &ProxyClients, history: &Mutex<TokenOutcomes>) {
     let name = rng.random_range(0..NAMES);
     let mut client = clients.lock().unwrap()[rng.random_range(0..PROXIES)].clone();
     let required = rng.random_ratio(7, 8);
@@ -170,7 +170,7 @@ async fn tokens_increase_across_counter_and_proxy_restarts() {
         proxies.push(Proxy::start(&cluster, &[]).await);
     }
     let clients: ProxyClients = Arc::new(Mutex::new(proxies.iter().map(lazy_client).collect()));
-    let history = Arc::new(Mutex::new(GrantHistory::default()));
+    let history = Arc::new(Mutex::new(TokenOutcomes::default()));
     let started = Instant::now();
 
     let callers: Vec<_> = (0..CALLERS)

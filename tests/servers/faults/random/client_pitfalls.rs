@@ -4,17 +4,11 @@
 //! restarted node, missing scripts, and cancelled calls that still execute. No test may pass
 //! because a key expired, so all leases last longer than any test waits.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-
 use redlockd::proto;
 use redlockd::proto::ReleaseOutcome;
 use redlockd::proto::acquire_response::Outcome;
-use redlockd::proto::lock_service_client::LockServiceClient;
-use tokio::task::JoinSet;
-use tonic::transport::Channel;
-use tonic::{Code, Status};
 
+use crate::support::background_load::BackgroundLoad;
 use crate::support::fault_gate::{self, FaultGate};
 use crate::support::*;
 
@@ -24,78 +18,13 @@ fn long_lease(name: &str) -> proto::AcquireRequest {
     proto::AcquireRequest { ttl: seconds(280), wait: seconds(50), ..request_for(name) }
 }
 
-async fn release_with_retries(
-    client: &LockServiceClient<Channel>,
-    lock_id: &str,
-) -> ReleaseOutcome {
-    until("a release to be answered by a quorum", || async {
-        let answer = client
-            .clone()
-            .release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() })
-            .await;
-        unless_unavailable(answer).map(|answer| answer.outcome())
+/// Starts clients that acquire and release locks over one connection. No acquire may fail.
+async fn start_load(proxy: &Proxy, callers: usize) -> BackgroundLoad {
+    BackgroundLoad::start(vec![proxy.client().await; callers], |mut client, name| async move {
+        let grant = granted(&mut client, long_lease(&name)).await;
+        assert_eq!(release_with_retries(&client, &grant.lock_id).await, ReleaseOutcome::Released);
+        true
     })
-    .await
-}
-
-fn unless_unavailable<T>(answer: Result<tonic::Response<T>, Status>) -> Option<T> {
-    match answer {
-        Ok(answer) => Some(answer.into_inner()),
-        Err(status) if status.code() == Code::Unavailable => None,
-        Err(status) => panic!("{status:?}"),
-    }
-}
-
-async fn all_up(proxy: &Proxy) {
-    until("every node to be up", || async { (proxy.nodes().await.voting == 5).then_some(()) })
-        .await;
-}
-
-/// Clients that each acquire and release their own lock until stopped. No call may fail.
-struct BackgroundLoad {
-    stop: Arc<AtomicBool>,
-    grants: Arc<AtomicUsize>,
-    callers: JoinSet<()>,
-}
-
-impl BackgroundLoad {
-    async fn on(proxy: &Proxy, callers: usize) -> Self {
-        let mut load =
-            Self { stop: Arc::default(), grants: Arc::default(), callers: JoinSet::new() };
-        let client = proxy.client().await;
-        for caller in 0..callers {
-            let (client, stop, grants) = (client.clone(), load.stop.clone(), load.grants.clone());
-            load.callers.spawn(async move {
-                let name = format!("load/{caller}");
-                while !stop.load(Ordering::Relaxed) {
-                    let grant = granted(&mut client.clone(), long_lease(&name)).await;
-                    assert_eq!(
-                        release_with_retries(&client, &grant.lock_id).await,
-                        ReleaseOutcome::Released
-                    );
-                    grants.fetch_add(1, Ordering::Relaxed);
-                }
-            });
-        }
-        load
-    }
-
-    fn grants(&self) -> usize {
-        self.grants.load(Ordering::Relaxed)
-    }
-
-    async fn assert_progress(&mut self) {
-        let wanted = self.grants() + 50;
-        until("more grants", || async { (self.grants() >= wanted).then_some(()) }).await;
-        assert!(self.callers.try_join_next().is_none(), "a caller has ended");
-    }
-
-    async fn end(mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        while let Some(caller) = self.callers.join_next().await {
-            caller.unwrap();
-        }
-    }
 }
 
 /// Counts the `SET` commands for `orders/42` that a node received, ignoring the proxy's write
@@ -122,7 +51,7 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
     }
     let flags = ["--nodes-timeout", "30s", "--nodes-probe-interval", "1h"];
     let proxy = Proxy::start_unready(&urls, &cluster.fence.url(), &flags).await;
-    all_up(&proxy).await;
+    wait_for_voting(&proxy, 5).await;
     let client = proxy.client().await;
     // Load the script on every node, so that each later call has exactly one reply.
     let warm_up = granted(&mut client.clone(), long_lease("warm-up")).await;
@@ -151,7 +80,7 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
             if let Some(lock_id) = grant {
                 release_with_retries(&client, &lock_id).await;
             }
-            all_up(&proxy).await;
+            wait_for_voting(&proxy, 5).await;
             continue;
         }
         assert_unavailable(&answer.unwrap_err(), &["connection lost: "]);
@@ -160,7 +89,7 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
             assert_eq!(count_sets(&cluster.nodes[node]), sets[node] + 1, "sent once");
         }
         cluster.wait_for_no_keys().await;
-        all_up(&proxy).await;
+        wait_for_voting(&proxy, 5).await;
         round += 1;
         for node in affected {
             assert_eq!(
@@ -180,10 +109,10 @@ async fn a_set_with_a_lost_reply_is_neither_resent_nor_counted_as_refused() {
 async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys() {
     let cluster = Cluster::start(5);
     let proxy = Proxy::start(&cluster, &["--nodes-timeout", "100ms"]).await;
-    all_up(&proxy).await;
-    let mut load = BackgroundLoad::on(&proxy, 8).await;
+    wait_for_voting(&proxy, 5).await;
+    let load = start_load(&proxy, 8).await;
     for round in 0..2 {
-        load.assert_progress().await;
+        load.wait_for_more_grants(50).await;
         let node = &cluster.nodes[round];
         let label = node.address();
         let errors = async |kind: &str| {
@@ -199,11 +128,11 @@ async fn a_paused_node_is_marked_down_under_load_and_returns_without_stale_keys(
             (errors("connection_lost").await > lost && errors("connect").await >= 2.0).then_some(())
         })
         .await;
-        load.assert_progress().await;
+        load.wait_for_more_grants(50).await;
         assert_eq!(proxy.node(round).await.state(), proto::NodeState::Down);
         node.resume();
-        all_up(&proxy).await;
-        load.assert_progress().await;
+        wait_for_voting(&proxy, 5).await;
+        load.wait_for_more_grants(50).await;
     }
     load.end().await;
     // The nodes executed the commands in their socket buffers when they resumed.
@@ -222,16 +151,16 @@ async fn the_queue_for_a_paused_node_is_bounded_and_drains() {
     let cluster = Cluster::start(5);
     // The timeout is long enough that the proxy waits for the node throughout the test.
     let proxy = Proxy::start(&cluster, &["--nodes-timeout", "60s"]).await;
-    all_up(&proxy).await;
-    let mut load = BackgroundLoad::on(&proxy, 64).await;
-    load.assert_progress().await;
+    wait_for_voting(&proxy, 5).await;
+    let load = start_load(&proxy, 64).await;
+    load.wait_for_more_grants(50).await;
     let (node, before) = (&cluster.nodes[0], proxy.resident_kib());
     node.pause();
     until("a flood to wait for it", || async {
         (proxy.node(0).await.queued >= FLOOD).then_some(())
     })
     .await;
-    load.assert_progress().await;
+    load.wait_for_more_grants(50).await;
     let (queued, grown) = (proxy.node(0).await.queued, proxy.resident_kib().saturating_sub(before));
     println!("{} grants, {queued} operations queued, {grown} KiB more", load.grants());
     assert!(grown < 32 * 1024, "{grown} KiB more");
@@ -240,7 +169,7 @@ async fn the_queue_for_a_paused_node_is_bounded_and_drains() {
     until("the flood to drain", || async { (proxy.node(0).await.queued == 0).then_some(()) }).await;
     proxy.idle().await;
     cluster.wait_for_no_keys().await;
-    all_up(&proxy).await;
+    wait_for_voting(&proxy, 5).await;
     // The node votes again, so it also stores new locks.
     let client = proxy.client().await;
     let grant = granted(&mut client.clone(), long_lease("afterwards")).await;

@@ -1,11 +1,8 @@
 //! Records the history of a run on real servers, and hosts the fenced register that clients write
 //! to.
-//!
-//! All clients run on one machine, so its monotonic clock is the reference time.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use redlockd_engine::fencing::Token;
@@ -18,13 +15,10 @@ use crate::oracle::history::{
     StaleLockIdUse, SubtreeGrant, ValidityPromise, Write,
 };
 use crate::oracle::resource::FencedRegisters;
+use crate::support::recorder::Recorder;
 
 /// A cloneable handle through which clients and the fault injector record a run's history.
-#[derive(Clone)]
-pub struct HistoryRecorder {
-    began: Instant,
-    inner: Arc<Mutex<RecorderState>>,
-}
+pub type HistoryRecorder = Recorder<RecorderState>;
 
 pub struct RecorderState {
     pub history: History,
@@ -65,19 +59,7 @@ impl HistoryRecorder {
             counts,
             faults,
         };
-        Self { began: Instant::now(), inner: Arc::new(Mutex::new(inner)) }
-    }
-
-    pub fn at(&self, instant: Instant) -> RunTime {
-        instant - self.began
-    }
-
-    pub fn now(&self) -> RunTime {
-        self.began.elapsed()
-    }
-
-    pub fn state(&self) -> MutexGuard<'_, RecorderState> {
-        self.inner.lock().unwrap()
+        Self::starting_now(inner)
     }
 
     pub fn note(&self, what: fmt::Arguments<'_>) {

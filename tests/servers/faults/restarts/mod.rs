@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::oracle::history::{HeldInterval, History, Lease};
 use crate::oracle::overlaps;
+use crate::support::recorder::Recorder;
 use crate::support::{Cluster, DURABLE, Proxy, Redis, millis, std_duration, token, until};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -48,21 +49,43 @@ fn seed() -> u64 {
     }
 }
 
-/// The leases granted during a run, timed by this machine's clock, and the flag that stops the
-/// workers.
-struct RunHistory {
-    start: Instant,
-    history: Mutex<History>,
-    stopping: AtomicBool,
-}
+/// The leases granted during a run.
+type LeaseRecorder = Recorder<History>;
 
-impl RunHistory {
+impl LeaseRecorder {
     fn grants(&self) -> usize {
-        self.history.lock().unwrap().leases.len()
+        self.state().leases.len()
     }
 
     fn overlaps(&self) -> usize {
-        overlaps(&self.history.lock().unwrap())
+        overlaps(&self.state())
+    }
+}
+
+/// Clients that compete for random locks through two proxies.
+#[derive(Default)]
+struct Workers {
+    stopping: Arc<AtomicBool>,
+    tasks: JoinSet<()>,
+}
+
+impl Workers {
+    fn start(
+        rng: &mut StdRng,
+        proxies: &[LockServiceClient<Channel>],
+        record: &LeaseRecorder,
+    ) -> Self {
+        let mut workers = Self::default();
+        for number in 0..CLIENTS {
+            let (rng, stopping) = (StdRng::seed_from_u64(rng.random()), workers.stopping.clone());
+            workers.tasks.spawn(work(number, rng, proxies.to_vec(), record.clone(), stopping));
+        }
+        workers
+    }
+
+    async fn stop(self) {
+        self.stopping.store(true, Ordering::Relaxed);
+        self.tasks.join_all().await;
     }
 }
 
@@ -72,9 +95,10 @@ async fn work(
     number: usize,
     mut rng: StdRng,
     mut proxies: Vec<LockServiceClient<Channel>>,
-    record: Arc<RunHistory>,
+    record: LeaseRecorder,
+    stopping: Arc<AtomicBool>,
 ) {
-    while !record.stopping.load(Ordering::Relaxed) {
+    while !stopping.load(Ordering::Relaxed) {
         let name = format!("job/{}", rng.random_range(0..NAMES));
         let client = &mut proxies[rng.random_range(0..2)];
         let sent = Instant::now();
@@ -90,9 +114,9 @@ async fn work(
         let ends = sent + std_duration(grant.served_for) + std_duration(grant.validity);
         let (from, until) = (Instant::now(), ends);
         let index = {
-            let mut history = record.history.lock().unwrap();
-            let held = HeldInterval { from: from - record.start, until: until - record.start };
-            let (granted_by, not_before) = (held.from, sent - record.start);
+            let mut history = record.state();
+            let held = HeldInterval { from: record.at(from), until: record.at(until) };
+            let (granted_by, not_before) = (held.from, record.at(sent));
             let client = format!("client {number}");
             let token = Some(token(&grant));
             history.leases.push(Lease {
@@ -112,8 +136,8 @@ async fn work(
             continue;
         }
         sleep(Duration::from_millis(rng.random_range(0..20))).await;
-        if let Some(held) = &mut record.history.lock().unwrap().leases[index].held {
-            held.until = held.until.min(record.start.elapsed());
+        if let Some(held) = &mut record.state().leases[index].held {
+            held.until = held.until.min(record.now());
         }
         let _ = client
             .release(proto::ReleaseRequest { lock_id: grant.lock_id, ..Default::default() })
@@ -176,25 +200,13 @@ async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
     let nodes: Vec<Arc<Mutex<Redis>>> =
         cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
-    let record = Arc::new(RunHistory {
-        start: Instant::now(),
-        history: Mutex::default(),
-        stopping: AtomicBool::new(false),
-    });
-    let mut workers = JoinSet::new();
-    for number in 0..CLIENTS {
-        workers.spawn(work(
-            number,
-            StdRng::seed_from_u64(rng.random()),
-            clients.clone(),
-            record.clone(),
-        ));
-    }
+    let record = LeaseRecorder::default();
+    let workers = Workers::start(&mut rng, &clients, &record);
     until("first grants", || async { (record.grants() > 20).then_some(()) }).await;
 
     let (mut restarts, mut last_report) = (0, Instant::now());
     let enough = |restarts| {
-        wanted.map_or(record.start.elapsed() > Duration::from_secs(30), |wanted| restarts >= wanted)
+        wanted.map_or(record.now() > Duration::from_secs(30), |wanted| restarts >= wanted)
     };
     while !enough(restarts) {
         let before = record.grants();
@@ -205,16 +217,15 @@ async fn a_majority_that_lost_data_is_quarantined_until_its_leases_expire() {
             let (grants, overlaps) = (record.grants(), record.overlaps());
             println!(
                 "{} s: {restarts} restarts, {grants} grants, {overlaps} overlaps",
-                record.start.elapsed().as_secs()
+                record.now().as_secs()
             );
         }
     }
-    record.stopping.store(true, Ordering::Relaxed);
-    workers.join_all().await;
+    workers.stop().await;
     let (grants, overlaps) = (record.grants(), record.overlaps());
     println!(
         "{restarts} restarts in {} s, {grants} grants, {overlaps} overlaps",
-        record.start.elapsed().as_secs()
+        record.now().as_secs()
     );
     let least = if wanted.is_some() { 40 } else { 10 };
     assert!(restarts >= 6 && grants >= least * restarts, "too little happened");

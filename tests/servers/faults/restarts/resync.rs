@@ -12,7 +12,7 @@ fn number(name: &str, otherwise: usize) -> usize {
 }
 
 /// Writes `count` one-hour locks directly to a node, as another Redlock library would.
-fn seed_locks(node: &Redis, count: usize) {
+fn seed_library_locks(node: &Redis, count: usize) {
     let script = "for i = ARGV[1], ARGV[2] do redis.call('SET', 'lock:held/' .. i, string.format('%032x', i), 'PX', 3600000) end";
     for from in (1..=count).step_by(20_000) {
         node.cli(&[
@@ -54,11 +54,11 @@ fn format_percentiles(times: &mut [Duration]) -> String {
 async fn time_cycles(
     mut client: LockServiceClient<Channel>,
     is_resyncing: Arc<AtomicBool>,
-    record: Arc<RunHistory>,
+    stopping: Arc<AtomicBool>,
 ) -> CycleLatencies {
     let mut pairs = CycleLatencies::default();
     for number in 0_u64.. {
-        if record.stopping.load(Ordering::Relaxed) {
+        if stopping.load(Ordering::Relaxed) {
             break;
         }
         let (began, seating) = (Instant::now(), is_resyncing.load(Ordering::Relaxed));
@@ -88,26 +88,18 @@ async fn restarted_node_is_resynced_and_votes_again() {
         Proxy::start_all_voting(&cluster, &FLAGS).await,
         Proxy::start_all_voting(&cluster, &FLAGS).await,
     ];
-    cluster.nodes.iter().for_each(|node| seed_locks(node, locks));
+    cluster.nodes.iter().for_each(|node| seed_library_locks(node, locks));
     let clients = vec![proxies[0].client().await, proxies[1].client().await];
     let nodes: Vec<Arc<Mutex<Redis>>> =
         cluster.nodes.into_iter().map(|node| Arc::new(Mutex::new(node))).collect();
-    let record = Arc::new(RunHistory {
-        start: Instant::now(),
-        history: Mutex::default(),
-        stopping: AtomicBool::new(false),
-    });
-    let mut workers = JoinSet::new();
-    for number in 0..CLIENTS {
-        workers.spawn(work(
-            number,
-            StdRng::seed_from_u64(rand::random()),
-            clients.clone(),
-            record.clone(),
-        ));
-    }
+    let record = LeaseRecorder::default();
+    let workers = Workers::start(&mut StdRng::seed_from_u64(rand::random()), &clients, &record);
     let is_resyncing = Arc::new(AtomicBool::new(false));
-    let timed = tokio::spawn(time_cycles(clients[0].clone(), is_resyncing.clone(), record.clone()));
+    let timed = tokio::spawn(time_cycles(
+        clients[0].clone(),
+        is_resyncing.clone(),
+        workers.stopping.clone(),
+    ));
     until("first grants", || async { (record.grants() > 20).then_some(()) }).await;
 
     let (mut times, mut last_report) = (Vec::new(), Instant::now());
@@ -145,14 +137,13 @@ async fn restarted_node_is_resynced_and_votes_again() {
             last_report = Instant::now();
             println!(
                 "{} s: {} restarts, {} grants",
-                record.start.elapsed().as_secs(),
+                record.now().as_secs(),
                 restart + 1,
                 record.grants()
             );
         }
     }
-    record.stopping.store(true, Ordering::Relaxed);
-    workers.join_all().await;
+    workers.stop().await;
     let mut pairs = timed.await.unwrap();
     println!(
         "{locks} locks held, {wanted} restarts, {} grants, {} overlaps",

@@ -66,7 +66,7 @@ async fn prefixes_migrate_while_nodes_are_replaced_and_proxies_restart() {
         .concat();
         proxies.push(Proxy::start_unready(&urls[..NODES], &cluster.fence.url(), &flags).await);
     }
-    let mut world = RollingDeployment { cluster, proxies, record: RunRecorder::default() };
+    let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
     world.wait_until_healthy().await;
     let load = SteadyLoad::start(&world.proxies, &world.record, 100).await;
     let (started, mut moves) = (Instant::now(), 0);

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use redlockd::client::{AcquireError, Client, Lease, LockId, Released};
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::recorder::RunRecorder;
+use super::recorder::CycleRecorder;
 use crate::oracle::history::{self, Call, HeldInterval, LeaseDenial, LeaseId};
 use crate::support::{Proxy, TEST_TIMEOUT, until};
 
@@ -32,7 +32,7 @@ const MAX_HOLD_MS: u64 = 20;
 /// A running load generator with its clients and their long-held leases.
 pub struct SteadyLoad {
     clients: Vec<Client>,
-    record: RunRecorder,
+    record: CycleRecorder,
     held: Vec<HeldLease>,
     stopping: Arc<AtomicBool>,
     pace: JoinHandle<()>,
@@ -50,7 +50,7 @@ struct HeldLease {
 
 impl SteadyLoad {
     /// Acquires the long-held leases and starts `pace` acquire/release cycles per second.
-    pub async fn start(proxies: &[Proxy], record: &RunRecorder, pace: u32) -> Self {
+    pub async fn start(proxies: &[Proxy], record: &CycleRecorder, pace: u32) -> Self {
         let mut clients = Vec::new();
         for number in 0..CLIENTS {
             let mut urls: Vec<String> = proxies.iter().map(Proxy::url).collect();
@@ -108,7 +108,7 @@ impl SteadyLoad {
     pub async fn end(self) {
         self.assert_leases_held().await;
         until("somebody to wait for a lock", || async {
-            (self.record.lock().waits() > 0).then_some(())
+            (self.record.state().waits() > 0).then_some(())
         })
         .await;
         self.stopping.store(true, Ordering::Relaxed);
@@ -126,7 +126,7 @@ impl SteadyLoad {
 async fn keep_pace(
     pace: u32,
     clients: Vec<Client>,
-    record: RunRecorder,
+    record: CycleRecorder,
     stopping: Arc<AtomicBool>,
 ) {
     let mut ticks = tokio::time::interval(Duration::from_secs(1) / pace);
@@ -137,9 +137,9 @@ async fn keep_pace(
         while let Some(ended) = pairs.try_join_next() {
             ended.unwrap();
         }
-        record.lock().due += 1;
+        record.state().due += 1;
         if pairs.len() >= MAX_IN_FLIGHT {
-            record.lock().skipped += 1;
+            record.state().skipped += 1;
             continue;
         }
         let by = rand::random_range(0..clients.len());
@@ -156,7 +156,7 @@ fn random_name() -> String {
 }
 
 /// Acquires a lock, holds it briefly and releases it, recording each step.
-async fn run_cycle(client: Client, by: usize, record: RunRecorder, due: Instant) {
+async fn run_cycle(client: Client, by: usize, record: CycleRecorder, due: Instant) {
     let name = random_name();
     let sent = Instant::now();
     let got = client.lock(&name).wait(TEST_TIMEOUT).acquire().await;
@@ -170,19 +170,19 @@ async fn run_cycle(client: Client, by: usize, record: RunRecorder, due: Instant)
     tokio::time::sleep(Duration::from_millis(rand::random_range(0..MAX_HOLD_MS))).await;
     if release_and_record(&record, id, lease).await {
         let ended = record.now();
-        record.lock().pairs.push((record.at(due), ended));
+        record.state().pairs.push((record.at(due), ended));
     }
 }
 
 fn record_call(
-    record: &RunRecorder,
+    record: &CycleRecorder,
     what: String,
     sent: Instant,
     answered: Instant,
     wait: Duration,
 ) {
     let (sent, answered) = (record.at(sent), record.at(answered));
-    record.lock().history.calls.push(Call {
+    record.state().history.calls.push(Call {
         what,
         sent,
         answered: Some(answered),
@@ -192,7 +192,7 @@ fn record_call(
 
 /// Records a grant with its current validity, which renewals may later extend.
 fn record_lease(
-    record: &RunRecorder,
+    record: &CycleRecorder,
     by: usize,
     lease: &Lease,
     sent: Instant,
@@ -209,18 +209,18 @@ fn record_lease(
         granted_by,
         held: Some(held),
     };
-    let leases = &mut record.lock().history.leases;
+    let leases = &mut record.state().history.leases;
     leases.push(lease);
     leases.len() - 1
 }
 
 /// Releases a lease and records the result. Returns whether the lease was still valid and the
 /// release freed the lock.
-async fn release_and_record(record: &RunRecorder, id: LeaseId, lease: Lease) -> bool {
+async fn release_and_record(record: &CycleRecorder, id: LeaseId, lease: Lease) -> bool {
     let (was_valid, name) = (lease.is_valid(), lease.name().to_owned());
     let sent = Instant::now();
     let until = record.at(lease.valid_until().into_std().min(sent));
-    if let Some(held) = &mut record.lock().history.leases[id].held {
+    if let Some(held) = &mut record.state().history.leases[id].held {
         held.until = until;
     }
     if !was_valid {
@@ -231,7 +231,7 @@ async fn release_and_record(record: &RunRecorder, id: LeaseId, lease: Lease) -> 
     record_call(record, format!("release {name}"), sent, Instant::now(), Duration::ZERO);
     if released == Ok(Released::NotHeld) {
         let denial = LeaseDenial { at: record.now(), lease: id, what: "release".to_owned() };
-        record.lock().history.denials.push(denial);
+        record.state().history.denials.push(denial);
     }
     if released != Ok(Released::Freed) {
         record.fail(format!("release {name}: {released:?}"));

@@ -20,7 +20,7 @@ use crate::oracle::{Assumptions, check_history};
 use crate::support::{Cluster, Proxy, Redis, until};
 use load::SteadyLoad;
 use nix::sys::signal::Signal;
-use recorder::RunRecorder;
+use recorder::CycleRecorder;
 
 const NODES: usize = 5;
 const PROXIES: usize = 3;
@@ -49,7 +49,7 @@ fn rolls_and_pace() -> (usize, u32) {
 struct RollingDeployment {
     cluster: Cluster,
     proxies: Vec<Proxy>,
-    record: RunRecorder,
+    record: CycleRecorder,
 }
 
 impl RollingDeployment {
@@ -69,7 +69,7 @@ impl RollingDeployment {
                 }
             });
         }
-        let world = Self { cluster, proxies, record: RunRecorder::default() };
+        let world = Self { cluster, proxies, record: CycleRecorder::default() };
         world.wait_until_healthy().await;
         world
     }
@@ -130,7 +130,7 @@ impl RollingDeployment {
     /// Asserts that no request failed, that the oracle finds no violation, and that enough cycles
     /// ran around each of the `restarts`.
     fn assert_no_violations(&self, restarts: usize) {
-        let record = self.record.lock();
+        let record = self.record.state();
         println!("{}", record.summary());
         assert!(
             record.failures.is_empty(),
@@ -158,7 +158,7 @@ impl RollingDeployment {
         let made = self.record.pairs_since(began);
         println!("{who}: every node votes after {whole:.1} s; {made} pairs begun and ended since");
         let (from, until) = (self.record.at(began), self.record.now());
-        self.record.lock().history.faults.push(Fault {
+        self.record.state().history.faults.push(Fault {
             what: "restart".to_owned(),
             to: who,
             from,

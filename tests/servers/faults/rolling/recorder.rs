@@ -1,23 +1,13 @@
 //! Records the history of a rolling test as the clients observed it, timed by this machine's clock.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use crate::oracle::history::{History, RunTime};
+use crate::support::recorder::Recorder;
 
 /// Cloneable handle through which all tasks record into one history.
-#[derive(Clone)]
-pub struct RunRecorder {
-    began: Instant,
-    inner: Arc<Mutex<RecordedRun>>,
-}
-
-impl Default for RunRecorder {
-    fn default() -> Self {
-        Self { began: Instant::now(), inner: Arc::default() }
-    }
-}
+pub type CycleRecorder = Recorder<RecordedRun>;
 
 #[derive(Default)]
 pub struct RecordedRun {
@@ -32,29 +22,17 @@ pub struct RecordedRun {
     pub pairs: Vec<(RunTime, RunTime)>,
 }
 
-impl RunRecorder {
-    pub fn at(&self, instant: Instant) -> RunTime {
-        instant.saturating_duration_since(self.began)
-    }
-
-    pub fn now(&self) -> RunTime {
-        self.began.elapsed()
-    }
-
-    pub fn lock(&self) -> MutexGuard<'_, RecordedRun> {
-        self.inner.lock().unwrap()
-    }
-
+impl CycleRecorder {
     pub fn fail(&self, what: String) {
         let now = self.now();
         println!("{now:?}: {what}");
-        self.lock().failures.push(format!("{now:?}: {what}"));
+        self.state().failures.push(format!("{now:?}: {what}"));
     }
 
     /// Returns how many cycles both started and finished after `instant`.
     pub fn pairs_since(&self, instant: Instant) -> usize {
         let since = self.at(instant);
-        let inner = self.lock();
+        let inner = self.state();
         let ended = inner.pairs.iter().rev().take_while(|(_, ended)| *ended >= since);
         ended.filter(|(begun, _)| *begun >= since).count()
     }

@@ -45,7 +45,7 @@ async fn replacing_nodes_at_the_same_address_fails_no_call() {
     for number in 0..PROXIES {
         proxies.push(Proxy::start_unready(&names.urls(number), &cluster.fence.url(), &[]).await);
     }
-    let mut world = RollingDeployment { cluster, proxies, record: RunRecorder::default() };
+    let mut world = RollingDeployment { cluster, proxies, record: CycleRecorder::default() };
     world.wait_until_healthy().await;
     let load = SteadyLoad::start(&world.proxies, &world.record, pace).await;
     world.wait_for_cycles(Instant::now()).await;

@@ -35,7 +35,7 @@ impl RollingDeployment {
         for _ in 0..PROXIES {
             proxies.push(Proxy::start_version_with(&old_version::program(), &urls, &flags).await);
         }
-        let world = Self { cluster, proxies, record: RunRecorder::default() };
+        let world = Self { cluster, proxies, record: CycleRecorder::default() };
         world.wait_until_healthy().await;
         world
     }
