@@ -133,6 +133,42 @@ impl ServerModel {
     }
 }
 
+/// Abandons all attempts, and answers calls without faults until the link is idle.
+async fn drain(world: &mut ServerModel, fixture: &mut LinkFixture) {
+    let open: Vec<u128> =
+        world.attempts.iter().filter(|(_, a)| !a.given_up).map(|(number, _)| *number).collect();
+    for number in open {
+        world.give_up(fixture, number);
+    }
+    for _ in 0..1_000 {
+        if let Some(call) = world.pending.take() {
+            let replies = world.run(&call.ops);
+            call.answer(replies);
+        }
+        sleep(Duration::from_millis(20)).await;
+        settle().await;
+        world.take_call(fixture);
+        if world.pending.is_none() && fixture.link.is_idle() && fixture.link.is_up() {
+            break;
+        }
+    }
+}
+
+fn assert_nothing_leaked(world: &ServerModel, fixture: &LinkFixture) {
+    assert!(fixture.link.is_idle(), "places are still taken: {:?}", fixture.link.status());
+    assert_eq!(world.stored.len(), 0, "values that were given up are still there");
+    for (number, attempt) in &world.attempts {
+        let sent = attempt.caller.sent.load(Ordering::Relaxed);
+        let replies = attempt.caller.replies.load(Ordering::Relaxed);
+        assert!(!sent || replies > 0, "SET {number} was sent, but its caller got no reply");
+        assert_eq!(sent, world.sets_sent.contains(&value(*number)));
+        assert!(
+            !(sent && attempt.caller.never_landed.load(Ordering::Relaxed)),
+            "SET {number} was sent after all"
+        );
+    }
+}
+
 async fn run_schedule(seed: u64) -> [usize; 6] {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut fixture = LinkFixture::up().await;
@@ -216,36 +252,8 @@ async fn run_schedule(seed: u64) -> [usize; 6] {
         }
         world.take_call(&mut fixture);
     }
-    // Stop injecting faults, abandon all attempts and let the link drain.
-    let open: Vec<u128> =
-        world.attempts.iter().filter(|(_, a)| !a.given_up).map(|(number, _)| *number).collect();
-    for number in open {
-        world.give_up(&fixture, number);
-    }
-    for _ in 0..1_000 {
-        if let Some(call) = world.pending.take() {
-            let replies = world.run(&call.ops);
-            call.answer(replies);
-        }
-        sleep(Duration::from_millis(20)).await;
-        settle().await;
-        world.take_call(&mut fixture);
-        if world.pending.is_none() && fixture.link.is_idle() && fixture.link.is_up() {
-            break;
-        }
-    }
-    assert!(fixture.link.is_idle(), "places are still taken: {:?}", fixture.link.status());
-    assert_eq!(world.stored.len(), 0, "values that were given up are still there");
-    for (number, attempt) in &world.attempts {
-        let sent = attempt.caller.sent.load(Ordering::Relaxed);
-        let replies = attempt.caller.replies.load(Ordering::Relaxed);
-        assert!(!sent || replies > 0, "SET {number} was sent, but its caller got no reply");
-        assert_eq!(sent, world.sets_sent.contains(&value(*number)));
-        assert!(
-            !(sent && attempt.caller.never_landed.load(Ordering::Relaxed)),
-            "SET {number} was sent after all"
-        );
-    }
+    drain(&mut world, &mut fixture).await;
+    assert_nothing_leaked(&world, &fixture);
     world.ever
 }
 

@@ -130,6 +130,34 @@ fn normalize(text: &str) -> Vec<String> {
     text.lines().map(line).collect()
 }
 
+/// Queues waiters at both proxies. Each asserts that it holds the lock alone, after `worker` has
+/// ended.
+async fn queue_waiters(proxies: [&Proxy; 2], worker: Pid) -> Vec<tokio::task::JoinHandle<()>> {
+    let holders = Arc::new(AtomicUsize::new(0));
+    let mut waiting = Vec::new();
+    for number in 1..=WAITERS {
+        let mut client = proxies[number % 2].client().await;
+        let request = AcquireRequest {
+            owner: format!("shop@web-{number}"),
+            ttl: seconds(60),
+            wait: seconds(600),
+            ..request_for(NAME)
+        };
+        let holders = holders.clone();
+        waiting.push(tokio::spawn(async move {
+            let got = granted(&mut client, request).await;
+            assert!(kill(worker, None).is_err(), "the revoked worker is still running");
+            assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            holders.fetch_sub(1, Ordering::SeqCst);
+            release(&mut client, &got.lock_id).await;
+        }));
+        // Queue the waiters in the order that the transcripts show.
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    waiting
+}
+
 #[tokio::test]
 async fn stuck_lock_transcripts_match_the_command_output() {
     let cluster = Cluster::start(5);
@@ -158,30 +186,7 @@ async fn stuck_lock_transcripts_match_the_command_output() {
         std::fs::read_to_string(folder.path().join("pid")).ok()?.trim().parse().ok()
     })
     .await;
-    let is_worker_running = move || kill(Pid::from_raw(pid), None).is_ok();
-
-    let holders = Arc::new(AtomicUsize::new(0));
-    let mut waiting = Vec::new();
-    for number in 1..=WAITERS {
-        let mut client = [&proxy, &other][number % 2].client().await;
-        let request = AcquireRequest {
-            owner: format!("shop@web-{number}"),
-            ttl: seconds(60),
-            wait: seconds(600),
-            ..request_for(NAME)
-        };
-        let holders = holders.clone();
-        waiting.push(tokio::spawn(async move {
-            let got = granted(&mut client, request).await;
-            assert!(!is_worker_running(), "the revoked worker is still running");
-            assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0, "two holders");
-            tokio::time::sleep(Duration::from_millis(2)).await;
-            holders.fetch_sub(1, Ordering::SeqCst);
-            release(&mut client, &got.lock_id).await;
-        }));
-        // Queue the waiters in the order that the transcripts show.
-        tokio::time::sleep(Duration::from_millis(30)).await;
-    }
+    let waiting = queue_waiters([&proxy, &other], Pid::from_raw(pid)).await;
 
     // Simulate a full disk: a directory named `dump.rdb` makes saves fail, so Redis rejects writes.
     let full = &cluster.nodes[2];

@@ -78,11 +78,9 @@ async fn hold(proxy: &Proxy, name: &str, owner: &str) -> proto::Granted {
     granted(&mut proxy.client().await, request).await
 }
 
-#[tokio::test]
-async fn page_shows_holders_and_waiters() {
-    let cluster = Cluster::start(3);
-    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
-    let page = get_page(&proxy, "/").await;
+/// Checks the headers and content of the overview page of three nodes without locks.
+async fn assert_idle_overview(cluster: &Cluster, proxy: &Proxy) {
+    let page = get_page(proxy, "/").await;
     assert_eq!(page.status, 200);
     assert_contains(
         &page.body,
@@ -112,6 +110,13 @@ async fn page_shows_holders_and_waiters() {
         page.body
     );
     assert_eq!(page.head.matches("content-type: ").count(), 1, "{}", page.head);
+}
+
+#[tokio::test]
+async fn page_shows_holders_and_waiters() {
+    let cluster = Cluster::start(3);
+    let proxy = Proxy::start_all_voting(&cluster, &[]).await;
+    assert_idle_overview(&cluster, &proxy).await;
 
     let granted = hold(&proxy, "orders/42", "app@web-3:4711").await;
     let page = until("the lock to show", || async {

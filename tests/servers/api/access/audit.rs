@@ -28,14 +28,8 @@ async fn line(path: &Path, event: &str, name: &str) -> Value {
     until(&format!("{event} {name}"), find_entry).await
 }
 
-#[tokio::test]
-async fn audit_log_records_events_without_secrets() {
-    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
-    let (path, moved) = (access.token("audit.log"), access.token("audit.1"));
-    let flags =
-        ["--audit-file", path.to_str().unwrap(), "--audit-leases", "true", "--log-level", "trace"];
-    let mut proxy = access.proxy(&cluster, &flags).await;
-    assert_eq!(line(&path, "start", "").await["version"], env!("CARGO_PKG_VERSION"));
+/// Acquires and releases a lock with unary calls, checks both entries and returns the grant.
+async fn assert_unary_lease_is_logged(proxy: &Proxy, path: &Path) -> proto::Granted {
     let mut client = proto::lock_service_client::LockServiceClient::new(super::permissions::calls(
         &proxy.channel().await,
         "worker",
@@ -49,7 +43,7 @@ async fn audit_log_records_events_without_secrets() {
     };
     let answer = client.acquire(request).await.unwrap().into_inner().outcome.unwrap();
     let proto::acquire_response::Outcome::Granted(granted) = answer else { panic!("{answer:?}") };
-    let granted_entry = line(&path, "granted", "orders/1").await;
+    let granted_entry = line(path, "granted", "orders/1").await;
     assert_eq!(
         (&granted_entry["identity"], &granted_entry["by"]),
         (&"worker".into(), &"token".into())
@@ -71,7 +65,19 @@ async fn audit_log_records_events_without_secrets() {
         .release(proto::ReleaseRequest { lock_id: granted.lock_id.clone(), ..Default::default() })
         .await
         .unwrap();
-    assert_eq!(line(&path, "released", "orders/1").await["lease"], granted_entry["lease"]);
+    assert_eq!(line(path, "released", "orders/1").await["lease"], granted_entry["lease"]);
+    granted
+}
+
+#[tokio::test]
+async fn audit_log_records_events_without_secrets() {
+    let (cluster, access) = (Cluster::start(3), AccessFixture::new());
+    let (path, moved) = (access.token("audit.log"), access.token("audit.1"));
+    let flags =
+        ["--audit-file", path.to_str().unwrap(), "--audit-leases", "true", "--log-level", "trace"];
+    let mut proxy = access.proxy(&cluster, &flags).await;
+    assert_eq!(line(&path, "start", "").await["version"], env!("CARGO_PKG_VERSION"));
+    let granted = assert_unary_lease_is_logged(&proxy, &path).await;
 
     // In a session.
     let ran = access.run_as(&proxy, "worker", &["run", "orders/2", "--", "true"]);

@@ -3,7 +3,7 @@
 use redlockd::proto;
 use tonic::Code;
 
-use super::permissions::{AccessFixture, calls};
+use super::permissions::{AccessFixture, TokenChannel, calls};
 use crate::support::*;
 
 #[tokio::test]
@@ -81,13 +81,20 @@ async fn limits_apply_per_identity() {
         Code::ResourceExhausted
     );
 
+    assert_rate_is_limited(client("public"), &granted.lock_id).await;
+}
+
+/// Asserts that the rate limit refuses checks, but no release.
+async fn assert_rate_is_limited(
+    mut public: proto::lock_service_client::LockServiceClient<TokenChannel>,
+    lock_id: &str,
+) {
     // Even on a slow machine, one of many consecutive calls exceeds the rate limit.
-    let mut public = client("public");
     let mut calls = 0;
     let refused = loop {
         calls += 1;
         if let Err(refused) =
-            public.check(proto::CheckRequest { lock_id: granted.lock_id.clone() }).await
+            public.check(proto::CheckRequest { lock_id: lock_id.to_owned() }).await
         {
             break refused;
         }
@@ -97,10 +104,7 @@ async fn limits_apply_per_identity() {
     assert_contains(refused.message(), &["limits public to 3 requests per second (rate)"]);
     for _ in 0..5 {
         public
-            .release(proto::ReleaseRequest {
-                lock_id: granted.lock_id.clone(),
-                ..Default::default()
-            })
+            .release(proto::ReleaseRequest { lock_id: lock_id.to_owned(), ..Default::default() })
             .await
             .expect("never refused");
     }

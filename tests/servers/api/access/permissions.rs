@@ -247,42 +247,53 @@ async fn call(calls: TokenChannel, method: &str, lock_id: &str) -> Result<(), St
     if ["ListNodes", "WhoAmI", "Revoke", "ListWaits", "History", "Overview", "MoveNames"]
         .contains(&method)
     {
-        let mut client = proto::operator_service_client::OperatorServiceClient::new(calls);
-        return match method {
-            "ListWaits" => {
-                let request =
-                    proto::ListWaitsRequest { prefix: "orders/".to_owned(), ..Default::default() };
-                client.list_waits(request).await.map(drop)
-            }
-            "History" => {
-                let scope = Some(proto::history_request::Scope::Name(name));
-                client.history(proto::HistoryRequest { scope, limit: 0 }).await.map(drop)
-            }
-            "ListNodes" => client.list_nodes(proto::ListNodesRequest {}).await.map(drop),
-            "Revoke" => {
-                let request = proto::RevokeRequest {
-                    name,
-                    reason: "a test".to_owned(),
-                    ..Default::default()
-                };
-                client.revoke(request).await.map(drop)
-            }
-            // The prefix is already in this group, so nothing migrates.
-            "MoveNames" => {
-                let (prefix, group) = ("orders/".to_owned(), "default".to_owned());
-                client
-                    .move_names(proto::MoveNamesRequest { prefix, group, ..Default::default() })
-                    .await
-                    .map(drop)
-            }
-            "Overview" => {
-                let request =
-                    proto::OverviewRequest { prefix: "orders/".to_owned(), ..Default::default() };
-                client.overview(request).await.map(drop)
-            }
-            _ => client.who_am_i(proto::WhoAmIRequest {}).await.map(drop),
-        };
+        return call_operator_service(calls, method).await;
     }
+    call_lock_service(calls, method, lock_id).await
+}
+
+async fn call_operator_service(calls: TokenChannel, method: &str) -> Result<(), Status> {
+    let name = NAME.to_owned();
+    let mut client = proto::operator_service_client::OperatorServiceClient::new(calls);
+    match method {
+        "ListWaits" => {
+            let request =
+                proto::ListWaitsRequest { prefix: "orders/".to_owned(), ..Default::default() };
+            client.list_waits(request).await.map(drop)
+        }
+        "History" => {
+            let scope = Some(proto::history_request::Scope::Name(name));
+            client.history(proto::HistoryRequest { scope, limit: 0 }).await.map(drop)
+        }
+        "ListNodes" => client.list_nodes(proto::ListNodesRequest {}).await.map(drop),
+        "Revoke" => {
+            let request =
+                proto::RevokeRequest { name, reason: "a test".to_owned(), ..Default::default() };
+            client.revoke(request).await.map(drop)
+        }
+        // The prefix is already in this group, so nothing migrates.
+        "MoveNames" => {
+            let (prefix, group) = ("orders/".to_owned(), "default".to_owned());
+            client
+                .move_names(proto::MoveNamesRequest { prefix, group, ..Default::default() })
+                .await
+                .map(drop)
+        }
+        "Overview" => {
+            let request =
+                proto::OverviewRequest { prefix: "orders/".to_owned(), ..Default::default() };
+            client.overview(request).await.map(drop)
+        }
+        _ => client.who_am_i(proto::WhoAmIRequest {}).await.map(drop),
+    }
+}
+
+async fn call_lock_service(
+    calls: TokenChannel,
+    method: &str,
+    lock_id: String,
+) -> Result<(), Status> {
+    let name = NAME.to_owned();
     let mut client = proto::lock_service_client::LockServiceClient::new(calls);
     match method {
         "Acquire" => client

@@ -14,6 +14,25 @@ enum StallPoint {
     BetweenTwoAndThree,
 }
 
+impl StallPoint {
+    /// Returns whether the gate of `node` holds back the SET, and not its reply.
+    fn holds_request(self, node: usize) -> bool {
+        match self {
+            Self::BeforeAll => true,
+            Self::AfterAll => false,
+            Self::BetweenTwoAndThree => node >= 2,
+        }
+    }
+}
+
+fn numbered_attempt(name: &str, request_id: &[u8], attempt: u32) -> proto::AcquireRequest {
+    proto::AcquireRequest {
+        request_id: request_id.to_owned().into(),
+        attempt,
+        ..long_lease_request(name)
+    }
+}
+
 struct RetryFixture {
     cluster: Cluster,
     gates: std::sync::Arc<Vec<FaultGate>>,
@@ -40,27 +59,20 @@ impl RetryFixture {
         self.cluster.nodes.iter().map(|node| node.lock_set_count()).collect()
     }
 
-    /// Stalls and cancels the first attempt, acquires the lock with a retry, then lets the first
-    /// attempt and its cleanup reach the nodes. Returns `false` if the attempt did not reach its stall
-    /// point, because it had ended or a gate had stalled one of the proxy's background commands.
-    async fn run_scenario(&self, held_up: StallPoint, name: &str, request_id: &[u8]) -> bool {
-        let try_number = |attempt| proto::AcquireRequest {
-            request_id: request_id.to_owned().into(),
-            attempt,
-            ..long_lease_request(name)
-        };
-        let key = format!("lock:{name}");
+    /// Stalls and cancels the first attempt. Returns `false` if it did not reach its stall point,
+    /// because it had ended or a gate had stalled one of the proxy's background commands.
+    async fn abandon_first_attempt(
+        &self,
+        held_up: StallPoint,
+        name: &str,
+        request_id: &[u8],
+    ) -> bool {
         let before = self.sets();
-        let holds_request = |node: usize| match held_up {
-            StallPoint::BeforeAll => true,
-            StallPoint::AfterAll => false,
-            StallPoint::BetweenTwoAndThree => node >= 2,
-        };
         for (node, gate) in self.gates.iter().enumerate() {
-            if holds_request(node) { gate.hold_requests() } else { gate.hold_replies() }
+            if held_up.holds_request(node) { gate.hold_requests() } else { gate.hold_replies() }
         }
         let mut client = self.first.client().await;
-        let request = try_number(1);
+        let request = numbered_attempt(name, request_id, 1);
         let attempt = tokio::spawn(async move { client.acquire(request).await });
         let is_stalled = until("the first attempt to reach its stall point", || async {
             let requests = self.first.metric("redlock_tasks").await;
@@ -69,7 +81,7 @@ impl RetryFixture {
                 .iter()
                 .zip(&before)
                 .enumerate()
-                .all(|(node, (now, then))| holds_request(node) || now > then);
+                .all(|(node, (now, then))| held_up.holds_request(node) || now > then);
             // The attempt has started, and none of its SETs is still queued, where cancellation
             // would withdraw it.
             let nodes = self.first.nodes().await.nodes;
@@ -97,8 +109,20 @@ impl RetryFixture {
         })
         .await;
 
+        true
+    }
+
+    /// Acquires the lock with a retry at the second proxy, then lets the first attempt and its
+    /// cleanup reach the nodes. Asserts that they do not affect the lease.
+    async fn assert_retry_keeps_its_lease(
+        &self,
+        held_up: StallPoint,
+        name: &str,
+        request_id: &[u8],
+    ) {
+        let key = format!("lock:{name}");
         let mut client = self.second.client().await;
-        let grant = granted(&mut client, try_number(2)).await;
+        let grant = granted(&mut client, numbered_attempt(name, request_id, 2)).await;
         until("the lease on every node", || async {
             self.values(&key).iter().all(|value| !value.is_empty()).then_some(())
         })
@@ -113,7 +137,7 @@ impl RetryFixture {
 
         self.gates.iter().for_each(FaultGate::open);
         until("the first try and its clean-up to arrive", || async {
-            let arrived = |(node, redis): (usize, &Redis)| match holds_request(node) {
+            let arrived = |(node, redis): (usize, &Redis)| match held_up.holds_request(node) {
                 true => redis.lock_set_count() > sets[node],
                 // The values are compared, and found to be another's.
                 false => redis.command_count("mget") > gets[node],
@@ -139,7 +163,7 @@ impl RetryFixture {
         }
         // Neither a repeat of the older attempt nor another request can take the lock.
         let mut other = self.first.client().await;
-        contended(&mut other, try_number(1)).await;
+        contended(&mut other, numbered_attempt(name, request_id, 1)).await;
         contended(&mut other, long_lease_request(name)).await;
         assert_eq!(self.values(&key), values);
         let renewal = proto::RenewRequest {
@@ -151,7 +175,6 @@ impl RetryFixture {
         assert!(matches!(renewed, proto::renew_response::Outcome::Renewed(_)), "{renewed:?}");
         assert_eq!(release(&mut client, &grant.lock_id).await, ReleaseOutcome::Released);
         self.cluster.wait_for_no_keys().await;
-        true
     }
 }
 
@@ -164,10 +187,9 @@ async fn late_first_attempt_does_not_affect_a_retry_at_another_proxy() {
     {
         loop {
             let round = rounds.next().expect("too few attempts reached their stall point");
-            if scene
-                .run_scenario(held_up, &format!("orders/{held_up:?}/{round}"), &[round; 16])
-                .await
-            {
+            let (name, request_id) = (format!("orders/{held_up:?}/{round}"), [round; 16]);
+            if scene.abandon_first_attempt(held_up, &name, &request_id).await {
+                scene.assert_retry_keeps_its_lease(held_up, &name, &request_id).await;
                 break;
             }
         }

@@ -90,6 +90,69 @@ fn assert_margins(what: &str, margins: &[f64]) {
     assert!(least >= 0.0, "a lease ends {} ms after its keys", -least);
 }
 
+/// Checks each lease, and returns the validities that the responses report.
+async fn check_all(
+    client: &mut LockServiceClient<Channel>,
+    samples: &[LeaseSample],
+    clocks: ClockAnchor,
+) -> Vec<LeaseSample> {
+    let mut checked = Vec::new();
+    for sample in samples {
+        let sent = Instant::now();
+        let answer = client
+            .check(proto::CheckRequest { lock_id: sample.lock_id.clone() })
+            .await
+            .unwrap()
+            .into_inner();
+        let Some(proto::check_response::Outcome::Held(held)) = answer.outcome else {
+            panic!("{answer:?}")
+        };
+        let name = sample.key.strip_prefix("lock:").unwrap();
+        checked.push(LeaseSample::new(
+            name,
+            sent,
+            held.served_for,
+            held.validity,
+            clocks,
+            sample.lock_id.clone(),
+        ));
+    }
+    checked
+}
+
+/// Renews each lease with a random TTL, and returns the validities that the responses report.
+async fn renew_all(
+    client: &mut LockServiceClient<Channel>,
+    samples: &[LeaseSample],
+    clocks: ClockAnchor,
+    rng: &mut StdRng,
+) -> Vec<LeaseSample> {
+    let mut renewed = Vec::new();
+    for sample in samples {
+        let sent = Instant::now();
+        let ttl = rng.random_range(1_000..280_000);
+        let request = proto::RenewRequest {
+            lock_id: sample.lock_id.clone(),
+            ttl: millis(ttl),
+            ..Default::default()
+        };
+        let answer = client.renew(request).await.unwrap().into_inner();
+        let Some(proto::renew_response::Outcome::Renewed(lease)) = answer.outcome else {
+            panic!("{answer:?}")
+        };
+        let name = sample.key.strip_prefix("lock:").unwrap();
+        renewed.push(LeaseSample::new(
+            name,
+            sent,
+            lease.served_for,
+            lease.validity,
+            clocks,
+            sample.lock_id.clone(),
+        ));
+    }
+    renewed
+}
+
 #[tokio::test]
 async fn validity_ends_before_the_keys_expire() {
     let mut rng = seeded_rng();
@@ -132,53 +195,11 @@ async fn validity_ends_before_the_keys_expire() {
     assert_margins("granted", &margins(&cluster, &samples));
 
     // The validity that `Check` reports must also end before the keys expire.
-    let mut checked = Vec::new();
-    for sample in &samples {
-        let sent = Instant::now();
-        let answer = client
-            .check(proto::CheckRequest { lock_id: sample.lock_id.clone() })
-            .await
-            .unwrap()
-            .into_inner();
-        let Some(proto::check_response::Outcome::Held(held)) = answer.outcome else {
-            panic!("{answer:?}")
-        };
-        let name = sample.key.strip_prefix("lock:").unwrap();
-        checked.push(LeaseSample::new(
-            name,
-            sent,
-            held.served_for,
-            held.validity,
-            clocks,
-            sample.lock_id.clone(),
-        ));
-    }
+    let checked = check_all(&mut client, &samples, clocks).await;
     assert_margins("checked", &margins(&cluster, &checked));
 
     // So must the validity of a renewal. A renewal with a shorter TTL leaves the keys unchanged.
-    let mut renewed = Vec::new();
-    for sample in &samples {
-        let sent = Instant::now();
-        let ttl = rng.random_range(1_000..280_000);
-        let request = proto::RenewRequest {
-            lock_id: sample.lock_id.clone(),
-            ttl: millis(ttl),
-            ..Default::default()
-        };
-        let answer = client.renew(request).await.unwrap().into_inner();
-        let Some(proto::renew_response::Outcome::Renewed(lease)) = answer.outcome else {
-            panic!("{answer:?}")
-        };
-        let name = sample.key.strip_prefix("lock:").unwrap();
-        renewed.push(LeaseSample::new(
-            name,
-            sent,
-            lease.served_for,
-            lease.validity,
-            clocks,
-            sample.lock_id.clone(),
-        ));
-    }
+    let renewed = renew_all(&mut client, &samples, clocks, &mut rng).await;
     assert_margins("renewed", &margins(&cluster, &renewed));
     for (before, after) in samples.iter().zip(&renewed) {
         assert!(after.key == before.key);
