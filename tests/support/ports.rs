@@ -17,6 +17,10 @@ const BLOCK_SIZE: usize = 100;
 /// The most blocks that one process reserves, which leaves enough for other test processes.
 const MAX_BLOCKS: usize = 64;
 
+/// The most attempts to start a server, each on another port. Programs other than these tests ignore
+/// the reservations.
+pub(super) const MAX_START_ATTEMPTS: usize = 20;
+
 struct ReservedPorts {
     /// The listener on the first port of each block.
     blocks: Vec<TcpListener>,

@@ -12,6 +12,7 @@ use redlockd::proto::operator_service_client::OperatorServiceClient;
 use tonic::transport::Channel;
 
 use super::commands::{PROGRAM, command};
+use super::ports::MAX_START_ATTEMPTS;
 use super::{Cluster, Process, TEST_TIMEOUT, free_port, node_names, until};
 
 /// A running `redlockd serve` process.
@@ -131,11 +132,16 @@ impl Proxy {
             }
         }
         args.extend(flags.iter().map(ToString::to_string));
-        // With port 0, the OS could assign the address of a stopped proxy to another test's server.
-        let addresses = [(); 2].map(|()| SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())));
-        let serving = serve(program, &args, addresses, &log).await;
-        let (process, grpc, http) =
-            serving.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(&log).unwrap()));
+        let mut attempts = 1..MAX_START_ATTEMPTS;
+        let (process, grpc, http) = loop {
+            // With port 0, the OS could give the address of a stopped proxy to another server.
+            let addresses = [(); 2].map(|()| SocketAddr::from((Ipv4Addr::LOCALHOST, free_port())));
+            if let Some(serving) = serve(program, &args, addresses, &log).await {
+                break serving;
+            }
+            let error = std::fs::read_to_string(&log).unwrap();
+            assert!(error.contains("already in use") && attempts.next().is_some(), "{error}");
+        };
         Self { process, grpc, http, program: program.into(), args, log, _directory: directory }
     }
 

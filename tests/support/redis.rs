@@ -6,9 +6,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 
+use super::ports::MAX_START_ATTEMPTS;
 use super::{Process, TEST_TIMEOUT, free_port, until};
-
-const MAX_START_ATTEMPTS: usize = 20;
 
 /// A Redis server running as a child process, with its own temporary data directory.
 pub struct Redis {
