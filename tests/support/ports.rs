@@ -12,10 +12,10 @@ use tokio::net::TcpSocket;
 /// Ports for test servers. They lie below the ephemeral range, which the OS assigns to any process.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
-const BLOCK_SIZE: usize = 100;
+const BLOCK_SIZE: usize = 250;
 
 /// The most blocks that one process reserves, which leaves enough for other test processes.
-const MAX_BLOCKS: usize = 64;
+const MAX_BLOCKS: usize = 24;
 
 /// The most attempts to start a server, each on another port. Programs other than these tests ignore
 /// the reservations.
