@@ -57,65 +57,10 @@ impl RunConfig {
         let loses_one_in = *[0, 0, 30].choose(rng).expect("some");
         let kind = rng.random_range(0..9);
         let (hurry, crowd) = (kind == 1, kind == 8 && breakage.is_none());
-        let habits = match kind {
-            // Use long TTLs, so that leaked keys are still present at the end.
-            0 => Workload {
-                names: 12,
-                ttls: vec![20_000],
-                rests_ms: 300,
-                holds_ms: 700,
-                crowd: false,
-                loses_one_in,
-                until,
-            },
-            // Change holders rapidly, while some proxies have a slow route to the counter.
-            1 => {
-                proxies = proxies.max(2);
-                let names = rng.random_range(1..=3);
-                Workload {
-                    names,
-                    ttls: vec![30, 100, 1_000, 1_000],
-                    rests_ms: 10,
-                    holds_ms: 3,
-                    crowd: false,
-                    loses_one_in,
-                    until: until / 4,
-                }
-            }
-            // Test fairness: many clients at every proxy wait for one lock, with no faults.
-            _ if crowd => {
-                proxies = proxies.max(2);
-                let until = until / 2;
-                Workload {
-                    names: 1,
-                    ttls: vec![3_000],
-                    rests_ms: 2,
-                    holds_ms: 1,
-                    crowd,
-                    loses_one_in: 0,
-                    until,
-                }
-            }
-            _ => {
-                let ttls: &[&[u64]] = &[
-                    &[300, 1_000],
-                    &[500, 2_000],
-                    &[200, 600, 3_000],
-                    &[1_000, 1_000, 1_000, 15_000],
-                    &[400],
-                ];
-                let ttls = ttls.choose(rng).expect("some").to_vec();
-                Workload {
-                    names: rng.random_range(1..=4),
-                    ttls,
-                    rests_ms: 400,
-                    holds_ms: 700,
-                    crowd: false,
-                    loses_one_in,
-                    until,
-                }
-            }
-        };
+        if hurry || crowd {
+            proxies = proxies.max(2);
+        }
+        let habits = choose_workload(rng, kind, crowd, loses_one_in, until);
         let mut plan = FaultPlan::generate(rng, nodes, proxies, habits.until, breakage);
         if hurry || rng.random_bool(0.1) {
             plan.slow_down_counter(rng, nodes, proxies);
@@ -146,6 +91,73 @@ impl RunConfig {
             habits,
             revokes,
             plan,
+        }
+    }
+}
+
+/// Returns the workload of run type `kind`.
+fn choose_workload(
+    rng: &mut StdRng,
+    kind: i32,
+    crowd: bool,
+    loses_one_in: u32,
+    until: Duration,
+) -> Workload {
+    match kind {
+        // Use long TTLs, so that leaked keys are still present at the end.
+        0 => Workload {
+            names: 12,
+            ttls: vec![20_000],
+            rests_ms: 300,
+            holds_ms: 700,
+            crowd: false,
+            loses_one_in,
+            until,
+        },
+        // Change holders rapidly, while some proxies have a slow route to the counter.
+        1 => {
+            let names = rng.random_range(1..=3);
+            Workload {
+                names,
+                ttls: vec![30, 100, 1_000, 1_000],
+                rests_ms: 10,
+                holds_ms: 3,
+                crowd: false,
+                loses_one_in,
+                until: until / 4,
+            }
+        }
+        // Test fairness: many clients at every proxy wait for one lock, with no faults.
+        _ if crowd => {
+            let until = until / 2;
+            Workload {
+                names: 1,
+                ttls: vec![3_000],
+                rests_ms: 2,
+                holds_ms: 1,
+                crowd,
+                loses_one_in: 0,
+                until,
+            }
+        }
+        _ => {
+            let ttls: &[&[u64]] = &[
+                &[300, 1_000],
+                &[500, 2_000],
+                &[200, 600, 3_000],
+                &[1_000, 1_000, 1_000, 15_000],
+                &[400],
+            ];
+            let ttls = ttls.choose(rng).expect("some").to_vec();
+            Workload {
+                names: rng.random_range(1..=4),
+                ttls,
+                rests_ms: 400,
+                holds_ms: 700,
+                crowd: false,
+                loses_one_in,
+                until,
+            }
         }
     }
 }
