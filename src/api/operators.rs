@@ -227,6 +227,7 @@ pub(crate) fn node_status(
         clock_drift_ratio: status.clock.rate,
         votes_lost: status.votes_lost,
         group: String::new(),
+        primary: String::new(),
     }
 }
 

@@ -143,6 +143,7 @@ fn node_json(node: &NodeStatus) -> JsonObject {
         .field("clock_drift_ratio", node.clock_drift_ratio)
         .field("votes_lost", node.votes_lost)
         .text("group", &node.group)
+        .text("primary", &node.primary)
 }
 
 /// Returns how far the node's clock is ahead of the proxy's clock, in milliseconds. The value is
@@ -163,7 +164,9 @@ fn rows(node: &NodeStatus) -> String {
         .into_iter()
         .filter(|(count, ..)| *count > 0)
         .map(|(count, did, what)| format!("{did} {count} {what}"));
-    let more = Some(detail(node)).filter(|detail| !detail.is_empty()).into_iter().chain(seen);
+    let primary = (!node.primary.is_empty()).then(|| format!("primary {}", node.primary));
+    let detail = Some(detail(node)).filter(|detail| !detail.is_empty());
+    let more = primary.into_iter().chain(detail).chain(seen);
     more.fold(row, |row, more| row + "\n  " + &wrapped(&more, 2))
 }
 
@@ -178,7 +181,7 @@ mod tests {
             node_json(&NodeStatus::default()),
             r#"{"node":"","role":"unknown","state":"unknown","detail":"","version":"","run_id":"","uptime_ms":null,
                 "round_trip_ms":null,"queued":0,"in_flight":0,"restarts":0,"quarantine_left_ms":null,
-                "clock_offset_ms":null,"clock_drift_ratio":null,"votes_lost":0,"group":""}"#,
+                "clock_offset_ms":null,"clock_drift_ratio":null,"votes_lost":0,"group":"","primary":""}"#,
         );
         let node = NodeStatus {
             node: "n".into(),
@@ -197,12 +200,13 @@ mod tests {
             clock_drift_ratio: Some(0.25),
             votes_lost: 4,
             group: "g".into(),
+            primary: "p".into(),
         };
         assert_json(
             node_json(&node),
             r#"{"node":"n","role":"lock","state":"up","detail":"d","version":"7","run_id":"r","uptime_ms":5,
                 "round_trip_ms":2.0,"queued":1,"in_flight":2,"restarts":3,"quarantine_left_ms":6,
-                "clock_offset_ms":-1.5,"clock_drift_ratio":0.25,"votes_lost":4,"group":"g"}"#,
+                "clock_offset_ms":-1.5,"clock_drift_ratio":0.25,"votes_lost":4,"group":"g","primary":"p"}"#,
         );
     }
 }

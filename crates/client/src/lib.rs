@@ -434,27 +434,23 @@ impl Client {
         shared.commands.send(command).map_err(|_| AcquireError::Closed)?;
         let reply = reply_rx.await.unwrap_or(Err(AcquireError::Closed));
         pending.is_done = true;
-        Ok(self.register(pending.id, Some(&request.lock), reply?))
+        Ok(self.register(pending.id, &request.lock, reply?))
     }
 
     fn next_id(&self) -> u64 {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Creates the guard for a lease that the background task holds under `id`. `lock` is `None` for
-    /// an attached lease, which cannot be re-entered because its mode is unknown.
-    fn register(&self, id: u64, lock: Option<&LockOptions>, state: Arc<LeaseState>) -> Lease {
+    /// Creates the guard for a lease that the background task holds under `id`.
+    fn register(&self, id: u64, lock: &LockOptions, state: Arc<LeaseState>) -> Lease {
         if let Some(RenewalHook(hook)) = self.0.renewal_hook.clone() {
             tokio::spawn(state.report_risks(move |name, reason| hook(name, reason)));
         }
         let (commands, registry) = (self.0.commands.clone(), self.0.leases.clone());
-        let (reentry_key, has_min_hold) =
-            (lock.map(reentry::key), lock.is_some_and(|lock| lock.min_hold.is_some()));
+        let (reentry_key, has_min_hold) = (reentry::key(lock), lock.min_hold.is_some());
         let handle =
             Arc::new(LeaseHandle { id, state, commands, registry, reentry_key, has_min_hold });
-        if let Some(lock) = lock {
-            self.0.leases.insert(lock, &handle);
-        }
+        self.0.leases.insert(lock, &handle);
         Lease::new(handle)
     }
 }

@@ -8,7 +8,7 @@ use redlock_proto::still_held::Fencing;
 use redlock_proto::{CheckRequest, duration};
 
 use crate::address::Calls;
-use crate::command::{AcquireOptions, Command};
+use crate::command::{AcquireOptions, Command, LockOptions};
 use crate::lease::Lease;
 use crate::lease_state::LeaseState;
 use crate::outcome::{AcquireError, LockId};
@@ -21,8 +21,8 @@ impl Client {
     ///
     /// `options` supplies the TTL, the notice period and the maximum hold. Its name is ignored.
     ///
-    /// A [reentrant](LockRequest::reentrant) request does not reuse an attached lease, because the
-    /// client does not know whether that lease is exclusive.
+    /// A [reentrant](LockRequest::reentrant) request for the lease's name reuses it. Proxies before
+    /// 0.1.3 do not report whether a lease is shared, so `options` must then say so.
     pub async fn attach(
         &self,
         lock_id: &str,
@@ -38,25 +38,34 @@ impl Client {
         let deadline = clock::now().checked_add(self.0.retry_timeout);
         let lease_permit = permit(&self.0.lease_permits, deadline, "max_leases").await?;
         let id = self.next_id();
-        let state = match &self.0.fake {
+        let found = match &self.0.fake {
             Some(fake) => fake.attach(lock_id, id, &options)?,
-            None => self.check(lock_id, &options).await?.map(Arc::new),
+            None => self.check(lock_id, &options).await?,
         };
-        let Some(state) = state.filter(|state| !state.is_lost(clock::now())) else {
+        let Some((state, is_shared)) = found.filter(|(state, _)| !state.is_lost(clock::now()))
+        else {
             return Ok(None);
+        };
+        let lock = LockOptions {
+            name: state.name().to_owned(),
+            more_names: Vec::new(),
+            is_subtree: false,
+            slots: 1,
+            is_shared,
+            ..options.lock.clone()
         };
         let command =
             Command::Attach { id, options: Box::new(options), state: state.clone(), lease_permit };
         self.0.commands.send(command).map_err(|_| AcquireError::Closed)?;
-        Ok(Some(self.register(id, None, state)))
+        Ok(Some(self.register(id, &lock, state)))
     }
 
-    /// Reads the name, token and remaining validity of a lease.
+    /// Reads the name, token and remaining validity of a lease, and whether it is shared.
     async fn check(
         &self,
         lock_id: &str,
         options: &AcquireOptions,
-    ) -> Result<Option<LeaseState>, AcquireError> {
+    ) -> Result<Option<(Arc<LeaseState>, bool)>, AcquireError> {
         let check = |mut service: LockServiceClient<Calls>| {
             let request = CheckRequest { lock_id: lock_id.to_owned() };
             async move {
@@ -75,13 +84,14 @@ impl Client {
         let hold_ends =
             options.lock.max_hold.and_then(|max_hold| clock::now().checked_add(max_hold));
         let end = sent + duration(held.validity);
-        Ok(Some(LeaseState::new(
+        let state = LeaseState::new(
             held.name,
             (token, slot),
             options.notice,
             hold_ends,
             LockId::new(lock_id),
             end,
-        )))
+        );
+        Ok(Some((Arc::new(state), held.shared.unwrap_or(options.lock.is_shared))))
     }
 }

@@ -380,6 +380,9 @@ pub struct StillHeld {
     /// Name of the lock.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
+    /// Whether the lease is shared. Absent in the responses of proxies before 0.1.3.
+    #[prost(bool, optional, tag = "6")]
+    pub shared: ::core::option::Option<bool>,
     /// The fencing token, or the reason why there is none.
     #[prost(oneof = "still_held::Fencing", tags = "4, 5")]
     pub fencing: ::core::option::Option<still_held::Fencing>,
@@ -2982,6 +2985,10 @@ pub struct NodeStatus {
     /// Name of the node group that the server belongs to.
     #[prost(string, tag = "16")]
     pub group: ::prost::alloc::string::String,
+    /// For a node of a Redis Cluster or a Sentinel service, the `host:port` at which it was last found.
+    /// Empty for a node with a fixed address.
+    #[prost(string, tag = "17")]
+    pub primary: ::prost::alloc::string::String,
 }
 /// Request for a summary of the held locks.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

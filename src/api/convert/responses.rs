@@ -125,6 +125,7 @@ pub fn checked(lease: LeaseStatus, id: &LockId) -> proto::CheckResponse {
         served_for: Some(proto_duration(lease.served_for)),
         name: id.name.as_str().to_owned(),
         fencing: Some(fencing),
+        shared: Some(id.mode == HoldMode::Shared),
     };
     proto::CheckResponse { outcome: Some(Outcome::Held(held)) }
 }

@@ -195,6 +195,20 @@ async fn only_reentrant_requests_share_a_lease() {
 }
 
 #[tokio::test]
+async fn an_attached_lease_is_reentered_unless_that_would_weaken_the_request() {
+    let (_cluster, _proxy, client) = start_one_proxy().await;
+    for (name, is_shared) in [("exclusive", false), ("shared", true)] {
+        let request = client.lock(name).ttl(LONG);
+        let lease = if is_shared { request.shared() } else { request }.acquire().await.unwrap();
+        let lock_id = lease.detach().await.unwrap();
+        let attached = client.attach(lock_id.as_str(), client.lock("").ttl(LONG)).await;
+        let attached = attached.unwrap().unwrap();
+        let inner = client.lock(name).reentrant().try_acquire().await.unwrap();
+        assert_eq!(inner.map(|inner| inner.token()), (!is_shared).then(|| attached.token()));
+    }
+}
+
+#[tokio::test]
 async fn lease_without_a_token_requires_best_effort() {
     let (mut cluster, _proxy, client) = start_one_proxy().await;
     cluster.fence.kill();

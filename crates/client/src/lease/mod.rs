@@ -29,8 +29,8 @@ pub(super) struct LeaseHandle {
     pub(super) state: Arc<LeaseState>,
     pub(super) commands: CommandSender,
     pub(super) registry: LeaseRegistry,
-    /// Key of the lease in `registry`, or `None` if it cannot be re-entered.
-    pub(super) reentry_key: Option<String>,
+    /// Key of the lease in `registry`.
+    pub(super) reentry_key: String,
     pub(super) has_min_hold: bool,
 }
 

@@ -49,7 +49,7 @@ impl LeaseRegistry {
             is_shared: lock.is_shared,
             slots: lock.slots,
         };
-        self.map().extend(handle.reentry_key.clone().map(|key| (key, entry)));
+        self.map().insert(handle.reentry_key.clone(), entry);
     }
 
     pub(crate) fn remove(&self, handle: &LeaseHandle) {
@@ -61,7 +61,7 @@ impl LeaseRegistry {
     pub(crate) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();
         let is_only_acquire = Arc::strong_count(handle) == 1;
-        if let Some(entry) = handle.reentry_key.as_ref().and_then(|key| map.get_mut(key)) {
+        if let Some(entry) = map.get_mut(&handle.reentry_key) {
             entry.is_shared |= is_only_acquire && entry.id == handle.id;
         }
         is_only_acquire
@@ -80,9 +80,7 @@ impl LeaseRegistry {
 }
 
 fn remove(map: &mut HashMap<String, Entry>, handle: &LeaseHandle) {
-    if let Some(key) = &handle.reentry_key
-        && map.get(key).is_some_and(|entry| entry.id == handle.id)
-    {
-        map.remove(key);
+    if map.get(&handle.reentry_key).is_some_and(|entry| entry.id == handle.id) {
+        map.remove(&handle.reentry_key);
     }
 }

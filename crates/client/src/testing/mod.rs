@@ -104,7 +104,7 @@ impl FakeConnection {
         lock_id: &str,
         id: u64,
         options: &AcquireOptions,
-    ) -> Result<Option<Arc<LeaseState>>, AcquireError> {
+    ) -> Result<Option<(Arc<LeaseState>, bool)>, AcquireError> {
         self.0.state().table.attach(lock_id, self.key(id), options)
     }
 

@@ -288,7 +288,7 @@ impl LockTable {
         lock_id: &str,
         key: LeaseKey,
         options: &AcquireOptions,
-    ) -> Result<Option<Arc<LeaseState>>, AcquireError> {
+    ) -> Result<Option<(Arc<LeaseState>, bool)>, AcquireError> {
         self.check_available()?;
         let found = self
             .leases
@@ -300,7 +300,7 @@ impl LockTable {
             lease.state =
                 new_state(options, old.name().to_owned(), old.token(), old.slot(), lock_id);
             (lease.phase, lease.options.lock.ttl) = (Phase::Held(key), options.lock.ttl);
-            lease.state.clone()
+            (lease.state.clone(), lease.scope.mode == Mode::Shared)
         }))
     }
 
