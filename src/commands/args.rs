@@ -193,6 +193,9 @@ pub struct DevArgs {
     /// Number of lock nodes to start, 1 to 9
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..=9))]
     pub nodes: u8,
+    /// Start a Redis Cluster of three primaries with a replica each, and use it as three nodes
+    #[arg(long, conflicts_with = "nodes")]
+    pub(super) cluster: bool,
     /// Redis server executable to start [default: redis-server or valkey-server on PATH]
     #[arg(long, value_name = "PROGRAM")]
     pub redis_server: Option<PathBuf>,

@@ -40,7 +40,7 @@ async fn until_all_vote(
     extra: ExtraConfig,
     wait: Duration,
 ) -> Result<usize, proxy::StartError> {
-    preflight::must_be_safe_to_bootstrap(config).await?;
+    preflight::must_be_safe_to_bootstrap(config, extra).await?.iter().for_each(output::note);
     let mut background = JoinSet::new();
     let groups =
         proxy::start_on(&[Handle::current()], (config, extra), &Registry::new()?, &mut background)?;

@@ -10,7 +10,8 @@ use crate::commands::preflight::Report;
 
 /// Validates the configuration, inspects the Redis servers directly and prints the findings.
 pub fn run(args: &CheckArgs) -> ExitCode {
-    let config = match args.layers().resolve() {
+    let layers = args.layers();
+    let config = match layers.resolve() {
         Ok(config) => config,
         Err(errors) => return report_config_errors(&errors),
     };
@@ -18,7 +19,7 @@ pub fn run(args: &CheckArgs) -> ExitCode {
         Ok(expiry_warning) => expiry_warning.iter().for_each(output::note),
         Err(exit_code) => return exit_code,
     }
-    match runtime(1).block_on(Report::of(&config)) {
+    match runtime(1).block_on(Report::with_extra(&config, layers.extra())) {
         Ok(report) => {
             if let Err(error) = report.print(args.output) {
                 output::note(error);

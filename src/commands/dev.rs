@@ -6,10 +6,11 @@ use redlockd_cli::output;
 use redlockd_engine::membership::FencingCounterKind;
 
 use super::proxy_process::ProxyProcess;
-use super::{UNAVAILABLE, output_exit_code, report_config_errors};
+use super::{UNAVAILABLE, USAGE, output_exit_code, report_config_errors};
 use crate::commands::args::DevArgs;
 use crate::config::Origin;
-use crate::dev::{self, Server};
+use crate::dev::redis_cluster::RedisCluster;
+use crate::dev::{self, Cluster, DevError, Server};
 
 /// Runs `redlockd dev`: starts local Redis servers and a proxy, and serves until shutdown.
 ///
@@ -17,18 +18,23 @@ use crate::dev::{self, Server};
 pub fn run(args: &DevArgs) -> ExitCode {
     // Validate the configuration with placeholder URLs first, so that a bad flag starts no servers.
     let mut layers = args.layers();
-    let designated = layers
-        .value("fencing.counter")
-        .is_none_or(|kind| !kind.eq_ignore_ascii_case(FencingCounterKind::Quorum.as_str()));
-    layers.set("nodes.urls", "redis://localhost".to_owned(), Origin::Dev);
+    let is_quorum = |kind: &str| kind.eq_ignore_ascii_case(FencingCounterKind::Quorum.as_str());
+    let designated =
+        layers.value("fencing.counter").map_or(!args.cluster, |kind| !is_quorum(&kind));
+    if designated && args.cluster {
+        output::note("dev: --cluster uses the quorum counter; remove the fencing.counter setting");
+        return ExitCode::from(USAGE);
+    }
+    let placeholder = if args.cluster { "redis+cluster://localhost" } else { "redis://localhost" };
+    layers.set("nodes.urls", placeholder.to_owned(), Origin::Dev);
     if designated {
-        layers.set("fencing.url", "redis://localhost".to_owned(), Origin::Dev);
+        layers.set("fencing.url", placeholder.to_owned(), Origin::Dev);
     }
     if let Err(errors) = layers.resolve() {
         return report_config_errors(&errors);
     }
-    let cluster = match dev::start(args.nodes, designated, args.redis_server.as_deref()) {
-        Ok(cluster) => cluster,
+    let (cluster, urls) = match start_servers(args, designated) {
+        Ok(started) => started,
         Err(error) => {
             output::note(format_args!("dev: {error}"));
             return ExitCode::from(UNAVAILABLE);
@@ -40,24 +46,34 @@ pub fn run(args: &DevArgs) -> ExitCode {
     layers.set_default("drain_delay", "0s".to_owned(), Origin::Dev);
     // Keep the startup summary readable: each node logs several lines at the info level.
     layers.set_default("log.level", "warn".to_owned(), Origin::Dev);
-    let urls: Vec<String> = cluster.nodes.iter().map(Server::url).collect();
-    layers.set("nodes.urls", urls.join(","), Origin::Dev);
+    layers.set("nodes.urls", urls.clone(), Origin::Dev);
     if let Some(fence) = &cluster.fence {
         layers.set("fencing.url", fence.url(), Origin::Dev);
     }
     match layers.resolve() {
         Err(errors) => report_config_errors(&errors),
         Ok(config) => {
-            let nodes = cluster
-                .nodes
-                .iter()
-                .map(|node| format!("node {} pid {}", node.address(), node.pid()));
-            let fence = cluster
-                .fence
-                .iter()
-                .map(|fence| format!("fence {} pid {}", fence.address(), fence.pid()));
-            output_exit_code(output::lines(&nodes.chain(fence).collect::<Vec<_>>().join("\n")));
+            let line =
+                |role, server: &Server| format!("{role} {} pid {}", server.address(), server.pid());
+            let role = if args.cluster { "member" } else { "node" };
+            let lines = cluster.nodes.iter().map(|node| line(role, node));
+            let lines = lines.chain(cluster.fence.iter().map(|fence| line("fence", fence)));
+            let lines = lines.chain(args.cluster.then(|| format!("cluster {urls}")));
+            output_exit_code(output::lines(&lines.collect::<Vec<_>>().join("\n")));
             ProxyProcess::new(config, layers, None).serve(Some(cluster))
         }
     }
+}
+
+/// Starts the Redis servers, and returns them with the value for `nodes.urls`.
+fn start_servers(args: &DevArgs, designated: bool) -> Result<(Cluster, String), DevError> {
+    let program = args.redis_server.as_deref();
+    if args.cluster {
+        let cluster = RedisCluster::start(program, 3, 1, |_| Vec::new())?;
+        let url = cluster.url();
+        return Ok((cluster.into_servers(), url));
+    }
+    let servers = dev::start(args.nodes, designated, program)?;
+    let urls: Vec<String> = servers.nodes.iter().map(Server::url).collect();
+    Ok((servers, urls.join(",")))
 }

@@ -5,16 +5,17 @@
 //!
 //! Each group has its own fencing counter. Groups can be set only in the configuration file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use redlock_types::text;
+use redlockd_cluster::node::address::topology::Topology;
 use redlockd_engine::routing_table::{
     DEFAULT_GROUP, MAX_PREFIXES, RoutingTable, is_valid_group_name, prefix_error,
 };
 
-use super::keys::KEYS;
+use super::keys::{KEYS, Key};
 use super::layers::{ConfigError, Layers, RawConfigValue, RawGroupSettings, from_toml};
 use super::resolve::ConfigValidator;
 use super::{Config, Fencing, Nodes};
@@ -134,11 +135,18 @@ impl Layers {
             let prefixes =
                 super::layers::format_list(group.prefixes.iter().map(String::as_str), false);
             out.push_str(&format!("\n[groups.{name}]\nprefixes = {prefixes}\n"));
-            for key in KEYS.iter().filter(|key| group.layers.values.contains_key(key.path)) {
+            // The printed top-level values are explicit, so they would replace a group's own default.
+            let effective = self.for_group(group);
+            let is_own = |key: &&Key| {
+                group.layers.values.contains_key(key.path)
+                    || (key.path == "fencing.counter"
+                        && effective.raw_value(key) != self.raw_value(key))
+            };
+            for key in KEYS.iter().filter(is_own) {
                 out.push_str(&format!(
                     "{} = {}\n",
                     key.path,
-                    super::layers::shown(key, &group.layers)
+                    super::layers::shown(key, &effective)
                 ));
             }
         }
@@ -205,13 +213,25 @@ impl ConfigValidator<'_> {
     fn conflicts(&self, default_nodes: &Nodes, groups: &[Group]) -> Vec<String> {
         let (mut found, mut servers, mut prefixes) =
             (Vec::new(), BTreeMap::<String, &str>::new(), BTreeMap::new());
-        servers
-            .extend(default_nodes.addresses.iter().map(|address| (address.label(), DEFAULT_GROUP)));
+        servers.extend(server_names(default_nodes).into_iter().map(|name| (name, DEFAULT_GROUP)));
         for Group { name, prefixes: ours, nodes, .. } in groups {
-            for address in &nodes.addresses {
+            let is_cluster = matches!(nodes.addresses[0].topology(), Some(Topology::Slot { .. }));
+            if is_cluster {
+                let others = server_names(nodes)
+                    .into_iter()
+                    .filter_map(|server| servers.insert(server, name));
+                found.extend(others.collect::<Vec<_>>().first().map(|other| {
+                    format!(
+                        "groups.{name}: the cluster URL has a seed or a slot of group {other}; give \
+                         each group its own Redis Cluster and different ?slots="
+                    )
+                }));
+            }
+            for address in nodes.addresses.iter().filter(|_| !is_cluster) {
                 if let Some(other) = servers.insert(address.label(), name) {
                     found.push(format!(
-                        "groups.{name}: {address} is also a node of group {other}; list each server in only one group"
+                        "groups.{name}: {address} is also a node of group {other}; list each server \
+                         in only one group"
                     ));
                 }
             }
@@ -235,6 +255,16 @@ impl ConfigValidator<'_> {
         }
         found
     }
+}
+
+/// Returns the labels of the nodes, and the seeds if they are on a Redis Cluster.
+fn server_names(nodes: &Nodes) -> BTreeSet<String> {
+    let mut names: BTreeSet<String> =
+        nodes.addresses.iter().map(|address| address.label()).collect();
+    if let Some(Topology::Slot { seeds, .. }) = nodes.addresses[0].topology() {
+        names.extend(seeds.iter().map(ToString::to_string));
+    }
+    names
 }
 
 impl Config {

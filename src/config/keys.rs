@@ -199,8 +199,8 @@ pub const KEYS: &[Key] = &[
         "nodes.urls",
         "",
         ConfigValueKind::Urls,
-        "URLs of the independent Redis servers that store the locks (redis://, rediss:// or redis+unix://). Use \
-         an odd number of servers",
+        "URLs of an odd number of independent Redis servers (redis://, rediss://, redis+unix:// or \
+         redis+sentinel://), or one redis+cluster:// URL",
     ),
     key(
         "nodes.timeout",
@@ -268,6 +268,18 @@ pub const KEYS: &[Key] = &[
         "File with the Redis password for node URLs that contain no password",
     ),
     key(
+        "nodes.sentinel_username",
+        "",
+        ConfigValueKind::Text,
+        "ACL user on the Sentinels of a redis+sentinel:// URL",
+    ),
+    key(
+        "nodes.sentinel_password_file",
+        "",
+        ConfigValueKind::Text,
+        "File with the password of the Sentinels",
+    ),
+    key(
         "nodes.tls_ca_file",
         "",
         ConfigValueKind::Text,
@@ -287,10 +299,10 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "fencing.counter",
-        "designated",
+        "quorum",
         ConfigValueKind::Text,
-        "Source of fencing tokens: `designated` uses one dedicated Redis server; `quorum` uses the lock nodes \
-         and has no single point of failure",
+        "Source of fencing tokens: `quorum` uses the lock nodes and has no single point of failure; \
+         `designated` uses one dedicated Redis server, and is the default if fencing.url is set",
     ),
     key(
         "fencing.url",

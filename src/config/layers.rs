@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use redlock_types::text;
 use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::topology::join_url_entries;
+use redlockd_engine::membership::FencingCounterKind;
 
 use super::keys::{ConfigValueKind, KEYS, Key};
 use super::trace_export::check_endpoint;
@@ -256,10 +258,16 @@ impl Layers {
 
     /// Returns a key's raw value and source, falling back to its default.
     pub(super) fn raw_value(&self, key: &Key) -> (RawConfigValue, Origin) {
-        self.values
-            .get(key.path)
-            .cloned()
-            .unwrap_or_else(|| (RawConfigValue::Text(key.default().to_owned()), Origin::Default))
+        let has_counter_server = || self.value("fencing.url").is_some_and(|url| !url.is_empty());
+        self.values.get(key.path).cloned().unwrap_or_else(|| {
+            let default = match key.path {
+                "fencing.counter" if has_counter_server() => {
+                    FencingCounterKind::Designated.as_str()
+                }
+                _ => key.default(),
+            };
+            (RawConfigValue::Text(default.to_owned()), Origin::Default)
+        })
     }
 
     /// Renders every key with its help text, value and source as loadable TOML. Secrets are masked.
@@ -392,8 +400,9 @@ fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
     match shape {
         // Forms such as `TRUE` and `.5` are valid here, but TOML accepts them only as strings.
         ConfigValueKind::Number if text.parse::<toml::Value>().is_ok() => text.into_owned(),
-        ConfigValueKind::List | ConfigValueKind::Urls => {
-            format_list(written.entries().into_iter(), shape == ConfigValueKind::Urls)
+        ConfigValueKind::List => format_list(written.entries().into_iter(), false),
+        ConfigValueKind::Urls => {
+            format_list(join_url_entries(written.entries()).iter().map(String::as_str), true)
         }
         ConfigValueKind::Url if !text.is_empty() => {
             toml::Value::from(without_password(&text)).to_string()
@@ -409,10 +418,10 @@ fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
 /// Masks the password in a URL. An unparsable URL is masked entirely, because any part of it may be
 /// a password.
 fn without_password(url: &str) -> String {
-    let Ok(address) = RedisAddress::parse(url) else { return "***".to_owned() };
-    let formatted = address.to_string();
+    let Ok(nodes) = RedisAddress::parse_nodes(url) else { return "***".to_owned() };
+    let formatted = nodes[0].to_string();
     // The formatted URL has no percent-encoding, which a user name or a socket path can need.
     let needs_encoding =
-        address.password.is_none() && RedisAddress::parse(&formatted) != Ok(address);
+        nodes[0].password.is_none() && RedisAddress::parse_nodes(&formatted) != Ok(nodes);
     if needs_encoding { url.to_owned() } else { formatted }
 }

@@ -5,6 +5,8 @@ use redlockd_cluster::node::address::Password;
 
 use super::*;
 
+mod topologies;
+
 fn layers(settings: &[(&'static str, &str)]) -> Layers {
     let mut layers = Layers::default();
     for (path, value) in settings {
@@ -188,7 +190,6 @@ fn missing_required_keys_are_reported() {
         Layers::default().resolve().unwrap_err().iter().map(ToString::to_string).collect();
     assert_eq!(errors.len(), 2);
     assert!(errors[0].starts_with("nodes.urls is not set"), "{errors:?}");
-    assert!(errors[1].starts_with("fencing.url is not set"), "{errors:?}");
 }
 
 #[test]

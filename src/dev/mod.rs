@@ -10,6 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 #[doc(hidden)]
 pub mod child_process;
+#[doc(hidden)]
+pub mod redis_cluster;
 mod redis_command;
 
 use child_process::{ChildGuard, TempDirectory};
@@ -36,6 +38,9 @@ fn failed(what: impl Into<String>) -> DevError {
 pub struct Server {
     child: ChildGuard,
     address: SocketAddr,
+    /// The server's working directory.
+    home: PathBuf,
+    options: Vec<String>,
     reported: bool,
 }
 
@@ -86,12 +91,14 @@ pub fn start(count: u8, designated: bool, program: Option<&Path>) -> Result<Clus
     let program = find_program(program)?;
     let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev")
         .map_err(|error| failed(error.to_string()))?;
-    let server = |name: &str| {
-        start_server(&program, directory.path(), name, &["--save", "", "--appendonly", "no"])
-    };
+    let server = |name: &str| start_server(&program, directory.path(), name, &no_persistence);
     let nodes = (1..=count).map(|i| server(&format!("node-{i}"))).collect::<Result<_, _>>()?;
     let fence = designated.then(|| server("fence")).transpose()?;
     Ok(Cluster { nodes, fence, _directory: directory })
+}
+
+fn no_persistence() -> Result<Vec<String>, DevError> {
+    Ok(["--save", "", "--appendonly", "no"].map(str::to_owned).into())
 }
 
 fn find_program(given: Option<&Path>) -> Result<PathBuf, DevError> {
@@ -114,19 +121,20 @@ fn find_program(given: Option<&Path>) -> Result<PathBuf, DevError> {
     })
 }
 
+/// Starts a server on a free port. `options` is called for each attempt.
 fn start_server(
     program: &Path,
     directory: &Path,
     name: &str,
-    options: &[&str],
+    options: &dyn Fn() -> Result<Vec<String>, DevError>,
 ) -> Result<Server, DevError> {
     let home = directory.join(name);
     std::fs::create_dir(&home)
         .map_err(|error| failed(format!("cannot create directory {}: {error}", home.display())))?;
     for _ in 0..MAX_PORT_ATTEMPTS {
         let address = free_address()?;
-        let mut server = spawn(program, &home, address, options)?;
-        if wait_until_ready(&mut server, &home)? {
+        let mut server = spawn(program, &home, address, options()?)?;
+        if wait_until_ready(&mut server)? {
             return Ok(server);
         }
     }
@@ -151,7 +159,7 @@ fn spawn(
     program: &Path,
     home: &Path,
     address: SocketAddr,
-    options: &[&str],
+    options: Vec<String>,
 ) -> Result<Server, DevError> {
     let mut command = Command::new(program);
     command
@@ -161,24 +169,24 @@ fn spawn(
         .arg(home)
         .arg("--logfile")
         .arg(home.join("log"))
-        .args(options)
+        .args(&options)
         .stdout(Stdio::null())
         .stderr(Stdio::null());
     let child =
         ChildGuard::spawn_server(&mut command).map_err(|error| failed(error.to_string()))?;
-    Ok(Server { child, address, reported: false })
+    Ok(Server { child, address, home: home.to_owned(), options, reported: false })
 }
 
 /// Waits until the server answers. Returns `false` if it exits first, for example because another
 /// process took its port.
 #[expect(clippy::disallowed_methods, reason = "this timeout does not measure a lease")]
-fn wait_until_ready(server: &mut Server, home: &Path) -> Result<bool, DevError> {
+fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
     let started = Instant::now();
     loop {
         if server.child.has_exited() {
             return Ok(false);
         }
-        if is_served_from(server.address, home) {
+        if is_served_from(server.address, &server.home) {
             return Ok(true);
         }
         if started.elapsed() > STARTUP_TIMEOUT {
@@ -222,10 +230,10 @@ mod tests {
     #[test]
     fn a_server_that_took_the_port_is_not_mistaken_for_ours() {
         let (program, directory) = (find_program(None).unwrap(), tempfile::tempdir().unwrap());
-        let other = start_server(&program, directory.path(), "other", &["--save", ""]).unwrap();
+        let other = start_server(&program, directory.path(), "other", &no_persistence).unwrap();
         let home = directory.path().join("ours");
         std::fs::create_dir(&home).unwrap();
-        let mut ours = spawn(&program, &home, other.address(), &["--save", ""]).unwrap();
-        assert!(!wait_until_ready(&mut ours, &home).unwrap());
+        let mut ours = spawn(&program, &home, other.address(), Vec::new()).unwrap();
+        assert!(!wait_until_ready(&mut ours).unwrap());
     }
 }

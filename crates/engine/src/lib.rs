@@ -81,6 +81,8 @@ pub mod multi_key;
 pub mod node_incarnation;
 pub mod permissions;
 mod pinned_settings;
+#[doc(hidden)]
+pub mod placement;
 pub mod preflight;
 pub mod quorum;
 pub mod rate_limit;

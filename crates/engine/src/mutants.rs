@@ -28,16 +28,16 @@ mod list;
 #[cfg(feature = "mutants")]
 pub use chosen::{choose, in_lua, is_chosen};
 #[cfg(feature = "mutants")]
-pub use list::ALL;
+pub use list::{ALL, ON_REAL_SERVERS};
 
 #[cfg(feature = "mutants")]
 mod chosen {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use super::list::ALL;
+    use super::list::{ALL, ON_REAL_SERVERS};
 
     fn names() -> impl Iterator<Item = &'static str> {
-        ALL.iter().map(|(name, _)| *name)
+        ALL.iter().chain(ON_REAL_SERVERS).map(|(name, _)| *name)
     }
 
     const NONE: usize = usize::MAX;
@@ -61,7 +61,7 @@ mod chosen {
             choose(std::env::var("MUTANT").ok().as_deref());
         }
         debug_assert!(names().any(|known| known == name), "mutant {name} is missing from ALL");
-        ALL.get(CHOSEN.load(Ordering::Relaxed)).is_some_and(|(chosen, _)| *chosen == name)
+        names().nth(CHOSEN.load(Ordering::Relaxed)) == Some(name)
     }
 
     /// Injects the enabled deliberate bug into the Lua scripts by text replacement, for mutation

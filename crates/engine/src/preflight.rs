@@ -126,8 +126,16 @@ impl fmt::Display for PreflightFinding {
 }
 
 /// The names of the unsafe findings that stop a proxy from starting.
-pub const UNSAFE_FINDINGS: [&str; 7] =
-    ["same-server", "replica", "cluster-mode", "eviction", "version", "foreign", PLAINTEXT_TOKENS];
+pub const UNSAFE_FINDINGS: [&str; 8] = [
+    "same-server",
+    "same-shard",
+    "replica",
+    "cluster-mode",
+    "eviction",
+    "version",
+    "foreign",
+    PLAINTEXT_TOKENS,
+];
 
 /// The name of the check that fails if clients' access tokens would cross the network unencrypted.
 pub const PLAINTEXT_TOKENS: &str = "plaintext-tokens";

@@ -7,8 +7,8 @@ use redlockd_cluster::node::lua_scripts::{COUNTERS_KEY, LockEvent};
 use redlockd_cluster::node::redis::RedisNode;
 use redlockd_cluster::node::time_and_random::{Env, SystemEnv};
 use redlockd_cluster::node::{
-    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, Op, PubSubChannel,
-    ReleaseNotification, ServerInfo, channel_number,
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Key, Node, Op, Placement,
+    PubSubChannel, ReleaseNotification, ServerInfo, channel_number,
 };
 use redlockd_engine::lease::{HoldMode, LockValue, Ttl};
 use redlockd_engine::membership::{FencingCounterKind, listed_key_prefixes};
@@ -39,15 +39,22 @@ pub(super) struct Observation {
 }
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
+///
+/// Sets `placement` if the node has no fixed address and was found.
 pub(super) async fn inspect_server(
     node: &RedisNode,
     config: &Config,
     votes: bool,
+    placement: &mut Option<Placement>,
 ) -> Result<Inspection, String> {
     let (connection, (mut server, observed)) = within_timeout(async {
         let connection = node.connect().await?;
-        let inspection = inspect_connection(&*connection, config, votes).await?;
-        Ok((connection, inspection))
+        let inspection = inspect_connection(&*connection, config, votes).await;
+        *placement = connection.placement().cloned();
+        match placement.as_ref().and_then(|placement| placement.problem) {
+            Some(problem) => Err(ConnectionError::Closed(problem.to_string().into())),
+            None => Ok((connection, inspection?)),
+        }
     })
     .await?;
     // Check pub/sub only if the commands passed, because one refusal often causes others.

@@ -10,25 +10,26 @@ use std::time::Duration;
 use futures::future::join_all;
 use redlockd_cli::format::text_width::pad;
 use redlockd_cli::output;
-use redlockd_cluster::node::ServerInfo;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::{Placement, ServerInfo};
+use redlockd_cluster::tls::TlsError;
 use redlockd_engine::clock_step::ClockSample;
-use redlockd_engine::membership::{
-    ClusterConfig, MembershipView, StoredSettings, VoteStatus, listed_key_prefixes,
-};
+use redlockd_engine::membership::{ClusterConfig, MembershipView, VoteStatus, listed_key_prefixes};
 use redlockd_engine::preflight::{
     self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe, ServerProperties,
 };
 use redlockd_engine::quorum::Quorum;
 use serde_json::{Value, json};
 
-use crate::config::Config;
 use crate::config::stored::differences;
+use crate::config::{Config, ExtraConfig};
 
 mod inspection;
+mod topology;
 
 use inspection::{INSPECT_TIMEOUT, Inspection, Observation, inspect_server};
+use topology::InspectedNode;
 
 /// The result of the preflight checks on all configured servers.
 #[derive(Debug)]
@@ -42,9 +43,14 @@ pub struct Report {
     standby: Vec<Arc<str>>,
     /// The key prefixes that each lock node's record lists, by address.
     prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
+    /// Where each node without a fixed address was found, by name.
+    placements: BTreeMap<Arc<str>, Placement>,
     /// The problems found. Empty if all checks passed.
     pub findings: Vec<PreflightFinding>,
 }
+
+/// A server's label, whether it is a lock node, and the result of its inspection.
+type InspectedServer = (Arc<str>, bool, Result<Inspection, Arc<str>>);
 
 /// Output format of a preflight report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -58,24 +64,23 @@ pub enum Format {
 impl Report {
     /// Runs the preflight checks on all configured Redis servers. Fails only if the TLS files
     /// cannot be loaded.
-    pub async fn of(config: &Config) -> Result<Self, redlockd_cluster::tls::TlsError> {
+    pub async fn of(config: &Config) -> Result<Self, TlsError> {
+        Self::with_extra(config, ExtraConfig::default()).await
+    }
+
+    /// Runs the checks like [`Self::of`], with the settings that `Config` lacks.
+    pub(super) async fn with_extra(config: &Config, extra: ExtraConfig) -> Result<Self, TlsError> {
         let mut all = Self {
             servers: Vec::new(),
             has_spare_servers: true,
             stored: Vec::new(),
             standby: Vec::new(),
             prefixes: BTreeMap::new(),
+            placements: BTreeMap::new(),
             findings: Vec::new(),
         };
         for group in config.each_group() {
-            let Self { servers, has_spare_servers, stored, standby, prefixes, findings } =
-                Self::for_group(&group).await?;
-            all.has_spare_servers &= has_spare_servers;
-            all.servers.extend(servers);
-            all.stored.extend(stored);
-            all.standby.extend(standby);
-            all.prefixes.extend(prefixes);
-            all.findings.extend(findings);
+            all.add_group(&group, extra).await?;
         }
         // Also detect a server that is listed in more than one group.
         let duplicates = preflight::findings(&all.servers, config.nodes.timeout)
@@ -87,45 +92,42 @@ impl Report {
         Ok(all)
     }
 
-    async fn for_group(config: &Config) -> Result<Self, redlockd_cluster::tls::TlsError> {
+    /// Inspects the servers of one group, and returns their results in configuration order.
+    async fn inspect_group(&mut self, config: &Config) -> Result<Vec<InspectedServer>, TlsError> {
         let tls = config.tls()?;
-        let nodes = config.nodes.addresses.iter().map(|address| (address, true));
         let inspect = |(address, votes): (&RedisAddress, bool)| {
             let node = RedisNode::new(address, tls.clone(), INSPECT_TIMEOUT, votes)
                 .with_small_buffer()
                 .ignoring_eviction();
-            let address = Arc::from(address.label());
+            let (address, mut placement) = (Arc::from(address.label()), None);
             async move {
-                (address, votes, inspect_server(&node, config, votes).await.map_err(Arc::from))
+                let inspection = inspect_server(&node, config, votes, &mut placement).await;
+                ((address, votes, inspection.map_err(Arc::from)), placement)
             }
         };
-        let inspected = join_all(
-            nodes.chain(config.fencing.address.iter().map(|address| (address, false))).map(inspect),
-        )
-        .await;
+        let nodes = config.nodes.addresses.iter().map(|address| (address, true));
+        let counter = config.fencing.address.iter().map(|address| (address, false));
+        let mut servers: Vec<InspectedServer> = Vec::new();
+        for (server, placement) in join_all(nodes.chain(counter).map(inspect)).await {
+            if let (address, true, Ok((_, Some(observed)))) = &server {
+                self.prefixes
+                    .insert(Arc::clone(address), listed_key_prefixes(&observed.replies.record));
+            }
+            self.placements.extend(placement.map(|placement| (Arc::clone(&server.0), placement)));
+            servers.push(server);
+        }
+        Ok(servers)
+    }
+
+    async fn add_group(&mut self, config: &Config, extra: ExtraConfig) -> Result<(), TlsError> {
+        let inspected = self.inspect_group(config).await?;
         let (markers, members) = marker_states(
             &config.cluster(),
             config.nodes.quorum,
             inspected.iter().map(|(.., inspected)| inspected.as_ref().ok()),
         );
-        let undetectable = inspected.iter().filter_map(|(address, votes, inspected)| {
-            let (server, observed) = inspected.as_ref().ok()?;
-            let Observation { info: ServerInfo { replication, .. }, backlog_ttl, .. } =
-                observed.as_ref()?;
-            preflight::undetectable_failover(address, replication)
-                .or_else(|| preflight::hidden_failover(address, server, replication))
-                .or_else(|| preflight::short_backlog_ttl(address, backlog_ttl.filter(|_| *votes)?))
-        });
-        let undetectable: Vec<PreflightFinding> = undetectable.collect();
-        let listed = inspected.iter().filter(|(_, votes, _)| *votes).filter_map(
-            |(address, _, inspected)| {
-                Some((
-                    address.clone(),
-                    listed_key_prefixes(&inspected.as_ref().ok()?.1.as_ref()?.replies.record),
-                ))
-            },
-        );
-        let prefixes = listed.collect();
+        let undetectable: Vec<PreflightFinding> =
+            inspected.iter().filter_map(undetectable_failover).collect();
         let servers =
             inspected.into_iter().enumerate().map(|(index, (address, votes, inspected))| {
                 let server = inspected.map(|(server, _)| ServerProperties {
@@ -138,50 +140,53 @@ impl Report {
         let mut findings =
             [preflight::findings(&servers, config.nodes.timeout), undetectable].concat();
         preflight::tolerate_managed_eviction(&servers, &mut findings);
+        let nodes = config.nodes.addresses.iter().zip(&servers).map(|(address, probe)| {
+            InspectedNode { address, probe, placement: self.placements.get(&probe.address) }
+        });
+        topology::adapt_findings(&mut findings, &nodes.collect::<Vec<_>>(), extra.failover_margin);
+        self.add_stored_settings(config, &members, &mut findings);
+        self.stored.extend(single_node_note(config, extra, &members));
+        let standby = (0..markers.len()).filter(|node| members.is_standby(*node));
+        self.standby.extend(standby.map(|node| servers[node].address.clone()));
+        self.has_spare_servers &= preflight::works_without_unusable_servers(&servers);
+        self.servers.extend(servers);
+        self.findings.extend(findings);
+        Ok(())
+    }
+
+    /// Describes the settings that a group's nodes store, and reports those that differ from `config`.
+    fn add_stored_settings(
+        &mut self,
+        config: &Config,
+        members: &MembershipView,
+        findings: &mut Vec<PreflightFinding>,
+    ) {
         let is_foreign = findings.iter().any(|finding| {
             finding.name == "foreign" && finding.severity == FindingSeverity::Unsafe
         });
-        let (settings, standby) = (
-            members.stored_settings(),
-            (0..markers.len()).filter(|node| members.is_standby(*node)),
-        );
-        let standby = standby.map(|node| servers[node].address.clone()).collect();
         let label =
             if config.group.is_empty() { String::new() } else { format!("group {}", config.group) };
-        for (value, advice) in settings
-            .iter()
-            .filter(|_| !is_foreign)
-            .flat_map(|settings| differences(settings, &config.group))
-        {
-            findings.push(PreflightFinding {
+        let mut add_line =
+            |text: String| self.stored.push(format!("{label} {text}").trim_start().into());
+        if let Some(settings) = members.stored_settings() {
+            let (nodes, max_ttl) =
+                (settings.nodes.join(","), humantime::format_duration(settings.max_ttl));
+            add_line(format!("stored node list: {nodes}; stored max_ttl: {max_ttl}"));
+            let differences =
+                differences(&settings, &config.group).into_iter().filter(|_| !is_foreign);
+            findings.extend(differences.map(|(value, advice)| PreflightFinding {
                 name: "settings",
                 severity: FindingSeverity::Warning,
                 node: label.as_str().into(),
                 value,
                 advice,
-            });
+            }));
         }
-        let describe = |settings: StoredSettings| {
-            let (nodes, max_ttl) =
-                (settings.nodes.join(","), humantime::format_duration(settings.max_ttl));
-            format!("{label} stored node list: {nodes}; stored max_ttl: {max_ttl}")
-                .trim_start()
-                .to_owned()
-        };
         let in_use: Vec<String> =
             members.stored_key_prefixes().iter().map(|prefix| format!("{prefix:?}")).collect();
-        let in_use = (!in_use.is_empty()).then(|| {
-            format!("{label} key prefixes in use: {}", in_use.join(", ")).trim_start().to_owned()
-        });
-        let stored = settings.map(describe).into_iter().chain(in_use).collect();
-        Ok(Self {
-            has_spare_servers: preflight::works_without_unusable_servers(&servers),
-            servers,
-            stored,
-            standby,
-            prefixes,
-            findings,
-        })
+        if !in_use.is_empty() {
+            add_line(format!("key prefixes in use: {}", in_use.join(", ")));
+        }
     }
 
     /// Returns the exit code of `redlockd check`: 69 if a server is unreachable, 1 for any other
@@ -200,11 +205,15 @@ impl Report {
             Format::Json => {
                 let servers = self.servers.iter().map(|facts| {
                     let prefixes = self.prefixes.get(&facts.address).filter(|_| facts.votes);
-                    server_json(
+                    let mut json = server_json(
                         facts,
                         self.standby.contains(&facts.address),
                         prefixes.map_or(&[], Vec::as_slice),
-                    )
+                    );
+                    if let Some(placement) = self.placements.get(&facts.address) {
+                        json["primary"] = json!(*placement.primary);
+                    }
+                    json
                 });
                 output::objects(servers.chain(self.findings.iter().map(finding_json)))
             }
@@ -213,6 +222,7 @@ impl Report {
                 let lines: Vec<String> = self
                     .table()
                     .into_iter()
+                    .chain(self.placement_lines())
                     .chain(self.stored.clone())
                     .chain(findings)
                     .chain([self.summary()])
@@ -230,6 +240,9 @@ impl Report {
         for facts in &self.servers {
             let address = pad(&facts.address, 24);
             let line = match &facts.server {
+                Err(why) if self.placements.contains_key(&facts.address) => {
+                    format!("{:<6} {address} cannot vote: {why}", role(facts))
+                }
                 Err(why) => format!("{:<6} {address} unreachable: {why}", role(facts)),
                 Ok(server) => format!(
                     "{:<6} {address} {:<14} {:>7} us {:>8.1} ms {:<12} {:<12} {}",
@@ -253,6 +266,13 @@ impl Report {
         lines
     }
 
+    fn placement_lines(&self) -> impl Iterator<Item = String> {
+        self.servers.iter().filter_map(|server| {
+            let primary = &self.placements.get(&server.address)?.primary;
+            Some(format!("{} is on the primary {primary}", server.address))
+        })
+    }
+
     fn summary(&self) -> String {
         let mut text = match self.findings.len() {
             0 => "no findings".to_owned(),
@@ -273,15 +293,71 @@ impl Report {
 ///
 /// Problems listed in `allow_unsafe` are tolerated. Every problem is logged as a warning.
 pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let Report { findings, has_spare_servers, .. } = Report::of(config).await?;
+    must_be_safe_to_serve(config, ExtraConfig::default()).await
+}
+
+/// Runs the checks of [`must_be_safe`], with the settings that `Config` lacks.
+pub(super) async fn must_be_safe_to_serve(
+    config: &Config,
+    extra: ExtraConfig,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let Report { findings, has_spare_servers, .. } = Report::with_extra(config, extra).await?;
     Ok(refuse_unsafe(config, &findings, has_spare_servers)?)
 }
 
-/// Runs the checks of [`must_be_safe`] for a bootstrap, which needs every configured server.
+/// Runs the checks of [`must_be_safe`] for a bootstrap, which needs every configured server. Returns
+/// the notes for the operator.
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &Config,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    Ok(refuse_unsafe(config, &Report::of(config).await?.findings, false)?)
+    extra: ExtraConfig,
+) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
+    let Report { mut findings, stored, .. } = Report::with_extra(config, extra).await?;
+    for finding in findings.iter_mut().filter(|finding| finding.name == "same-shard") {
+        finding.severity = FindingSeverity::Unsafe;
+    }
+    refuse_unsafe(config, &findings, false)?;
+    Ok(stored.into_iter().filter(|line| line.starts_with(SINGLE_NODE)).collect())
+}
+
+/// The start of the note about a group with one node.
+const SINGLE_NODE: &str = "single-node";
+
+/// States how long a group with one node grants no locks after a data loss.
+///
+/// This is not a finding, because `check` must succeed for a setup that is correct.
+fn single_node_note(
+    config: &Config,
+    extra: ExtraConfig,
+    members: &MembershipView,
+) -> Option<String> {
+    let [node] = &config.nodes.addresses[..] else { return None };
+    let configured = config.limits.ttl.longest.as_duration();
+    let max_ttl = members.stored_settings().map_or(configured, |settings| settings.max_ttl);
+    let after_failover = humantime::format_duration(max_ttl + extra.failover_margin);
+    let outage = match node.topology() {
+        Some(_) => format!("{after_failover} after a restart or failover"),
+        None => format!(
+            "{} after a restart, and for {after_failover} after a failover",
+            humantime::format_duration(max_ttl)
+        ),
+    };
+    Some(format!(
+        "{SINGLE_NODE} {}: locking stops for {outage}. To shorten that, lower the maximum TTL with \
+         `redlockd limits set`",
+        node.label()
+    ))
+}
+
+/// Reports a server on which a failover could go unnoticed.
+fn undetectable_failover(
+    (address, votes, inspected): &InspectedServer,
+) -> Option<PreflightFinding> {
+    let (server, observed) = inspected.as_ref().ok()?;
+    let Observation { info: ServerInfo { replication, .. }, backlog_ttl, .. } =
+        observed.as_ref()?;
+    preflight::undetectable_failover(address, replication)
+        .or_else(|| preflight::hidden_failover(address, server, replication))
+        .or_else(|| preflight::short_backlog_ttl(address, backlog_ttl.filter(|_| *votes)?))
 }
 
 /// Logs the findings, and fails with the unsafe ones that the configuration does not allow.

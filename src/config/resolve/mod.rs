@@ -88,6 +88,9 @@ impl ConfigValidator<'_> {
         let tracing = self.tracing();
         let log = self.log();
         let groups = self.groups(nodes.as_ref());
+        self.check_sentinel_margin(
+            nodes.iter().chain(groups.iter().flatten().map(|group| &group.nodes)),
+        );
         Some(Config {
             group: Arc::default(),
             groups: groups?,

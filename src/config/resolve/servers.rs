@@ -3,8 +3,10 @@
 use super::ConfigValidator;
 use crate::config::layers::{ConfigError, Origin};
 use crate::config::{Fencing, Nodes, TlsFiles};
+use redlockd_cluster::node::address::topology::{Topology, join_url_entries};
 use redlockd_cluster::node::address::{Password, RedisAddress};
 use redlockd_engine::membership::FencingCounterKind;
+use redlockd_engine::placement::MIN_SENTINEL_MARGIN;
 use redlockd_engine::quorum::{MAX_NODES, Quorum};
 use redlockd_engine::validity::DriftFactor;
 use std::sync::Arc;
@@ -54,44 +56,69 @@ impl ConfigValidator<'_> {
 
     fn addresses(&mut self) -> Option<Vec<RedisAddress>> {
         let (written, origin) = self.raw_value("nodes.urls");
-        let urls = written.entries();
+        let urls = join_url_entries(written.entries());
         if urls.is_empty() {
             return self.invalid(
                 "nodes.urls",
                 "nodes.urls is not set; list the independent Redis servers, such as \
-                 redis://r1:6379,redis://r2:6379,redis://r3:6379",
+                 redis://r1:6379,redis://r2:6379,redis://r3:6379, or give one redis+cluster:// URL",
             );
         }
-        if urls.len() > MAX_NODES {
+        let parsed: Vec<_> = urls.iter().map(|url| RedisAddress::parse_nodes(url)).collect();
+        let count: usize = parsed.iter().map(|nodes| nodes.as_ref().map_or(1, Vec::len)).sum();
+        if count > MAX_NODES {
             return self.invalid(
                 "nodes.urls",
-                &format!("the list has {} nodes; 1 to {MAX_NODES} are allowed", urls.len()),
+                &format!("the list has {count} nodes; 1 to {MAX_NODES} are allowed"),
             );
         }
         let credentials = self.credentials("nodes");
         let mut addresses: Vec<RedisAddress> = Vec::new();
         let mut complete = true;
-        for (index, url) in urls.iter().enumerate() {
-            let wrong = match RedisAddress::parse(url) {
-                Err(error) => error,
-                Ok(address) => {
-                    match addresses.iter().find(|known| known.label() == address.label()) {
-                        Some(known) => {
-                            format!(
-                                "this URL is the same server as {known}; list each server only once, or it would vote twice"
-                            )
-                        }
-                        None => {
-                            addresses.push(credentials.apply_to(address));
-                            continue;
-                        }
-                    }
+        for (index, nodes) in parsed.into_iter().enumerate() {
+            match nodes.and_then(|nodes| check_new_nodes(nodes, &addresses, urls.len())) {
+                Ok(nodes) => {
+                    addresses.extend(nodes.into_iter().map(|node| credentials.apply_to(node)))
                 }
-            };
-            complete = false;
-            self.errors.push(ConfigError(format!("nodes.urls[{index}] ({origin}): {wrong}")));
+                Err(why) => {
+                    complete = false;
+                    self.errors.push(ConfigError(format!("nodes.urls[{index}] ({origin}): {why}")));
+                }
+            }
         }
+        self.apply_sentinel_login(&mut addresses);
         complete.then_some(addresses)
+    }
+
+    fn apply_sentinel_login(&mut self, addresses: &mut [RedisAddress]) {
+        let username = Some(self.text("nodes.sentinel_username")).filter(|name| !name.is_empty());
+        if username.as_ref().is_some_and(|name| name.contains(char::is_control)) {
+            self.invalid::<()>("nodes.sentinel_username", "a user name has no control characters");
+        }
+        let file = self.path("nodes.sentinel_password_file");
+        if let Some(Err(why)) = file.as_deref().map(|path| Password::File(path.into()).read()) {
+            self.invalid::<()>("nodes.sentinel_password_file", &why);
+        }
+        addresses
+            .iter_mut()
+            .for_each(|node| node.set_sentinel_login(username.clone(), file.clone()));
+    }
+
+    /// Checks that the failover margin outlasts the Sentinels' confirmation of an old primary.
+    pub(super) fn check_sentinel_margin<'a>(&mut self, groups: impl Iterator<Item = &'a Nodes>) {
+        let mut topologies =
+            groups.flat_map(|nodes| &nodes.addresses).filter_map(RedisAddress::topology);
+        let has_sentinel = topologies.any(|topology| matches!(topology, Topology::Sentinel { .. }));
+        if has_sentinel && self.layers.extra().failover_margin < MIN_SENTINEL_MARGIN {
+            self.invalid::<()>(
+                "nodes.failover_margin",
+                &format!(
+                    "the margin must be at least {} with a Sentinel URL, because the old primary \
+                     stays writable after a failover",
+                    humantime::format_duration(MIN_SENTINEL_MARGIN)
+                ),
+            );
+        }
     }
 
     fn bootstrap(&mut self) -> Option<bool> {
@@ -126,6 +153,12 @@ impl ConfigValidator<'_> {
                     .iter()
                     .map(|address| address.label().replace(',', "%2C").into())
                     .collect(),
+            );
+        }
+        if addresses.iter().any(is_slot_node) {
+            return self.invalid(
+                "nodes.names",
+                "the nodes of a cluster URL are named after their slots; remove nodes.names",
             );
         }
         let different: std::collections::BTreeSet<&Arc<str>> = names.iter().collect();
@@ -233,6 +266,33 @@ impl ConfigValidator<'_> {
             None => (!password.is_empty()).then(|| Password::Text(password.into())),
         };
         DefaultCredentials { username: (!username.is_empty()).then_some(username), password }
+    }
+}
+
+fn is_slot_node(address: &RedisAddress) -> bool {
+    matches!(address.topology(), Some(Topology::Slot { .. }))
+}
+
+/// Returns the `nodes` of one URL, unless they conflict with the `earlier` nodes of a list of `urls`.
+fn check_new_nodes(
+    nodes: Vec<RedisAddress>,
+    earlier: &[RedisAddress],
+    urls: usize,
+) -> Result<Vec<RedisAddress>, String> {
+    if urls > 1 && is_slot_node(&nodes[0]) {
+        return Err("a cluster URL must be the only URL; list further seeds inside it, as in \
+             redis+cluster://r1:6379,r2:6379"
+            .to_owned());
+    }
+    match earlier.iter().find(|known| known.label() == nodes[0].label()) {
+        None => Ok(nodes),
+        Some(known) if known.topology().is_some() => Err(format!(
+            "this URL has the same service name as {known}; each node needs its own service name"
+        )),
+        Some(known) => Err(format!(
+            "this URL is the same server as {known}; list each server only once, or it would vote \
+             twice"
+        )),
     }
 }
 

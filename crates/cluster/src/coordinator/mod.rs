@@ -311,6 +311,10 @@ impl Coordinator {
         self.links.iter().map(|link| link.address())
     }
 
+    pub(crate) fn primaries(&self) -> impl Iterator<Item = Option<Arc<str>>> {
+        self.links.iter().map(|link| link.primary())
+    }
+
     /// Returns the status of each node in configuration order.
     pub fn nodes(&self) -> Vec<ServerStatusSnapshot> {
         self.links.iter().map(ServerStatusSnapshot::from_link).collect()

@@ -64,6 +64,12 @@ impl NodeGroup {
         self.coordinators().map(|coordinator| coordinator.voting()).min().unwrap_or_default()
     }
 
+    /// Returns the `host:port` at which each node was last found, or `None` for a fixed address.
+    #[doc(hidden)]
+    pub fn primaries(&self) -> Vec<Option<Arc<str>>> {
+        self.coordinators().next().map(|first| first.primaries().collect()).unwrap_or_default()
+    }
+
     /// Returns the status of each node in configuration order, merged over the connections of all
     /// worker threads.
     pub fn nodes(&self) -> Vec<ServerStatusSnapshot> {

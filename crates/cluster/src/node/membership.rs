@@ -15,6 +15,7 @@ use redlockd_engine::membership::{
     ClusterConfig, FencingCounterHandoff, MembershipProof, MembershipRecordChange, MembershipView,
     RecoveringNode, ServedLockNames, SettingFlags, StoredSettings, VoteStatus,
 };
+use redlockd_engine::mutant;
 use redlockd_engine::node_incarnation::NodeSet;
 use redlockd_engine::quorum::{NodeIndex, Quorum};
 use redlockd_engine::reply::Reply;
@@ -251,6 +252,9 @@ impl SharedMembershipState {
     fn identify(&self, node: NodeIndex, address: &Arc<str>, run_id: &Arc<str>) -> Option<Arc<str>> {
         let mut known = self.identities.lock();
         known.remove(&node);
+        if mutant!("each-slot-votes") {
+            return None;
+        }
         let duplicate =
             known.values().find(|known| known.run_id == *run_id).map(|known| known.address.clone());
         if duplicate.is_none() {
@@ -405,6 +409,16 @@ impl MembershipHandle {
             );
         }
         duplicate
+    }
+
+    /// Lets another node use the server that this node was connected to.
+    pub(super) fn forget_server(&self) {
+        self.membership.identities.lock().remove(&self.node);
+    }
+
+    /// See [`MembershipView::on_discovered`].
+    pub(super) fn on_discovered(&self) {
+        self.membership.members().on_discovered(self.node);
     }
 
     /// See [`MembershipView::on_backlog_ttl`].

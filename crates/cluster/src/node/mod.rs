@@ -20,6 +20,8 @@ pub mod address;
 pub(crate) mod announcements;
 mod counted_acquire;
 mod data_loss_detection;
+#[doc(hidden)]
+pub mod discovery;
 pub mod link;
 pub mod lua_scripts;
 pub mod membership;
@@ -27,6 +29,7 @@ pub mod operation;
 pub mod operation_queue;
 mod operation_view;
 pub mod pipeline;
+mod placement;
 pub mod redis;
 mod reserved_keys;
 pub mod resp;
@@ -34,12 +37,15 @@ pub mod routing;
 pub mod script_replies;
 mod server_info;
 pub mod socket;
+mod stream;
 pub mod subscription;
 pub mod tcp_connect;
 pub mod time_and_random;
 pub mod write_probe;
 
 pub use operation::{Key, Op, ReleaseNotification};
+#[doc(hidden)]
+pub use placement::{Placement, PlacementProblem};
 
 /// The number of network round trips to a Redis node that one batch of operations may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +86,12 @@ pub trait Connection: Send + Sync {
         batch: &'a [&'a Op],
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>>;
+
+    /// Returns where the probe found the node, or `None` if the node has a fixed address.
+    #[doc(hidden)]
+    fn placement(&self) -> Option<&Placement> {
+        None
+    }
 
     /// Returns the server's `repl-backlog-ttl` as of the probe, or `None` if it is unknown.
     #[doc(hidden)]
@@ -273,8 +285,7 @@ impl ServerInfo {
         }
         if self.cluster {
             return Some(
-                "the server runs in cluster mode, but nodes must be independent servers; restart it with \
-                 `cluster-enabled no`"
+                "the server runs in cluster mode; use the whole cluster with a redis+cluster:// URL"
                     .to_owned(),
             );
         }

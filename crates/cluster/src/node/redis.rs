@@ -1,5 +1,5 @@
 //! The [`Node`] implementation for real Redis servers. Commands use a [`RedisConnection`]. Pub/sub
-//! uses the `fred` client, which no other file imports.
+//! uses the `fred` client, except on the nodes of [`super::discovery`].
 //!
 //! Reconnects and retries in `fred` are disabled, because a subscriber must know when it may have
 //! missed messages. Each client therefore lives only as long as its one connection.
@@ -25,6 +25,7 @@ use crate::tls::nodes::NodeTls;
 
 use super::address::{Password, RedisAddress, Transport};
 use super::data_loss_detection::SharedDetectionState;
+use super::discovery::{Dialer, Discovery};
 use super::lua_scripts::Scripts;
 use super::socket::RedisConnection;
 use super::tcp_connect;
@@ -46,7 +47,7 @@ const PREFLIGHT_MESSAGE_BUFFER: usize = 512;
 /// The proxy's own timeout closes the connection sooner if a call gets no reply.
 const MIN_TCP_USER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A connection factory for one Redis or Valkey server.
+/// A connection factory for one node on Redis or Valkey.
 pub struct RedisNode {
     address: RedisAddress,
     tls: Option<Arc<NodeTls>>,
@@ -55,6 +56,8 @@ pub struct RedisNode {
     is_lock_node: bool,
     message_buffer: usize,
     endpoint: Arc<SharedDetectionState>,
+    /// The factory that is used instead if the node has no fixed address.
+    discovery: Option<Discovery>,
 }
 
 impl RedisNode {
@@ -71,7 +74,17 @@ impl RedisNode {
         let scripts = Arc::new(Scripts::with_hasher(sha1));
         // An evicted counter only costs a block of tokens.
         let endpoint = SharedDetectionState::new(address.label().to_string(), is_lock_node);
+        let discovery = address.topology().map(|topology| {
+            let tcp_user_timeout = MIN_TCP_USER_TIMEOUT.max(connect_timeout);
+            let (tls, scripts) = (tls.clone(), scripts.clone());
+            Discovery::new(
+                address,
+                topology,
+                Dialer { tls, connect_timeout, tcp_user_timeout, scripts },
+            )
+        });
         Self {
+            discovery,
             endpoint,
             address: address.clone(),
             tls,
@@ -186,11 +199,17 @@ impl RedisNode {
 
 impl Node for RedisNode {
     fn connect(&self) -> BoxFuture<'_, Result<Box<dyn Connection>, ConnectionError>> {
-        Box::pin(self.open_connection())
+        match &self.discovery {
+            Some(discovery) => Box::pin(discovery.connect(self.endpoint.clone())),
+            None => Box::pin(self.open_connection()),
+        }
     }
 
     fn listen(&self) -> BoxFuture<'_, Result<Box<dyn PubSubConnection>, ConnectionError>> {
-        Box::pin(self.open_listener())
+        match &self.discovery {
+            Some(discovery) => Box::pin(discovery.listen()),
+            None => Box::pin(self.open_listener()),
+        }
     }
 }
 

@@ -36,6 +36,14 @@ pub fn write_bulk_string(out: &mut Vec<u8>, word: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
+/// Writes `prefix` followed by `word` as one bulk string.
+pub(super) fn write_joined_string(out: &mut Vec<u8>, prefix: &[u8], word: &[u8]) {
+    write_prefixed(out, b'$', prefix.len() + word.len());
+    for part in [prefix, word, b"\r\n"] {
+        out.extend_from_slice(part);
+    }
+}
+
 /// Writes a number as a decimal bulk string.
 pub fn write_number(out: &mut Vec<u8>, number: u64) {
     write_bulk_string(out, itoa::Buffer::new().format(number).as_bytes());

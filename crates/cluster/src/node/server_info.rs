@@ -38,6 +38,13 @@ pub(super) fn parse_info(
             )
         })
     };
+    if field("redis_mode").or(field("server_mode")) == Some("sentinel") {
+        return Err(ConnectionError::Closed(
+            "the server is a Sentinel; list all Sentinels and the service in one URL, as in \
+             redis+sentinel://s1:26379,s2:26379,s3:26379/mymaster"
+                .into(),
+        ));
+    }
     let version = match field("valkey_version") {
         Some(version) => format!("valkey {version}"),
         None => format!("redis {}", required("redis_version")?),
@@ -74,13 +81,7 @@ pub(super) fn parse_replication(info: &str) -> ReplicationInfo {
 pub(super) fn settings(
     answers: impl Iterator<Item = RespReply>,
 ) -> (ServerSettings, Option<Duration>) {
-    let mut values = answers.map(|answer| match answer {
-        Ok(RespValue::List(pair)) => match pair.as_slice() {
-            [_, RespValue::Bytes(value)] => Some(Arc::from(String::from_utf8_lossy(value))),
-            _ => None,
-        },
-        _ => None,
-    });
+    let mut values = answers.map(config_value);
     let mut next = || values.next().flatten();
     // In the order of `SETTINGS`.
     let settings = ServerSettings {
@@ -90,4 +91,15 @@ pub(super) fn settings(
         no_fsync_on_rewrite: next(),
     };
     (settings, next().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs))
+}
+
+/// Returns the value in a reply to `CONFIG GET`, or `None` if the server refused or lacks the setting.
+pub(super) fn config_value(reply: RespReply) -> Option<Arc<str>> {
+    match reply {
+        Ok(RespValue::List(pair)) => match pair.as_slice() {
+            [_, RespValue::Bytes(value)] => Some(String::from_utf8_lossy(value).into()),
+            _ => None,
+        },
+        _ => None,
+    }
 }

@@ -18,20 +18,16 @@ use futures::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use redlock_types::text;
 use rustls::ClientConfig;
-use rustls::pki_types::ServerName;
-use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixStream;
-use tokio_rustls::TlsConnector;
+use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 
-use super::address::{Password, RedisAddress, Transport};
+use super::address::{Password, RedisAddress};
 use super::data_loss_detection::{DataLossDetector, SharedDetectionState};
 use super::lua_scripts::{RespValue, Scripts};
 use super::pipeline::{CommandTransport, PipelinePlanner};
 use super::resp::{self, RespReply, format_error};
 use super::server_info::{SETTINGS, parse_info, settings};
-use super::tcp_connect;
+use super::stream::{self, AsyncStream};
 use super::{BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, ServerInfo};
 use crate::tls::nodes::describe_io_error;
 
@@ -44,17 +40,12 @@ const MAX_RETAINED_BYTES: usize = 256 * 1024;
 /// The maximum number of unexpected bytes to quote in an error message.
 const MAX_QUOTED_BYTES: usize = 200;
 
-/// A TCP, TLS or Unix byte stream.
-trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
-
 /// A command connection to a Redis server over TCP, TLS or a Unix socket.
 pub struct RedisConnection {
     state: Arc<Mutex<SocketState>>,
     /// A lock that serializes calls in the order in which they are first polled.
-    calls: tokio::sync::Mutex<()>,
-    planner: PipelinePlanner,
+    pub(super) calls: tokio::sync::Mutex<()>,
+    pub(super) planner: PipelinePlanner,
     backlog_ttl: Mutex<Option<Duration>>,
 }
 
@@ -87,9 +78,17 @@ impl RedisConnection {
         scripts: Arc<Scripts>,
         is_lock_node: bool,
     ) -> Result<Self, ConnectionError> {
-        let socket = connect_stream(&address.transport, tls, tcp_user_timeout)
-            .await
-            .map_err(|error| closed(&error))?;
+        let socket = stream::connect(&address.transport, tls, tcp_user_timeout).await;
+        Self::over(socket.map_err(|error| closed(&error))?, address, scripts, is_lock_node).await
+    }
+
+    /// Authenticates on an open stream and selects the database, both as given in `address`.
+    pub(super) async fn over(
+        socket: Box<dyn AsyncStream>,
+        address: &RedisAddress,
+        scripts: Arc<Scripts>,
+        is_lock_node: bool,
+    ) -> Result<Self, ConnectionError> {
         let state = SocketState {
             socket,
             outgoing: Vec::new(),
@@ -116,6 +115,19 @@ impl RedisConnection {
     pub(super) fn with_endpoint(mut self, endpoint: Arc<SharedDetectionState>) -> Self {
         self.planner.monitor = DataLossDetector::new(endpoint);
         self
+    }
+
+    /// Returns the stream of a connection that has only logged in.
+    pub(super) fn into_stream(self) -> Box<dyn AsyncStream> {
+        Arc::into_inner(self.state)
+            .expect("nothing waits for a new connection to close")
+            .into_inner()
+            .socket
+    }
+
+    /// Fails all current and later round trips.
+    pub(super) fn close(&self, why: Arc<str>) {
+        self.state().close(why);
     }
 
     fn state(&self) -> MutexGuard<'_, SocketState> {
@@ -157,7 +169,13 @@ impl RedisConnection {
         }
     }
 
-    async fn run_probe(&self) -> Result<ServerInfo, ConnectionError> {
+    /// Probes the server, and sends any command with a key through `wire`. If `serves_slot`, cluster
+    /// mode is expected and is not reported.
+    pub(super) async fn probe_through(
+        &self,
+        wire: &impl CommandTransport,
+        serves_slot: bool,
+    ) -> Result<ServerInfo, ConnectionError> {
         let _call = self.calls.lock().await;
         let answers = self.exchange(1 + SETTINGS.len(), |out| {
             resp::write_command(out, &["INFO"]);
@@ -183,12 +201,13 @@ impl RedisConnection {
         let (settings, backlog_ttl) = settings(answers);
         *self.backlog_ttl.lock() = backlog_ttl;
         let mut probe = parse_info(&info, settings)?;
+        probe.cluster &= !serves_slot;
         probe.run_id = self.planner.bind_run_id(probe.run_id);
         self.planner.on_probe(&probe);
         if probe.unusable_reason().is_none() {
             self.planner.monitor.on_info(&info)?;
             if self.planner.monitor.needs_eviction_check() {
-                self.planner.check_evictions(self).await?;
+                self.planner.check_evictions(wire).await?;
             }
         }
         Ok(probe)
@@ -221,7 +240,7 @@ impl CommandTransport for RedisConnection {
 
 impl Connection for RedisConnection {
     fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
-        Box::pin(self.run_probe())
+        Box::pin(self.probe_through(self, false))
     }
 
     fn backlog_ttl(&self) -> Option<Duration> {
@@ -432,30 +451,6 @@ impl SocketState {
             .chain([&mut self.close_waker])
             .filter_map(Option::take)
             .for_each(Waker::wake);
-    }
-}
-
-async fn connect_stream(
-    transport: &Transport,
-    tls: Option<ClientConfig>,
-    tcp_user_timeout: Duration,
-) -> io::Result<Box<dyn AsyncStream>> {
-    let (host, port, encrypted) = match transport {
-        Transport::Unix { path } => return Ok(Box::new(UnixStream::connect(path).await?)),
-        Transport::Tcp { host, port, tls } => (host, *port, *tls),
-    };
-    let stream = tcp_connect::connect(host, port).await?;
-    stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_user_timeout(Some(tcp_user_timeout))?;
-    match tls.filter(|_| encrypted) {
-        None if encrypted => {
-            Err(io::Error::other("the address uses rediss://, but TLS is not configured"))
-        }
-        None => Ok(Box::new(stream)),
-        Some(config) => {
-            let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
-            Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
-        }
     }
 }
 

@@ -159,6 +159,8 @@ struct NodeMembership {
     replication: ReplicationHistory,
     /// The longest interval between two probes in which a failback of this server is still visible.
     max_probe_gap: Duration,
+    /// Whether the node is a slot node or a Sentinel node, whose server can change at any time.
+    is_discovered: bool,
     reachable: bool,
     text: Arc<str>,
     record_state: MembershipRecordState,
@@ -296,6 +298,7 @@ impl MembershipView {
             connected: Duration::ZERO,
             replication: ReplicationHistory::default(),
             max_probe_gap: MAX_PROBE_GAP,
+            is_discovered: false,
             reachable: false,
             text: "".into(),
             record_state: MembershipRecordState::Unread,

@@ -33,6 +33,15 @@ impl MembershipView {
         self.failover_margin = margin;
     }
 
+    /// Records that the node is a slot node or a Sentinel node (protocol section 13).
+    ///
+    /// The old server of such a node stops voting by itself within the failover margin. Each of its
+    /// quarantines therefore waits for that margin, and for nothing else.
+    #[doc(hidden)]
+    pub fn on_discovered(&mut self, node: NodeIndex) {
+        self.nodes[node].is_discovered = true;
+    }
+
     /// Records an operator's statement that the node's old server is stopped, so that the
     /// quarantine starts with the next update of the record. Has no effect on a later recovery.
     #[doc(hidden)]
@@ -56,6 +65,9 @@ impl MembershipView {
     ///
     /// A recovery that replaces an unfinished one keeps that one's delay.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
+        if self.nodes[node].is_discovered {
+            return self.latest_start_ms(node);
+        }
         let earlier = self.recovery_of(node);
         if self.may_replace_running_server(node)
             || earlier.is_some_and(RecordedRecovery::awaits_old_server)

@@ -351,3 +351,20 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("stale-holds-move-back", "a cancelled hold returns when its prefix moves back"),
 ];
+
+/// The mutants of the rules for Redis Cluster and Sentinel, which the simulation does not model.
+/// `make prove-cluster` checks that a test on real servers catches each one.
+#[doc(hidden)]
+pub const ON_REAL_SERVERS: &[(&str, &str)] = &[
+    ("slot-scans-keep-the-prefix", "a scan of a slot returns keys that no other node has"),
+    ("migrating-slot-is-used", "a script runs on the keys that a migration has not moved yet"),
+    ("migration-is-not-data-loss", "a slot votes after an abandoned migration has taken a lock"),
+    ("redirects-are-ignored", "a proxy stays on a server that no longer owns the slot"),
+    ("each-slot-votes", "a primary with two slots is a quorum by itself"),
+    ("lowest-slot-always-votes", "a starting proxy chooses the slot that needs a recovery"),
+    ("slot-events-are-broadcast", "one node's event arrives as the event of every node"),
+    ("subscription-outlives-connection", "a watch stays on a former primary and misses events"),
+    ("one-sentinel-decides", "a proxy uses the primary that a minority of the Sentinels names"),
+    ("sentinel-answers-never-expire", "a proxy that reaches no Sentinel stays on the old primary"),
+    ("sentinels-are-counted-by-address", "a Sentinel with two addresses is a majority"),
+];

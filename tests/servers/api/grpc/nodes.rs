@@ -105,7 +105,7 @@ async fn a_replica_is_left_out() {
 #[tokio::test]
 async fn a_server_in_cluster_mode_is_left_out() {
     let odd = in_cluster_mode();
-    assert_grants_without(&odd, &odd.url(), NodeState::Unfit, &["cluster", "cluster-enabled no"])
+    assert_grants_without(&odd, &odd.url(), NodeState::Unfit, &["cluster", "redis+cluster://"])
         .await;
 }
 
@@ -189,7 +189,7 @@ async fn no_quorum_error_lists_every_nodes_reply() {
         ("typed", "wrong type"),
         ("hung", "timeout"),
         ("replica", "replica"),
-        ("clustered", "cluster-enabled no"),
+        ("clustered", "redis+cluster://"),
         ("locked", "auth"),
     ];
     let details = status.get_details_error_info().expect("google.rpc.ErrorInfo").metadata;

@@ -23,7 +23,7 @@ use crate::node::operation_queue::{
 use crate::node::subscription::{MessageHandler, Subscription, SubscriptionTimeouts};
 use crate::node::time_and_random::Env;
 use crate::node::write_probe::WriteProbe;
-use crate::node::{Connection, Node, Op, ReplyMetadata, ServerInfo};
+use crate::node::{Connection, Node, Op, Placement, ReplyMetadata, ServerInfo};
 
 mod call_execution;
 mod dispatch;
@@ -135,6 +135,8 @@ pub struct LinkStatus {
 #[derive(Debug, Default)]
 struct LinkState {
     probe: Option<ServerInfo>,
+    /// The address at which the node was last found, or `None` if it has a fixed address.
+    primary: Option<Arc<str>>,
     /// The time at which the server's identity and settings were read, just after connecting.
     probed: Option<Instant>,
     last_reply: Option<Instant>,
@@ -277,6 +279,11 @@ impl NodeLink {
     /// Returns `host:port` or the socket path, for display.
     pub fn address(&self) -> &Arc<str> {
         &self.address
+    }
+
+    /// Returns the `host:port` at which a slot node or a Sentinel node was last found.
+    pub(crate) fn primary(&self) -> Option<Arc<str>> {
+        self.state().primary.clone()
     }
 
     /// Queues an operation for this node. See [`OperationQueue::post`].
@@ -446,6 +453,10 @@ impl NodeLink {
                     self.set_reach(reach);
                 }
             }
+            // The server that the node has left may now be that of another node.
+            if self.primary().is_some() {
+                self.membership.iter().for_each(MembershipHandle::forget_server);
+            }
             failures += 1;
             let pause = RECONNECT_BACKOFF.delay(failures, self.env.random());
             self.env.sleep_until(self.env.now() + pause).await;
@@ -479,8 +490,21 @@ impl NodeLink {
         self.membership
             .iter()
             .for_each(|membership| membership.on_backlog_ttl(connection.backlog_ttl()));
+        connection.placement().map_or(Ok(()), |placement| self.validate_placement(placement))?;
         self.validate_server(&probe, self.env.now() - started)?;
         Ok(connection)
+    }
+
+    fn validate_placement(&self, placement: &Placement) -> Result<(), Reachability> {
+        self.state().primary = Some(placement.primary.clone());
+        self.membership.iter().for_each(MembershipHandle::on_discovered);
+        match placement.problem {
+            None => Ok(()),
+            Some(problem) if problem.is_temporary() => {
+                Err(Reachability::Down(problem.to_string().into()))
+            }
+            Some(problem) => Err(Reachability::Unfit(problem.to_string().into())),
+        }
     }
 
     fn validate_server(&self, probe: &ServerInfo, took: Duration) -> Result<(), Reachability> {

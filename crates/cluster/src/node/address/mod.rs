@@ -7,6 +7,9 @@ use std::sync::Arc;
 use redlock_types::text;
 use url::{Host, Url};
 
+#[doc(hidden)]
+pub mod topology;
+
 /// The size limit of a password file. A larger file is assumed to be the wrong file.
 const MAX_PASSWORD_BYTES: u64 = 64 * 1024;
 
@@ -79,18 +82,15 @@ impl RedisAddress {
     /// Errors never quote the input, because any part of a malformed URL may belong to the
     /// password.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let read = if text.starts_with(UNIX_SCHEME) {
+        if topology::is_topology_url(text) {
+            return Err("a cluster or Sentinel URL is allowed only in nodes.urls".to_owned());
+        }
+        let address = if text.starts_with(UNIX_SCHEME) {
             Self::parse_socket(text)
         } else {
             Self::parse_tcp(text)
         };
-        let hint = if text.contains('@') {
-            ". Special characters in the user name or password must be percent-encoded: write / ? # % @ as %2F \
-             %3F %23 %25 %40"
-        } else {
-            ""
-        };
-        read.map_err(|why| format!("{why}{hint}"))
+        address.map_err(|why| with_encoding_hint(&why, text))
     }
 
     fn parse_tcp(text: &str) -> Result<Self, String> {
@@ -173,8 +173,12 @@ impl RedisAddress {
         matches!(self.transport, Transport::Tcp { tls: true, .. })
     }
 
-    /// Returns `host:port` or the socket path, without credentials.
+    /// Returns `host:port` or the socket path, without credentials. For a cluster or Sentinel URL,
+    /// returns the node's name.
     pub fn label(&self) -> String {
+        if let Some(topology) = self.topology() {
+            return topology.node_name();
+        }
         match &self.transport {
             Transport::Tcp { host, port, .. } if host.contains(':') => format!("[{host}]:{port}"),
             Transport::Tcp { host, port, .. } => format!("{host}:{port}"),
@@ -194,7 +198,11 @@ impl fmt::Display for RedisAddress {
         };
         match &self.transport {
             Transport::Tcp { tls, .. } => {
-                write!(f, "{}://{user}{}", if *tls { "rediss" } else { "redis" }, self.label())?;
+                let scheme = if *tls { "rediss" } else { "redis" };
+                match self.topology().map(|topology| topology.url_parts()) {
+                    Some((suffix, rest)) => write!(f, "{scheme}+{suffix}://{user}{rest}")?,
+                    None => write!(f, "{scheme}://{user}{}", self.label())?,
+                }
                 if self.database > 0 { write!(f, "/{}", self.database) } else { Ok(()) }
             }
             Transport::Unix { .. } => {
@@ -207,8 +215,19 @@ impl fmt::Display for RedisAddress {
 
 const UNIX_SCHEME: &str = "redis+unix://";
 
-const EXPECTED_FORMS: &str =
-    "expected redis://host:6379, rediss://host:6379 or redis+unix:///path/to/socket";
+const EXPECTED_FORMS: &str = "expected redis://host:6379, rediss://host:6379 or \
+    redis+unix:///path/to/socket, or in nodes.urls a redis+cluster:// or redis+sentinel:// URL";
+
+/// Adds the most likely remedy to the error for a URL with credentials.
+fn with_encoding_hint(error: &str, url: &str) -> String {
+    if !url.contains('@') {
+        return error.to_owned();
+    }
+    format!(
+        "{error}. Special characters in the user name or password must be percent-encoded: write \
+         / ? # % @ as %2F %3F %23 %25 %40"
+    )
+}
 
 fn host(url: &Url) -> Result<String, String> {
     // For unknown schemes, `url` treats every host as a domain, except IPv6 addresses. Those are

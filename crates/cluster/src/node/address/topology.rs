@@ -1,0 +1,389 @@
+//! Parses `redis+cluster://` and `redis+sentinel://` URLs, whose nodes have no fixed address.
+//!
+//! [`RedisAddress`] is a released type and cannot grow. It carries a [`Topology`] as several lines
+//! in the host of a TCP transport, and only [`RedisAddress::topology`] reads them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::PathBuf;
+
+use url::Url;
+
+use super::{RedisAddress, Transport, database, host, password, percent_decode, user};
+
+/// The slots of a cluster URL without `?slots=`.
+///
+/// They are more than a third of the range apart, so every even split into three or more shards
+/// separates them. They lie high in their shards, because `redis-cli` moves low slots first.
+pub const DEFAULT_SLOTS: [u16; 3] = [5_000, 10_500, 16_000];
+
+const SLOT_COUNT: u16 = 16_384;
+const MIN_SENTINELS: usize = 3;
+
+const CLUSTER_FORM: &str =
+    "expected redis+cluster://host:6379[,host:6379..][?slots=5000,10500,16000]";
+const SENTINEL_FORM: &str =
+    "expected redis+sentinel://host:26379,host:26379,host:26379/SERVICE[/DATABASE]";
+
+/// A hostname or IP address with a TCP port.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct HostPort {
+    /// The hostname or IP address. An IPv6 address has no brackets.
+    pub host: String,
+    /// The TCP port.
+    pub port: u16,
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]:{}", self.host, self.port),
+            false => write!(f, "{}:{}", self.host, self.port),
+        }
+    }
+}
+
+/// The way to find the current server of a node that has no fixed address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Topology {
+    /// One hash slot of a Redis Cluster.
+    #[non_exhaustive]
+    Slot {
+        /// The slot that stores this node's keys.
+        slot: u16,
+        /// The slots of all nodes on this cluster.
+        slots: Vec<u16>,
+        /// The cluster members to ask first.
+        seeds: Vec<HostPort>,
+    },
+    /// The primary of a service that Redis Sentinel monitors.
+    #[non_exhaustive]
+    Sentinel {
+        /// The service's name in the Sentinels' configuration.
+        service: String,
+        /// The Sentinels, of which a majority must name the primary.
+        sentinels: Vec<HostPort>,
+        /// The ACL user on the Sentinels, or `None` for the default user.
+        username: Option<String>,
+        /// The file with the Sentinels' password, if they need one.
+        password_file: Option<PathBuf>,
+    },
+}
+
+impl Topology {
+    /// Returns the node's name: `slot-5000`, or the name of the Sentinel service.
+    pub(super) fn node_name(&self) -> String {
+        match self {
+            Self::Slot { slot, .. } => format!("slot-{slot}"),
+            Self::Sentinel { service, .. } => service.clone(),
+        }
+    }
+
+    /// Returns the scheme's suffix, and the part of the URL between credentials and database.
+    pub(super) fn url_parts(&self) -> (&'static str, String) {
+        match self {
+            Self::Slot { slots, seeds, .. } if *slots == DEFAULT_SLOTS => ("cluster", join(seeds)),
+            Self::Slot { slots, seeds, .. } => {
+                ("cluster", format!("{}?slots={}", join(seeds), join(slots)))
+            }
+            Self::Sentinel { service, sentinels, .. } => {
+                ("sentinel", format!("{}/{service}", join(sentinels)))
+            }
+        }
+    }
+
+    fn to_lines(&self) -> String {
+        match self {
+            Self::Slot { slot, slots, seeds } => {
+                format!("cluster\n{}\n{slot}\n{}\n", join(seeds), join(slots))
+            }
+            Self::Sentinel { service, sentinels, username, password_file } => format!(
+                "sentinel\n{}\n{service}\n{}\n{}",
+                join(sentinels),
+                username.as_deref().unwrap_or_default(),
+                password_file.clone().unwrap_or_default().display(),
+            ),
+        }
+    }
+
+    fn from_lines(text: &str) -> Option<Self> {
+        let lines: Vec<&str> = text.splitn(5, '\n').collect();
+        let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+        match lines[..] {
+            ["cluster", seeds, slot, slots, _] => Some(Self::Slot {
+                slot: slot.parse().ok()?,
+                slots: slot_list(slots).ok()?,
+                seeds: host_list(seeds, 0).ok()?,
+            }),
+            ["sentinel", sentinels, service, username, password_file] => Some(Self::Sentinel {
+                service: service.to_owned(),
+                sentinels: host_list(sentinels, 0).ok()?,
+                username: given(username),
+                password_file: given(password_file).map(PathBuf::from),
+            }),
+            _ => None,
+        }
+    }
+}
+
+impl RedisAddress {
+    /// Parses one URL of `nodes.urls`. A cluster URL gives one address per slot.
+    ///
+    /// Errors never quote the input, as in [`Self::parse`].
+    #[doc(hidden)]
+    pub fn parse_nodes(url: &str) -> Result<Vec<Self>, String> {
+        match Scheme::split(url) {
+            None => Self::parse(url).map(|address| vec![address]),
+            Some((scheme, rest)) => {
+                scheme.parse(rest).map_err(|why| super::with_encoding_hint(&why, url))
+            }
+        }
+    }
+
+    /// Returns how the node's server is found, or `None` if the node has a fixed address.
+    #[doc(hidden)]
+    pub fn topology(&self) -> Option<Topology> {
+        match &self.transport {
+            Transport::Tcp { host, .. } => Topology::from_lines(host),
+            Transport::Unix { .. } => None,
+        }
+    }
+
+    /// Sets the credentials for the Sentinels of a Sentinel node. Other nodes are unchanged.
+    #[doc(hidden)]
+    pub fn set_sentinel_login(&mut self, username: Option<String>, password_file: Option<PathBuf>) {
+        if let (Some(Topology::Sentinel { service, sentinels, .. }), Transport::Tcp { host, .. }) =
+            (self.topology(), &mut self.transport)
+        {
+            *host = Topology::Sentinel { service, sentinels, username, password_file }.to_lines();
+        }
+    }
+}
+
+/// Rejoins the URLs of a list that was split at every comma. After a cluster or Sentinel URL, only an
+/// entry with a scheme starts a new URL.
+pub fn join_url_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let mut urls: Vec<String> = Vec::new();
+    for entry in entries {
+        match urls.last_mut() {
+            Some(url) if is_topology_url(url) && !entry.contains("://") => url.extend([",", entry]),
+            _ => urls.push(entry.to_owned()),
+        }
+    }
+    urls
+}
+
+/// Returns whether `url` has a cluster or Sentinel scheme.
+pub(super) fn is_topology_url(url: &str) -> bool {
+    Scheme::split(url).is_some()
+}
+
+#[derive(Clone, Copy)]
+struct Scheme {
+    is_cluster: bool,
+    tls: bool,
+}
+
+impl Scheme {
+    /// Returns the scheme of a cluster or Sentinel URL, and the text after it.
+    fn split(url: &str) -> Option<(Self, &str)> {
+        let (scheme, rest) = url.split_once("://")?;
+        let (is_cluster, tls) = match &*scheme.to_ascii_lowercase() {
+            "redis+cluster" => (true, false),
+            "rediss+cluster" => (true, true),
+            "redis+sentinel" => (false, false),
+            "rediss+sentinel" => (false, true),
+            _ => return None,
+        };
+        Some((Self { is_cluster, tls }, rest))
+    }
+
+    fn parse(self, rest: &str) -> Result<Vec<RedisAddress>, String> {
+        let (authority, tail) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+        // Such a URL could otherwise parse, with a part of the password as its host or service.
+        if tail.contains('@') || tail.contains('#') {
+            return Err("the Redis URL has an @ or # after its hosts".to_owned());
+        }
+        let (credentials, hosts) = authority.rsplit_once('@').unwrap_or(("", authority));
+        let (name, secret) = match credentials.split_once(':') {
+            Some((name, secret)) => (name, Some(secret).filter(|secret| !secret.is_empty())),
+            None => (credentials, None),
+        };
+        let (topologies, database) = match self.is_cluster {
+            true => (slot_nodes(hosts, tail).map_err(|why| format!("{why}; {CLUSTER_FORM}"))?, 0),
+            false => sentinel_node(hosts, tail).map_err(|why| format!("{why}; {SENTINEL_FORM}"))?,
+        };
+        let (username, password) = (user(name)?, secret.map(password).transpose()?);
+        let address = |topology: Topology| RedisAddress {
+            transport: Transport::Tcp { host: topology.to_lines(), port: 0, tls: self.tls },
+            database,
+            username: username.clone(),
+            password: password.clone(),
+        };
+        Ok(topologies.into_iter().map(address).collect())
+    }
+}
+
+fn slot_nodes(hosts: &str, tail: &str) -> Result<Vec<Topology>, String> {
+    let seeds = host_list(hosts, 6379)?;
+    let (path, query) = tail.split_once('?').unwrap_or((tail, ""));
+    if !["", "/"].contains(&path) {
+        return Err(
+            "a cluster URL cannot have a database number, because Redis Cluster has none".into()
+        );
+    }
+    let slots = match query.strip_prefix("slots=") {
+        Some(slots) if !slots.contains('&') => slot_list(&percent_decode(slots)?)?,
+        None if query.is_empty() => DEFAULT_SLOTS.to_vec(),
+        _ => return Err("a cluster URL accepts no query parameter other than ?slots=".into()),
+    };
+    let node = |&slot: &u16| Topology::Slot { slot, slots: slots.clone(), seeds: seeds.clone() };
+    Ok(slots.iter().map(node).collect())
+}
+
+fn sentinel_node(hosts: &str, tail: &str) -> Result<(Vec<Topology>, u8), String> {
+    let sentinels = host_list(hosts, 26379)?;
+    if tail.contains('?') {
+        return Err("a Sentinel URL accepts no query parameters".into());
+    }
+    let path = tail.strip_prefix('/').unwrap_or(tail);
+    let (service, number) = path.split_once('/').unwrap_or((path, ""));
+    // The name becomes a node name, and the stored node list is comma-separated.
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
+    if service.is_empty() || service.len() > 128 || !service.chars().all(is_allowed) {
+        return Err(
+            "the Sentinel URL needs a service name of 1 to 128 letters, digits or -_.:".into()
+        );
+    }
+    if sentinels.iter().collect::<BTreeSet<_>>().len() < sentinels.len() {
+        return Err("the URL lists a Sentinel twice".into());
+    }
+    if sentinels.len() < MIN_SENTINELS {
+        return Err(format!(
+            "the URL lists {} of the Sentinels, but must list all of them, and at least \
+             {MIN_SENTINELS}",
+            sentinels.len()
+        ));
+    }
+    let (service, username, password_file) = (service.to_owned(), None, None);
+    let node = Topology::Sentinel { service, sentinels, username, password_file };
+    Ok((vec![node], database(number)?))
+}
+
+fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
+    let one = |(entry, number): (&str, usize)| {
+        let invalid = |why: &str| format!("host {number} of the Redis URL is invalid ({why})");
+        let url = Url::parse(&format!("redis://{}", entry.trim()))
+            .map_err(|error| invalid(&error.to_string()))?;
+        let host = host(&url).map_err(|_| invalid("it is empty"))?;
+        Ok(HostPort { host, port: url.port().unwrap_or(default_port) })
+    };
+    text.split(',').zip(1..).map(one).collect()
+}
+
+fn slot_list(text: &str) -> Result<Vec<u16>, String> {
+    let slot = |text: &str| text.trim().parse().ok().filter(|slot| *slot < SLOT_COUNT);
+    let slots: Vec<u16> = text.split(',').map(slot).collect::<Option<_>>().ok_or_else(|| {
+        format!("each entry of ?slots= must be a number from 0 to {}", SLOT_COUNT - 1)
+    })?;
+    match slots.iter().collect::<BTreeSet<_>>().len() == slots.len() {
+        true => Ok(slots),
+        false => Err("?slots= lists a slot twice".to_owned()),
+    }
+}
+
+fn join(items: &[impl ToString]) -> String {
+    items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::super::Password;
+    use super::*;
+
+    fn labels(url: &str) -> Vec<String> {
+        RedisAddress::parse_nodes(url).unwrap().iter().map(RedisAddress::label).collect()
+    }
+
+    #[test]
+    fn a_cluster_url_gives_one_node_per_slot() {
+        assert_eq!(labels("redis+cluster://a"), ["slot-5000", "slot-10500", "slot-16000"]);
+        assert_eq!(labels("REDIS+CLUSTER://a/?slots=0%2C16383"), ["slot-0", "slot-16383"]);
+        let nodes = RedisAddress::parse_nodes("rediss+cluster://u:p%40@a,[::1]:7?slots=9").unwrap();
+        assert_eq!(nodes[0].to_string(), "rediss+cluster://u:***@a:6379,[::1]:7?slots=9");
+        assert_eq!(nodes[0].password, Some(Password::Text("p@".into())));
+        assert!(nodes[0].is_encrypted());
+    }
+
+    #[test]
+    fn a_sentinel_url_gives_one_node_with_its_own_login() {
+        let mut nodes = RedisAddress::parse_nodes("redis+sentinel://:p@a,b,c:1/main/2").unwrap();
+        nodes[0].set_sentinel_login(Some("watcher".into()), Some("/run/secret".into()));
+        assert_eq!(nodes[0].label(), "main");
+        assert_eq!(nodes[0].to_string(), "redis+sentinel://:***@a:26379,b:26379,c:1/main/2");
+        let Some(Topology::Sentinel { username, password_file, .. }) = nodes[0].topology() else {
+            panic!("not a Sentinel node");
+        };
+        assert_eq!((username, password_file), (Some("watcher".into()), Some("/run/secret".into())));
+    }
+
+    #[test]
+    fn a_comma_starts_a_new_url_only_before_a_scheme() {
+        let list = "redis://x, y, redis+sentinel://u:a,b@a, b,c/main,redis+cluster://a,b?slots=1,2";
+        assert_eq!(
+            join_url_entries(redlock_types::text::entries(list)),
+            [
+                "redis://x",
+                "y",
+                "redis+sentinel://u:a,b@a,b,c/main",
+                "redis+cluster://a,b?slots=1,2"
+            ]
+        );
+    }
+
+    #[test]
+    fn errors_name_the_cause_and_omit_the_password() {
+        for (rest, cause) in [
+            ("cluster://:pa55@", "host 1"),
+            ("cluster://:pa55@a,,b", "host 2"),
+            ("cluster://:pa55@a:x", "port"),
+            ("cluster://u:pa55", "port"),
+            ("cluster://:pa55@a/0", "database"),
+            ("cluster://:pa55@a?db=1", "query"),
+            ("cluster://:pa55@a?slots=1&x=1", "query"),
+            ("cluster://:pa55@a?slots=16384", "0 to 16383"),
+            ("cluster://:pa55@a?slots=", "0 to 16383"),
+            ("cluster://:pa55@a?slots=1,1", "twice"),
+            ("cluster://u:12/pa55@a", "percent-encoded"),
+            ("sentinel://u:1,b,c/pa55@a,b,c/main", "percent-encoded"),
+            ("sentinel://:pa55@a,b,c", "service name"),
+            ("sentinel://:pa55@a,b/main", "at least 3"),
+            ("sentinel://:pa55@a,b,a/main", "twice"),
+            ("sentinel://:pa55@a,b,c/main/x", "database"),
+        ] {
+            let error = RedisAddress::parse_nodes(&format!("redis+{rest}")).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("pa55"), "{rest}: {error}");
+        }
+        assert!(RedisAddress::parse("redis+cluster://a").unwrap_err().contains("nodes.urls"));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn an_accepted_url_keeps_its_meaning_when_printed(
+            kind in "cluster|sentinel",
+            rest in r"([a-c\[\]:,%\n é1]{1,4},){0,3}[a-c]{1,2}(/[a-c/1]{0,4}|\?slots=[0-9, ]{0,6})?",
+        ) {
+            if let Ok(nodes) = RedisAddress::parse_nodes(&format!("redis+{kind}://{rest}")) {
+                prop_assert!(nodes.iter().all(|node| node.topology().is_some()));
+                prop_assert_eq!(RedisAddress::parse_nodes(&nodes[0].to_string()), Ok(nodes));
+            }
+        }
+    }
+}

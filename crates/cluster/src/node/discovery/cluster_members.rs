@@ -1,0 +1,252 @@
+//! Finds the primary of a hash slot by asking the members of a Redis Cluster.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use redlock_types::text;
+use tokio::time::{sleep, timeout};
+
+use super::dialer::{Dialer, Endpoint};
+use crate::node::ConnectionError;
+use crate::node::address::RedisAddress;
+use crate::node::address::topology::HostPort;
+use crate::node::lua_scripts::RespValue;
+use crate::node::pipeline::CommandTransport;
+use crate::node::resp::{self, RespReply};
+
+/// How long to wait for one member before also asking the next.
+const NEXT_MEMBER_DELAY: Duration = Duration::from_millis(100);
+
+/// A range of slots in the reply to `CLUSTER SLOTS`.
+#[derive(Debug)]
+struct SlotRange {
+    slots: RangeInclusive<u16>,
+    /// The cluster node ID and address of each server, starting with the primary.
+    servers: Vec<(String, Endpoint)>,
+}
+
+/// One member's view of which servers own which slots.
+#[derive(Debug, Default)]
+pub(super) struct SlotMap(Vec<SlotRange>);
+
+impl SlotMap {
+    /// Parses the reply of `member` to `CLUSTER SLOTS`. Skips the ranges whose primary has no address.
+    pub(super) fn parse(reply: RespReply, member: &Endpoint) -> Result<Self, String> {
+        let reply = reply.map_err(|error| resp::format_error(&error).to_string())?;
+        let RespValue::List(ranges) = reply else {
+            return Err("the reply to CLUSTER SLOTS is not a list".to_owned());
+        };
+        let range = |range: &RespValue| match list(range) {
+            [RespValue::Integer(first), RespValue::Integer(last), primary, replicas @ ..] => {
+                let replicas = replicas.iter().filter_map(|replica| server(replica, member));
+                Some(SlotRange {
+                    slots: u16::try_from(*first).ok()?..=u16::try_from(*last).ok()?,
+                    servers: std::iter::once(server(primary, member)?).chain(replicas).collect(),
+                })
+            }
+            _ => None,
+        };
+        Ok(Self(ranges.iter().filter_map(range).collect()))
+    }
+
+    fn primary(&self, slot: u16) -> Option<&Endpoint> {
+        self.0.iter().find(|range| range.slots.contains(&slot)).map(|range| &range.servers[0].1)
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &(String, Endpoint)> {
+        self.0.iter().flat_map(|range| &range.servers)
+    }
+
+    /// Returns the highest slot of each primary, in ascending order.
+    pub(super) fn one_slot_per_primary(&self) -> Vec<u16> {
+        let mut highest = std::collections::BTreeMap::new();
+        for range in &self.0 {
+            let slot = highest.entry(&range.servers[0].0).or_default();
+            *slot = u16::max(*slot, *range.slots.end());
+        }
+        let mut slots: Vec<u16> = highest.into_values().collect();
+        slots.sort_unstable();
+        slots
+    }
+}
+
+fn list(value: &RespValue) -> &[RespValue] {
+    if let RespValue::List(entries) = value { entries } else { &[] }
+}
+
+/// Parses one server of a slot range: its host, port, ID and a list of further names.
+fn server(entry: &RespValue, member: &Endpoint) -> Option<(String, Endpoint)> {
+    let string = |value: &RespValue| match value {
+        RespValue::Bytes(bytes) => text::visible(&String::from_utf8_lossy(bytes)).into_owned(),
+        _ => String::new(),
+    };
+    let [host, RespValue::Integer(port), id, rest @ ..] = list(entry) else { return None };
+    let hostname = rest
+        .first()
+        .map_or(&[][..], list)
+        .chunks_exact(2)
+        .find_map(|pair| (string(&pair[0]) == "hostname").then(|| string(&pair[1])));
+    // Redis announces `?` if it should announce a hostname and has none.
+    let host = Some(string(host)).filter(|host| host != "?")?;
+    Some((string(id), member.announced(&host, u16::try_from(*port).ok()?, hostname.as_deref())))
+}
+
+/// The servers that one slot node can ask for its primary.
+pub(super) struct ClusterMembers {
+    seeds: Vec<Endpoint>,
+    state: Mutex<MembersState>,
+}
+
+#[derive(Default)]
+struct MembersState {
+    /// The map from the latest discovery.
+    map: SlotMap,
+    /// The result of the latest discovery.
+    chosen: Option<HostPort>,
+    discoveries: usize,
+}
+
+impl ClusterMembers {
+    pub(super) fn new(seeds: Vec<HostPort>) -> Self {
+        Self {
+            seeds: seeds.into_iter().map(Endpoint::configured).collect(),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Returns whether `map` has a server of the latest discovery. The address of a former member may
+    /// now belong to another cluster.
+    pub(super) fn is_same_cluster(&self, map: &SlotMap) -> bool {
+        let known = &self.state.lock().map;
+        map.servers().any(|(id, _)| known.servers().any(|(known, _)| known == id))
+    }
+
+    /// Returns the seeds and the members last seen, in the order in which to ask them.
+    ///
+    /// The order rotates, so that one member's outdated view does not prevail. The server that was
+    /// chosen last comes last, because an isolated primary would name itself again.
+    fn candidates(&self) -> Vec<Endpoint> {
+        let state = &mut *self.state.lock();
+        let mut all = self.seeds.clone();
+        for (_, member) in state.map.servers() {
+            if all.iter().all(|known| known.address != member.address) {
+                all.push(member.clone());
+            }
+        }
+        let first = state.discoveries % all.len();
+        state.discoveries += 1;
+        all.rotate_left(first);
+        all.sort_by_key(|member| Some(&member.address) == state.chosen.as_ref());
+        all
+    }
+
+    /// Returns the primary of `slot` according to the first member that names one.
+    pub(super) async fn find_primary(
+        &self,
+        slot: u16,
+        dialer: &Dialer,
+        login: &RedisAddress,
+    ) -> Result<Endpoint, ConnectionError> {
+        let ask = |member: Endpoint| async move {
+            let answer = self.ask(&member, slot, dialer, login);
+            // Leave time to connect to the primary.
+            let answer = timeout(dialer.connect_timeout.mul_f32(0.7), answer).await;
+            let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
+            answer.map_err(|why| format!("{}: {why}", member.address))
+        };
+        let mut remaining = self.candidates().into_iter();
+        let (mut asked, mut errors) = (FuturesUnordered::new(), Vec::new());
+        loop {
+            asked.extend(remaining.next().map(ask));
+            tokio::select! {
+                biased;
+                answer = asked.next() => match answer {
+                    Some(Ok(primary)) => {
+                        self.state.lock().chosen = Some(primary.address.clone());
+                        return Ok(primary);
+                    }
+                    Some(Err(error)) => errors.push(error),
+                    None => break,
+                },
+                () = sleep(NEXT_MEMBER_DELAY), if remaining.len() > 0 => {}
+            }
+        }
+        // A constant text is logged once, however often the discovery fails.
+        errors.sort();
+        errors.truncate(3);
+        let errors = errors.join("; ");
+        Err(ConnectionError::Closed(
+            format!("cannot find the primary of slot {slot} ({errors})").into(),
+        ))
+    }
+
+    async fn ask(
+        &self,
+        member: &Endpoint,
+        slot: u16,
+        dialer: &Dialer,
+        login: &RedisAddress,
+    ) -> Result<Endpoint, String> {
+        let socket = dialer.open(member, login).await.map_err(|error| error.to_string())?;
+        let replies =
+            socket.exchange(1, |out| resp::write_command(out, &["CLUSTER", "SLOTS"])).await;
+        let reply = replies.map_err(|error| error.to_string())?.remove(0);
+        let is_seed = self.seeds.iter().any(|seed| seed.address == member.address);
+        // The probe of this server reports that the URL is wrong.
+        if is_seed && reply.as_ref().is_err_and(|error| error.contains("cluster support disabled"))
+        {
+            return Ok(member.clone());
+        }
+        let map = SlotMap::parse(reply, member)?;
+        if !is_seed && !self.is_same_cluster(&map) {
+            return Err("the server has left the cluster".to_owned());
+        }
+        let primary = map.primary(slot).cloned().ok_or("no server owns the slot")?;
+        self.state.lock().map = map;
+        Ok(primary)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(host: &str, port: u16) -> HostPort {
+        HostPort { host: host.to_owned(), port }
+    }
+
+    fn map(ranges: &[(i64, i64, &str, i64)]) -> SlotMap {
+        let bytes = |text: &str| RespValue::Bytes(text.as_bytes().into());
+        let range = |&(first, last, host, port): &(i64, i64, &str, i64)| {
+            let server = vec![bytes(host), RespValue::Integer(port), bytes(&format!("id-{port}"))];
+            let [first, last] = [first, last].map(RespValue::Integer);
+            RespValue::List(vec![first, last, RespValue::List(server)])
+        };
+        let reply = Ok(RespValue::List(ranges.iter().map(range).collect()));
+        SlotMap::parse(reply, &Endpoint::configured(address("seed", 1))).unwrap()
+    }
+
+    #[test]
+    fn an_empty_host_is_the_member_that_replied() {
+        let map = map(&[(0, 9, "", 2), (10, 19, "?", 3), (20, 29, "b", 4), (30, 39, "", 2)]);
+        let primary = |slot| map.primary(slot).map(|primary| primary.address.to_string());
+        assert_eq!([9, 10, 20].map(primary), [Some("seed:2".into()), None, Some("b:4".into())]);
+        assert_eq!(map.one_slot_per_primary(), [29, 39]);
+    }
+
+    #[test]
+    fn every_member_is_asked_first_in_turn_except_the_one_chosen_last() {
+        let members = ClusterMembers::new(vec![address("a", 1)]);
+        members.state.lock().map = map(&[(0, 9, "a", 1), (10, 19, "b", 2), (20, 29, "c", 3)]);
+        members.state.lock().chosen = Some(address("a", 1));
+        let order =
+            |()| members.candidates().into_iter().map(|member| member.address.host).collect();
+        let orders: [String; 3] = [(); 3].map(order);
+        assert_eq!(orders, ["bca", "bca", "cba"]);
+        assert!(members.is_same_cluster(&map(&[(0, 9, "x", 3)])));
+        assert!(!members.is_same_cluster(&map(&[(0, 9, "a", 4)])));
+    }
+}

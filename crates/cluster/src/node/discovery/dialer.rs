@@ -1,0 +1,90 @@
+//! Opens connections to the addresses that a cluster or a Sentinel announces.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::node::ConnectionError;
+use crate::node::address::RedisAddress;
+use crate::node::address::topology::HostPort;
+use crate::node::lua_scripts::Scripts;
+use crate::node::socket::RedisConnection;
+use crate::node::stream;
+use crate::tls::nodes::{NodeTls, describe_io_error};
+
+/// The address of a server, with the names that its TLS certificate may have.
+#[derive(Clone, Debug)]
+pub(super) struct Endpoint {
+    pub address: HostPort,
+    /// The hostname that the server announces beside its IP address.
+    hostname: Option<String>,
+    /// The configured hostname through which the server was found.
+    seed_name: Option<String>,
+}
+
+impl Endpoint {
+    /// Creates the endpoint of a server that the URL lists.
+    pub(super) fn configured(address: HostPort) -> Self {
+        let seed_name = Some(address.host.clone()).filter(|host| !is_ip_address(host));
+        Self { address, hostname: None, seed_name }
+    }
+
+    /// Creates the endpoint that this server has announced. An empty `host` means its own.
+    pub(super) fn announced(&self, host: &str, port: u16, hostname: Option<&str>) -> Self {
+        let host = if host.is_empty() { &self.address.host } else { host }.to_owned();
+        Self {
+            address: HostPort { host, port },
+            hostname: hostname.filter(|name| !name.is_empty()).map(str::to_owned),
+            seed_name: self.seed_name.clone(),
+        }
+    }
+
+    /// Returns the name to verify before the IP address, if the host is an IP address.
+    fn certificate_name(&self) -> Option<&str> {
+        let name = self.hostname.as_deref().or(self.seed_name.as_deref());
+        name.filter(|_| is_ip_address(&self.address.host))
+    }
+}
+
+fn is_ip_address(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok()
+}
+
+/// The settings that all connections of one node share.
+pub(in crate::node) struct Dialer {
+    pub tls: Option<Arc<NodeTls>>,
+    pub connect_timeout: Duration,
+    pub tcp_user_timeout: Duration,
+    pub scripts: Arc<Scripts>,
+}
+
+impl Dialer {
+    /// Connects to `server`, and logs in with the credentials and database of `login`.
+    pub(super) async fn open(
+        &self,
+        server: &Endpoint,
+        login: &RedisAddress,
+    ) -> Result<RedisConnection, ConnectionError> {
+        let HostPort { host, port } = &server.address;
+        let connect = async |name: &str| {
+            let stream = stream::connect_tcp(host, *port, self.tcp_user_timeout).await?;
+            match login.is_encrypted() {
+                true => {
+                    stream::encrypt(stream, self.tls.as_deref().map(NodeTls::config), name).await
+                }
+                false => Ok(stream::boxed(stream)),
+            }
+        };
+        let name = server.certificate_name();
+        let stream = match connect(name.unwrap_or(host)).await {
+            // The certificate can also be for the announced IP address.
+            Err(error) if name.is_some() && error.kind() == ErrorKind::InvalidData => {
+                connect(host).await.or(Err(error))
+            }
+            stream => stream,
+        };
+        let stream = stream.map_err(|error| ConnectionError::Closed(describe_io_error(&error)))?;
+        RedisConnection::over(stream, login, self.scripts.clone(), true).await
+    }
+}

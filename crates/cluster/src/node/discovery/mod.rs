@@ -1,0 +1,212 @@
+//! Connects to nodes that have no fixed address: a hash slot of a Redis Cluster, or the primary of a
+//! Sentinel service (protocol section 13).
+//!
+//! Discovery only chooses the server of the next connection. A connection never moves: it closes at
+//! the first sign that its server is no longer the node, and the link then connects again. The
+//! membership record decides whether the new server may vote.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::address::RedisAddress;
+use super::address::topology::Topology;
+use super::data_loss_detection::SharedDetectionState;
+use super::pipeline::CommandTransport;
+use super::resp::RespReply;
+use super::socket::RedisConnection;
+use super::{
+    BatchReplies, BatchRoundTripLimit, Connection, ConnectionError, Op, Placement,
+    PubSubConnection, ServerInfo,
+};
+
+mod cluster_members;
+mod dialer;
+mod sentinel;
+mod slot;
+mod slot_commands;
+mod subscriber;
+
+pub(super) use dialer::Dialer;
+use dialer::Endpoint;
+use sentinel::SentinelNode;
+use slot::SlotNode;
+pub use slot_commands::slot_prefix;
+use subscriber::Subscriber;
+
+/// The connection factory of one node without a fixed address.
+pub(super) struct Discovery {
+    /// The credentials and database for the node's servers.
+    login: RedisAddress,
+    dialer: Arc<Dialer>,
+    kind: Arc<NodeKind>,
+    /// The server of the latest command connection, and a token that is cancelled when it ends.
+    current: watch::Sender<Option<(Endpoint, CancellationToken)>>,
+}
+
+enum NodeKind {
+    Slot(Box<SlotNode>),
+    Sentinel(SentinelNode),
+}
+
+impl Discovery {
+    /// Creates the factory, without connecting yet.
+    pub(super) fn new(login: &RedisAddress, topology: Topology, dialer: Dialer) -> Self {
+        let dialer = Arc::new(dialer);
+        let kind = match topology {
+            Topology::Slot { slot, slots, seeds } => {
+                NodeKind::Slot(Box::new(SlotNode::new(slot, slots, seeds, &dialer.scripts)))
+            }
+            Topology::Sentinel { service, sentinels, username, password_file } => {
+                let login = sentinel::login(login, username, password_file);
+                NodeKind::Sentinel(SentinelNode::new(service, sentinels, login, dialer.clone()))
+            }
+        };
+        Self {
+            login: login.clone(),
+            dialer,
+            kind: Arc::new(kind),
+            current: watch::Sender::new(None),
+        }
+    }
+
+    /// Finds the node's current server and opens a command connection to it.
+    pub(super) async fn connect(
+        &self,
+        detection: Arc<SharedDetectionState>,
+    ) -> Result<Box<dyn Connection>, ConnectionError> {
+        let server = match &*self.kind {
+            NodeKind::Slot(slot) => slot.find_primary(&self.dialer, &self.login).await?,
+            NodeKind::Sentinel(sentinel) => sentinel.find_primary().await?,
+        };
+        let socket = self.dialer.open(&server, &self.login).await.map_err(|error| {
+            ConnectionError::Closed(format!("primary {}: {error}", server.address).into())
+        })?;
+        detection.assume_failover();
+        Ok(Box::new(DiscoveredConnection {
+            socket: socket.with_endpoint(detection),
+            kind: self.kind.clone(),
+            server,
+            placement: OnceLock::new(),
+            current: self.current.clone(),
+            ended: CancellationToken::new(),
+        }))
+    }
+
+    /// Opens a pub/sub connection to the server of the command connection, once there is one. It ends
+    /// with that connection, because a former primary receives no further events.
+    pub(super) async fn listen(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
+        let mut current = self.current.subscribe();
+        let (server, ended) = loop {
+            let latest = current.borrow_and_update().clone();
+            if let Some(open) = latest.filter(|(_, ended)| !ended.is_cancelled()) {
+                break open;
+            }
+            // This fails only without a sender, and `self` has one.
+            let _ = current.changed().await;
+        };
+        let stream = self.dialer.open(&server, &self.login).await?.into_stream();
+        let slot_prefix = match &*self.kind {
+            NodeKind::Slot(slot) => slot.channel_prefix(),
+            NodeKind::Sentinel(_) => None,
+        };
+        Ok(Box::new(Subscriber::new(stream, slot_prefix, ended)))
+    }
+}
+
+/// A command connection that is usable only while its server is the node.
+struct DiscoveredConnection {
+    socket: RedisConnection,
+    kind: Arc<NodeKind>,
+    server: Endpoint,
+    placement: OnceLock<Placement>,
+    current: watch::Sender<Option<(Endpoint, CancellationToken)>>,
+    ended: CancellationToken,
+}
+
+impl DiscoveredConnection {
+    async fn run_probe(&self) -> Result<ServerInfo, ConnectionError> {
+        let placement = match &*self.kind {
+            NodeKind::Slot(slot) => slot.inspect(&self.socket, &self.server).await?,
+            NodeKind::Sentinel(sentinel) => sentinel.placement(&self.server),
+        };
+        let is_usable = self.placement.get_or_init(|| placement).problem.is_none();
+        let serves_slot = is_usable && matches!(*self.kind, NodeKind::Slot(_));
+        let info = self.socket.probe_through(self, serves_slot).await?;
+        if is_usable {
+            self.current.send_replace(Some((self.server.clone(), self.ended.clone())));
+        }
+        Ok(info)
+    }
+}
+
+impl Drop for DiscoveredConnection {
+    fn drop(&mut self) {
+        self.ended.cancel();
+    }
+}
+
+impl CommandTransport for DiscoveredConnection {
+    async fn exchange(
+        &self,
+        commands: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> Result<Vec<RespReply>, ConnectionError> {
+        let replies = match &*self.kind {
+            NodeKind::Slot(slot) => slot.exchange(&self.socket, commands, write).await,
+            NodeKind::Sentinel(sentinel) => {
+                sentinel.exchange(&self.socket, &self.server, commands, write).await
+            }
+        };
+        // The replies to overlapping calls must not count either.
+        replies.inspect_err(|error| self.socket.close(error.to_string().into()))
+    }
+}
+
+impl Connection for DiscoveredConnection {
+    fn probe(&self) -> BoxFuture<'_, Result<ServerInfo, ConnectionError>> {
+        Box::pin(self.run_probe())
+    }
+
+    fn placement(&self) -> Option<&Placement> {
+        self.placement.get()
+    }
+
+    fn backlog_ttl(&self) -> Option<Duration> {
+        self.socket.backlog_ttl()
+    }
+
+    fn request_data_loss_check(&self) {
+        self.socket.request_data_loss_check();
+    }
+
+    fn call<'a>(
+        &'a self,
+        batch: &'a [&'a Op],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(async move {
+            let _call = self.socket.calls.lock().await;
+            self.call_overlapping(batch, limit).await
+        })
+    }
+
+    fn allows_overlap(&self) -> bool {
+        true
+    }
+
+    fn call_overlapping<'a>(
+        &'a self,
+        batch: &'a [&'a Op],
+        limit: BatchRoundTripLimit,
+    ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>> {
+        Box::pin(self.socket.planner.call(self, batch, limit))
+    }
+
+    fn closed(&self) -> BoxFuture<'static, Arc<str>> {
+        self.socket.closed()
+    }
+}

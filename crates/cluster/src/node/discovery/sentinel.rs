@@ -1,0 +1,237 @@
+//! The rules for a Sentinel node, which is the primary that a majority of the listed Sentinels names.
+
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use redlock_types::text;
+use redlockd_engine::placement::{SentinelAnswer, confirmed_primary};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+use super::dialer::{Dialer, Endpoint};
+use crate::node::address::topology::HostPort;
+use crate::node::address::{Password, RedisAddress};
+use crate::node::lua_scripts::RespValue;
+use crate::node::pipeline::CommandTransport;
+use crate::node::resp::{self, RespReply};
+use crate::node::socket::RedisConnection;
+use crate::node::time_and_random::{Env, SystemEnv};
+use crate::node::{ConnectionError, Placement};
+
+/// The interval between two questions to one Sentinel.
+const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a Sentinel may take to accept a connection and answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the credentials for the Sentinels of `node`, with the node's choice of TLS.
+pub(super) fn login(
+    node: &RedisAddress,
+    username: Option<String>,
+    password_file: Option<PathBuf>,
+) -> RedisAddress {
+    let password = password_file.map(|path| Password::File(path.into()));
+    RedisAddress { transport: node.transport.clone(), database: 0, username, password }
+}
+
+/// What is known of one listed Sentinel.
+#[derive(Clone, Debug, Default)]
+struct SentinelState {
+    answer: Option<SentinelAnswer<HostPort>>,
+    /// The number of other Sentinels that it knows for the service.
+    peers: usize,
+    /// The reason why the latest question failed, if it did.
+    error: Option<String>,
+}
+
+/// The questions to the Sentinels of one node, and their answers.
+struct Poll {
+    service: String,
+    sentinels: Vec<Endpoint>,
+    login: RedisAddress,
+    dialer: Arc<Dialer>,
+    epoch: Instant,
+    states: watch::Sender<Vec<SentinelState>>,
+}
+
+/// The state that all connections of one Sentinel node share.
+pub(super) struct SentinelNode {
+    poll: Arc<Poll>,
+    /// One task per Sentinel. The tasks start with the first connection and end with the node.
+    tasks: OnceLock<JoinSet<()>>,
+}
+
+impl SentinelNode {
+    pub(super) fn new(
+        service: String,
+        sentinels: Vec<HostPort>,
+        login: RedisAddress,
+        dialer: Arc<Dialer>,
+    ) -> Self {
+        let states = watch::Sender::new(vec![SentinelState::default(); sentinels.len()]);
+        let sentinels = sentinels.into_iter().map(Endpoint::configured).collect();
+        let poll = Poll { service, sentinels, login, dialer, epoch: SystemEnv.now(), states };
+        Self { poll: Arc::new(poll), tasks: OnceLock::new() }
+    }
+
+    /// Returns the primary that a majority names. Waits for the Sentinels that have yet to answer.
+    pub(super) async fn find_primary(&self) -> Result<Endpoint, ConnectionError> {
+        let poll = &self.poll;
+        self.tasks.get_or_init(|| {
+            (0..poll.sentinels.len()).map(|index| poll.clone().run(index)).collect()
+        });
+        let is_decided = |states: &Vec<SentinelState>| {
+            poll.confirmed(states).is_some()
+                || states.iter().all(|state| state.answer.is_some() || state.error.is_some())
+        };
+        // Leave time to connect to the primary. The answers at that time decide.
+        let limit = poll.dialer.connect_timeout.mul_f32(0.7);
+        let _ = timeout(limit, poll.states.subscribe().wait_for(is_decided)).await.is_ok();
+        let states = poll.states.borrow();
+        let primary = poll.confirmed(&states).ok_or_else(|| poll.no_majority(&states))?;
+        Ok(poll.sentinels[0].announced(&primary.host, primary.port, None))
+    }
+
+    pub(super) fn placement(&self, server: &Endpoint) -> Placement {
+        let states = self.poll.states.borrow();
+        let known = states.iter().map(|state| state.peers + 1).max().unwrap_or_default();
+        Placement {
+            unlisted_sentinels: known.saturating_sub(states.len()),
+            ..Placement::on(&server.address)
+        }
+    }
+
+    /// Sends a pipeline to `server`. Fails unless a majority names that server both before the
+    /// pipeline is sent and when its replies have arrived.
+    pub(super) async fn exchange(
+        &self,
+        socket: &RedisConnection,
+        server: &Endpoint,
+        commands: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> Result<Vec<RespReply>, ConnectionError> {
+        self.confirm(server)?;
+        let replies = socket.exchange(commands, write).await?;
+        self.confirm(server).map(|()| replies)
+    }
+
+    fn confirm(&self, server: &Endpoint) -> Result<(), ConnectionError> {
+        let states = self.poll.states.borrow();
+        match self.poll.confirmed(&states) {
+            Some(primary) if *primary == server.address => Ok(()),
+            Some(primary) => Err(ConnectionError::Closed(
+                format!("the Sentinels have replaced the primary with {primary}").into(),
+            )),
+            None => Err(self.poll.no_majority(&states)),
+        }
+    }
+}
+
+impl Poll {
+    fn elapsed(&self) -> Duration {
+        SystemEnv.now() - self.epoch
+    }
+
+    fn confirmed<'a>(&self, states: &'a [SentinelState]) -> Option<&'a HostPort> {
+        let answers = states.iter().filter_map(|state| state.answer.as_ref());
+        confirmed_primary(answers, states.len(), self.elapsed())
+    }
+
+    fn no_majority(&self, states: &[SentinelState]) -> ConnectionError {
+        let describe = |(index, state): (usize, &SentinelState)| {
+            let id = |state: &SentinelState| state.answer.as_ref().map(|answer| answer.id.clone());
+            let twin = states[..index].iter().position(|other| id(other) == id(state));
+            let address = &self.sentinels[index].address;
+            match (&state.error, &state.answer, twin) {
+                (Some(error), ..) => format!("{address}: {error}"),
+                (_, None, _) => format!("{address}: no response"),
+                (_, _, Some(twin)) => {
+                    format!("{address} is the same as {}", self.sentinels[twin].address)
+                }
+                (_, Some(answer), _) => format!("{address} names {}", answer.primary),
+            }
+        };
+        let answers: Vec<String> = states.iter().enumerate().map(describe).collect();
+        ConnectionError::Closed(
+            format!("{} ({})", Placement::NO_SENTINEL_MAJORITY, answers.join("; ")).into(),
+        )
+    }
+
+    /// Asks one Sentinel for the primary once per interval. Never returns.
+    async fn run(self: Arc<Self>, index: usize) {
+        let mut socket = None;
+        loop {
+            let asked = self.elapsed();
+            let answer = timeout(ANSWER_TIMEOUT, self.ask(index, &mut socket, asked)).await;
+            let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
+            self.states.send_modify(|states| match answer {
+                Ok(state) => states[index] = state,
+                Err(error) => (socket, states[index].error) = (None, Some(error)),
+            });
+            SystemEnv.sleep_until(self.epoch + asked + QUESTION_INTERVAL).await;
+        }
+    }
+
+    async fn ask(
+        &self,
+        index: usize,
+        socket: &mut Option<RedisConnection>,
+        asked: Duration,
+    ) -> Result<SentinelState, String> {
+        let socket = match socket {
+            Some(socket) => socket,
+            None => {
+                let opened = self.dialer.open(&self.sentinels[index], &self.login).await;
+                socket.insert(opened.map_err(|error| explain(&error.to_string()))?)
+            }
+        };
+        let replies = socket.exchange(3, |out| {
+            resp::write_command(out, &["SENTINEL", "MYID"]);
+            resp::write_command(out, &["SENTINEL", "GET-MASTER-ADDR-BY-NAME", &self.service]);
+            resp::write_command(out, &["SENTINEL", "MASTER", &self.service]);
+        });
+        let mut replies =
+            replies.await.map_err(|error| error.to_string())?.into_iter().map(strings);
+        let mut next = || replies.next().unwrap_or(Ok(Vec::new()));
+        let (id, address, details) = (next()?.concat(), next()?, next().unwrap_or_default());
+        let [host, port] = &address[..] else {
+            return Err(format!("it monitors no service named {}", self.service));
+        };
+        let port = port.parse().map_err(|_| "it names an invalid port")?;
+        let peers = details.chunks_exact(2).find(|pair| pair[0] == "num-other-sentinels");
+        Ok(SentinelState {
+            answer: Some(SentinelAnswer::new(id, HostPort { host: host.clone(), port }, asked)),
+            peers: peers.and_then(|pair| pair[1].parse().ok()).unwrap_or_default(),
+            error: None,
+        })
+    }
+}
+
+/// Returns the strings of a Sentinel's reply.
+fn strings(reply: RespReply) -> Result<Vec<String>, String> {
+    let values = match reply.map_err(|error| explain(&resp::format_error(&error)))? {
+        RespValue::List(values) => values,
+        value => vec![value],
+    };
+    let string = |value| match value {
+        RespValue::Bytes(bytes) => {
+            Some(text::visible(&String::from_utf8_lossy(&bytes)).into_owned())
+        }
+        _ => None,
+    };
+    Ok(values.into_iter().filter_map(string).collect())
+}
+
+/// Adds the remedy to an error from a Sentinel.
+fn explain(error: &str) -> String {
+    if error.starts_with("auth:") {
+        "it refused the login, so set nodes.sentinel_username and nodes.sentinel_password_file"
+            .into()
+    } else if error.contains("unknown command") {
+        "it is not a Sentinel".to_owned()
+    } else {
+        error.to_owned()
+    }
+}

@@ -1,0 +1,272 @@
+//! The rules for a slot node, which is one hash slot of a Redis Cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use redlockd_engine::membership_record::MembershipRecord;
+use redlockd_engine::mutant;
+use redlockd_engine::placement::voting_slot;
+
+use super::cluster_members::{ClusterMembers, SlotMap};
+use super::dialer::{Dialer, Endpoint};
+use super::slot_commands::{ABSENT_KEY, SlotCommands, slot_prefix};
+use crate::node::address::RedisAddress;
+use crate::node::address::topology::HostPort;
+use crate::node::lua_scripts::{RECORD_KEY, RespValue, Scripts};
+use crate::node::pipeline::CommandTransport;
+use crate::node::resp::{self, RespReply};
+use crate::node::server_info::{config_value, field};
+use crate::node::socket::RedisConnection;
+use crate::node::{ConnectionError, Placement, PlacementProblem};
+
+const MIGRATION_SCRIPT: &str = include_str!("../../../../../lua/slot_migration.lua");
+
+/// The first major version of Redis with sharded pub/sub.
+const MIN_MAJOR_VERSION: u32 = 7;
+
+/// The first major version of Redis and Valkey whose `SCAN` visits only the slot of its pattern.
+const SLOT_SCAN_MAJOR_VERSION: u32 = 8;
+
+/// An error with which a cluster member refuses to serve a slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Refusal {
+    /// Another server owns the slot.
+    Moved,
+    Migrating,
+    ClusterDown,
+}
+
+impl Refusal {
+    fn of(error: &[u8]) -> Option<Self> {
+        match error.split(|byte| *byte == b' ').next()? {
+            b"MOVED" | b"READONLY" => Some(Self::Moved),
+            b"ASK" | b"TRYAGAIN" => Some(Self::Migrating),
+            b"CLUSTERDOWN" => Some(Self::ClusterDown),
+            _ => None,
+        }
+    }
+
+    /// Returns the refusals in the replies to one pipeline. `exec` is the position of `EXEC`, in whose
+    /// reply an error is parsed as a string.
+    fn all_in(replies: &[RespReply], exec: Option<usize>) -> impl Iterator<Item = Self> {
+        let results = match exec.and_then(|position| replies.get(position)) {
+            Some(Ok(RespValue::List(results))) => &results[..],
+            _ => &[],
+        };
+        let results = results.iter().filter_map(|result| match result {
+            RespValue::Bytes(error) => Some(&**error),
+            _ => None,
+        });
+        let errors = replies.iter().filter_map(|reply| Some(reply.as_ref().err()?.as_bytes()));
+        errors.chain(results).filter_map(Self::of)
+    }
+}
+
+/// The state that all connections of one slot node share.
+pub(super) struct SlotNode {
+    slot: u16,
+    /// The slots of all nodes on this cluster, each with its prefix.
+    slots: Vec<(u16, String)>,
+    members: ClusterMembers,
+    commands: SlotCommands,
+    /// The `run_id` of a server on which the slot was migrating, until its record is invalidated.
+    migrated_from: Mutex<Option<Arc<str>>>,
+}
+
+impl SlotNode {
+    pub(super) fn new(slot: u16, slots: Vec<u16>, seeds: Vec<HostPort>, scripts: &Scripts) -> Self {
+        Self {
+            slot,
+            slots: slots.into_iter().map(|slot| (slot, slot_prefix(slot))).collect(),
+            members: ClusterMembers::new(seeds),
+            commands: SlotCommands::new(slot, scripts),
+            migrated_from: Mutex::default(),
+        }
+    }
+
+    /// Returns the prefix of the node's sharded pub/sub channels.
+    pub(super) fn channel_prefix(&self) -> Option<String> {
+        Some(self.commands.prefix.clone()).filter(|_| !mutant!("slot-events-are-broadcast"))
+    }
+
+    pub(super) async fn find_primary(
+        &self,
+        dialer: &Dialer,
+        login: &RedisAddress,
+    ) -> Result<Endpoint, ConnectionError> {
+        self.members.find_primary(self.slot, dialer, login).await
+    }
+
+    /// Sends a pipeline to the slot. Fails if the server refuses any of its commands for that slot,
+    /// because the other commands may have seen only a part of the data.
+    pub(super) async fn exchange(
+        &self,
+        socket: &RedisConnection,
+        commands: usize,
+        write: impl FnOnce(&mut Vec<u8>) + Send,
+    ) -> Result<Vec<RespReply>, ConnectionError> {
+        let (mut pipeline, mut exec) = (Vec::with_capacity(1024), None);
+        write(&mut pipeline);
+        let replies =
+            socket.exchange(commands, |out| exec = self.commands.rewrite(&pipeline, out)).await?;
+        let refusal =
+            Refusal::all_in(&replies, exec).max_by_key(|refusal| *refusal == Refusal::Migrating);
+        match refusal.filter(|_| !mutant!("redirects-are-ignored")) {
+            None => Ok(replies),
+            Some(Refusal::Moved) => Err(self.moved()),
+            Some(Refusal::ClusterDown) => Err(closed(PlacementProblem::ClusterDown)),
+            Some(Refusal::Migrating) => {
+                *self.migrated_from.lock() = socket.planner.monitor.run_id.get().cloned();
+                Err(closed(PlacementProblem::Migrating))
+            }
+        }
+    }
+
+    fn moved(&self) -> ConnectionError {
+        closed(format_args!("slot {} has moved to another server", self.slot))
+    }
+
+    /// Checks whether the server of a new connection can be this node.
+    pub(super) async fn inspect(
+        &self,
+        socket: &RedisConnection,
+        server: &Endpoint,
+    ) -> Result<Placement, ConnectionError> {
+        let mut replies = socket
+            .exchange(4 + self.slots.len(), |out| {
+                resp::write_command(out, &["INFO"]);
+                resp::write_command(out, &["CLUSTER", "SLOTS"]);
+                resp::write_command(out, &["CONFIG", "GET", "cluster-require-full-coverage"]);
+                resp::write_command(out, &["CONFIG", "GET", "cluster-node-timeout"]);
+                for (_, prefix) in &self.slots {
+                    let [record, absent] =
+                        [RECORD_KEY, ABSENT_KEY].map(|key| format!("{prefix}{key}"));
+                    let other = if mutant!("migrating-slot-is-used") { &record } else { &absent };
+                    resp::write_command(out, &["MGET", &record, other]);
+                }
+            })
+            .await?
+            .into_iter();
+        let mut next = || replies.next().unwrap_or(Ok(RespValue::Nil));
+        let info = match next() {
+            Ok(RespValue::Bytes(info)) => String::from_utf8_lossy(&info).into_owned(),
+            Ok(_) => return Err(closed("the reply to INFO is not a string")),
+            Err(error) => return Err(closed(resp::format_error(&error))),
+        };
+        let mut placement = Placement::on(&server.address);
+        let version = field(&info, "valkey_version").or(field(&info, "redis_version"));
+        let major = version.and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+        if field(&info, "cluster_enabled") != Some("1") {
+            return Ok(Placement { problem: Some(PlacementProblem::NotACluster), ..placement });
+        }
+        if major < Some(MIN_MAJOR_VERSION) {
+            return Ok(Placement { problem: Some(PlacementProblem::TooOld), ..placement });
+        }
+        let map = SlotMap::parse(next(), server).map_err(closed)?;
+        if !self.members.is_same_cluster(&map) {
+            return Err(closed(format_args!("{} has left the cluster", server.address)));
+        }
+        placement.one_slot_per_primary = map.one_slot_per_primary();
+        placement.requires_full_coverage = config_value(next()).as_deref() == Some("yes");
+        placement.node_timeout =
+            config_value(next()).and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
+        let keys =
+            field(&info, "db0").and_then(|line| line.strip_prefix("keys=")?.split(',').next());
+        placement.keys_per_scan = keys
+            .filter(|_| major < Some(SLOT_SCAN_MAJOR_VERSION))
+            .and_then(|keys| keys.parse().ok())
+            .unwrap_or_default();
+        let run_id = field(&info, "run_id").unwrap_or_default();
+        placement.problem = self.ownership_problem(replies, run_id)?;
+        self.invalidate_after_migration(socket, placement.problem.is_none()).await?;
+        Ok(placement)
+    }
+
+    /// Returns why the slot cannot vote on the server `run_id`, given each slot's record there.
+    fn ownership_problem(
+        &self,
+        records: impl Iterator<Item = RespReply>,
+        run_id: &str,
+    ) -> Result<Option<PlacementProblem>, ConnectionError> {
+        let mut owned = Vec::new();
+        for ((slot, _), reply) in self.slots.iter().zip(records) {
+            match reply {
+                Ok(values) => owned.push((*slot, has_run_id(&values, run_id))),
+                Err(_) if *slot != self.slot => {}
+                Err(error) => {
+                    return match Refusal::of(error.as_bytes()) {
+                        None => Err(closed(resp::format_error(&error))),
+                        Some(Refusal::Moved) => Err(self.moved()),
+                        Some(Refusal::ClusterDown) => Ok(Some(PlacementProblem::ClusterDown)),
+                        Some(Refusal::Migrating) => {
+                            *self.migrated_from.lock() = Some(run_id.into());
+                            Ok(Some(PlacementProblem::Migrating))
+                        }
+                    };
+                }
+            }
+        }
+        let other =
+            voting_slot(owned).filter(|slot| *slot != self.slot && !mutant!("each-slot-votes"));
+        Ok(other.map(|voting_slot| PlacementProblem::SharedPrimary { voting_slot }))
+    }
+
+    /// Invalidates the node's record if a migration was seen. If `would_vote`, a failure is an error.
+    /// Otherwise the next connection tries again.
+    async fn invalidate_after_migration(
+        &self,
+        socket: &RedisConnection,
+        would_vote: bool,
+    ) -> Result<(), ConnectionError> {
+        let run_id = self.migrated_from.lock().clone();
+        let Some(run_id) = run_id.filter(|_| !mutant!("migration-is-not-data-loss")) else {
+            return Ok(());
+        };
+        let key = format!("{}{RECORD_KEY}", self.commands.prefix);
+        let command = ["EVAL", MIGRATION_SCRIPT, "1", &key, &run_id];
+        match socket.exchange(1, |out| resp::write_command(out, &command)).await?.remove(0) {
+            Ok(_) => *self.migrated_from.lock() = None,
+            Err(error) if would_vote => return Err(closed(resp::format_error(&error))),
+            Err(_) => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the first of `values` is a membership record of the server `run_id`.
+fn has_run_id(values: &RespValue, run_id: &str) -> bool {
+    let RespValue::List(values) = values else { return false };
+    let Some(RespValue::Bytes(text)) = values.first() else { return false };
+    MembershipRecord::parse(&String::from_utf8_lossy(text))
+        .is_some_and(|record| *record.run_id == *run_id)
+}
+
+fn closed(why: impl ToString) -> ConnectionError {
+    ConnectionError::Closed(why.to_string().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_found_in_replies_and_in_the_results_of_a_transaction() {
+        for (error, expected) in [
+            ("MOVED 5000 127.0.0.1:7001", Refusal::Moved),
+            ("READONLY You can't write against a read only replica.", Refusal::Moved),
+            ("ASK 5000 127.0.0.1:7001", Refusal::Migrating),
+            ("TRYAGAIN Multiple keys request during rehashing of slot", Refusal::Migrating),
+            ("CLUSTERDOWN The cluster is down", Refusal::ClusterDown),
+        ] {
+            let found =
+                |replies: &[RespReply], exec| Refusal::all_in(replies, exec).collect::<Vec<_>>();
+            assert_eq!(found(&[Ok(RespValue::Done), Err(error.into())], None), [expected]);
+            let results = [Ok(RespValue::List(vec![RespValue::Bytes(error.as_bytes().into())]))];
+            assert_eq!(found(&results, Some(0)), [expected]);
+            // Outside a transaction, the same text is a stored value.
+            assert_eq!(found(&results, None), []);
+        }
+        assert_eq!(Refusal::of(b"EXECABORT Transaction discarded"), None);
+    }
+}

@@ -1,0 +1,197 @@
+//! Rewrites the commands for a plain Redis server so that they use one hash slot of a cluster.
+//!
+//! This module prefixes the keys and channels of native commands and the `KEYS` of scripts.
+//! `slot_prelude.lua` does the same for the commands inside scripts.
+
+use std::sync::Arc;
+
+use redlockd_engine::mutant;
+
+use crate::node::lua_scripts::Scripts;
+use crate::node::resp;
+
+const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
+
+/// A key that never exists. While a slot migrates, Redis refuses every command with a missing key.
+pub(super) const ABSENT_KEY: &str = "redlockd:absent";
+
+/// Returns the prefix of all keys and channels in `slot`, such as `redlockd:{1324}:`.
+///
+/// The hash tag is the smallest decimal number that hashes to the slot. This is a stored format.
+pub fn slot_prefix(slot: u16) -> String {
+    let mut number = itoa::Buffer::new();
+    let tag =
+        (0..u32::MAX).find(|tag| fred::util::redis_keyslot(number.format(*tag).as_bytes()) == slot);
+    format!("redlockd:{{{}}}:", tag.expect("every slot below 16384 has a hash tag"))
+}
+
+/// The rewriter for one slot.
+pub(super) struct SlotCommands {
+    pub prefix: String,
+    prelude: String,
+    /// The hash of each script, with the hash that it has behind the prelude.
+    hashes: [(Arc<str>, String); 2],
+}
+
+impl SlotCommands {
+    pub(super) fn new(slot: u16, scripts: &Scripts) -> Self {
+        let mut prelude = PRELUDE.to_owned();
+        if mutant!("slot-scans-keep-the-prefix") {
+            prelude = prelude.replace("page[2][i] = sub(key, from)", "");
+        }
+        if mutant!("slot-events-are-broadcast") {
+            prelude = prelude
+                .replace("'SHARDNUMSUB', prefixed(...)", "first, ...")
+                .replace("'SPUBLISH', prefix .. first", "command, first");
+        }
+        let hashes = [&scripts.batch, &scripts.free].map(|script| {
+            (script.hash.clone(), fred::util::sha1_hash(&[&prelude, script.text].concat()))
+        });
+        Self { prefix: slot_prefix(slot), prelude, hashes }
+    }
+
+    /// Appends the commands in `pipeline` to `out`, confined to the slot. Returns the position of the
+    /// `EXEC` command, if there is one.
+    ///
+    /// # Panics
+    ///
+    /// Panics on a command whose keys are unknown here. The proxy itself has encoded the pipeline.
+    pub(super) fn rewrite(&self, mut pipeline: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+        let (mut words, mut exec) = (Vec::new(), None);
+        for position in 0.. {
+            let Some(count) = take_number(&mut pipeline) else { break };
+            words.clear();
+            words.extend((0..count).map_while(|_| take_word(&mut pipeline)));
+            exec = exec.or((words[..] == [b"EXEC"]).then_some(position));
+            self.rewrite_command(&words, out);
+        }
+        exec
+    }
+
+    fn rewrite_command(&self, words: &[&[u8]], out: &mut Vec<u8>) {
+        match words {
+            [b"SET" | b"HINCRBY" | b"HGET", key, rest @ ..] => {
+                self.write(out, &words[..1], &[key], false, rest);
+            }
+            [b"MGET", keys @ ..] => self.write(out, &words[..1], keys, true, &[]),
+            [command @ (b"EVAL" | b"EVALSHA"), script, count, rest @ ..] => {
+                let (keys, args) = rest.split_at(parse_number(count));
+                let text;
+                let script = if *command == b"EVAL" {
+                    text = [self.prelude.as_bytes(), script].concat();
+                    &text[..]
+                } else {
+                    let known = self.hashes.iter().find(|(plain, _)| plain.as_bytes() == *script);
+                    known.expect("only the node's scripts are sent by hash").1.as_bytes()
+                };
+                let mut count = itoa::Buffer::new();
+                let count = count.format(keys.len() + 1).as_bytes();
+                self.write(out, &[command, script, count], keys, true, args);
+            }
+            [b"PUBSUB", b"NUMSUB", channels @ ..] if !mutant!("slot-events-are-broadcast") => {
+                self.write(out, &[b"PUBSUB", b"SHARDNUMSUB"], channels, false, &[]);
+            }
+            [b"TIME" | b"INFO" | b"CONFIG" | b"MULTI" | b"EXEC" | b"PUBSUB", ..] => {
+                self.write(out, words, &[], false, &[]);
+            }
+            _ => panic!("a slot node cannot send {:?}", words.first().copied().map(str::from_utf8)),
+        }
+    }
+
+    /// Writes one command, in which `keys` get the prefix.
+    fn write(
+        &self,
+        out: &mut Vec<u8>,
+        head: &[&[u8]],
+        keys: &[&[u8]],
+        adds_absent: bool,
+        tail: &[&[u8]],
+    ) {
+        // The mutant's key has the same length, because the prelude derives the prefix from it.
+        let absent = if mutant!("migrating-slot-is-used") { "redlockd:member" } else { ABSENT_KEY };
+        let absent = adds_absent.then_some(absent.as_bytes());
+        resp::write_array_header(
+            out,
+            head.len() + keys.len() + usize::from(adds_absent) + tail.len(),
+        );
+        head.iter().for_each(|word| resp::write_bulk_string(out, word));
+        for key in keys.iter().copied().chain(absent) {
+            resp::write_joined_string(out, self.prefix.as_bytes(), key);
+        }
+        tail.iter().for_each(|word| resp::write_bulk_string(out, word));
+    }
+}
+
+fn parse_number(digits: &[u8]) -> usize {
+    digits.iter().fold(0, |number, digit| 10 * number + usize::from(digit - b'0'))
+}
+
+/// Removes a line such as `*3` or `$5` from `input`, and returns its number.
+fn take_number(input: &mut &[u8]) -> Option<usize> {
+    let end = input.iter().position(|byte| *byte == b'\r')?;
+    let number = parse_number(&input[1..end]);
+    *input = &input[end + 2..];
+    Some(number)
+}
+
+/// Removes a bulk string from `input`, and returns its content.
+fn take_word<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = take_number(input)?;
+    let word = &input[..length];
+    *input = &input[length + 2..];
+    Some(word)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_prefixes_of_the_default_slots_are_fixed() {
+        let expected = ["redlockd:{1324}:", "redlockd:{40460}:", "redlockd:{1587}:"];
+        assert_eq!([5_000, 10_500, 16_000].map(slot_prefix), expected);
+    }
+
+    #[test]
+    fn keys_and_channels_get_the_prefix() {
+        let scripts = Scripts::with_hasher(fred::util::sha1_hash);
+        let commands = SlotCommands::new(5_000, &scripts);
+        let encode = |lines: &[&str]| {
+            let mut out = Vec::new();
+            for line in lines {
+                let line = line.replace('@', "redlockd:{1324}:");
+                resp::write_command(&mut out, &line.split(' ').collect::<Vec<_>>());
+            }
+            out
+        };
+        let (plain, in_slot) = &commands.hashes[1];
+        let (call, rewritten_call) = (
+            format!("EVALSHA {plain} 2 a b c"),
+            format!("EVALSHA {in_slot} 3 @a @b @redlockd:absent c"),
+        );
+        let pipeline = ["MULTI", "SET {x}\r\n v NX", "EXEC", "MGET a", "PUBSUB NUMSUB w", &call];
+        let expected = [
+            "MULTI",
+            "SET @{x}\r\n v NX",
+            "EXEC",
+            "MGET @a @redlockd:absent",
+            "PUBSUB SHARDNUMSUB @w",
+            &rewritten_call,
+        ];
+        let mut out = Vec::new();
+        assert_eq!(commands.rewrite(&encode(&pipeline), &mut out), Some(2));
+        assert_eq!(String::from_utf8(out), String::from_utf8(encode(&expected)));
+    }
+
+    #[test]
+    fn the_prelude_knows_every_command_of_the_scripts() {
+        let scripts = Scripts::with_hasher(fred::util::sha1_hash);
+        let text = [scripts.batch.text, scripts.free.text].concat();
+        let calls = ["call('", "try('"].into_iter().flat_map(|start| text.split(start).skip(1));
+        let commands: Vec<&str> = calls.filter_map(|call| call.split('\'').next()).collect();
+        assert!(commands.len() > 50, "the test checked too little: {commands:?}");
+        for command in commands {
+            assert!(PRELUDE.split([' ', '\'']).any(|word| word == command), "{command}");
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! The pub/sub connection of a node without a fixed address.
+//!
+//! It does not use `fred`, which discards the notice with which a cluster member ends a sharded
+//! subscription.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::{Buf, BytesMut};
+use futures::future::BoxFuture;
+use redlockd_engine::mutant;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::sync::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::node::lua_scripts::RespValue;
+use crate::node::resp;
+use crate::node::stream::AsyncStream;
+use crate::node::{ConnectionError, PubSubChannel, PubSubConnection};
+use crate::tls::nodes::describe_io_error;
+
+/// A pub/sub connection that ends together with a command connection.
+pub(super) struct Subscriber {
+    /// The prefix of a slot node's channels, which are sharded. `None` for ordinary channels.
+    slot_prefix: Option<String>,
+    reader: Mutex<Reader>,
+}
+
+struct Reader {
+    stream: Box<dyn AsyncStream>,
+    received: BytesMut,
+    /// The messages that arrived while a command was waiting for its confirmation.
+    messages: VecDeque<Arc<str>>,
+    ended: CancellationToken,
+}
+
+/// What a server sends on a pub/sub connection.
+enum Push {
+    Message(Arc<str>),
+    /// The confirmation of `command` for one channel.
+    Confirmation {
+        command: Arc<[u8]>,
+        channel: Arc<[u8]>,
+    },
+}
+
+impl Subscriber {
+    /// Takes over a stream that has logged in. `ended` is cancelled when the command connection ends.
+    pub(super) fn new(
+        stream: Box<dyn AsyncStream>,
+        slot_prefix: Option<String>,
+        ended: CancellationToken,
+    ) -> Self {
+        let ended = if mutant!("subscription-outlives-connection") {
+            CancellationToken::new()
+        } else {
+            ended
+        };
+        let reader = Reader { stream, received: BytesMut::new(), messages: VecDeque::new(), ended };
+        Self { slot_prefix, reader: Mutex::new(reader) }
+    }
+
+    /// Sends `subscribe` or `unsubscribe`, and waits for each channel's confirmation.
+    async fn change(
+        &self,
+        command: &str,
+        channels: &[PubSubChannel],
+    ) -> Result<(), ConnectionError> {
+        let command =
+            if self.slot_prefix.is_some() { format!("s{command}") } else { command.into() };
+        let prefix = self.slot_prefix.as_deref().unwrap_or_default();
+        let names: Vec<String> =
+            channels.iter().map(|channel| format!("{prefix}{channel}")).collect();
+        let words: Vec<&str> = [&command].into_iter().chain(&names).map(String::as_str).collect();
+        let mut request = Vec::new();
+        resp::write_command(&mut request, &words);
+        let reader = &mut *self.reader.lock().await;
+        reader.stream.write_all(&request).await.map_err(|error| broken(&error))?;
+        reader.stream.flush().await.map_err(|error| broken(&error))?;
+        let mut pending = &names[..];
+        while let [name, rest @ ..] = pending {
+            match reader.read().await? {
+                Push::Message(message) => reader.messages.push_back(message),
+                Push::Confirmation { command: confirmed, channel }
+                    if *confirmed == *command.as_bytes() && *channel == *name.as_bytes() =>
+                {
+                    pending = rest;
+                }
+                Push::Confirmation { .. } => return Err(ended_by_server()),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Reader {
+    /// Reads the next push. Cancel safe.
+    async fn read(&mut self) -> Result<Push, ConnectionError> {
+        loop {
+            if let Some((reply, length)) =
+                resp::read(&self.received).map_err(ConnectionError::Closed)?
+            {
+                self.received.advance(length);
+                let reply =
+                    reply.map_err(|error| ConnectionError::Closed(resp::format_error(&error)))?;
+                return Push::parse(reply).ok_or_else(|| {
+                    ConnectionError::Closed(
+                        "the Redis server sent a malformed pub/sub message".into(),
+                    )
+                });
+            }
+            self.received.reserve(4 * 1024);
+            let read =
+                self.ended.run_until_cancelled(self.stream.read_buf(&mut self.received)).await;
+            match read {
+                None => {
+                    return Err(ConnectionError::Closed(
+                        "the node's command connection has ended".into(),
+                    ));
+                }
+                Some(Ok(0)) => {
+                    return Err(ConnectionError::Closed(
+                        "connection closed by the Redis server".into(),
+                    ));
+                }
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Err(broken(&error)),
+            }
+        }
+    }
+}
+
+impl Push {
+    fn parse(reply: RespValue) -> Option<Self> {
+        let RespValue::List(parts) = reply else { return None };
+        match <[RespValue; 3]>::try_from(parts).ok()? {
+            [_, _, RespValue::Bytes(message)] => {
+                Some(Self::Message(String::from_utf8_lossy(&message).into()))
+            }
+            [RespValue::Bytes(command), RespValue::Bytes(channel), RespValue::Integer(_)] => {
+                Some(Self::Confirmation { command, channel })
+            }
+            _ => None,
+        }
+    }
+}
+
+impl PubSubConnection for Subscriber {
+    fn subscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(self.change("subscribe", channels))
+    }
+
+    fn unsubscribe<'a>(
+        &'a self,
+        channels: &'a [PubSubChannel],
+    ) -> BoxFuture<'a, Result<(), ConnectionError>> {
+        Box::pin(self.change("unsubscribe", channels))
+    }
+
+    fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>> {
+        Box::pin(async {
+            let reader = self.reader.get_mut();
+            if let Some(message) = reader.messages.pop_front() {
+                return Ok(message);
+            }
+            match reader.read().await? {
+                Push::Message(message) => Ok(message),
+                Push::Confirmation { .. } => Err(ended_by_server()),
+            }
+        })
+    }
+}
+
+fn broken(error: &std::io::Error) -> ConnectionError {
+    ConnectionError::Closed(describe_io_error(error))
+}
+
+fn ended_by_server() -> ConnectionError {
+    ConnectionError::Closed(
+        "the Redis server has ended the subscription, because the slot has moved".into(),
+    )
+}

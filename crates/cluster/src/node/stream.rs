@@ -1,0 +1,63 @@
+//! Opens the TCP, TLS and Unix byte streams to Redis servers.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsConnector;
+
+use super::address::Transport;
+use super::tcp_connect;
+
+/// A TCP, TLS or Unix byte stream.
+pub(super) trait AsyncStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> AsyncStream for S {}
+
+pub(super) fn boxed(stream: impl AsyncStream + 'static) -> Box<dyn AsyncStream> {
+    Box::new(stream)
+}
+
+/// Connects to a server with a fixed address.
+pub(super) async fn connect(
+    transport: &Transport,
+    tls: Option<ClientConfig>,
+    tcp_user_timeout: Duration,
+) -> io::Result<Box<dyn AsyncStream>> {
+    match transport {
+        Transport::Unix { path } => UnixStream::connect(path).await.map(boxed),
+        Transport::Tcp { host, port, tls: is_encrypted } => {
+            let stream = connect_tcp(host, *port, tcp_user_timeout).await?;
+            if *is_encrypted { encrypt(stream, tls, host).await } else { Ok(boxed(stream)) }
+        }
+    }
+}
+
+/// Opens a TCP connection that the kernel closes if data stays unacknowledged for `user_timeout`.
+pub(super) async fn connect_tcp(
+    host: &str,
+    port: u16,
+    user_timeout: Duration,
+) -> io::Result<TcpStream> {
+    let stream = tcp_connect::connect(host, port).await?;
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_user_timeout(Some(user_timeout))?;
+    Ok(stream)
+}
+
+/// Starts TLS on `stream`, and verifies that the server's certificate is valid for `name`.
+pub(super) async fn encrypt(
+    stream: TcpStream,
+    tls: Option<ClientConfig>,
+    name: &str,
+) -> io::Result<Box<dyn AsyncStream>> {
+    let config = tls
+        .ok_or_else(|| io::Error::other("the address uses rediss://, but TLS is not configured"))?;
+    let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map(boxed)
+}

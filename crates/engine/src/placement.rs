@@ -1,0 +1,94 @@
+//! Decides which Redis server is the node, for nodes whose address is discovered (protocol section 13).
+//!
+//! A slot node is one hash slot of a Redis Cluster. A Sentinel node is the primary that a majority of
+//! the listed Sentinels names.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a Sentinel's answer counts, from the moment at which the question was sent.
+pub const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
+
+/// The shortest `nodes.failover_margin` with a Sentinel node. It must outlast a confirmation.
+pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
+
+/// Returns the one slot that votes among the configured slots that a server owns.
+///
+/// Each entry is a slot and whether its membership record has the server's `run_id`. Such a slot needs
+/// no recovery, so it is preferred.
+pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> {
+    let rank = |&(slot, has_own_record): &(u16, bool)| {
+        (!has_own_record && !mutant!("lowest-slot-always-votes"), slot)
+    };
+    owned.into_iter().min_by_key(rank).map(|(slot, _)| slot)
+}
+
+/// The latest answer of one Sentinel.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SentinelAnswer<Address> {
+    /// The Sentinel's run ID.
+    pub id: String,
+    /// The primary that the Sentinel named.
+    pub primary: Address,
+    /// The time at which the question was sent.
+    pub asked: Duration,
+}
+
+impl<Address> SentinelAnswer<Address> {
+    /// Creates the answer of the Sentinel `id` to a question that was sent at `asked`.
+    pub fn new(id: String, primary: Address, asked: Duration) -> Self {
+        Self { id, primary, asked }
+    }
+}
+
+/// Returns the primary that a majority of the `listed` Sentinels confirms at `now`, if there is one.
+///
+/// A Sentinel that is listed under two addresses counts once.
+pub fn confirmed_primary<'a, Address: PartialEq + 'a>(
+    answers: impl Iterator<Item = &'a SentinelAnswer<Address>> + Clone,
+    listed: usize,
+    now: Duration,
+) -> Option<&'a Address> {
+    let valid = answers.filter(move |answer| {
+        now < answer.asked + CONFIRMATION_VALIDITY || mutant!("sentinel-answers-never-expire")
+    });
+    let has_majority = |primary: &&Address| {
+        let agreeing = valid.clone().filter(|answer| answer.primary == **primary);
+        let votes = match mutant!("sentinels-are-counted-by-address") {
+            true => agreeing.count(),
+            false => agreeing.map(|answer| &answer.id).collect::<BTreeSet<_>>().len(),
+        };
+        2 * votes > listed || mutant!("one-sentinel-decides")
+    };
+    valid.clone().map(|answer| &answer.primary).find(has_majority)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_slot_with_a_matching_record_votes_and_otherwise_the_lowest() {
+        assert_eq!(voting_slot([(9, false), (5, false)]), Some(5));
+        assert_eq!(voting_slot([(5, false), (9, true)]), Some(9));
+        assert_eq!(voting_slot([(9, true), (7, true), (5, false)]), Some(7));
+        assert_eq!(voting_slot([]), None);
+    }
+
+    #[test]
+    fn a_primary_needs_recent_answers_from_a_majority_of_distinct_sentinels() {
+        let confirmed = |answers: &[(&str, char, u64)], listed, now| {
+            let answer = |&(id, primary, asked): &(&str, char, u64)| {
+                SentinelAnswer::new(id.to_owned(), primary, Duration::from_millis(asked))
+            };
+            let answers: Vec<_> = answers.iter().map(answer).collect();
+            confirmed_primary(answers.iter(), listed, Duration::from_millis(now)).copied()
+        };
+        let split = [("x", 'a', 1_000), ("y", 'b', 0), ("z", 'b', 1_000)];
+        assert_eq!(confirmed(&split, 3, 4_999), Some('b'));
+        assert_eq!(confirmed(&split, 3, 5_000), None);
+        assert_eq!(confirmed(&split, 4, 1_000), None);
+        assert_eq!(confirmed(&[("x", 'a', 0), ("x", 'a', 0), ("z", 'b', 0)], 3, 0), None);
+    }
+}

@@ -1,0 +1,214 @@
+//! The preflight findings about nodes on a Redis Cluster or behind Sentinel (protocol section 13).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::topology::Topology;
+use redlockd_cluster::node::{Placement, PlacementProblem};
+use redlockd_engine::preflight::{self, FindingSeverity, PreflightFinding, ServerProbe};
+use redlockd_engine::quorum::Quorum;
+
+/// The number of keys on a server above which a scan of all of them is slow.
+const MAX_SCANNED_KEYS: u64 = 1_000_000;
+
+/// One configured lock node, with the result of its inspection.
+pub(super) struct InspectedNode<'a> {
+    pub address: &'a RedisAddress,
+    pub probe: &'a ServerProbe,
+    /// Where the node was found, if it has no fixed address and was reached.
+    pub placement: Option<&'a Placement>,
+}
+
+impl InspectedNode<'_> {
+    fn problem(&self) -> Option<PlacementProblem> {
+        self.placement?.problem
+    }
+}
+
+/// Adapts the findings for servers with a fixed address to `nodes`, and adds those about topologies.
+pub(super) fn adapt_findings(
+    findings: &mut Vec<PreflightFinding>,
+    nodes: &[InspectedNode<'_>],
+    failover_margin: Duration,
+) {
+    findings.retain_mut(|finding| {
+        let node = nodes.iter().find(|node| node.probe.address == finding.node);
+        node.is_none_or(|node| adapt(finding, node, nodes))
+    });
+    if nodes.iter().all(|node| node.placement.is_none()) {
+        return;
+    }
+    findings.retain(|finding| finding.name != "one-machine");
+    findings.extend(on_one_machine(nodes));
+    for (node, placement) in nodes.iter().filter_map(|node| Some((node, node.placement?))) {
+        for finding in settings_findings(&node.probe.address, placement, failover_margin) {
+            if !findings.contains(&finding) {
+                findings.push(finding);
+            }
+        }
+    }
+}
+
+/// Rewrites a finding about `node`. Returns `false` if it does not apply to such a node.
+fn adapt(
+    finding: &mut PreflightFinding,
+    node: &InspectedNode<'_>,
+    all: &[InspectedNode<'_>],
+) -> bool {
+    let scheme = if node.address.is_encrypted() { "rediss" } else { "redis" };
+    match (finding.name, node.address.topology(), node.problem()) {
+        ("replicas", Some(_), _) => return false,
+        ("cluster-mode", None, _) => {
+            finding.advice = format!(
+                "Set nodes.urls to the single URL {scheme}+cluster://{}, with the same credentials. \
+                 It uses three shards as three nodes",
+                node.address.label()
+            );
+        }
+        ("unreachable", _, Some(problem)) => {
+            (finding.name, finding.severity, finding.advice) = explain(problem, node, all, scheme);
+        }
+        ("unreachable", Some(Topology::Sentinel { .. }), _)
+            if finding.value.starts_with(Placement::NO_SENTINEL_MAJORITY) =>
+        {
+            finding.name = "sentinels";
+            finding.advice = "Start the Sentinels, or correct their addresses, their login or the \
+                 service name"
+                .to_owned();
+        }
+        _ => {}
+    }
+    true
+}
+
+/// Returns the name, severity and remedy of the finding for `problem`.
+fn explain(
+    problem: PlacementProblem,
+    node: &InspectedNode<'_>,
+    all: &[InspectedNode<'_>],
+    scheme: &str,
+) -> (&'static str, FindingSeverity, String) {
+    let primary = node.placement.map_or("", |placement| &placement.primary);
+    let (warning, unsafe_) = (FindingSeverity::Warning, FindingSeverity::Unsafe);
+    match problem {
+        PlacementProblem::SharedPrimary { .. } => {
+            let shares = |node: &&InspectedNode<'_>| {
+                matches!(node.problem(), Some(PlacementProblem::SharedPrimary { .. }))
+            };
+            let distinct = all.len() - all.iter().filter(shares).count();
+            let has_quorum = Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct));
+            let slots = node.placement.map_or(&[][..], |placement| &placement.one_slot_per_primary);
+            ("same-shard", if has_quorum { warning } else { unsafe_ }, same_shard_advice(slots))
+        }
+        PlacementProblem::Migrating => {
+            ("migrating", warning, "Finish the migration: the node cannot vote until then".into())
+        }
+        PlacementProblem::NotACluster => {
+            ("cluster-mode", unsafe_, format!("Use the URL {scheme}://{primary} for this server"))
+        }
+        PlacementProblem::TooOld => {
+            ("version", unsafe_, "Use Redis 7.0 or newer, or Valkey, for sharded pub/sub".into())
+        }
+        _ => (
+            "cluster-down",
+            warning,
+            format!("Run `redis-cli --cluster check {primary}` and restore the failed shards"),
+        ),
+    }
+}
+
+/// Returns the remedy for two slots on one primary. `slots` has one slot of each primary.
+fn same_shard_advice(slots: &[u16]) -> String {
+    match slots {
+        [first, second, third, ..] => format!(
+            "Move the slot to a primary that has no other node, or one more failure stops locking. \
+             Before the first bootstrap, you can instead end the URL with \
+             ?slots={first},{second},{third}"
+        ),
+        _ => "Three nodes need three shards. Add shards and move the slot. Before the first \
+              bootstrap, you can instead end the URL with ?slots=5000 to use a single node"
+            .to_owned(),
+    }
+}
+
+/// Reports a machine that runs the primaries of a quorum.
+fn on_one_machine(nodes: &[InspectedNode<'_>]) -> Option<PreflightFinding> {
+    let at_primary = |node: &InspectedNode<'_>| ServerProbe {
+        address: node.placement.map_or(&node.probe.address, |placement| &placement.primary).clone(),
+        ..node.probe.clone()
+    };
+    let probes: Vec<ServerProbe> = nodes.iter().map(at_primary).collect();
+    preflight::findings(&probes, Duration::MAX)
+        .into_iter()
+        .find(|finding| finding.name == "one-machine")
+}
+
+fn settings_findings(
+    node: &Arc<str>,
+    placement: &Placement,
+    failover_margin: Duration,
+) -> Vec<PreflightFinding> {
+    let mut found = Vec::new();
+    let mut warn = |name, node: &str, value: String, advice: String| {
+        let (severity, node) = (FindingSeverity::Warning, node.into());
+        found.push(PreflightFinding { name, severity, node, value, advice });
+    };
+    if placement.requires_full_coverage {
+        warn(
+            "full-coverage",
+            "",
+            "cluster-require-full-coverage is yes, so the loss of any shard stops locking".into(),
+            "Set cluster-require-full-coverage to no on every member".into(),
+        );
+    }
+    if let Some(timeout) = placement.node_timeout.filter(|timeout| failover_margin < 2 * *timeout) {
+        let [timeout, margin, needed] =
+            [timeout, failover_margin, 2 * timeout].map(humantime::format_duration);
+        warn(
+            "node-timeout",
+            "",
+            format!("cluster-node-timeout is {timeout}, and nodes.failover_margin is {margin}"),
+            format!(
+                "Raise nodes.failover_margin to {needed}: an isolated primary can otherwise renew a \
+                 lease that a second client is granted"
+            ),
+        );
+    }
+    if placement.keys_per_scan > MAX_SCANNED_KEYS {
+        warn(
+            "scan-cost",
+            node,
+            format!("the primary has {} keys, and scans all of them", placement.keys_per_scan),
+            "Expect a slow recovery and a slow `redlockd list`, or use version 8 or newer".into(),
+        );
+    }
+    if placement.unlisted_sentinels > 0 {
+        warn(
+            "sentinels",
+            node,
+            format!("the Sentinels know {} more than the URL lists", placement.unlisted_sentinels),
+            "List every Sentinel on every proxy, or run SENTINEL RESET to forget removed ones"
+                .into(),
+        );
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_reported_only_beyond_their_limits() {
+        let names = |keys, timeout_ms| {
+            let mut placement = Placement::default();
+            placement.keys_per_scan = keys;
+            placement.node_timeout = Some(Duration::from_millis(timeout_ms));
+            let found = settings_findings(&"slot-1".into(), &placement, Duration::from_secs(30));
+            found.into_iter().map(|finding| finding.name).collect::<Vec<_>>()
+        };
+        assert_eq!(names(1_000_000, 15_000), [""; 0]);
+        assert_eq!(names(1_000_001, 15_001), ["node-timeout", "scan-cost"]);
+    }
+}

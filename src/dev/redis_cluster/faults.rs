@@ -1,0 +1,111 @@
+//! Fails over, kills and reshards the members of a local Redis Cluster.
+
+use super::{RedisCluster, wait_for};
+use crate::dev::{DevError, spawn, wait_until_ready};
+
+/// The number of keys that one `MIGRATE` command moves.
+const KEYS_PER_MIGRATE: &str = "100";
+
+impl RedisCluster {
+    /// Promotes a replica of the primary of `slot` with `CLUSTER FAILOVER`, which loses no write.
+    /// Returns the new primary.
+    pub fn fail_over(&self, slot: u16) -> Result<usize, DevError> {
+        let replica = self.replica_of(self.primary_of(slot)?)?;
+        self.promote(replica, &[])?;
+        Ok(replica)
+    }
+
+    /// Runs `CLUSTER FAILOVER` with `options`, such as `TAKEOVER`, until `replica` is a primary.
+    pub fn promote(&self, replica: usize, options: &[&str]) -> Result<(), DevError> {
+        let mut checks = 0;
+        wait_for("a failover", || {
+            if self.command(replica, &["ROLE"]).ok()?.first()? == "master" {
+                return Some(());
+            }
+            // Redis abandons a manual failover after 5 seconds.
+            if checks % 120 == 0 {
+                self.command(replica, &[&["CLUSTER", "FAILOVER"], options].concat()).ok()?;
+            }
+            checks += 1;
+            None
+        })
+    }
+
+    /// Kills a member with `SIGKILL`.
+    pub fn kill(&mut self, member: usize) {
+        self.servers.nodes[member].child.terminate();
+    }
+
+    /// Starts a killed member again, on the same ports and with the same cluster node ID.
+    ///
+    /// The server is killed when the calling *thread* exits.
+    pub fn restart(&mut self, member: usize) -> Result<(), DevError> {
+        let server = &mut self.servers.nodes[member];
+        let (home, address, options) =
+            (server.home.clone(), server.address, server.options.clone());
+        *server = wait_for("a killed member's ports to be free", || {
+            let mut server = spawn(&self.program, &home, address, options.clone()).ok()?;
+            wait_until_ready(&mut server).ok()?.then_some(server)
+        })?;
+        Ok(())
+    }
+
+    /// Moves `slot` key by key to the primary `target`, as `redis-cli --cluster reshard` does.
+    pub fn move_slot(&self, slot: u16, target: usize) -> Result<(), DevError> {
+        let source = self.begin_migration(slot, target)?;
+        self.finish_migration(slot, source, target)
+    }
+
+    /// Marks `slot` as migrating to the primary `target`, and returns its current primary.
+    pub fn begin_migration(&self, slot: u16, target: usize) -> Result<usize, DevError> {
+        let source = self.primary_of(slot)?;
+        self.set_slot(target, slot, &["IMPORTING", &self.id(source)?])?;
+        self.set_slot(source, slot, &["MIGRATING", &self.id(target)?])?;
+        Ok(source)
+    }
+
+    /// Moves `keys` of a migrating slot from the member `source` to `target`.
+    pub fn migrate_keys(
+        &self,
+        source: usize,
+        target: usize,
+        keys: &[&str],
+    ) -> Result<(), DevError> {
+        let port = self.members()[target].address().port().to_string();
+        let command = ["MIGRATE", "127.0.0.1", &port, "", "0", "5000", "REPLACE", "KEYS"];
+        self.command(source, &[&command, keys].concat()).map(drop)
+    }
+
+    /// Moves the remaining keys of a migrating slot, and assigns it to `target`.
+    pub fn finish_migration(
+        &self,
+        slot: u16,
+        source: usize,
+        target: usize,
+    ) -> Result<(), DevError> {
+        loop {
+            let list = ["CLUSTER", "GETKEYSINSLOT", &slot.to_string(), KEYS_PER_MIGRATE];
+            let keys = self.command(source, &list)?;
+            if keys.is_empty() {
+                break;
+            }
+            self.migrate_keys(
+                source,
+                target,
+                &keys.iter().map(String::as_str).collect::<Vec<_>>(),
+            )?;
+        }
+        let id = self.id(target)?;
+        let others = self.primaries().into_iter().filter(|primary| *primary != target);
+        [target]
+            .into_iter()
+            .chain(others)
+            .try_for_each(|primary| self.set_slot(primary, slot, &["NODE", &id]))
+    }
+
+    /// Runs `CLUSTER SETSLOT` on one member.
+    pub fn set_slot(&self, member: usize, slot: u16, state: &[&str]) -> Result<(), DevError> {
+        self.command(member, &[&["CLUSTER", "SETSLOT", &slot.to_string()], state].concat())
+            .map(drop)
+    }
+}

@@ -1,0 +1,224 @@
+//! Starts a real Redis Cluster on loopback ports.
+//!
+//! `redlockd dev --cluster`, the benchmarks and the tests share this module. It is not a stable API.
+//! All its functions block.
+
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::child_process::TempDirectory;
+use super::{
+    Cluster, DevError, Server, failed, find_program, free_address, redis_command, start_server,
+};
+
+mod faults;
+
+/// How long the cluster may take to reach a state that a function waits for.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long a server may take to answer one command.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+
+const SLOT_COUNT: usize = 16_384;
+
+/// The settings of every member. A replica never changes its primary by itself.
+const MEMBER_OPTIONS: [[&str; 2]; 9] = [
+    ["--save", ""],
+    ["--appendonly", "no"],
+    ["--cluster-enabled", "yes"],
+    ["--cluster-node-timeout", "5000"],
+    ["--cluster-require-full-coverage", "no"],
+    ["--cluster-allow-replica-migration", "no"],
+    ["--cluster-replica-validity-factor", "0"],
+    ["--repl-diskless-sync-delay", "0"],
+    ["--repl-ping-replica-period", "1"],
+];
+
+/// A running Redis Cluster. A member is identified by its index, and the first ones start as primaries.
+#[derive(Debug)]
+pub struct RedisCluster {
+    servers: Cluster,
+    program: PathBuf,
+}
+
+/// One line of `CLUSTER NODES`.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct MemberLine {
+    id: String,
+    /// The ID of its primary, or `-` for a primary.
+    primary_id: String,
+    slots: Vec<String>,
+}
+
+impl MemberLine {
+    fn parse(line: &str) -> Option<Self> {
+        let words: Vec<&str> = line.split(' ').collect();
+        let slots = words.get(8..)?.iter().filter(|slots| !slots.starts_with('['));
+        let slots = slots.map(ToString::to_string).collect();
+        Some(Self { id: words[0].to_owned(), primary_id: words[3].to_owned(), slots })
+    }
+
+    fn owns(&self, slot: u16) -> bool {
+        let range = |text: &String| -> Option<RangeInclusive<u16>> {
+            let (first, last) = text.split_once('-').unwrap_or((text, text));
+            Some(first.parse().ok()?..=last.parse().ok()?)
+        };
+        self.slots.iter().filter_map(range).any(|range| range.contains(&slot))
+    }
+}
+
+impl RedisCluster {
+    /// Starts `shards` primaries with `replicas` replicas each, and splits the slots evenly. `options`
+    /// returns further server options for each member.
+    ///
+    /// The servers are killed when the *thread* that started them exits.
+    pub fn start(
+        program: Option<&Path>,
+        shards: usize,
+        replicas: usize,
+        options: impl Fn(usize) -> Vec<String>,
+    ) -> Result<Self, DevError> {
+        let program = find_program(program)?;
+        let directory = TempDirectory::create(&std::env::temp_dir(), "redlockd-dev")
+            .map_err(|error| failed(error.to_string()))?;
+        let member = |index: usize| {
+            let all_options = || {
+                let bus = ["--cluster-port".to_owned(), free_address()?.port().to_string()];
+                let common = MEMBER_OPTIONS.into_iter().flatten().map(str::to_owned);
+                Ok(common.chain(bus).chain(options(index)).collect())
+            };
+            start_server(&program, directory.path(), &format!("member-{}", index + 1), &all_options)
+                .map_err(|error| failed(format!("{error} (a cluster needs Redis 7.0 or newer)")))
+        };
+        let nodes = (0..shards * (1 + replicas)).map(member).collect::<Result<_, _>>()?;
+        let cluster =
+            Self { servers: Cluster { nodes, fence: None, _directory: directory }, program };
+        cluster.form(shards)?;
+        Ok(cluster)
+    }
+
+    fn form(&self, shards: usize) -> Result<(), DevError> {
+        let count = self.members().len();
+        for member in 0..count {
+            self.command(member, &["CLUSTER", "SET-CONFIG-EPOCH", &(member + 1).to_string()])?;
+            if member < shards {
+                let [first, end] = [member, member + 1].map(|shard| shard * SLOT_COUNT / shards);
+                let (first, last) = (first.to_string(), (end - 1).to_string());
+                self.command(member, &["CLUSTER", "ADDSLOTSRANGE", &first, &last])?;
+            }
+        }
+        for (member, server) in self.members().iter().enumerate() {
+            let port = server.address().port().to_string();
+            let bus =
+                self.command(member, &["CONFIG", "GET", "cluster-port"])?.pop().unwrap_or_default();
+            for other in 0..member {
+                self.command(other, &["CLUSTER", "MEET", "127.0.0.1", &port, &bus])?;
+            }
+        }
+        for replica in shards..count {
+            let primary = self.id(replica % shards)?;
+            wait_for("a replica to learn of its primary", || {
+                self.command(replica, &["CLUSTER", "REPLICATE", &primary]).ok()
+            })?;
+        }
+        self.wait_until_stable()
+    }
+
+    /// Returns the members' processes.
+    pub fn members(&self) -> &[Server] {
+        &self.servers.nodes
+    }
+
+    /// Returns a `redis+cluster://` URL with every member as a seed.
+    pub fn url(&self) -> String {
+        let seeds: Vec<String> =
+            self.members().iter().map(|member| member.address().to_string()).collect();
+        format!("redis+cluster://{}", seeds.join(","))
+    }
+
+    /// Returns the processes, for a caller that only keeps them running.
+    pub fn into_servers(self) -> Cluster {
+        self.servers
+    }
+
+    /// Runs a command on one member, and returns the strings and numbers of its reply.
+    pub fn command(&self, member: usize, words: &[&str]) -> Result<Vec<String>, DevError> {
+        let address = self.members()[member].address();
+        redis_command::send(address, words, COMMAND_TIMEOUT)
+            .map_err(|why| failed(format!("{} failed on {address}: {why}", words.join(" "))))
+    }
+
+    /// Returns a member's cluster node ID.
+    pub fn id(&self, member: usize) -> Result<String, DevError> {
+        Ok(self.command(member, &["CLUSTER", "MYID"])?.concat())
+    }
+
+    /// Returns each running member with its own line of `CLUSTER NODES`.
+    fn own_lines(&self) -> impl Iterator<Item = (usize, MemberLine)> {
+        (0..self.members().len()).filter_map(|member| {
+            let lines = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();
+            Some((member, MemberLine::parse(lines.lines().find(|line| line.contains("myself"))?)?))
+        })
+    }
+
+    /// Returns the first running member that considers itself the primary of `slot`. Waits for one.
+    pub fn primary_of(&self, slot: u16) -> Result<usize, DevError> {
+        wait_for(&format!("a primary of slot {slot}"), || {
+            self.own_lines().find(|(_, line)| line.owns(slot)).map(|(member, _)| member)
+        })
+    }
+
+    /// Returns a running replica of the member `primary`.
+    pub fn replica_of(&self, primary: usize) -> Result<usize, DevError> {
+        let id = self.id(primary)?;
+        let replica = self.own_lines().find(|(_, line)| line.primary_id == id);
+        replica
+            .map(|(member, _)| member)
+            .ok_or_else(|| failed(format!("member {primary} has no replica")))
+    }
+
+    /// Returns the running primaries.
+    pub fn primaries(&self) -> Vec<usize> {
+        self.own_lines()
+            .filter(|(_, line)| line.primary_id == "-")
+            .map(|(member, _)| member)
+            .collect()
+    }
+
+    /// Waits until all members run and agree on every role and slot, and all replicas are in sync.
+    pub fn wait_until_stable(&self) -> Result<(), DevError> {
+        let count = self.members().len();
+        let view = |member: usize| {
+            let text =
+                |words: &[&str]| self.command(member, words).ok().map(|reply| reply.concat());
+            let lines = text(&["CLUSTER", "NODES"])?;
+            let is_healthy = text(&["CLUSTER", "INFO"])?.contains("cluster_state:ok")
+                && !text(&["INFO", "replication"])?.contains("master_link_status:down")
+                && !lines.contains("fail")
+                && !lines.contains("handshake");
+            let mut lines: Vec<MemberLine> = lines.lines().filter_map(MemberLine::parse).collect();
+            lines.sort();
+            (is_healthy && lines.len() == count).then_some(lines)
+        };
+        wait_for("the Redis Cluster's members to agree", || {
+            let views: Vec<Vec<MemberLine>> = (0..count).map(view).collect::<Option<_>>()?;
+            views.iter().all(|view| *view == views[0]).then_some(())
+        })
+    }
+}
+
+/// Calls `check` until it returns a value, for at most `SETTLE_TIMEOUT`.
+#[expect(clippy::disallowed_methods, reason = "this timeout does not measure a lease")]
+fn wait_for<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> Result<T, DevError> {
+    let started = Instant::now();
+    loop {
+        if let Some(value) = check() {
+            return Ok(value);
+        }
+        if started.elapsed() > SETTLE_TIMEOUT {
+            return Err(failed(format!("timed out after {SETTLE_TIMEOUT:?} waiting for {what}")));
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
