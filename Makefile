@@ -15,7 +15,7 @@ DURATION ?= 30m
 SHELL := /bin/bash
 .SHELLFLAGS := -o pipefail -c
 
-.PHONY: help run proto test test-all test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
+.PHONY: help run proto test test-all test-alerts test-clients test-compose test-systemd test-unit test-kubernetes test-packages test-page test-connect lint lint-tools record-api doc install dist deb static sbom advisories auditable bench bench-clients bench-chart bench-long compare stream contended prove-tokens prove-restarts prove-replace prove-upgrade prove-counter prove-jobs prove-run prove-failover prove-rolling prove-greed prove-access prove-client prove-cluster prove-balancers prove-frameworks prove-page prove-groups prove-regions prove-sim prove-sweep mutants fuzz test-matrix soak micro micro-renew micro-bench clean
 
 define HELP
 Run and test
@@ -63,6 +63,7 @@ Long checks
   prove-run        Check that `redlockd run` stops its command before the lease expires
   prove-jobs       Fire a job in three regions while nodes and proxies restart (PERIODS=1000)
   prove-groups     Migrate prefixes while nodes and proxies restart (DURATION=30m)
+  prove-cluster    Test Redis Cluster and Sentinel, then fail over and reshard under load (DURATION=30m)
   prove-client     Build an external program against redlock-client and take a lock
   prove-balancers  Run the client conformance suite behind nginx and behind HAProxy
   prove-frameworks Run two instances each of real Django, FastAPI, Express, Spring and other applications
@@ -397,6 +398,15 @@ prove-page:
 	$(CARGO) build --locked --workspace $(AS) --bin redlockd
 	$(call prove,monitoring::status_page_load,PAGE_LOCKS=$(or $(PAGE_LOCKS),1000000) PAGE_WAITERS=$(or $(PAGE_WAITERS),10000) \
 	  PAGE_MS=$(or $(PAGE_MS),20000) PAGE_AT=$(abspath $(BUILT))/redlockd)
+
+# Runs the tests on three versions, then with each mutant, and then the long run with faults.
+prove-cluster: need-redis target/servers/ready
+	@for server in redis-server $(CURDIR)/target/servers/{redis-8.8/bin/redis,valkey-9.1/bin/valkey}-server; do \
+	  echo "== $$server"; \
+	  TOPOLOGY_SERVER=$$server RUST_TEST_THREADS=$(TEST_THREADS) $(CARGO_TEST) --test topologies || exit 1; \
+	done
+	$(CARGO_TEST) --features redlockd/mutants --test topologies mutants -- --ignored --nocapture
+	DURATION=$(DURATION) $(CARGO_TEST) --test topologies soak -- --nocapture
 
 prove-sim:
 	SIM_SEEDS=$(or $(SIM_SEEDS),20000) $(CARGO_TEST) --test sim -- --nocapture

@@ -188,7 +188,7 @@ fn duplicate_node_is_rejected() {
 fn missing_required_keys_are_reported() {
     let errors: Vec<String> =
         Layers::default().resolve().unwrap_err().iter().map(ToString::to_string).collect();
-    assert_eq!(errors.len(), 2);
+    assert_eq!(errors.len(), 1);
     assert!(errors[0].starts_with("nodes.urls is not set"), "{errors:?}");
 }
 

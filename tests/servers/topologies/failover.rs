@@ -1,0 +1,134 @@
+//! Tests failovers of a cluster's shards.
+
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use redlockd::proto::{AcquireRequest, NodeState, renew_response};
+
+use crate::fixture::*;
+use crate::support::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_survives_a_killed_primary_whose_replica_lacks_it() {
+    let mut cluster = start_cluster(3, 1);
+    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let mut client = proxy.client().await;
+    let (primary, replica) = (0, cluster.replica_of(0).unwrap());
+    // A wrong password keeps the replica from reconnecting.
+    cluster.command(replica, &["CONFIG", "SET", "masterauth", "wrong"]).unwrap();
+    cluster.command(replica, &["CLIENT", "KILL", "TYPE", "master"]).unwrap();
+    let lease = granted(&mut client, long_lease("job")).await;
+    wait_for_copies(&cluster, "job").await;
+    let usual_lock = key_in(SLOTS[0], "usual");
+    let set_nx = ["SET", &usual_lock, "holder", "NX", "PX", "280000"];
+    assert_eq!(cluster.command(primary, &set_nx).unwrap(), ["OK"]);
+
+    cluster.kill(primary);
+    cluster.promote(replica, &["TAKEOVER"]).unwrap();
+    assert_eq!(cluster.command(replica, &set_nx).unwrap(), ["OK"], "a plain lock is granted twice");
+    contended(&mut client, request_for("job")).await;
+    wait_until_settled(&proxy, &cluster).await;
+    assert_eq!(on_key(&cluster, SLOTS[0], "EXISTS", "lock:job"), "1", "the resync copies the lock");
+    let renewed = renew(&mut client, &lease.lock_id, seconds(280)).await;
+    assert!(matches!(renewed, renew_response::Outcome::Renewed(_)), "{renewed:?}");
+    contended(&mut client, request_for("job")).await;
+    release(&mut client, &lease.lock_id).await;
+    assert!(first_grant(&proxy, request_for("job")).await.1 > token(&lease));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failovers_in_turn_fail_no_request_and_two_at_once_cause_a_quarantine() {
+    let cluster = start_cluster(3, 1);
+    let proxy = start_proxy(&cluster.url(), &[]).await;
+    let mut client = proxy.client().await;
+    let lease = granted(&mut client, long_lease("job")).await;
+    let load = strict_load(&proxy).await;
+    for slot in SLOTS {
+        cluster.fail_over(slot).unwrap();
+        cluster.wait_until_stable().unwrap();
+        wait_until_settled(&proxy, &cluster).await;
+        load.wait_for_more_grants(20).await;
+    }
+    load.end().await;
+    assert!(is_held(&mut client, &lease.lock_id).await);
+    contended(&mut client, request_for("job")).await;
+
+    proxy.process.signal(Signal::SIGSTOP);
+    for slot in &SLOTS[..2] {
+        cluster.fail_over(*slot).unwrap();
+    }
+    proxy.process.signal(Signal::SIGCONT);
+    for node in 0..2 {
+        wait_for_node(&proxy, node, "a quarantine that outlasts the lease", |node| {
+            node.state() == NodeState::Quarantined
+                && node.quarantine_left.is_some_and(|left| left.seconds > 280)
+        })
+        .await;
+    }
+    assert_unavailable(&acquire_error(&mut client, request_for("other")).await, &["slot-5000"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_renewed_on_the_old_primary_ends_before_the_next_grant() {
+    let (ttl, margin) = (Duration::from_secs(3), Duration::from_secs(8));
+    let flags = ["--limits-max-ttl", "3s", "--nodes-failover-margin", "8s"];
+    let cluster = start_cluster(3, 1);
+    let url = |user| format!("{}?slots=5000", url_for_user(&cluster, user));
+    let (old_side, new_side) =
+        (start_proxy(&url("old"), &flags).await, start_proxy(&url("new"), &flags).await);
+    let (primary, replica) = (0, cluster.replica_of(0).unwrap());
+    (1..6).for_each(|member| cut_off(&cluster, member, "old"));
+    isolate(&cluster, primary);
+
+    let request = AcquireRequest { ttl: seconds(3), ..request_for("job") };
+    let lease = granted(&mut old_side.client().await, request.clone()).await;
+    // A real isolated primary stops by itself within the margin.
+    let renewals =
+        renew_until(old_side.client().await, lease.lock_id, ttl, Instant::now() + margin);
+    let renewals = tokio::spawn(renewals);
+    cut_off(&cluster, primary, "new");
+    cluster.promote(replica, &["TAKEOVER"]).unwrap();
+    let (granted_at, _) = first_grant(&new_side, request).await;
+    assert!(renewals.await.unwrap().is_none_or(|valid_until| valid_until < granted_at));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_with_two_slots_votes_once() {
+    let cluster = start_cluster(3, 0);
+    let url = url_for_user(&cluster, "proxy");
+    let first = start_proxy(&url, &[]).await;
+    cluster.move_slot(SLOTS[1], 0).unwrap();
+    let second = start_unready(&url, &[]).await;
+    for proxy in [&first, &second] {
+        wait_for_node(proxy, 1, "the moved slot to be unfit", |node| {
+            node.state() == NodeState::Unfit && node.detail.contains("same primary as slot 5000")
+        })
+        .await;
+        proxy.ready().await;
+    }
+    granted(&mut second.client().await, request_for("before")).await;
+    isolate(&cluster, 0);
+    cut_off(&cluster, 2, "proxy");
+    for proxy in [&first, &second] {
+        assert_unavailable(
+            &acquire_error(&mut proxy.client().await, request_for("after")).await,
+            &[],
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_starting_proxy_prefers_the_slot_that_needs_no_recovery() {
+    let cluster = start_cluster(3, 0);
+    drop(start_proxy(&cluster.url(), &[]).await);
+    cluster.move_slot(SLOTS[0], 1).unwrap();
+    for attempt in 0..3 {
+        let proxy = start_unready(&cluster.url(), &[]).await;
+        proxy.ready().await;
+        granted(&mut proxy.client().await, request_for(&format!("job/{attempt}"))).await;
+        assert_contains(&proxy.log(), &["same-shard slot-5000"]);
+    }
+    let proxy = start_unready(&cluster.url(), &[]).await;
+    cluster.move_slot(SLOTS[0], 0).unwrap();
+    wait_until_settled(&proxy, &cluster).await;
+}

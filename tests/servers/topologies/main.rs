@@ -1,0 +1,19 @@
+//! Tests the nodes on a real Redis Cluster and behind real Sentinels (protocol section 13).
+//!
+//! These tests have their own binary, so that `make prove-cluster` can build them quickly with
+//! mutants. `TOPOLOGY_SERVER` selects another server program than `redis-server`.
+#![allow(clippy::unwrap_used)]
+
+#[path = "../../support/mod.rs"]
+mod support;
+
+mod failover;
+mod features;
+mod fixture;
+mod migration;
+#[cfg(feature = "mutants")]
+mod mutants;
+mod refusals;
+mod sentinel;
+mod setup;
+mod soak;

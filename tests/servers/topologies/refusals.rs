@@ -1,0 +1,83 @@
+//! Tests that each error with which a cluster refuses a slot fails the whole call.
+
+use redlockd::dev::redis_cluster::RedisCluster;
+use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::redis::RedisNode;
+use redlockd_cluster::node::{BatchRoundTripLimit, ConnectionError, Node, Op};
+use redlockd_engine::lease::{LockValue, Ttl};
+
+use crate::fixture::*;
+use crate::support::*;
+
+/// Builds an operation of the form `kind`, with the number `round` in its key.
+fn operation(kind: &str, round: u8) -> Op {
+    let (key, value) = (format!("lock:{kind}/{round}").into(), LockValue::new(7, None, None));
+    match kind {
+        "SET" => Op::Acquire { key, value, ttl: Ttl::LONGEST, bucket: None },
+        "transaction" => Op::Acquire { key, value, ttl: Ttl::LONGEST, bucket: Some(1) },
+        "release script" => Op::Release { key, value, wake: None },
+        // Every key of this script exists.
+        _ => Op::Inspect { key: "redlockd:member".into() },
+    }
+}
+
+/// Opens one connection per form of command, applies `fault`, and expects each next call to fail.
+async fn assert_all_calls_fail(cluster: &RedisCluster, expected: &str, fault: impl FnOnce()) {
+    let primary = cluster.primary_of(SLOTS[0]).unwrap();
+    for key in ["redlockd:member", "redlockd:fence:ceiling"] {
+        cluster.command(primary, &["SET", &key_in(SLOTS[0], key), "1"]).unwrap();
+    }
+    cluster
+        .command(primary, &["HSET", &key_in(SLOTS[0], "redlockd:fence:buckets"), "base", "1"])
+        .unwrap();
+    cluster.command(primary, &["CONFIG", "RESETSTAT"]).unwrap();
+    let address = RedisAddress::parse_nodes(&cluster.url()).unwrap().remove(0);
+    let node = RedisNode::new(&address, None, TEST_TIMEOUT, true);
+    let mut connections = Vec::new();
+    for kind in ["SET", "transaction", "release script", "batch script"] {
+        let connection = node.connect().await.unwrap();
+        connection.probe().await.unwrap();
+        // A connection uses native commands only after its first calls.
+        for round in 0..4 {
+            let op = operation(kind, round);
+            connection.call(&[&op], BatchRoundTripLimit::RoundTrips).await.unwrap();
+        }
+        connections.push((kind, connection));
+    }
+    let statistics = cluster.command(primary, &["INFO", "commandstats"]).unwrap().concat();
+    assert_contains(&statistics, &["cmdstat_exec", "cmdstat_set"]);
+    fault();
+    for (kind, connection) in connections {
+        match connection.call(&[&operation(kind, 9)], BatchRoundTripLimit::RoundTrips).await {
+            Err(ConnectionError::Closed(why)) => assert!(why.contains(expected), "{kind}: {why}"),
+            other => panic!("{kind}: {other:?}"),
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_migrating_slot_fails_every_call() {
+    let cluster = start_cluster(3, 0);
+    assert_all_calls_fail(&cluster, "migrating", || drop(cluster.begin_migration(SLOTS[0], 1)))
+        .await;
+}
+
+#[tokio::test]
+async fn a_moved_slot_fails_every_call() {
+    let cluster = start_cluster(3, 0);
+    assert_all_calls_fail(&cluster, "moved", || cluster.move_slot(SLOTS[0], 1).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_demoted_primary_fails_every_call() {
+    let cluster = start_cluster(3, 1);
+    let fault = || drop((cluster.fail_over(SLOTS[0]).unwrap(), cluster.wait_until_stable()));
+    assert_all_calls_fail(&cluster, "moved", fault).await;
+}
+
+#[tokio::test]
+async fn a_slot_that_is_down_fails_every_call() {
+    let cluster = start_cluster(3, 0);
+    let fault = || drop(cluster.command(0, &["CLUSTER", "DELSLOTS", "5000"]).unwrap());
+    assert_all_calls_fail(&cluster, "is down", fault).await;
+}

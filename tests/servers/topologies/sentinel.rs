@@ -1,0 +1,191 @@
+//! Tests nodes that real Sentinels monitor.
+
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use redlockd::proto::{AcquireRequest, NodeState};
+
+use crate::fixture::*;
+use crate::support::certificates::Certificates;
+use crate::support::fault_gate::{FaultGate, in_front_of_all};
+use crate::support::*;
+
+/// A Sentinel that monitors one service named `main`.
+struct Sentinel {
+    port: u16,
+    _process: Process,
+    _directory: tempfile::TempDir,
+}
+
+impl Sentinel {
+    async fn start(primary_port: u16, settings: &str) -> Self {
+        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+        let file = directory.path().join("sentinel.conf");
+        let text = format!(
+            "bind 127.0.0.1\nport {port}\nsentinel monitor main 127.0.0.1 {primary_port} 2\n{settings}"
+        );
+        std::fs::write(&file, text).unwrap();
+        let mut command = Command::new(server_program());
+        let process = Process::spawn(command.arg(file).arg("--sentinel").stdout(Stdio::null()));
+        until("a Sentinel", || async { std::net::TcpStream::connect(("127.0.0.1", port)).ok() })
+            .await;
+        Self { port, _process: process, _directory: directory }
+    }
+
+    fn cli(&self, args: &[&str]) -> String {
+        let output =
+            Command::new("redis-cli").args(["-p", &self.port.to_string()]).args(args).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    }
+}
+
+fn start_redis(options: &[&str]) -> Redis {
+    Redis::start_program(&server_program(), options, &[])
+}
+
+async fn three_sentinels(primary: &Redis, settings: &str) -> Vec<Sentinel> {
+    let mut sentinels = Vec::new();
+    for _ in 0..3 {
+        sentinels.push(Sentinel::start(primary.port, settings).await);
+    }
+    sentinels
+}
+
+fn url(ports: impl IntoIterator<Item = u16>) -> String {
+    let hosts: Vec<String> = ports.into_iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    format!("redis+sentinel://{}/main", hosts.join(","))
+}
+
+fn ports(sentinels: &[Sentinel]) -> Vec<u16> {
+    sentinels.iter().map(|sentinel| sentinel.port).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proxy_that_misses_a_planned_failover_causes_no_overlap() {
+    let flags = ["--limits-max-ttl", "3s", "--nodes-failover-margin", "10s"];
+    let primary = start_redis(&["--repl-diskless-sync-delay", "0"]);
+    let replica = start_redis(&["--replicaof", "127.0.0.1", &primary.port.to_string()]);
+    until("the replica", || async { (replica.info("master_link_status") == "up").then_some(()) })
+        .await;
+    let sentinels = three_sentinels(&primary, "").await;
+    for sentinel in &sentinels {
+        until("the Sentinels to know each other", || async {
+            sentinel.cli(&["INFO", "sentinel"]).contains("slaves=1,sentinels=3").then_some(())
+        })
+        .await;
+    }
+    let gates = in_front_of_all(ports(&sentinels)).await;
+    let stale = start_proxy(&url(gates.iter().map(|gate| gate.address.port())), &flags).await;
+    let current = start_proxy(&url(ports(&sentinels)), &flags).await;
+
+    let request = AcquireRequest { ttl: seconds(3), ..request_for("job") };
+    let lease = granted(&mut stale.client().await, request.clone()).await;
+    let (ttl, deadline) = (Duration::from_secs(3), Instant::now() + Duration::from_secs(14));
+    let renewals =
+        tokio::spawn(renew_until(stale.client().await, lease.lock_id.clone(), ttl, deadline));
+    gates.iter().for_each(FaultGate::hold_replies);
+    until("the failover to start", || async {
+        (sentinels[0].cli(&["SENTINEL", "FAILOVER", "main"]).trim() == "OK").then_some(())
+    })
+    .await;
+    wait_for_node(&current, 0, "the new primary", |node| node.primary == replica.address()).await;
+    let (granted_at, next_token) = first_grant(&current, request).await;
+    assert!(renewals.await.unwrap().is_none_or(|valid_until| valid_until < granted_at));
+    assert!(next_token > token(&lease));
+    gates.iter().for_each(FaultGate::open);
+    wait_for_node(&stale, 0, "the stale proxy to follow", |node| node.primary == replica.address())
+        .await;
+    stale.ready().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locking_stops_while_no_majority_answers() {
+    let primary = start_redis(&[]);
+    let sentinels = three_sentinels(&primary, "").await;
+    let gates = in_front_of_all(ports(&sentinels)).await;
+    let proxy = start_proxy(&url(gates.iter().map(|gate| gate.address.port())), &[]).await;
+    let mut client = proxy.client().await;
+    let lease = granted(&mut client, long_lease("job")).await;
+    gates[..2].iter().for_each(FaultGate::hold_replies);
+    wait_for_node(&proxy, 0, "the confirmation to expire", |node| node.state() == NodeState::Down)
+        .await;
+    assert_unavailable(&acquire_error(&mut client, request_for("other")).await, &["no majority"]);
+    gates[0].open();
+    wait_for_voting(&proxy, 1).await;
+    assert!(is_held(&mut client, &lease.lock_id).await, "the outage is no data loss");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_primary_of_a_minority_is_never_written_to() {
+    let (stale, current) = (start_redis(&[]), start_redis(&[]));
+    let mut sentinels = Vec::new();
+    for primary in [&stale, &current, &current] {
+        sentinels.push(Sentinel::start(primary.port, "").await);
+    }
+    let proxy = start_proxy(&url(ports(&sentinels)), &[]).await;
+    granted(&mut proxy.client().await, long_lease("job")).await;
+    assert_eq!(
+        (stale.cli(&["DBSIZE"]), current.cli(&["EXISTS", "lock:job"])),
+        ("0".into(), "1".into())
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sentinel_with_two_addresses_counts_once() {
+    let primary = start_redis(&[]);
+    let sentinel = Sentinel::start(primary.port, "").await;
+    let alias = FaultGate::in_front_of(sentinel.port).await;
+    let url = url([sentinel.port, alias.address.port(), free_port()]);
+    let check: CommandOutput =
+        redlockd().args(["check", "--nodes-urls", &url]).output().unwrap().into();
+    assert_eq!(check.code, 69, "{}", check.stdout);
+    assert_contains(&check.stdout, &["sentinels main", "is the same as"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sentinels_and_primary_have_their_own_logins_over_tls() {
+    let certificates = Certificates::new();
+    let [cert, key, ca] = [&certificates.cert, &certificates.key, &certificates.ca]
+        .map(|path| path.to_str().unwrap());
+    let tls_port = free_port();
+    let options = format!(
+        "--tls-port {tls_port} --tls-cert-file {cert} --tls-key-file {key} --tls-auth-clients no \
+         --user app on >redis-secret ~* &* +@all"
+    );
+    let primary = start_redis(&options.split(' ').collect::<Vec<_>>());
+    let docs = include_str!("../../../docs/cluster-and-sentinel.md");
+    let rules = docs.lines().find_map(|line| line.strip_prefix("ACL SETUSER watcher ")).unwrap();
+    let (mut sentinels, sentinel_ports) = (Vec::new(), [(); 3].map(|()| free_port()));
+    for port in sentinel_ports {
+        let settings = format!(
+            "tls-port {port}\ntls-cert-file {cert}\ntls-key-file {key}\ntls-ca-cert-file {ca}\n\
+             tls-auth-clients no\ntls-replication yes\nuser default off\nuser watcher {rules}\n"
+        );
+        sentinels.push(Sentinel::start(tls_port, &settings).await);
+    }
+    let url = format!(
+        "{}/2",
+        url(sentinel_ports).replace("redis+sentinel://", "rediss+sentinel://app:redis-secret@")
+    );
+    let tls = ["--nodes-tls-ca-file", ca];
+    let check: CommandOutput =
+        redlockd().args(["check", "--nodes-urls", &url]).args(tls).output().unwrap().into();
+    assert_contains(&check.stdout, &["nodes.sentinel_password_file"]);
+
+    let file = certificates.file("password");
+    std::fs::write(&file, "password\n").unwrap();
+    let login = [
+        "--nodes-sentinel-username",
+        "watcher",
+        "--nodes-sentinel-password-file",
+        file.to_str().unwrap(),
+    ];
+    let proxy = start_proxy(&url, &[&tls[..], &login].concat()).await;
+    granted(&mut proxy.client().await, long_lease("job")).await;
+    assert_eq!(primary.cli(&["-n", "2", "EXISTS", "lock:job"]), "1");
+    assert!(
+        !proxy.log().contains("redis-secret") && !proxy.log().contains("pub/sub"),
+        "{}",
+        proxy.log()
+    );
+}

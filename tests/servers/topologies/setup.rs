@@ -1,0 +1,122 @@
+//! Tests the commands with which a user sets up a cluster.
+
+use std::io::{BufRead, BufReader};
+use std::process::Stdio;
+
+use redlockd::dev::redis_cluster::RedisCluster;
+
+use crate::fixture::*;
+use crate::support::certificates::Certificates;
+use crate::support::*;
+
+fn with_url(command: &str, url: &str, flags: &[&str]) -> CommandOutput {
+    redlockd().args([command, "--nodes-urls", url]).args(flags).output().unwrap().into()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_url_is_the_whole_setup() {
+    let cluster = start_cluster(3, 1);
+    let seed = cluster.members()[4].address();
+    let plain = with_url("check", &format!("redis://{seed}"), &[]);
+    let url = format!("redis+cluster://{seed}");
+    assert_contains(&plain.stdout, &["cluster-mode", &url]);
+
+    let check = with_url("check", &url, &["--nodes-timeout", "10s"]);
+    let placement = format!("slot-10500 is on the primary {}", cluster.members()[1].address());
+    assert_contains(&check.stdout, &[&placement, "no findings", "redlockd bootstrap"]);
+    assert_eq!(check.code, 0);
+    let bootstrap = with_url("bootstrap", &url, &["--nodes-timeout", "1s", "--wait", "60s"]);
+    assert_contains(&bootstrap.stdout, &["3 of 3 nodes can vote"]);
+    let proxy = start_proxy(&url, &["--nodes-bootstrap", "wait"]).await;
+    assert_eq!(run(&proxy, &["run", "job", "--", "true"]).code, 0);
+    assert_contains(
+        &run(&proxy, &["nodes"]).stdout,
+        &["slot-5000", &format!("primary {}", cluster.members()[0].address())],
+    );
+    assert_contains(&proxy.http_get("/metrics").await.1, &["node=\"slot-16000\""]);
+
+    cluster.command(0, &["CONFIG", "SET", "cluster-require-full-coverage", "yes"]).unwrap();
+    cluster.begin_migration(SLOTS[1], 2).unwrap();
+    let check = with_url("check", &url, &["--nodes-failover-margin", "29s"]);
+    assert_contains(
+        &check.stdout,
+        &["warning full-coverage", "warning node-timeout", "warning migrating slot-10500"],
+    );
+}
+
+#[test]
+fn a_cluster_with_one_shard_needs_one_slot() {
+    let cluster = start_cluster(1, 0);
+    let refused = with_url("bootstrap", &cluster.url(), &[]);
+    assert_contains(&refused.stderr, &["unsafe same-shard", "?slots=5000", "refusing to start"]);
+    let flags = ["--nodes-timeout", "1s", "--wait", "60s"];
+    let single = with_url("bootstrap", &format!("{}?slots=5000", cluster.url()), &flags);
+    assert_contains(&single.stdout, &["1 of 1 nodes can vote"]);
+    assert_contains(&single.stderr, &["single-node slot-5000", "5m 30s", "limits set"]);
+}
+
+#[test]
+fn a_cluster_url_is_refused_for_a_plain_server() {
+    let server = Redis::start_program(&server_program(), &[], &[]);
+    let refused = with_url("bootstrap", &format!("redis+cluster://{}", server.address()), &[]);
+    assert_contains(
+        &refused.stderr,
+        &["does not run in cluster mode", &server.url(), "refusing to start"],
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_and_the_documented_acl_work_behind_dead_seeds() {
+    let certificates = Certificates::new();
+    // The members announce IP addresses, so the seed's name must be verified.
+    certificates.sign("localhost", &certificates.cert, &certificates.key);
+    let [cert, key, ca] = [&certificates.cert, &certificates.key, &certificates.ca]
+        .map(|path| path.to_str().unwrap());
+    let ports = [(); 3].map(|()| free_port());
+    let options = |member: usize| {
+        let text = format!(
+            "--tls-port {} --tls-cluster yes --tls-cert-file {cert} --tls-key-file {key} \
+             --tls-ca-cert-file {ca} --tls-auth-clients no",
+            ports[member]
+        );
+        text.split(' ').map(str::to_owned).collect()
+    };
+    let cluster = RedisCluster::start(Some(&server_program()), 3, 0, options).unwrap();
+    let docs = include_str!("../../../docs/cluster-and-sentinel.md");
+    let acl = docs.lines().find(|line| line.starts_with("ACL SETUSER proxy ")).unwrap();
+    for member in 0..3 {
+        cluster.command(member, &acl.split(' ').collect::<Vec<_>>()).unwrap();
+    }
+    let silent = std::net::TcpListener::bind(("127.0.0.1", free_port())).unwrap();
+    let (silent, closed) = (silent.local_addr().unwrap(), free_port());
+    let url = format!(
+        "rediss+cluster://proxy:password@{silent},127.0.0.1:{closed},localhost:{}",
+        ports[2]
+    );
+    let flags = ["--nodes-tls-ca-file", ca, "--nodes-timeout", "10s"];
+    assert_contains(&with_url("check", &url, &flags).stdout, &["no findings"]);
+    let proxy = start_proxy(&url, &flags).await;
+    let load = strict_load(&proxy).await;
+    load.wait_for_grants(50).await;
+    on_key(&cluster, SLOTS[0], "DEL", "redlockd:member");
+    wait_until_settled(&proxy, &cluster).await;
+    load.end().await;
+    for member in 0..3 {
+        assert_eq!(cluster.command(member, &["ACL", "LOG"]).unwrap(), [""; 0]);
+    }
+}
+
+#[test]
+fn dev_starts_a_cluster_that_grants_locks() {
+    let mut dev = redlockd();
+    dev.args(["dev", "--cluster", "--listen", "127.0.0.1:0", "--metrics-listen", "127.0.0.1:0"]);
+    dev.args(["--nodes-timeout", "1s", "--redis-server"]).arg(server_program());
+    let mut process = Process::spawn(dev.stdout(Stdio::piped()).stderr(Stdio::null()));
+    let mut lines = BufReader::new(process.stdout()).lines().map(Result::unwrap);
+    let members = lines.by_ref().take_while(|line| !line.starts_with("cluster redis+cluster://"));
+    assert_eq!(members.count(), 6);
+    let command =
+        lines.find_map(|line| line.strip_prefix("try: redlockd ").map(str::to_owned)).unwrap();
+    let acquired: CommandOutput = redlockd().args(command.split(' ')).output().unwrap().into();
+    assert_eq!(acquired.code, 0, "{}", acquired.stderr);
+}
