@@ -13,7 +13,7 @@
 //! | Names, leases and time | [`lease`], [`validity`], [`renewal_schedule`], [`fencing`] |
 //! | Operations on a lease | [`lease_identity`], [`lease_machine`], [`migration`] |
 //! | Voting | [`quorum`], [`reply`], [`round`], [`node_incarnation`] |
-//! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`] |
+//! | Membership | [`membership`], [`membership_record`], [`reconfiguration`], [`preflight`], `placement` |
 //! | Recovery | [`resync_writes`], [`tombstone`], [`clock_step`], [`cluster_clocks`] |
 //! | Waiting | [`wait_queue`], [`wait_report`], [`deadlock`], [`backoff`] |
 //! | Lock types | [`semaphore`], [`semaphore_slot_cache`], [`multi_key`], [`long_hold`] |
@@ -47,7 +47,7 @@
 //! 10. A session's lease is never renewed beyond one TTL after the client's last message, and its
 //!     loss is reported before its validity ends ([`renewal_schedule`]).
 //!
-//! This crate is internal to redlockd. Its API can change in any release.
+//! This crate is internal to redlockd. Only the items that the `redlockd` crate re-exports are stable.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 #![warn(unreachable_pub)]

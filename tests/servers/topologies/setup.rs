@@ -28,7 +28,8 @@ async fn one_url_is_the_whole_setup() {
     let bootstrap = with_url("bootstrap", &url, &["--nodes-timeout", "1s", "--wait", "60s"]);
     assert_contains(&bootstrap.stdout, &["3 of 3 nodes can vote"]);
     let proxy = start_proxy(&url, &["--nodes-bootstrap", "wait"]).await;
-    assert_eq!(run(&proxy, &["run", "job", "--", "true"]).code, 0);
+    let job = run(&proxy, &["acquire", "job"]);
+    assert_eq!(job.code, 0, "{}", job.stderr);
     assert_contains(
         &run(&proxy, &["nodes"]).stdout,
         &["slot-5000", &format!("primary {}", cluster.members()[0].address())],
