@@ -189,7 +189,7 @@ pub struct AdmissionControl {
 /// Returns the limit on client connections, which is three quarters of the available file
 /// descriptors.
 ///
-/// The last quarter is for the reserve that admits light users above the limit.
+/// The last quarter is reserved for clients with few connections, which may exceed the limit.
 fn max_connections() -> usize {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
     usize::try_from(files.saturating_sub(RESERVED_FILE_DESCRIPTORS).max(16))

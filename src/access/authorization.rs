@@ -228,7 +228,8 @@ impl CallerAuthorizer {
         TtlBounds { default: within(bounds.default), longest: within(bounds.longest) }
     }
 
-    /// Returns the longest long hold that the caller's identity may request, if it has a limit.
+    /// Returns this caller's limit on the length of a long hold (`hold_for`), if its identity has
+    /// one.
     pub(crate) fn max_hold(&self) -> Option<Duration> {
         let identity = self.identity().ok().flatten()?;
         identity.max_hold.or(identity.max_ttl.map(Ttl::as_duration))

@@ -39,7 +39,8 @@ pub struct Identity {
     /// The longest TTL that the identity may request. `None` means that only the proxy's limit
     /// applies.
     pub max_ttl: Option<Ttl>,
-    /// The longest long hold that the identity may request. `None` means that `max_ttl` applies.
+    /// The maximum length of a long hold (`hold_for`) that the identity may request. `None` means
+    /// that `max_ttl` applies.
     max_hold: Option<Duration>,
     limits: IdentityLimits,
     certificates: NamePatterns,

@@ -1,5 +1,8 @@
-//! Validates the fields of an acquire request that describe the caller, request a long hold or
-//! continue an earlier attempt. Also describes a hold to the callers that it refuses.
+//! Validates the optional fields of an acquire request: those that describe the caller, request a
+//! long hold or continue an earlier attempt.
+//!
+//! A *long hold* keeps a lock unavailable for the duration `hold_for`, without renewals. This
+//! module also adds its details to the responses of the acquires that it blocks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -188,7 +191,8 @@ fn hold_for(
     Ok(hold_for)
 }
 
-/// Returns `hold_for` if the proxy's `max_hold` and the caller's own limit allow it.
+/// Returns the requested length of a long hold if the proxy's `max_hold` and the caller's own limit
+/// allow it.
 pub(super) fn check_hold_length(
     hold_for: Duration,
     max_hold: Duration,
@@ -216,7 +220,7 @@ pub(super) fn check_hold_length(
     Ok(hold_for)
 }
 
-/// Returns the origin of a hold of this `length` that the caller requests.
+/// Returns the record of who requested a long hold (the caller's identity) and for how long.
 pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> HoldOrigin {
     HoldOrigin {
         length,
@@ -229,7 +233,8 @@ pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> Ho
     }
 }
 
-/// Adds the remaining time and the reason of the hold on `name`, if it has one, to a refusal.
+/// Adds the remaining time and the reason of the long hold on the lock `name` to a `Contended`
+/// response. Does nothing if the lock has no long hold.
 pub(super) async fn describe_hold(
     groups: &NodeGroupRouter,
     name: &LockName,

@@ -22,7 +22,8 @@ pub fn abbreviate(text: &str) -> String {
     }
 }
 
-/// Formats whole days as such, because `humantime` would show 35 days as a month and some hours.
+/// Formats a duration, as a number of days if it is whole days. `humantime` would show 35 days as a
+/// month and some hours.
 pub(super) fn format_days(duration: Duration) -> String {
     match (duration.as_secs() / 86_400, duration.as_millis() % 86_400_000) {
         (days @ 1.., 0) => format!("{days}d"),

@@ -77,7 +77,8 @@ impl Api {
         }
     }
 
-    /// Sets the longest long hold that a request may specify.
+    /// Sets `limits.max_hold`, the maximum time for which a request may keep a lock unavailable
+    /// with a long hold.
     pub(crate) fn with_max_hold(self, max_hold: Duration) -> Self {
         Self { max_hold, ..self }
     }

@@ -1,4 +1,5 @@
-//! Handles `ChangeHold`, which extends or shortens a long hold.
+//! Handles `ChangeHold`, which extends or shortens a long hold. A long hold keeps a lock
+//! unavailable until a set time, without renewals.
 
 use std::time::UNIX_EPOCH;
 
@@ -17,7 +18,8 @@ use super::settings::check_reason;
 use crate::proto;
 
 impl Api {
-    /// Handles `ChangeHold`: gives the hold on a lock a new end. Requires the `force` permission.
+    /// Handles `ChangeHold`: changes when a lock's long hold expires. Requires the `force`
+    /// permission.
     pub(crate) async fn change_hold(
         &self,
         proto::ChangeHoldRequest { name, hold_for, reason }: proto::ChangeHoldRequest,

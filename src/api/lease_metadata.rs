@@ -86,8 +86,10 @@ impl Api {
     }
 }
 
-/// Returns the client address in stored metadata, and the identity behind the lease's long hold.
-/// The identity is `None` if the lease has no hold, or has outlasted it.
+/// Splits the stored peer field of a lease into the client's address and the identity that
+/// requested a long hold on the lock.
+///
+/// The identity is `None` if no long hold was requested, or if it has expired.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     let (peer, origin) = HoldOrigin::split(stored);
     (

@@ -50,10 +50,10 @@ impl Api {
     }
 }
 
-/// Returns the position of an unordered listing and removes its token from the request. Returns
-/// `None` for a sorted listing.
+/// Decodes the page token of an unordered `List` request into a scan position, and clears the token
+/// in the request. Returns `None` if the listing is sorted.
 ///
-/// An older proxy ignores `unordered`, so a listing that it started stays sorted.
+/// An older proxy ignores `unordered`, so a listing whose first page came from one stays sorted.
 fn take_unordered_position(
     message: &mut proto::ListRequest,
 ) -> Result<Option<ListingPosition>, ApiError> {

@@ -165,12 +165,15 @@ impl Api {
     }
 }
 
-/// The precondition and the cost of a forced migration, for errors that suggest one.
+/// Error text that suggests `--force` for a migration, and states when that is safe and what it
+/// costs.
 const FORCE_ADVICE: &str = "if its servers are off and will stay off, use `--force`, which ends \
     the prefix's running leases and makes it unavailable for limits.max_ttl";
 
-/// Converts the failure to start a migration to `group`. `lost` is the group without a quorum that
-/// `--force` would bypass, if any.
+/// Converts the reason why a migration to `group` could not start to an API error.
+///
+/// `lost` names the group that has no quorum, if `--force` would let the migration proceed without
+/// it.
 fn migration_error(why: MigrationStartError, group: &str, lost: Option<&str>) -> ApiError {
     match why {
         MigrationStartError::Unknown(name) if *name == *group => invalid_field(

@@ -34,7 +34,7 @@ impl Api {
         self.serve(Rpc::WhoAmI, LimitedResource::Requests, &context, pin!(work)).await
     }
 
-    /// Handles `Revoke`: takes a lock away from its holder. Requires the `force` permission.
+    /// Handles `Revoke`: ends the lease of a lock's holder. Requires the `force` permission.
     pub async fn revoke(
         &self,
         message: proto::RevokeRequest,

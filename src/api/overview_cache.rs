@@ -1,7 +1,8 @@
 //! Caches the summaries of held locks that `Overview` returns.
 //!
 //! One background task scans the locks for all callers and runs only while overviews are being
-//! requested. A view is one combination of prefix, owner, host and permissions.
+//! requested. Each filter ([`View`]) has its own summary. A filter is one combination of prefix,
+//! owner, host and permissions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,7 @@ struct OverviewCacheState {
     is_scanning: bool,
 }
 
-/// The criteria that select the locks of one overview.
+/// The filter that selects the locks which one `Overview` response summarizes.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct View {
     pub filter: LockFilter,
@@ -102,8 +103,8 @@ impl OverviewCache {
     /// Records that a client requested the lock summary for the filter `view`, and creates a cache
     /// entry if there is none.
     ///
-    /// Returns whether the caller must start the scanner, or `None` if the cache is full of active
-    /// views.
+    /// Returns whether the caller must start the scanner, or `None` if the cache is full of
+    /// summaries that are still in use.
     pub(super) fn request_view(&self, view: &View, now: Instant) -> Option<bool> {
         let state = &mut *self.state();
         if let Some(known) = state.views.iter_mut().find(|known| known.view == *view) {

@@ -1,4 +1,7 @@
-//! Handles `ConfirmStopped`, with which an operator ends a node's wait for its old server.
+//! Handles `ConfirmStopped`, with which an operator confirms that a node's old Redis server has
+//! stopped after a failover.
+//!
+//! Otherwise the node cannot vote until a majority of the other nodes has recorded its new server.
 
 use redlockd_engine::membership::SettingsError;
 use redlockd_engine::permissions::Permission;
@@ -11,7 +14,8 @@ use super::settings::{check_reason, node_name};
 use crate::proto::{self, proto_duration};
 
 impl Api {
-    /// Handles `ConfirmStopped`: starts the quarantine of a node whose old server is stopped.
+    /// Handles `ConfirmStopped`: records that a node's old Redis server has stopped. The node votes
+    /// again after its quarantine, the wait in which the old server's leases expire.
     pub(crate) async fn confirm_stopped(
         &self,
         proto::ConfirmStoppedRequest { node, group, reason }: proto::ConfirmStoppedRequest,

@@ -14,7 +14,8 @@ use crate::proto::{self, proto_duration, renew_response};
 const MAX_RENEWALS: usize = 256;
 
 impl Api {
-    /// Runs each renewal as a `Renew` request of its own, with a context from `new_context`.
+    /// Handles `RenewBatch`: runs each renewal as a separate `Renew` request, with a context from
+    /// `new_context`.
     ///
     /// Each renewal is therefore authorized, admitted, counted and audited separately.
     pub(crate) async fn renew_batch(

@@ -1,4 +1,5 @@
-//! RPC handlers that change the settings which the nodes store, and the report of those settings.
+//! Handles `SetNodes` and `SetLimits`, which change the cluster settings stored on the Redis nodes:
+//! the node list and `max_ttl`. Also converts those settings to protobuf.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use crate::config::stored::differences;
 use crate::proto::{self, proto_duration};
 
 impl Api {
-    /// Handles `SetNodes`: starts moving a group to another node list.
+    /// Handles `SetNodes`: starts changing which Redis nodes belong to a node group.
     pub async fn set_nodes(
         &self,
         message: proto::SetNodesRequest,
@@ -63,7 +64,8 @@ impl Api {
         })
     }
 
-    /// Handles `SetLimits`: starts changing the `max_ttl` that every group stores.
+    /// Handles `SetLimits`: starts changing the maximum lease TTL stored on the nodes of every
+    /// group.
     pub async fn set_limits(
         &self,
         message: proto::SetLimitsRequest,
@@ -123,8 +125,8 @@ pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the name of the node that `text`, from the request field `field`, gives by its name,
-/// address or URL.
+/// Resolves `text`, which is a node's name, address or URL, to the node's name. `field` is the
+/// request field to name in an error.
 pub(super) fn node_name(
     field: &'static str,
     text: &str,
@@ -168,7 +170,8 @@ impl From<SettingsError> for ApiError {
     }
 }
 
-/// Converts the error of a change that some nodes may have stored.
+/// Converts a failed settings change to an API error. If too few nodes replied, the message warns
+/// that the change may still take effect.
 fn unconfirmed(error: SettingsError) -> ApiError {
     match error {
         SettingsError::NoQuorum => ApiError::new(

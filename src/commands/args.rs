@@ -263,9 +263,8 @@ impl BootstrapArgs {
     /// Collects the configuration of `redlockd bootstrap` from the file, the environment and the
     /// flags.
     ///
-    /// Also sets `nodes.bootstrap = now`, which declares the cluster new.
-    ///
-    /// The setting counts as a flag.
+    /// Also sets `nodes.bootstrap = now`, which declares the cluster new. That value is treated as
+    /// if it came from a command-line flag.
     pub fn layers(&self) -> Layers {
         layers(
             self.config.as_ref(),

@@ -3,7 +3,8 @@
 //! A node group is an additional set of Redis nodes that serves the lock names with certain
 //! prefixes.
 //!
-//! Each group has its own fencing counter. Groups can be set only in the configuration file.
+//! Each group has its own counter for fencing tokens. Groups can be set only in the configuration
+//! file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -257,7 +258,8 @@ impl ConfigValidator<'_> {
     }
 }
 
-/// Returns the labels of the nodes, and the seeds if they are on a Redis Cluster.
+/// Returns the names by which to detect a server that is in two groups: each node's label and, for
+/// a Redis Cluster, its seed addresses.
 fn server_names(nodes: &Nodes) -> BTreeSet<String> {
     let mut names: BTreeSet<String> =
         nodes.addresses.iter().map(|address| address.label()).collect();

@@ -303,7 +303,8 @@ impl Layers {
         out + &self.print_groups()
     }
 
-    /// Returns `limits.max_ttl` if it replaces the longer built-in value of `limits.default_ttl`.
+    /// Returns the configured `limits.max_ttl` if it also serves as the default TTL. That is the
+    /// case if `limits.default_ttl` is unset and its built-in value is longer.
     fn default_ttl_cap(&self) -> Option<&RawConfigValue> {
         let key = KEYS
             .iter()
@@ -330,7 +331,7 @@ fn parse(text: &str) -> Result<toml::Table, String> {
 /// Names of `REDLOCKD_` environment variables that container tooling commonly sets. They are not
 /// reported as unknown.
 ///
-/// `docker-compose.yml` uses the first.
+/// `docker-compose.yml` uses `REDLOCKD_IMAGE`.
 const IMAGE_VARIABLES: [&str; 5] =
     ["REDLOCKD_IMAGE", "REDLOCKD_VERSION", "REDLOCKD_TAG", "REDLOCKD_HOME", "REDLOCKD_USER"];
 

@@ -78,12 +78,12 @@ pub struct Config {
     pub log: Log,
 }
 
-/// The settings for which the released type [`Config`] has no fields.
+/// Settings that cannot be added to [`Config`], because new fields would break its public API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExtraConfig {
-    /// The value of `limits.max_hold`.
+    /// The maximum time for which a long hold keeps a lock unavailable (`limits.max_hold`).
     pub max_hold: Duration,
-    /// The value of `nodes.failover_margin`.
+    /// How long an old Redis primary may stay writable after a failover (`nodes.failover_margin`).
     pub failover_margin: Duration,
 }
 
@@ -173,10 +173,10 @@ pub struct Nodes {
 pub struct Fencing {
     /// Where fencing tokens come from: one dedicated Redis server, or a quorum of the lock nodes.
     pub counter: FencingCounterKind,
-    /// Address of the dedicated Redis server that issues fencing tokens, or `None` if the lock
-    /// nodes issue them.
+    /// Address of the counter server, a dedicated Redis server that issues fencing tokens. `None`
+    /// if the lock nodes issue them.
     pub address: Option<RedisAddress>,
-    /// Timeout for each request to the dedicated Redis server that issues fencing tokens.
+    /// Timeout for each request to the counter server, which issues fencing tokens.
     pub timeout: Duration,
 }
 

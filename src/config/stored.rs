@@ -1,13 +1,15 @@
-//! Compares the configuration with the settings that the nodes store.
+//! Compares this proxy's configuration with the cluster settings stored on the Redis nodes: the
+//! node list and `max_ttl`.
 
 use humantime::format_duration;
 use redlockd_engine::membership::StoredSettings;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-/// Describes each difference between the settings that `group` stores and this proxy's configuration,
-/// as a pair of the difference and its remedy.
+/// Returns a description and a remedy for each setting whose value on the nodes of `group` differs
+/// from this proxy's configuration.
 ///
-/// A value that an operator has set is deliberate, so the remedy is never the command that undoes it.
+/// If an operator set the stored value with a command, the remedy is always to update the
+/// configuration.
 pub(crate) fn differences(settings: &StoredSettings, group: &str) -> Vec<(String, String)> {
     let describe = |what: &str,
                     is_pinned: bool,

@@ -73,17 +73,17 @@ impl Server {
 pub struct Cluster {
     /// The Redis servers that store locks. They run without persistence.
     pub nodes: Vec<Server>,
-    /// The dedicated Redis server that issues fencing tokens, or `None` if the lock nodes issue
-    /// them.
+    /// The counter server, a dedicated Redis server that issues fencing tokens. `None` if the lock
+    /// nodes issue them.
     ///
-    /// This server needs no persistence, because the lock nodes store the end of the latest
-    /// reserved range of tokens.
+    /// It needs no persistence, because the lock nodes store an upper bound on the tokens issued so
+    /// far.
     pub fence: Option<Server>,
     _directory: TempDirectory,
 }
 
-/// Starts `count` Redis servers that store locks. If `designated` is set, also starts a dedicated
-/// server that issues fencing tokens.
+/// Starts `count` Redis servers that store locks. If `designated` is set, also starts a counter
+/// server, which issues fencing tokens.
 ///
 /// Call this from the main thread: the servers are killed when the *thread* that started them
 /// exits.
@@ -199,8 +199,8 @@ fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
     }
 }
 
-/// Returns whether the Redis server at `address` is the one that logs to `home`. Another Redis server
-/// may have taken the port first.
+/// Returns whether the Redis server at `address` is the one that logs to `home`. Another Redis
+/// server may have taken the port first.
 fn is_served_from(address: SocketAddr, home: &Path) -> bool {
     let reply = redis_command::send(address, &["CONFIG", "GET", "logfile"], Duration::from_secs(1));
     reply.is_ok_and(|words| {

@@ -92,7 +92,7 @@ pub async fn serve(
     serve_with((config, ExtraConfig::default()), grpc, http, shutdown, reload, ready).await
 }
 
-/// Runs a proxy like [`serve`], with the settings that `Config` lacks.
+/// Runs a proxy like [`serve`], with the additional settings in `extra`.
 pub(crate) async fn serve_with(
     (config, extra): (Config, ExtraConfig),
     grpc: TcpListener,
@@ -346,7 +346,8 @@ fn start_shard(
     Ok(WorkerConnections { coordinator, membership: Some(membership) })
 }
 
-/// Registers the metrics of one coordinator, labelled with its nodes, its counter and all groups.
+/// Registers the metrics of one lock coordinator. The label values are the addresses of its lock
+/// nodes and counter server, and the names of all node groups.
 fn shard_metrics(config: &Config, registry: &Registry) -> Arc<Metrics> {
     let labels: Vec<Arc<str>> =
         config.nodes.addresses.iter().map(|address| address.label().into()).collect();

@@ -1,5 +1,5 @@
-//! Streaming sessions, in which the proxy holds and renews leases for a client (protocol section
-//! 8).
+//! Streaming sessions, in which the proxy holds and renews leases for a client (section 8 in
+//! `docs/protocol.md`).
 //!
 //! Each session runs as one task. It executes the client's requests without spawning further tasks,
 //! renews any number of leases, and reports their state. A clean close releases all leases. A
@@ -191,7 +191,8 @@ pub enum ClientInput {
     Broken,
 }
 
-/// The inputs of a session, each with the options that apply if it is an acquire.
+/// The stream of inputs from a session's client. Each is paired with options that apply only to an
+/// acquire request.
 type Inbox = BoxStream<'static, (ClientInput, AcquireOptions)>;
 
 /// The registry of a proxy's sessions and the resources that they share.
@@ -255,8 +256,9 @@ impl SessionManager {
         )
     }
 
-    /// Spawns a session like [`Self::open`], whose acquires have options. Its renewals and
-    /// adoptions are shortened to `max_ttl`.
+    /// Spawns a session like [`Self::open`], but `inbox` also carries the options of each acquire.
+    ///
+    /// `max_ttl` caps the TTL of the leases that the session renews or that are moved into it.
     pub(crate) fn open_with_options(
         self: &Arc<Self>,
         inbox: Inbox,

@@ -108,8 +108,8 @@ impl Session {
         }
     }
 
-    /// Renews up to one node batch of leases early, so that they share the Redis calls of the
-    /// renewals that have just started.
+    /// Renews the leases that are due within `window` early, so that they share Redis calls with
+    /// the renewals that have just started. Renews at most `MAX_BATCH` leases.
     fn renew_leases_due_within(&mut self, window: Duration, now: Instant) {
         let (since_epoch, heard) =
             (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));

@@ -126,9 +126,9 @@ impl SessionManager {
     /// Revokes a hierarchical lock only if it is held exclusively, and denies the request if it is
     /// shared.
     ///
-    /// This is for callers who may not revoke all locks below the lock's path. A subtree lease
-    /// shares every ancestor of its name, where the nodes store it like any reader. Revoking a
-    /// shared holder can therefore end a lease on any name below.
+    /// This is for callers who may not revoke all locks below the lock's path. A subtree lease also
+    /// holds a shared lock on every ancestor path, which the nodes cannot distinguish from other
+    /// shared holders. Revoking a shared holder can therefore end a lease on any path below.
     async fn revoke_exclusive(
         &self,
         revocation: &Revocation,

@@ -18,11 +18,14 @@ use crate::lock_args::LockArgs;
 use crate::output::{self, WriteOutcome};
 use crate::{OutputFormat, hold_lookup};
 
-/// Longest wait of one request. A load balancer closes a request that is silent for about a minute.
+/// Maximum time that one acquire request waits for the lock. Longer waits are split into several
+/// requests, because load balancers close a request that is idle for about a minute.
 const WAIT_SLICE: Duration = Duration::from_secs(20);
 
-/// Wait of the first request if there are several proxies. A proxy without a quorum reports that
-/// only when the wait ends.
+/// Maximum time that the first acquire request waits if several proxies are configured.
+///
+/// It is short because a proxy reports a missing quorum only when the wait ends, and only then is
+/// the next proxy tried.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Arguments of `redlockd acquire`.
@@ -110,7 +113,7 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
 /// Sends an acquire request, and waits up to `wait` for the lock.
 ///
 /// A long wait is a series of requests, so that a load balancer does not end it and a proxy without
-/// a quorum is passed over.
+/// a quorum is skipped.
 pub(crate) async fn send_acquire(
     client: &ClientArgs,
     request: proto::AcquireRequest,

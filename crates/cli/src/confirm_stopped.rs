@@ -1,4 +1,5 @@
-//! The `redlockd nodes confirm-stopped` command, which ends a node's wait for its old server.
+//! The `redlockd nodes confirm-stopped` command, which confirms that a node's old Redis server has
+//! stopped after a failover, so that the node can return to voting.
 
 use std::time::Duration;
 

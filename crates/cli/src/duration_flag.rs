@@ -13,8 +13,10 @@ pub fn parse(value: &str) -> Result<Duration, humantime::DurationError> {
     Ok(duration)
 }
 
-/// Parses the length of a hold. Rejects the unit `M`, because a hold outlasts the command that
-/// could print a warning: a mistyped `1m` would block the lock for a month.
+/// Parses the duration for which a lock is to stay unavailable.
+///
+/// Rejects the unit `M` (months) instead of warning about it, because mistyping `1m` as `1M` would
+/// block the lock for a month.
 pub(crate) fn parse_hold(value: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(value).map_err(|error| error.to_string())?;
     text::month_unit_warning(value).map_or(Ok(duration), Err)

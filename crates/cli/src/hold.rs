@@ -1,4 +1,5 @@
-//! The `redlockd hold` command, which keeps a lock unavailable without a running process.
+//! The `redlockd hold` command, which places a *hold*: it keeps a lock unavailable for a set time,
+//! without a running process.
 
 use std::time::Duration;
 
@@ -57,7 +58,8 @@ pub struct HoldArgs {
     client: ClientArgs,
 }
 
-/// Stores the hold and prints when it ends. Returns exit code 1 if another client holds the lock.
+/// Makes the lock unavailable for the requested time, and prints when that time ends. Returns exit
+/// code 1 if another client holds the lock.
 pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     if args.replace && change(&args).await.map_err(with_upgrade_advice)? {
         return Ok(print_held(&args).await);
@@ -92,7 +94,7 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     Ok(print_held(&args).await)
 }
 
-/// Gives an existing hold its new end. Returns `false` if the lock has no hold.
+/// Changes when the lock's existing hold expires. Returns `false` if the lock has no hold.
 async fn change(args: &HoldArgs) -> Result<bool, CliError> {
     let (name, reason) = (args.name.clone(), args.reason.clone());
     let request =

@@ -1,8 +1,9 @@
-//! Finds out when a hold ends.
+//! Looks up when a lock's hold expires. A *hold* keeps a lock unavailable until a set time, without
+//! a running process.
 //!
-//! A proxy's `hold_left` is the time that is guaranteed even if the nodes' clocks run fast. The
-//! nodes keep the key longer by the drift margin, which is minutes for a hold of a day. The end
-//! that the commands show is therefore read from the nodes' own expiry times.
+//! The `hold_left` that a proxy returns is a lower bound, which allows for fast clocks on the Redis
+//! nodes. The nodes keep the key longer by that allowance, which is minutes for a hold of a day.
+//! The commands therefore show the expiry time that the nodes report.
 
 use std::time::Duration;
 
@@ -13,10 +14,11 @@ use redlock_proto::{GetRequest, Holder, NodeVote, NodeVoteState};
 use crate::format::duration::from_proto;
 use crate::{ClientArgs, OutputFormat, ServerOptions};
 
-/// The time for which a command waits for the details of a hold.
+/// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A long hold or minimum hold, as the nodes store it.
+/// The details of a hold, which keeps a lock unavailable until a set time. This covers both long
+/// holds and minimum holds (`docs/lock-types.md`).
 pub(crate) struct StoredHold {
     pub(crate) owner: String,
     pub(crate) reason: String,
@@ -48,11 +50,10 @@ pub(crate) async fn find_holder(
     Some((holder, response.votes))
 }
 
-/// Returns the time until the nodes free a lock with a hold, or `None` if `holder` has a plain
-/// lease.
+/// Returns the time until a lock's hold expires on the Redis nodes, or `None` if `holder` has no
+/// hold.
 ///
-/// This is the median of the nodes' times, so that one node with a stepped clock does not change
-/// it.
+/// This is the median of the nodes' times, so that a clock jump on one node does not change it.
 pub(crate) fn time_left(holder: &Holder, votes: &[NodeVote]) -> Option<Duration> {
     let guaranteed = from_proto(holder.hold_left)?;
     let copies = votes.iter().filter(|vote| vote.state() == NodeVoteState::Holder);

@@ -2,7 +2,8 @@
 //!
 //! These commands depend only on the protobuf API and the client library, not on proxy internals.
 //!
-//! This crate is internal to redlockd. Its API can change in any release.
+//! This crate is internal to redlockd. Only the items that the `redlockd` crate re-exports are
+//! stable.
 
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 #![warn(unreachable_pub)]
@@ -269,7 +270,7 @@ impl ClientArgs {
     }
 
     /// Makes a unary call at the first proxy that can serve it. A proxy that has no quorum or
-    /// closes the connection is passed over.
+    /// closes the connection is skipped.
     async fn call<T>(
         &self,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,
@@ -341,7 +342,7 @@ async fn calls(proxy: &Proxy, timeout: Duration) -> Result<Calls, String> {
     proxy.calls(endpoint.connect().await.map_err(|error| reason(&error))?)
 }
 
-/// The advice for a server that accepts a connection and then closes it.
+/// The advice in the error message for a server that accepts a connection and then closes it.
 const CLOSED_REMEDY: &str =
     "use https:// for a proxy with TLS and http:// for one without, and check the proxy's log";
 

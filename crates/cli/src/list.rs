@@ -21,8 +21,9 @@ use crate::output;
 /// Timeout for one page of results. It is long because a sorted page scans all keys on the nodes.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Maximum number of sorted pages to request for `--limit`. Each one scans all keys, so reading all
-/// locks in any order is cheaper than many of them.
+/// Maximum number of sorted pages to request for `--limit`.
+///
+/// Each sorted page scans all keys. For more pages, one unordered listing of all locks is cheaper.
 const MAX_SORTED_PAGES: u32 = 4;
 
 /// Arguments of `redlockd list`.
@@ -52,7 +53,7 @@ pub struct ListArgs {
     client: ClientArgs,
 }
 
-/// The locks of all pages so far.
+/// The locks collected from the `List` pages fetched so far.
 #[derive(Default)]
 struct Listing {
     locks: BTreeMap<String, HeldLock>,
@@ -60,7 +61,8 @@ struct Listing {
 }
 
 impl Listing {
-    /// Adds a page, and keeps the first `limit` locks by name. An unordered listing repeats locks.
+    /// Adds the locks of one page, and keeps only the first `limit` in name order. Duplicates,
+    /// which an unordered listing can return, are merged.
     fn add(&mut self, locks: Vec<HeldLock>, request: &ListRequest, limit: usize) {
         // Older proxies ignore the owner and host filters.
         let matches = |lock: &HeldLock| {

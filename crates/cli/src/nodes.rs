@@ -77,8 +77,10 @@ fn nodes_text(response: &ListNodesResponse) -> String {
     tables.collect::<Vec<_>>().join("\n\n")
 }
 
-/// Formats one row per server, with any problems below it, followed by the stored settings and a
-/// quorum summary. Older proxies report no `group`.
+/// Formats one node group as a table with a row per Redis server and its problems, followed by the
+/// group's stored settings and a quorum summary.
+///
+/// `group` is `None` if the proxy is too old to report groups.
 fn table<'a>(
     servers: impl Iterator<Item = &'a NodeStatus>,
     voting: u32,
@@ -115,8 +117,7 @@ fn micros(duration: Option<prost_types::Duration>) -> Option<u128> {
 
 /// Returns the explanation of a Redis node's state.
 ///
-/// If the node is temporarily barred from voting, the text starts with the time at which it may
-/// vote again.
+/// If the node temporarily may not vote, the text starts with the time at which it may vote again.
 fn detail(node: &NodeStatus) -> String {
     let Some(left) = from_proto(node.quarantine_left) else {
         return node.detail.clone();

@@ -20,7 +20,7 @@ use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The options that both commands have.
+/// The options shared by `redlockd nodes set` and `redlockd limits set`.
 #[derive(Args, Debug)]
 struct ChangeArgs {
     /// Check the change and print its steps without making it
@@ -159,7 +159,7 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
     change.follow(&plan, json, |_| true, progress).await
 }
 
-/// The state of a change in one group.
+/// The progress of a settings change in one node group.
 enum Progress {
     /// The change is in progress. Contains a key that identifies its stage, and a description.
     Pending(String, String),
@@ -170,7 +170,8 @@ enum Progress {
 }
 
 impl ChangeArgs {
-    /// Prints the plan, and then the progress in the groups that `is_affected` selects.
+    /// Prints `plan`. Unless `--dry-run` or `--no-wait` is set, then waits for the settings change
+    /// to complete in the node groups that `is_affected` selects.
     async fn follow(
         &self,
         plan: &str,
@@ -202,7 +203,8 @@ impl ChangeArgs {
         Ok(ExitCode::DONE)
     }
 
-    /// Reports each stage of the change on stderr. Returns a description of the new setting.
+    /// Polls until the settings change is complete, and prints each stage to stderr. Returns a
+    /// description of the new setting.
     async fn wait(
         &self,
         is_affected: impl Fn(&GroupStatus) -> bool,

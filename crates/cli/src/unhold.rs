@@ -1,4 +1,5 @@
-//! The `redlockd unhold` command, which ends a hold early.
+//! The `redlockd unhold` command, which ends a *hold* early. A hold keeps a lock unavailable until
+//! a set time, without a running process.
 
 use clap::Args;
 use redlock_proto::get_response::State;
@@ -34,7 +35,8 @@ pub struct UnholdArgs {
     client: ClientArgs,
 }
 
-/// Ends the hold on a lock, unless a job may still run under it.
+/// Frees a lock that is unavailable because of a hold. Returns exit code 1 if the holder has not
+/// released the lock, because its job may still be running.
 pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
     let (name, get) =
         (text::name(&args.name), GetRequest { name: args.name.clone(), ..Default::default() });

@@ -115,7 +115,8 @@ impl Proxy {
         Ok(InterceptedService::new(channel, Bearer(token)))
     }
 
-    /// Reads the header value in the token file. Returns `None` without a valid token file.
+    /// Reads the token file and returns the `authorization` header value. Returns `None` if there
+    /// is no valid token file.
     pub(crate) fn token(&self) -> Option<AsciiMetadataValue> {
         Bearer::read(self.credentials.token_file.as_deref()?).ok()
     }

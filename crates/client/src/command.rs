@@ -37,7 +37,8 @@ pub(super) enum Command {
         id: u64,
         reply: oneshot::Sender<Result<(), ()>>,
     },
-    /// Stops renewing a lease without releasing it. An `Err` reply means that the caller must retry.
+    /// Stops renewing a lease without releasing it. An `Err` reply means that the caller must
+    /// retry.
     Detach {
         id: u64,
         reply: oneshot::Sender<Result<(), ()>>,

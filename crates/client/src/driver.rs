@@ -286,8 +286,8 @@ impl BackgroundTask {
 
     /// Switches to the replacement session once the current session is no longer needed.
     ///
-    /// The old stream is broken, not closed, so it releases nothing and its leases can move to the
-    /// new session.
+    /// The old connection is dropped without a graceful close, so the proxy releases nothing and
+    /// the leases can move to the new session.
     fn switch_session_if_ready(&mut self) {
         let now = clock::now();
         let may_leave = self.session.is_none() || self.machine.can_switch();
@@ -332,8 +332,8 @@ impl BackgroundTask {
 
     /// Closes the session and notifies the callers waiting for shutdown.
     ///
-    /// If leases are still in use, breaks the stream instead, so that they expire rather than being
-    /// released.
+    /// If leases are still in use, drops the connection without a graceful close, so that they
+    /// expire rather than being released.
     async fn shutdown(mut self) {
         if let Some(session) = self.session.take().filter(|_| self.machine.is_idle()) {
             let last = self.machine.close_message(clock::now());

@@ -382,8 +382,8 @@ impl Client {
     /// Acquires a lock, runs `work` and releases the lock.
     ///
     /// If the lease is lost, the `work` future is dropped before another caller can acquire the
-    /// lock, and the result is [`WithLockError::Lost`]. So is the result if the release finds that
-    /// the lease ended during the work.
+    /// lock, and the result is [`WithLockError::Lost`]. The same error is returned if the release
+    /// finds that the lease ended during the work.
     pub async fn with_lock<T>(
         &self,
         request: LockRequest,
@@ -441,7 +441,7 @@ impl Client {
         self.0.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Creates the guard for a lease that the background task holds under `id`.
+    /// Creates the [`Lease`] for a lock that the background task holds under `id`.
     fn register(&self, id: u64, lock: &LockOptions, state: Arc<LeaseState>) -> Lease {
         if let Some(RenewalHook(hook)) = self.0.renewal_hook.clone() {
             tokio::spawn(state.report_risks(move |name, reason| hook(name, reason)));

@@ -213,8 +213,8 @@ pub enum DetachError {
     /// The lease has an `at_most_every` period, which the other process could not honor. The lease
     /// is returned and is still held.
     MinimumHold(crate::Lease),
-    /// A [reentrant](crate::LockRequest::reentrant) acquire has created another guard of the lease.
-    /// The lease is returned and is still held.
+    /// The lease is shared with a [reentrant](crate::LockRequest::reentrant) acquire. The lease is
+    /// returned and is still held.
     Reentered(crate::Lease),
 }
 
@@ -238,8 +238,8 @@ impl std::error::Error for DetachError {}
 pub enum WithLockError {
     /// The lock could not be acquired, so the work never started.
     Acquire(AcquireError),
-    /// The lease was lost. Either the work was cancelled, or it completed and the release found that
-    /// the lease had ended.
+    /// The lease was lost. Either the work was cancelled, or it completed and the release found
+    /// that the lease had ended.
     Lost(Lost),
 }
 

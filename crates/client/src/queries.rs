@@ -1,4 +1,4 @@
-//! Calls that need no session: they read a lock or a lease at the first proxy that can answer.
+//! Read-only calls that need no session. Each goes to the first proxy that can answer it.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::address::Calls;
 use crate::outcome::AcquireError;
 use crate::{Client, PROXY_RETRY_INTERVAL, clock, session};
 
-/// A long hold or minimum hold, which keeps a lock unavailable without a running holder.
+/// A period for which a lock stays unavailable even without a running holder, for example because
+/// of [`at_most_every`](crate::LockRequest::at_most_every).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hold {
@@ -22,8 +23,9 @@ pub struct Hold {
 }
 
 impl Client {
-    /// Returns the hold that keeps the lock `name` unavailable, or `None` if the lock is free or has
-    /// a plain lease. Call it after [`AcquireError::Contended`] to explain the refusal.
+    /// Returns the [`Hold`] that keeps the lock `name` unavailable, or `None` if the lock is free
+    /// or has only an ordinary lease. Call it after [`AcquireError::Contended`] to explain the
+    /// refusal.
     pub async fn hold(&self, name: impl Into<String>) -> Result<Option<Hold>, AcquireError> {
         let holder = self.holder(name.into()).await?.filter(|holder| holder.hold_left.is_some());
         Ok(holder.map(|holder| Hold { left: duration(holder.hold_left), reason: holder.reason }))
@@ -45,7 +47,8 @@ impl Client {
         })
     }
 
-    /// Makes a unary call at each proxy in turn, until one answers or the client's patience ends.
+    /// Makes a unary call at each proxy in turn, until one answers or the retry timeout
+    /// (`patience`) has passed.
     pub(super) async fn query<T, F>(
         &self,
         call: impl Fn(LockServiceClient<Calls>) -> F,

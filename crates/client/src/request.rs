@@ -177,8 +177,8 @@ impl LockRequest {
     /// By default, a released lock is free immediately.
     ///
     /// [`Lease::release_at_once`] skips the rest of the period, so that others can retry failed
-    /// work. The period can be up to the proxy's `limits.max_hold` (35 days by default). Requires an
-    /// exclusive lock on one name, without [`subtree`](Self::subtree).
+    /// work. The period can be up to the proxy's `limits.max_hold` (35 days by default). Requires
+    /// an exclusive lock on one name, without [`subtree`](Self::subtree).
     ///
     /// Version 0.1.0 proxies reject this request.
     pub fn at_most_every(mut self, period: Duration) -> Self {
@@ -186,11 +186,11 @@ impl LockRequest {
         self
     }
 
-    /// Reuses the existing lease if this client, or a clone of it, already holds the same names. The
-    /// request's other options are then ignored.
+    /// Reuses the existing lease if this client, or a clone of it, already holds the same names.
+    /// The request's other options are then ignored.
     ///
-    /// A shared lease serves only shared requests, and a semaphore lease only requests with at least
-    /// as many [`slots`](Self::slots). Any other request is an ordinary acquire.
+    /// A shared lease is reused only for shared requests, and a semaphore lease only for requests
+    /// with at least as many [`slots`](Self::slots). Any other request is an ordinary acquire.
     ///
     /// The new guard has the same fencing token and TTL, and the lock is released when the last
     /// guard is dropped. Tasks that share a client and must exclude each other must not use this
@@ -207,8 +207,8 @@ impl LockRequest {
         self
     }
 
-    /// Acquires the lock like [`acquire`](Self::acquire), but returns `None` if another caller holds
-    /// it. An unreachable service is still an error.
+    /// Acquires the lock like [`acquire`](Self::acquire), but returns `None` if another caller
+    /// holds it. An unreachable service is still an error.
     pub async fn try_acquire(self) -> Result<Option<Lease>, AcquireError> {
         match self.acquire().await {
             Err(AcquireError::Contended(_)) => Ok(None),

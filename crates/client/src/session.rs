@@ -93,7 +93,7 @@ pub(super) struct Session {
     outbound: mpsc::Sender<SessionRequest>,
     inbound: Streaming<SessionResponse>,
     proxy: Proxy,
-    /// The token with which the session was opened. Its `Debug` output omits the value.
+    /// The bearer token with which the session was opened. Its `Debug` output omits the value.
     token: Option<AsciiMetadataValue>,
     /// Whether the proxy keeps a caller's place in the wait queue across several requests.
     pub(super) keeps_place: bool,
@@ -168,7 +168,8 @@ impl Session {
         self.outbound.clone()
     }
 
-    /// Returns whether the token file has another token than the one that opened this session.
+    /// Returns whether the bearer token in the token file has changed since this session was
+    /// opened.
     pub(super) fn has_stale_token(&self) -> bool {
         self.proxy.token().is_some_and(|token| Some(token) != self.token)
     }

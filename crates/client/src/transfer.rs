@@ -16,13 +16,14 @@ use crate::request::LockRequest;
 use crate::{Client, Token, clock, permit};
 
 impl Client {
-    /// Takes over a lease that another process has [detached](Lease::detach), and renews it from now
-    /// on. Returns `None` if the lease has ended.
+    /// Takes over a lease that another process has [detached](Lease::detach), and renews it from
+    /// now on. Returns `None` if the lease has ended.
     ///
-    /// `options` supplies the TTL, the notice period and the maximum hold. Its name is ignored.
+    /// `options` supplies the `ttl`, `notice` and `max_hold` settings. Its lock name is ignored.
     ///
     /// A [reentrant](LockRequest::reentrant) request for the lease's name reuses it. Proxies before
-    /// 0.1.3 do not report whether a lease is shared, so `options` must then say so.
+    /// 0.1.3 do not report whether a lease is shared, so with them, call
+    /// [`shared`](LockRequest::shared) on `options` for a shared lease.
     pub async fn attach(
         &self,
         lock_id: &str,

@@ -59,7 +59,7 @@ pub enum TraceSpan<'a> {
 }
 
 impl TraceSpan<'_> {
-    /// The name that the workspace uses for the released variant `Line`. Not offered to users.
+    /// An internal alias for `Line`, which is public API and cannot be renamed.
     #[doc(hidden)]
     #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
     pub const WaitQueue: Self = Self::Line;

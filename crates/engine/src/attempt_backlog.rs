@@ -6,16 +6,14 @@ use std::time::Duration;
 use super::lease::Ttl;
 use super::validity::vote_timeout;
 
-/// The maximum number of acquire attempts in flight. An attempt with a short TTL counts as several.
-///
-/// The number that an attempt counts as is its weight.
+/// The maximum total weight of the acquire attempts in flight. An attempt normally has a [`weight`]
+/// of 1, and a higher one if its TTL is short.
 ///
 /// This is enough for one full batch per node and for the next. More attempts would only queue
 /// while their vote timeouts run.
 pub const CAPACITY: u32 = 1_024;
 
-/// The vote timeout, in milliseconds, below which an acquire attempt counts as several attempts
-/// towards the concurrency limit.
+/// The vote timeout, in milliseconds, below which an acquire attempt has a [`weight`] above 1.
 ///
 /// A slow machine completes twice the full capacity in this time.
 const FULL_CAPACITY_TIMEOUT_MS: u32 = 256;
@@ -39,8 +37,7 @@ pub fn weight(ttl: Ttl) -> u32 {
 #[derive(Debug, Default)]
 pub struct AttemptBacklog {
     waiting: u32,
-    /// The estimated queueing delay that each queued attempt of weight 1 adds for the attempts
-    /// behind it.
+    /// The estimated queueing delay per unit of weight that is queued ahead of an attempt.
     ///
     /// This is the most recently measured queueing time, divided by the total weight that was
     /// queued ahead.

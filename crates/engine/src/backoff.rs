@@ -31,7 +31,7 @@ impl Backoff {
 
 /// The backoff between acquire attempts when the proxy cannot know when a retry will succeed.
 ///
-/// It applies when no release notification is expected, or when a failure has no known end.
+/// It applies when no release notification is expected, or after a failure of unknown duration.
 pub const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(250));
 
 #[cfg(test)]

@@ -150,8 +150,8 @@ impl ClusterClocks {
         }
     }
 
-    /// Forgets a jump of the node's clock if some proxy has already started a node recovery that
-    /// covers the jump.
+    /// Forgets a jump of the node's clock if some proxy started a recovery of the node after the
+    /// jump.
     ///
     /// `written_ms` is the timestamp of that recovery in the node's membership record, on the
     /// node's clock. The proxy that wrote it has accounted for earlier jumps.

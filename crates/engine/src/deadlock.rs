@@ -72,7 +72,7 @@ enum VisitState {
 
 /// The holders of one lock that are themselves waiting for another lock.
 ///
-/// The cycle search has finished with the entries before the index `from`.
+/// The cycle search has already ruled out the entries before the index `from`.
 #[derive(Default)]
 struct LockHolders<'a> {
     from: usize,

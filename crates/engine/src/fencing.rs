@@ -22,22 +22,20 @@ pub fn token_range(last: u64, count: usize) -> Option<impl Iterator<Item = Token
     Some((first..=last).filter_map(Token::new))
 }
 
-/// The number of fencing tokens that are reserved at once. Such a reserved range is called a token
-/// block.
+/// The number of fencing tokens in a token block, the range of tokens that is reserved at once.
 ///
-/// The designated counter (the Redis server that issues tokens) needs a new block when it has used
-/// up the current one.
+/// The counter server, which issues the tokens, needs a new block when it has used up the current
+/// one.
 pub const BLOCK_SIZE: u64 = 1_000_000;
 
-/// The upper end of a token block: a range of fencing tokens reserved for the Redis server that
-/// issues them.
+/// The upper end of a token block: a range of fencing tokens reserved for the counter server.
 ///
 /// Lock nodes store the end of the latest block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenBlockEnd {
-    /// The highest fencing token in the reserved range.
+    /// The highest fencing token in the block.
     pub number: u64,
-    /// The `run_id` of the Redis server that may issue the fencing tokens in this range.
+    /// The `run_id` of the counter server process that may issue this block's tokens.
     pub owner: Arc<str>,
 }
 
@@ -55,11 +53,10 @@ impl fmt::Display for TokenBlockEnd {
     }
 }
 
-/// Computes the next range of fencing tokens to reserve, and returns its highest token.
+/// Computes the next token block to reserve, and returns its highest token.
 ///
-/// `latest` is the highest token of the previous range.
-///
-/// Ranges (blocks) are aligned to whole millions, so they never overlap.
+/// `latest` is the highest token of the previous block. Blocks are aligned to whole millions, so
+/// they never overlap.
 ///
 /// If `latest` is 0, no block is known and the new one starts at the current time in microseconds.
 /// That is above all earlier tokens, because no cluster sustains a million tokens per second.
@@ -73,11 +70,12 @@ pub fn next_block(latest: u64, now_us: u64) -> u64 {
     begins.div_ceil(BLOCK_SIZE).saturating_add(1).saturating_mul(BLOCK_SIZE)
 }
 
-/// Limits how often a proxy reserves a new range (block) of fencing tokens: ten in a burst, then
-/// one every ten seconds.
+/// Limits how often a proxy reserves a new block of fencing tokens: ten in a burst, then one every
+/// ten seconds.
 ///
-/// If one hostname resolves to two counters, every switch between them costs a block. Without a
-/// limit, tokens would overtake the clock from which they restart after a total loss of data.
+/// If one hostname resolves to two counter servers, every switch between them costs a block. After
+/// a total loss of data, tokens restart from the current time in microseconds, so they must never
+/// grow faster than the clock.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenReservationLimiter {
     left: u32,
@@ -93,8 +91,8 @@ impl TokenReservationLimiter {
         Self { left: Self::BURST, since: now }
     }
 
-    /// Takes a permit to reserve one range of fencing tokens. Fails with the time until the next
-    /// permit is available.
+    /// Takes a permit to reserve one token block. Fails with the time until the next permit is
+    /// available.
     pub fn take(&mut self, now: Duration) -> Result<(), Duration> {
         while self.left < Self::BURST && now.saturating_sub(self.since) >= Self::REFILL_INTERVAL {
             (self.left, self.since) = (self.left + 1, self.since + Self::REFILL_INTERVAL);

@@ -1,8 +1,9 @@
 //! Decides what a recovering node must store under one key (protocol section 6).
 //!
-//! A valid lease is on at least a threshold number of the source nodes, but not always as the same
-//! value: an adoption, revocation or minimum hold may have reached only some of them. Therefore a
-//! key stays empty only if fewer sources than the threshold store *anything* under it.
+//! The source nodes are the healthy nodes from which the locks are copied. A valid lease is on at
+//! least a threshold number of them, but not always as the same value: an adoption, revocation or
+//! minimum hold may have reached only some. Therefore a key stays empty only if fewer sources than
+//! the threshold store *anything* under it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,13 +30,16 @@ pub(super) fn threshold(sources: usize, quorum: Quorum) -> usize {
     (copies + sources).saturating_sub(quorum.listed()).max(1)
 }
 
-/// The number of source nodes on which a value must be stored to affect a recovering node.
+/// The numbers of source nodes that must store a value before a recovery acts on it.
 #[derive(Clone, Copy)]
 pub(super) struct Thresholds {
-    /// The number of sources that makes a key stay locked. See [`threshold`].
+    /// The number of source nodes that must store something under a key for the recovering node to
+    /// keep that key locked. See [`threshold`].
     pub block: usize,
-    /// The number of sources that makes a lease be copied. If tombstones were dropped this is a
-    /// quorum, because a lease on fewer sources may have ended.
+    /// The number of source nodes that must store a lease for it to be copied.
+    ///
+    /// This is a quorum if a source has dropped tombstones, because a lease on fewer nodes may then
+    /// have been released without a trace.
     pub copy: usize,
 }
 
@@ -49,11 +53,12 @@ pub(super) fn complete_text(stored: &StoredLock) -> Option<&str> {
 #[derive(Clone)]
 pub(super) struct ObservedLockValue {
     /// The lock value to copy to the recovering node. `None` if it must not be copied because it is
-    /// binary, truncated or only a placeholder.
+    /// binary, truncated or a [guard](crate::resync_guard).
     value: Option<Arc<str>>,
     is_shared: bool,
-    /// The lease of the value, with the latest form in which any source stores that lease. `None`
-    /// if the value has no format that redlockd writes: another library's lock, or other data.
+    /// The lease that the value belongs to. `None` for another library's lock or other data.
+    ///
+    /// Its form (active, revoked or minimum hold) is the latest that any source node stores.
     identity: Option<LeaseIdentity>,
     sources: NodeSet,
     /// The longest remaining TTL of the value on any node that stores it, in milliseconds.
@@ -84,7 +89,8 @@ impl ObservedLockValue {
         })
     }
 
-    /// Applies the tombstones of the Redis key `key`. Returns `None` if the lease has ended.
+    /// Applies the tombstones (records of ended leases) of the Redis key `key` to this value.
+    /// Returns `None` if they show that its lease has ended.
     pub(crate) fn unless_ended(mut self, key: &str, tombstones: &Tombstones) -> Option<Self> {
         if let Some(identity) = &mut self.identity {
             identity.form = tombstones.form_of(key, identity)?;
@@ -92,7 +98,8 @@ impl ObservedLockValue {
         Some(self)
     }
 
-    /// Returns what the copies of one lease, or of one foreign value, have in common.
+    /// Returns the key by which equal locks are grouped: the lease key for a redlockd value, and
+    /// the whole text for any other value.
     fn group(&self) -> (Option<LeaseKey>, Option<&str>) {
         match self.identity.filter(|_| !mutant!("resync-compares-whole-values")) {
             Some(identity) => (Some(identity.key), None),
@@ -100,7 +107,8 @@ impl ObservedLockValue {
         }
     }
 
-    /// Returns the value to write: the highest version of the lease in its latest form.
+    /// Returns the value to write to the recovering node: the newest value of the lease, marked as
+    /// revoked or released if any source node has recorded that.
     fn value_to_copy(&self) -> Option<Arc<str>> {
         let value = self.value.clone()?;
         let form = self.identity.map_or(LeaseForm::Active, |identity| identity.form);
@@ -150,7 +158,7 @@ pub(super) enum KeyRecoveryPlan {
     Exclusive(Arc<str>, u64),
     /// A shared lock, with the remaining TTL of each holder in milliseconds.
     ///
-    /// `guard_ms` is the TTL of a placeholder for holders that could not be identified.
+    /// `guard_ms` is the TTL of the guard that stands in for holders that could not be identified.
     Shared {
         holders: BTreeMap<Arc<str>, u64>,
         guard_ms: Option<u64>,
@@ -224,7 +232,7 @@ impl ObservedLockValues {
 
     /// Returns whether the healthy nodes store conflicting values under this key.
     ///
-    /// The recovering node then needs a placeholder that blocks the key. Reading the key again may
+    /// The recovering node then needs a guard that blocks the key. Reading the key again may
     /// resolve the conflict.
     pub(crate) fn is_disputed(&self, thresholds: Thresholds) -> bool {
         self.0.len() > 1

@@ -208,7 +208,8 @@ pub enum HoldMode {
 }
 
 impl HoldMode {
-    /// The name that the workspace uses for the released variant `Alone`. Not offered to users.
+    /// An alias of the variant `Alone`, whose name is public API and cannot change. For internal
+    /// use.
     #[doc(hidden)]
     #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
     pub const Exclusive: Self = Self::Alone;
@@ -375,7 +376,7 @@ impl LockValue {
         self.with_reserved_head(lease, REVOKED_MARKER)
     }
 
-    /// Returns this value with its head replaced by `lease` and `marker`.
+    /// Returns this value with everything before the nonce replaced by `lease` and `marker`.
     pub(crate) fn with_reserved_head(&self, lease: LeaseId, marker: &str) -> Self {
         let (secret, label) = self
             .0

@@ -1,8 +1,14 @@
 //! Identifies the lease that a stored lock value belongs to (protocol section 3).
 //!
-//! Adoption, revocation and a minimum hold each replace a lease's value, and can reach only some
-//! nodes. All these values share the first 96 bits of their nonce, the lease key. The last 32 bits
-//! are a version, which adoption increments. `lua/lease_copies.lua` implements the same rules.
+//! A lease's value is replaced when another proxy adopts the lease, when an operator revokes it,
+//! and when it is released before its minimum hold time. The replacement can reach only some nodes,
+//! so one lease can have several values at once. Each value consists of:
+//!
+//! - The *lease key*: the first 96 bits of the nonce, which all values of the lease share.
+//! - The *version*: the last 32 bits of the nonce, which each adoption increments.
+//! - The *form*: active, revoked or minimum hold.
+//!
+//! `lua/lease_copies.lua` implements the same rules.
 
 use std::fmt;
 
@@ -10,7 +16,8 @@ use sha1::{Digest as _, Sha1};
 
 use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
 
-/// The secret that all values of one lease have in common.
+/// The secret part of the nonce that stays the same when a lease is adopted, revoked or released.
+/// It identifies the lease.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseKey(u128);
 
@@ -20,7 +27,7 @@ impl LeaseKey {
         Self(nonce >> 32)
     }
 
-    /// Returns the nonce for one version of this lease.
+    /// Returns the nonce that consists of this lease key and `version`.
     pub fn nonce(self, version: u32) -> u128 {
         self.0 << 32 | u128::from(version)
     }
@@ -48,12 +55,13 @@ pub enum LeaseForm {
     MinimumHold,
 }
 
-/// The lease, version and form of a stored value.
+/// The parsed identity of a stored lock value: which lease it belongs to, how recent it is, and
+/// whether it is active, revoked or released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseIdentity {
-    /// The key that all values of the lease share.
+    /// The secret that identifies the lease.
     pub key: LeaseKey,
-    /// The stage of the lease.
+    /// Whether the lease is active, revoked or in its minimum hold.
     pub form: LeaseForm,
     pub(crate) version: u32,
     /// The client's attempt number, which orders the retries of one adoption.
@@ -61,7 +69,8 @@ pub struct LeaseIdentity {
 }
 
 impl LeaseIdentity {
-    /// Parses a stored value. Returns `None` for guards and for values of other programs.
+    /// Parses a stored lock value. Returns `None` for a [guard](crate::resync_guard) and for the
+    /// values of other programs.
     pub fn of(stored: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(stored).ok()?;
         let secret = text.split_once(';').map_or(text, |(secret, _)| secret);
@@ -91,12 +100,14 @@ impl LeaseIdentity {
     }
 }
 
-/// Compares two versions, which start at a random number and wrap around.
+/// Returns whether `version` is later than `other`. Versions start at a random number and wrap
+/// around.
 pub(crate) fn is_later_version(version: u32, other: u32) -> bool {
     version.wrapping_sub(other).cast_signed() > 0
 }
 
-/// Returns the text that follows the lease ID at the start of a value in this form.
+/// Returns the text that marks a lock value as revoked or as a minimum hold. In the value, it
+/// follows the lease ID.
 const fn marker(form: LeaseForm) -> &'static str {
     match form {
         LeaseForm::Active => "",
@@ -109,7 +120,8 @@ fn has_form(stored: &[u8], form: LeaseForm) -> bool {
     stored.get(16..).is_some_and(|rest| rest.starts_with(marker(form).as_bytes()))
 }
 
-/// Returns whether a stored value is that of a released lease in its minimum hold.
+/// Returns whether a stored value belongs to a lease that was released early, and blocks the lock
+/// until its minimum hold time has passed.
 pub fn is_minimum_hold(stored: &[u8]) -> bool {
     has_form(stored, LeaseForm::MinimumHold)
 }
@@ -126,7 +138,7 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
 }
 
 impl LockValue {
-    /// Returns the lease, version and form of this value.
+    /// Parses this value into the lease that it belongs to and that lease's state.
     pub fn identity(&self) -> LeaseIdentity {
         LeaseIdentity::of(self.as_str().as_bytes())
             .expect("a lock value is validated on construction")
@@ -139,7 +151,8 @@ impl LockValue {
         one == other || key(one).is_some_and(|one| key(other) == Some(one))
     }
 
-    /// Returns the value that replaces this one when the lease advances to `form`.
+    /// Returns this value marked as revoked or as a minimum hold, according to `form`. `Active`
+    /// leaves it unchanged.
     #[must_use]
     pub fn in_form(&self, form: LeaseForm) -> Self {
         match form {
@@ -148,7 +161,7 @@ impl LockValue {
         }
     }
 
-    /// Returns this value with the next version, and otherwise unchanged.
+    /// Returns this value with its version, the last 32 bits of the nonce, incremented.
     pub(crate) fn next_version(&self) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();
         let nonce = format!("{:032x}", key.nonce(version.wrapping_add(1)));

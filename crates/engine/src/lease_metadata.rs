@@ -72,8 +72,10 @@ pub fn time_since_renewal(record_ttl: Duration, record_left: Duration, left: Dur
     if hides_renewals(left, ttl) { recorded } else { recorded.min(ttl.saturating_sub(left)) }
 }
 
-/// Returns whether a key outlasts its lease's TTL, as that of a hold does. A renewal then does not
-/// change its remaining time `left`, so every renewal must be recorded.
+/// Returns whether a key's remaining time `left` clearly exceeds its lease's TTL, as it does for a
+/// [long hold](crate::long_hold).
+///
+/// Renewals then do not change the remaining time, so each must be recorded in the metadata.
 #[doc(hidden)]
 pub fn hides_renewals(left: Duration, ttl: Duration) -> bool {
     // The two times are read in different round trips, so `left` can slightly exceed the TTL.

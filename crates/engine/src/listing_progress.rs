@@ -26,7 +26,8 @@ struct NodeScan {
 }
 
 impl NodeScan {
-    /// Returns the node's vote for the list of `quorum`, or `None` if it has left that list.
+    /// Returns the evidence that lets this scan count towards `quorum`, or `None` if the node has
+    /// been removed from the node list.
     fn proof(&self, quorum: Quorum) -> Option<MembershipProof> {
         let names =
             IncarnationView::new(self.incarnations.iter().copied()).for_lists([Some(quorum), None]);
@@ -48,7 +49,8 @@ impl ListingProgress {
         });
     }
 
-    /// Returns whether a quorum of nodes that may vote together has been scanned completely.
+    /// Returns whether the listing is finished: a quorum of voting nodes has been scanned
+    /// completely.
     pub fn is_complete(&self, quorum: Quorum) -> bool {
         let mut tally = VoteTally::new(quorum, ());
         self.0

@@ -61,8 +61,7 @@ pub struct LockActivity {
 }
 
 impl LockActivity {
-    /// The minimum wait before a grant, or hold time before a release, that makes the event worth
-    /// reporting.
+    /// The shortest wait or hold time for which a grant or release is worth reporting.
     const NOTABLE_DURATION: Duration = Duration::from_secs(1);
 
     /// Returns whether the event is worth reporting. All events are, except grants and releases

@@ -51,8 +51,11 @@ impl NodeLock {
             || LockValue::is_same_lease(&self.value, &other.value)
     }
 
-    /// Also accepts an exclusive lease beside a shared lock. A scan returns only one holder of the
-    /// shared lock, and the exclusive lease may be another one that is partly downgraded.
+    /// Returns whether two nodes' entries may describe the same lock.
+    ///
+    /// Unlike `is_same_lock`, this accepts any lease beside a lock with several shared holders. A
+    /// scan returns only one of those holders, and the lease may be another that is partly
+    /// downgraded.
     fn may_be_same_lock(&self, other: &Self) -> bool {
         self.sharers.max(other.sharers) > 1 || self.is_same_lock(other)
     }
@@ -114,7 +117,8 @@ impl NodeLockPage {
         self.owner.is_some() || self.host.is_some()
     }
 
-    /// Returns whether a lease passes the owner and host filters. A guard may stand for any lease.
+    /// Returns whether a lock value passes the owner and host filters. A
+    /// [guard](crate::resync_guard) always passes, because its holder is unknown.
     fn accepts_holder(&self, value: &[u8]) -> bool {
         if !self.filters_holders() || is_guard(value) {
             return true;

@@ -1,8 +1,8 @@
 //! Combines concurrent scans of several nodes into one summary of the locks, in bounded memory.
 //!
 //! A node lacks the locks that were granted while it was unreachable, so only a quorum can show
-//! that no lock is held. Merging the scans takes memory for each name. A survey that finds too many
-//! names therefore falls back to the first node's scan, unless that found fewer of them.
+//! that no lock is held. Merging the scans takes memory for each name. If there are too many names,
+//! the summary therefore uses only the first node's scan, unless that found fewer locks.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -12,24 +12,24 @@ use redlock_types::owner::{is_on_host, owner_without_pid};
 use super::lease::{LockName, OwnerLabel};
 use super::lock_summary::{LockFilter, LockSummary, ScannedLock};
 
-/// The maximum number of locks that a survey merges from several nodes.
+/// The maximum number of locks that are merged from the scans of several nodes.
 const MAX_MERGED_LOCKS: usize = 10_000;
 
-/// A summary of the locks that match a filter, while the nodes are being scanned.
+/// A collector that builds one summary of the matching locks from scans of several nodes.
 #[derive(Clone)]
 pub struct LockSurvey {
     host: Option<String>,
     first_node: LockSummary,
-    /// The lock that was last added to `first_node`, so that its other holders are not counted.
+    /// The name last added to `first_node`, so that a lock with several holders is counted once.
     last_name: Option<LockName>,
-    /// The locks of all nodes, up to the first one beyond `MAX_MERGED_LOCKS`.
+    /// The summary of all nodes' locks. It stops growing once it exceeds `MAX_MERGED_LOCKS`.
     merged: LockSummary,
     /// The hashes of the names in `merged`.
     merged_names: HashSet<u64>,
 }
 
 impl LockSurvey {
-    /// Creates an empty survey of the locks that match `filter` and have a holder on `host`.
+    /// Creates an empty collector for the locks that match `filter` and have a holder on `host`.
     pub fn new(filter: LockFilter, host: Option<String>) -> Self {
         let summary = LockSummary::new(filter);
         Self {
@@ -66,7 +66,7 @@ impl LockSurvey {
             && self.first_node.view().matches(name.as_str(), owner_without_pid(label))
     }
 
-    /// Returns whether the survey still uses the scans of nodes other than the first.
+    /// Returns whether all nodes must still be scanned. After too many locks, only the first is.
     pub fn needs_all_nodes(&self) -> bool {
         self.merged_names.len() <= MAX_MERGED_LOCKS
     }

@@ -13,7 +13,7 @@ use super::routing_table::RoutingTable;
 /// The source of fencing tokens. All proxies of a cluster must use the same kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FencingCounterKind {
-    /// One designated Redis server issues all tokens.
+    /// One dedicated Redis server, the counter server, issues all tokens.
     Designated,
     /// Every lock node has its own fencing counters. A token is the highest counter value among the
     /// nodes that granted the lock.
@@ -154,8 +154,9 @@ pub struct RecordedRecovery {
     pub mark: Arc<str>,
     /// The reason for the recovery.
     pub because: RecoveryReason,
-    /// The start of the quarantine, in Unix milliseconds on the node's clock. It is later than the
-    /// start of the recovery if the node's old server may still be running.
+    /// The time from which the node waits for its lost leases to expire, in Unix milliseconds on
+    /// its clock. It is later than the start of the recovery if an old primary may still be
+    /// running.
     pub since_ms: u64,
     /// The last heartbeat of the proxy that runs the recovery, in Unix milliseconds on the node's
     /// clock.

@@ -3,6 +3,9 @@
 //! These are the requested names and, for paths, the ancestors and subtree keys that make
 //! overlapping locks conflict. All callers lock the keys in the same order, which prevents
 //! deadlocks.
+//!
+//! A *path* is a hierarchical lock name such as `//a/b`. Its *subtree key* is an internal key that
+//! represents all names below it.
 
 use std::collections::BTreeMap;
 
@@ -67,7 +70,8 @@ pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
     })
 }
 
-/// Returns the index of the only name in `names` that needs `key`, if that name is a path.
+/// Returns the index of the one hierarchical name in `names` that requires `key`. Returns `None` if
+/// several names require it, or if the name is not hierarchical.
 ///
 /// Such keys share the name's lease key, so that revoking the name can find them. A key that also
 /// protects another name must outlast that revocation.
@@ -77,7 +81,8 @@ pub fn sole_owner(key: &KeyToLock, names: &[&LockName]) -> Option<usize> {
     owners.next().filter(|index| is_path(names[*index]) && owners.next().is_none())
 }
 
-/// Returns every other key that a lease on `name` may have locked because the name is a path.
+/// Returns the additional keys that a lease on the hierarchical name `name` may have locked: its
+/// ancestors and the subtree keys. Empty for any other name.
 pub fn implied_keys(name: &LockName) -> Vec<LockName> {
     if !is_path(name) || mutant!("revocation-leaves-the-tree") {
         return Vec::new();
@@ -89,8 +94,8 @@ pub fn implied_keys(name: &LockName) -> Vec<LockName> {
         .collect()
 }
 
-/// Returns whether the caller asked for `key`, rather than for a path that implies it. `mode` is
-/// the key's mode and `lease_mode` the mode in the request.
+/// Returns whether the caller requested `key` by name, rather than it being an ancestor or subtree
+/// key of a requested name. `mode` is the key's mode and `lease_mode` the mode in the request.
 pub fn is_requested(key: &LockName, mode: HoldMode, lease_mode: HoldMode) -> bool {
     mode == lease_mode && key.subtree_root().is_none()
 }

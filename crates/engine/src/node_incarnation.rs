@@ -17,7 +17,8 @@ use super::quorum::{MAX_NODES, NodeIndex, Quorum};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IncarnationView {
     numbers: [u32; MAX_NODES],
-    /// The numbers of the node lists for which the node votes. There are two during a list change.
+    /// The IDs of the node lists for which this vote counts. They differ while a node is being
+    /// added or removed.
     lists: [u16; 2],
 }
 
@@ -40,12 +41,13 @@ impl IncarnationView {
         self.numbers[node]
     }
 
-    /// Restricts the node's vote to the given node lists. By default it is for the configured list.
+    /// Sets the node lists for which this vote counts. The default is the configured list.
     pub(crate) fn for_lists(self, lists: [Option<Quorum>; 2]) -> Self {
         Self { lists: lists.map(|quorum| quorum.map_or(u16::MAX, Quorum::list_number)), ..self }
     }
 
-    /// Returns whether the node votes for the node list of `quorum`.
+    /// Returns whether this vote counts towards `quorum`, which belongs to one particular node
+    /// list.
     #[inline]
     pub(crate) fn is_for(&self, quorum: Quorum) -> bool {
         self.lists[0] == quorum.list_number() || self.lists[1] == quorum.list_number()

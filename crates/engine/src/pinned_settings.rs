@@ -1,4 +1,5 @@
-//! The settings that an operator has set with `nodes set` or `limits set` (protocol section 6).
+//! Pinned settings: values that an operator has set with `nodes set` or `limits set`, and that
+//! override the proxies' configuration (protocol section 6).
 //!
 //! Each node stores them as extra fields of its membership record. Every setting has its own
 //! version, and the later version wins, so proxies can merge what they read in any order. Older
@@ -12,13 +13,15 @@ use crate::quorum::Quorum;
 /// The value that an operator has given one setting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Pin<T> {
-    /// The time of the command in Unix milliseconds, or one more than the version it replaces.
+    /// The version that orders changes of this setting: the time of the command in Unix
+    /// milliseconds, but always greater than the previous version.
     version: u64,
     pub value: T,
 }
 
 impl<T> Pin<T> {
-    /// Creates a pin that supersedes `earlier`, even if the clock has gone backwards.
+    /// Creates a setting with a higher version than `earlier`, even if the clock has gone
+    /// backwards.
     pub(crate) fn after(earlier: Option<&Self>, now_ms: u64, value: T) -> Self {
         Self { version: now_ms.max(earlier.map_or(0, |pin| pin.version.saturating_add(1))), value }
     }
@@ -29,7 +32,8 @@ impl<T> Pin<T> {
     }
 }
 
-/// The pinned settings of one group. A setting that is `None` follows the proxies' configuration.
+/// The settings that an operator has set for one group with `nodes set` or `limits set`. A setting
+/// that is `None` follows the proxies' configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PinnedSettings {
     /// The node list that the group must reach.
@@ -72,7 +76,7 @@ impl PinnedSettings {
         record.to_string().replacen(" nodes=", &(fields + " nodes="), 1).into()
     }
 
-    /// Takes each setting of `other` that is later. Returns whether anything changed.
+    /// Copies each setting for which `other` has a newer version. Returns whether anything changed.
     pub(crate) fn merge(&mut self, other: &Self) -> bool {
         let has_news = other.nodes > self.nodes || other.max_ttl_ms > self.max_ttl_ms;
         self.nodes = self.nodes.take().max(other.nodes.clone());
@@ -80,7 +84,7 @@ impl PinnedSettings {
         has_news
     }
 
-    /// Returns the pinned `max_ttl` in milliseconds.
+    /// Returns the `max_ttl` that an operator has set, in milliseconds.
     pub(crate) fn ttl_limit_ms(&self) -> Option<u64> {
         self.max_ttl_ms.as_ref().map(|pin| pin.value)
     }

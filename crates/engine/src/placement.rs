@@ -1,4 +1,5 @@
-//! Decides which Redis server is the node, for nodes whose address is discovered (protocol section 13).
+//! Chooses the Redis server for a node whose address is discovered through Redis Cluster or
+//! Sentinel (protocol section 13).
 //!
 //! A slot node is one hash slot of a Redis Cluster. A Sentinel node is the primary that a majority of
 //! the listed Sentinels names.
@@ -6,16 +7,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How long a Sentinel's answer counts, from the moment at which the question was sent.
+/// How long a Sentinel's report of the primary stays valid, counted from when it was requested.
 pub const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 
-/// The shortest `nodes.failover_margin` with a Sentinel node. It must outlast a confirmation.
+/// The shortest `nodes.failover_margin` that is allowed with Sentinel. It must exceed
+/// [`CONFIRMATION_VALIDITY`].
 pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 
-/// Returns the one slot that votes among the configured slots that a server owns.
+/// Chooses which hash slot votes when one Redis Cluster primary owns several configured slots. A
+/// server may vote only once.
 ///
-/// Each entry is a slot and whether its membership record has the server's `run_id`. Such a slot needs
-/// no recovery, so it is preferred.
+/// Each entry is a slot and whether its membership record has the server's `run_id`. Such a slot
+/// needs no recovery, so it is preferred.
 pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> {
     let rank = |&(slot, has_own_record): &(u16, bool)| {
         (!has_own_record && !mutant!("lowest-slot-always-votes"), slot)
@@ -23,7 +26,7 @@ pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> 
     owned.into_iter().min_by_key(rank).map(|(slot, _)| slot)
 }
 
-/// The latest answer of one Sentinel.
+/// One Sentinel's latest report of which server is the primary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SentinelAnswer<Address> {
@@ -31,12 +34,12 @@ pub struct SentinelAnswer<Address> {
     pub id: String,
     /// The primary that the Sentinel named.
     pub primary: Address,
-    /// The time at which the question was sent.
+    /// The time at which the proxy sent the request.
     pub asked: Duration,
 }
 
 impl<Address> SentinelAnswer<Address> {
-    /// Creates the answer of the Sentinel `id` to a question that was sent at `asked`.
+    /// Creates the report of the Sentinel `id`, for a request that was sent at `asked`.
     pub fn new(id: String, primary: Address, asked: Duration) -> Self {
         Self { id, primary, asked }
     }

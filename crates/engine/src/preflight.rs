@@ -14,7 +14,7 @@ use super::quorum::Quorum;
 pub struct ServerProbe {
     /// The server's `host:port` or Unix socket path.
     pub address: Arc<str>,
-    /// `true` for a lock node, `false` for the dedicated Redis server that issues fencing tokens.
+    /// `true` for a lock node, `false` for the counter server, which issues fencing tokens.
     pub votes: bool,
     /// The server's properties, or the reason why it could not be queried.
     pub server: Result<ServerProperties, Arc<str>>,
@@ -215,10 +215,11 @@ pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
         && counters.iter().all(is_usable)
 }
 
-/// Returns the effect of starting despite the finding `name`, or `None` if the proxy could then
-/// not be relied on to grant locks.
+/// Describes the consequence of ignoring the finding `name` with `--allow-unsafe`. Returns `None`
+/// if the proxy could then not be relied on to grant locks.
 ///
-/// `has_spare_servers` is whether the caller can do without the servers that a proxy never uses.
+/// `has_spare_servers` is whether locks can be granted without the unusable servers, such as
+/// replicas and duplicates.
 pub fn override_effect(name: &str, has_spare_servers: bool) -> Option<&'static str> {
     match name {
         "eviction" => Some("a lock that Redis evicts can be granted to a second client"),
@@ -281,7 +282,8 @@ pub fn hidden_failover(
     })
 }
 
-/// Reports a `repl-backlog-ttl` after which Redis soon erases the evidence of a promotion.
+/// Reports a `repl-backlog-ttl` so short that Redis may erase the evidence of a failover before a
+/// proxy sees it.
 #[doc(hidden)]
 pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<PreflightFinding> {
     (!backlog_ttl.is_zero() && backlog_ttl < MIN_BACKLOG_TTL).then(|| PreflightFinding {

@@ -17,19 +17,19 @@ pub struct Quorum {
     listed: u8,
     /// The configured nodes that are in the list, as a bit mask.
     members: u16,
-    /// The number that identifies the list within this proxy. The configured list has the number 0.
+    /// The ID of the node list, which is local to this proxy. The configured list has the ID 0.
     list: u16,
 }
 
 impl Quorum {
-    /// Creates the rule for `nodes` configured nodes. Returns `None` unless that is between 1 and
+    /// Creates the quorum for `nodes` configured nodes. Returns `None` unless that is between 1 and
     /// [`MAX_NODES`].
     pub fn of(nodes: usize) -> Option<Self> {
         Self::over(0, nodes, std::iter::repeat_n(true, nodes.min(MAX_NODES)))
     }
 
-    /// Creates the rule for the list with the number `list`, which has `listed` nodes. `is_member`
-    /// has one entry per configured node.
+    /// Creates the quorum for a stored node list that has the ID `list` and `listed` nodes.
+    /// `is_member` yields, for each configured node, whether it is in that list.
     pub(crate) fn over(
         list: usize,
         listed: usize,
@@ -46,7 +46,7 @@ impl Quorum {
         })
     }
 
-    /// Packs the rule into a number other than zero, so that it can be stored in an atomic.
+    /// Packs this value into a non-zero integer, so that it can be stored in an atomic.
     pub fn to_bits(self) -> u64 {
         u64::from(self.configured)
             | u64::from(self.listed) << 8
@@ -70,17 +70,17 @@ impl Quorum {
         self.configured.into()
     }
 
-    /// Returns N, the number of nodes in the list.
+    /// Returns N, the number of nodes in the stored node list.
     pub fn listed(self) -> usize {
         self.listed.into()
     }
 
-    /// Returns whether a configured node is in the list.
+    /// Returns whether a configured node is in the stored node list.
     pub fn includes(self, node: NodeIndex) -> bool {
         self.members >> node & 1 == 1
     }
 
-    /// Returns the configured nodes that are in the list.
+    /// Returns the configured nodes that are in the stored node list.
     pub fn members(self) -> impl Iterator<Item = NodeIndex> + Clone {
         (0..self.nodes()).filter(move |node| self.includes(*node))
     }

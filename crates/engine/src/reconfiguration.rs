@@ -42,8 +42,8 @@ pub fn is_same(ours: &[Arc<str>], theirs: &[Arc<str>]) -> bool {
 /// Compares this proxy's node list with the one in `record`.
 ///
 /// `age_ms` is the time since the stored list last changed, and `longest_ms` is the maximum TTL
-/// plus drift. `had_our_list` means that this proxy has seen its own list on the node. The stored
-/// list is then newer, and the proxy must not revert it.
+/// plus drift. `was_ours` means that this proxy has seen its own list on the node. The stored list
+/// is then newer, and the proxy must not revert it.
 pub fn match_node_list(
     ours: &[Arc<str>],
     record: &MembershipRecord,
@@ -76,7 +76,8 @@ pub fn match_node_list(
     }
 }
 
-/// Returns the next list on the way from `stored` to `target`, or `None` if they are the same.
+/// Returns `stored` with one node added or removed to bring it closer to `target`, or `None` if the
+/// lists are the same.
 ///
 /// An unreachable node leaves first, because it cannot be a resync source for a new one. Otherwise
 /// nodes join before others leave.

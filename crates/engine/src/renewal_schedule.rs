@@ -219,8 +219,8 @@ impl RenewalSchedule {
         CompactInstant::at(self.started() + self.period() / RENEWAL_DIVISOR)
     }
 
-    /// Returns the TTL that sets the pace of renewals. The last renewal may have been shortened, or
-    /// the client may have requested a shorter TTL since.
+    /// Returns the TTL from which the renewal interval is computed: the shorter of the requested
+    /// TTL and the one that the last renewal set.
     fn period(&self) -> Duration {
         self.ttl.min(self.current_ttl).as_duration()
     }
@@ -230,8 +230,8 @@ impl RenewalSchedule {
         ttl.as_duration() / SHARED_TICK_DIVISOR
     }
 
-    /// Makes a regular renewal due now if it is due soon, because another lease is being renewed.
-    /// Returns whether it did. Retries keep their time.
+    /// Brings this lease's next renewal forward to `now` if it is due soon, so that it shares the
+    /// Redis calls of another lease's renewal. Returns whether it did. Retries are not moved.
     pub fn join_tick(&mut self, now: Duration, last_message: Duration) -> bool {
         let joins = !self.is_being_renewed
             && self.next_try == self.regular_renewal()

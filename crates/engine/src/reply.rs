@@ -25,15 +25,14 @@ pub enum Reply {
     /// The node does not store the caller's value (release or renewal), or the lock is free
     /// (lookup).
     Absent,
-    /// The dedicated Redis server that issues fencing tokens returned a range of consecutive
-    /// tokens.
+    /// The counter server issued a range of consecutive fencing tokens.
     Tokens {
         /// The highest token in the range.
         last: u64,
-        /// The highest fencing token that the server may issue before a new range must be reserved
-        /// for it.
+        /// The end of the counter server's token block: the highest token that it may issue before
+        /// a new block must be reserved.
         block_end: u64,
-        /// The Redis `run_id` of the server that issued the fencing tokens.
+        /// The counter server's Redis `run_id`.
         run_id: Arc<str>,
     },
     /// The node granted the lock and incremented its own fencing token counter for that lock.
@@ -97,10 +96,9 @@ pub enum Reply {
     Notes(Vec<(Arc<str>, u64)>),
     /// The node's replication state, from `INFO`.
     Replication(ReplicationInfo),
-    /// The Redis server that issues fencing tokens has too few tokens left in its reserved range,
-    /// or has no range yet.
+    /// The counter server has too few fencing tokens left in its reserved block, or has no block.
     NoBlock {
-        /// The `run_id` of the Redis server that issues fencing tokens.
+        /// The counter server's Redis `run_id`.
         run_id: Arc<str>,
     },
     /// The request failed, and the operation may or may not have taken effect.
@@ -123,8 +121,8 @@ pub struct StoredLock {
 }
 
 impl StoredLock {
-    /// Returns whether the value is a placeholder that node recovery wrote to block the key. A
-    /// placeholder does not show who holds the lock.
+    /// Returns whether the value is a guard: a value that a node's recovery wrote to block the key,
+    /// and that does not show who holds the lock.
     pub(crate) fn is_guard(&self) -> bool {
         self.value.as_deref().is_some_and(is_guard) && !mutant!("guards-deny")
     }

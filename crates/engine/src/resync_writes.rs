@@ -48,7 +48,7 @@ impl SourceNodeLocks {
         Self::with_tombstones(sources, quorum, seed, Arc::default())
     }
 
-    /// Creates an empty collection that applies `tombstones` to every lock that is added. The
+    /// Creates an empty collection that discards the leases that `tombstones` records as ended. The
     /// tombstones must have been read from the same nodes, before the locks.
     pub fn with_tombstones(
         sources: usize,
@@ -120,7 +120,7 @@ impl SourceNodeLocks {
     }
 
     /// Returns the keys under which the healthy nodes store conflicting values. The recovering node
-    /// needs a placeholder that blocks each of these keys.
+    /// must block each of them with a [guard](crate::resync_guard).
     pub fn disputed(&self) -> Vec<Arc<str>> {
         self.names
             .iter()
@@ -245,8 +245,8 @@ impl ResyncState {
     /// Returns the writes that make the recovering node match `held`, the locks on the healthy
     /// nodes.
     ///
-    /// `random_suffix` generates the random part of a guard, the placeholder for a key whose holder
-    /// is unknown.
+    /// `random_suffix` generates the random part of a guard, which blocks a key whose holder is
+    /// unknown.
     pub fn next_writes(
         &self,
         held: &SourceNodeLocks,

@@ -1,8 +1,8 @@
 //! Finds the free slots of a semaphore (protocol section 7).
 //!
 //! Each slot is an ordinary lock: slot 0 is the semaphore's name, and slot i is `name#i`. No
-//! counter of holders exists that could become wrong. A survey of the slots is only a hint for
-//! which slot to attempt.
+//! counter of holders exists that could become wrong. A query of the slots only suggests which slot
+//! to try.
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
-//! Tombstones, which keep a resync from restoring a lease that has ended (protocol section 6).
+//! Tombstones: records that a lease has ended, which keep a node's recovery from restoring it
+//! (protocol section 6).
 //!
-//! If one source node stores a lease and another does not, either the grant or the release reached
-//! only one of them. The lock keys look the same in both cases, so a tombstone records the second.
-//! `lua/tombstones.lua` builds the same members.
+//! If one healthy node stores a lease and another does not, either the grant or the release reached
+//! only one of them. The lock keys look the same in both cases, so a tombstone records the release.
+//! Tombstones are members of a Redis sorted set. `lua/tombstones.lua` builds the same members.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +12,21 @@ use sha1::{Digest as _, Sha1};
 use crate::lease::LockValue;
 use crate::lease_identity::{LeaseForm, LeaseIdentity, LeaseKey, is_later_version};
 
-/// The member that a node stores after it has dropped tombstones to stay within its limit.
+/// The sorted set member that shows that a node has dropped tombstones to stay within its limit.
 const OVERFLOW_MARKER: &str = "overflow";
 
 /// The way in which a lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TombstoneKind {
-    /// A quorum has deleted one version of the lease. This covers the next version too, which a
-    /// failed adoption can write to a minority.
+    /// The lease was released on a quorum. This also covers the value that a failed adoption of the
+    /// lease may have written to a minority.
     Released,
-    /// The source group of a migration has deleted one version of the lease. That copy may have
-    /// been stale, so later versions are not affected.
+    /// The lease was released in the source group of a migration. That group's value may have been
+    /// stale, so values from later adoptions are not covered.
     ReleasedInSource,
-    /// The lease was revoked or is in its minimum hold. It still blocks the lock.
+    /// The lease was revoked, or released before its minimum hold time. It still blocks the lock.
     Closed,
-    /// An operator deleted the lease, in every version and form.
+    /// An operator deleted the lease. This covers every value that the lease has had.
     Deleted,
 }
 
@@ -52,7 +53,8 @@ pub(crate) fn deletion_member(hash: u128) -> String {
     format!("d{hash:032x}")
 }
 
-/// Hashes the Redis key too, because the keys of a hierarchical lock share one lease key.
+/// Returns the hash that identifies a lease in a tombstone. It includes the Redis key, because all
+/// keys of a hierarchical lock have the same [`LeaseKey`].
 pub(crate) fn lease_hash(key: &str, lease: LeaseKey) -> u128 {
     let digest = Sha1::new().chain_update(lease.to_hex()).chain_update(key).finalize();
     u128::from_be_bytes(std::array::from_fn(|at| digest[at]))
@@ -61,13 +63,13 @@ pub(crate) fn lease_hash(key: &str, lease: LeaseKey) -> u128 {
 /// The tombstones of one lease under one key.
 #[derive(Default)]
 struct LeaseTombstones {
-    /// The highest version that a release covers.
+    /// The highest [version](crate::lease_identity) of the lease that is known to be released.
     released: Option<u32>,
     is_closed: bool,
     is_deleted: bool,
 }
 
-/// The tombstones that a resync has read from the source nodes.
+/// The records of ended leases that a node's recovery has read from the healthy nodes.
 #[derive(Default)]
 pub struct Tombstones {
     leases: BTreeMap<u128, LeaseTombstones>,
@@ -95,12 +97,14 @@ impl Tombstones {
         }
     }
 
-    /// Returns whether a source has dropped tombstones, so that any lease may have ended.
+    /// Returns whether a node has dropped tombstones, so that a lease without one may have ended
+    /// too.
     pub(crate) fn has_overflowed(&self) -> bool {
         self.has_overflowed
     }
 
-    /// Returns the form in which a resync must treat a stored copy, or `None` to ignore the copy.
+    /// Returns the state of a stored lease once the tombstones are applied: active, revoked or in
+    /// its minimum hold. Returns `None` if the lease has ended and must not be restored.
     pub(crate) fn form_of(&self, key: &str, copy: &LeaseIdentity) -> Option<LeaseForm> {
         if self.leases.is_empty() || mutant!("resync-ignores-tombstones") {
             return Some(copy.form);

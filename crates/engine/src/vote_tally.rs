@@ -12,11 +12,12 @@ use super::quorum::{NodeIndex, Quorum};
 /// Evidence that a node was allowed to vote, read in the same call as its reply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipProof {
-    /// The data losses of all nodes, as the replying node has recorded them.
+    /// The incarnation IDs of all nodes, as the replying node has recorded them. A node's ID
+    /// changes whenever it may have lost data.
     ///
-    /// Votes add up only if these records agree.
+    /// Two votes count together only if the voters agree on each other's IDs.
     pub names: IncarnationView,
-    /// The end of the latest reserved range of fencing tokens that the node has stored.
+    /// The end of the latest block of reserved fencing tokens that the node has stored.
     pub block_end: u64,
 }
 
@@ -25,12 +26,10 @@ pub struct MembershipProof {
 pub(super) enum VoterEligibility {
     /// Nothing has been recorded for the node.
     Pending,
-    /// The node had no vote, or the request failed.
+    /// The node was not allowed to vote, or the request failed.
     Missing,
-    /// The node was allowed to vote. Contains the data losses of all nodes, as this node has
-    /// recorded them.
-    ///
-    /// The voters of a quorum must agree on these records.
+    /// The node was allowed to vote. Contains the incarnation IDs that it has recorded for all
+    /// nodes.
     Voter(IncarnationView),
 }
 
@@ -39,8 +38,8 @@ pub(super) enum VoterEligibility {
 pub struct VoteTally<T> {
     quorum: Quorum,
     nodes: Vec<(T, VoterEligibility)>,
-    /// The data losses of all nodes, as the first voter has recorded them. Later voters' records
-    /// are compared with this one.
+    /// The incarnation IDs that the first voter has recorded. Those of later voters are compared
+    /// with them.
     first_view: Option<IncarnationView>,
     /// Set once two voters disagree about which nodes have lost data.
     ///
@@ -95,7 +94,7 @@ impl<T: Clone> VoteTally<T> {
         !self.views_differ
     }
 
-    /// Returns whether the matching [`voters`](Self::voters) are a quorum.
+    /// Returns whether a quorum has cast valid votes whose replies satisfy `matches`.
     pub fn has_quorum(&self, matches: impl Fn(&T) -> bool) -> bool {
         self.quorum.reached(self.voters(matches).count())
     }

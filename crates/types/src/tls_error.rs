@@ -21,7 +21,7 @@ const ALERT: &str = "received fatal alert: ";
 const CORRUPT_MESSAGE: &str = "received corrupt message of type ";
 const INCONSISTENT_KEYS: &str = "keys may not be consistent: ";
 
-/// The texts that rustls follows with an identifier.
+/// The parts of rustls error messages that are followed by a Rust identifier.
 const PREFIXES: [&str; 6] = [
     INVALID_CERTIFICATE,
     ALERT,

@@ -215,10 +215,11 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
     })
 }
 
-/// Validates the TTL of a renewal or an adoption. Returns the default TTL if the field is unset.
+/// Validates the TTL of a request that renews a lease or moves it into a session. Returns the
+/// default TTL if the field is unset.
 ///
-/// The result may exceed `bounds`, because the lease may be older than the limit. The caller must
-/// shorten it.
+/// The result may exceed `bounds`, because the limit may have been lowered since the lease was
+/// granted. The caller must then shorten the TTL.
 pub(crate) fn renewal_ttl(
     field: Option<ProtoDuration>,
     bounds: &TtlBounds,
@@ -240,10 +241,10 @@ pub fn keep_for(
     keep_for_within(field, bounds.longest.as_duration())
 }
 
-/// Validates the `keep_for` of a lease that may have a long hold.
+/// Validates `keep_for` like [`keep_for`], but allows up to the maximum length of a long hold.
 ///
-/// The configured limits do not apply. `keep_for` never extends a key, and another proxy with
-/// higher limits may have granted the hold.
+/// The configured limits do not apply, because `keep_for` never extends a key's expiry, and a proxy
+/// with higher limits may have granted the long hold.
 pub(super) fn keep_for_any_hold(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
     keep_for_within(field, redlockd_engine::long_hold::MAX_HOLD_LIMIT)
 }

@@ -27,10 +27,10 @@ pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node publishes the notification right after its reply.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The settings of one Redis server, and its state if it has accepted an empty batch.
+/// The result of inspecting one Redis server: its settings, and its state if a test call succeeded.
 pub(super) type Inspection = (ServerProperties, Option<Observation>);
 
-/// The state of a server that has accepted a test call.
+/// The state that a Redis server reported during a successful test call.
 pub(super) struct Observation {
     pub info: ServerInfo,
     pub replies: BatchReplies,
@@ -40,7 +40,8 @@ pub(super) struct Observation {
 
 /// Runs all checks on one server. `Err` is the reason why the server could not be queried.
 ///
-/// Sets `placement` if the node has no fixed address and was found.
+/// For a node on a Redis Cluster or behind Sentinel, stores the location of its current primary in
+/// `placement`.
 pub(super) async fn inspect_server(
     node: &RedisNode,
     config: &Config,
@@ -137,7 +138,8 @@ async fn inspect_connection(
     Ok((server, observed))
 }
 
-/// Returns an error for each key prefix of another proxy in `record` that the Redis user may not read.
+/// Checks that the Redis user may read keys under the key prefixes of other proxies, which the
+/// node's membership record `record` lists. Returns one error per unreadable prefix.
 async fn check_other_prefixes(
     connection: &dyn Connection,
     config: &Config,

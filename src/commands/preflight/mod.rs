@@ -2,6 +2,8 @@
 //!
 //! `redlockd check` prints the report. `serve` runs the same checks and refuses to start if locks
 //! would be unsafe.
+//!
+//! A *finding* is one problem that the checks report.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,15 +37,18 @@ use topology::InspectedNode;
 #[derive(Debug)]
 pub struct Report {
     servers: Vec<ServerProbe>,
-    /// Whether every group could grant locks without its unusable servers.
+    /// Whether every node group could still grant locks using only the servers that passed the
+    /// checks.
     has_spare_servers: bool,
-    /// The lines that describe the settings and key prefixes that each group's nodes store.
+    /// Report lines that describe the cluster settings and key prefixes stored on each group's
+    /// nodes.
     stored: Vec<String>,
-    /// The addresses of the nodes that are not in their group's stored node list.
+    /// The addresses of the configured nodes that do not vote, because the node list stored on
+    /// their group's nodes omits them.
     standby: Vec<Arc<str>>,
-    /// The key prefixes that each lock node's record lists, by address.
+    /// The Redis key prefixes that proxies have registered on each lock node, by node address.
     prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
-    /// Where each node without a fixed address was found, by name.
+    /// The location of the current primary of each Redis Cluster or Sentinel node, by node name.
     placements: BTreeMap<Arc<str>, Placement>,
     /// The problems found. Empty if all checks passed.
     pub findings: Vec<PreflightFinding>,
@@ -68,7 +73,7 @@ impl Report {
         Self::with_extra(config, ExtraConfig::default()).await
     }
 
-    /// Runs the checks like [`Self::of`], with the settings that `Config` lacks.
+    /// Runs the checks like [`Self::of`], with the additional settings in `extra`.
     pub(super) async fn with_extra(config: &Config, extra: ExtraConfig) -> Result<Self, TlsError> {
         let mut all = Self {
             servers: Vec::new(),
@@ -154,7 +159,8 @@ impl Report {
         Ok(())
     }
 
-    /// Describes the settings that a group's nodes store, and reports those that differ from `config`.
+    /// Adds the cluster settings stored on a group's nodes to the report, with a finding for each
+    /// one that differs from `config`.
     fn add_stored_settings(
         &mut self,
         config: &Config,
@@ -296,7 +302,7 @@ pub async fn must_be_safe(config: &Config) -> Result<(), Box<dyn std::error::Err
     must_be_safe_to_serve(config, ExtraConfig::default()).await
 }
 
-/// Runs the checks of [`must_be_safe`], with the settings that `Config` lacks.
+/// Runs the checks of [`must_be_safe`], with the additional settings in `extra`.
 pub(super) async fn must_be_safe_to_serve(
     config: &Config,
     extra: ExtraConfig,
@@ -305,8 +311,8 @@ pub(super) async fn must_be_safe_to_serve(
     Ok(refuse_unsafe(config, &findings, has_spare_servers)?)
 }
 
-/// Runs the checks of [`must_be_safe`] for a bootstrap, which needs every configured server. Returns
-/// the notes for the operator.
+/// Runs the checks of [`must_be_safe`] for a bootstrap, which needs every configured server.
+/// Returns the notes for the operator.
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &Config,
     extra: ExtraConfig,
@@ -319,12 +325,14 @@ pub(super) async fn must_be_safe_to_bootstrap(
     Ok(stored.into_iter().filter(|line| line.starts_with(SINGLE_NODE)).collect())
 }
 
-/// The start of the note about a group with one node.
+/// The label that starts the report's note about a group with only one node.
 const SINGLE_NODE: &str = "single-node";
 
-/// States how long a group with one node grants no locks after a data loss.
+/// Returns a note that states how long locking stops after a restart or failover, if the group has
+/// only one node.
 ///
-/// This is not a finding, because `check` must succeed for a setup that is correct.
+/// The note is not a finding, because `redlockd check` must succeed for a correct single-node
+/// setup.
 fn single_node_note(
     config: &Config,
     extra: ExtraConfig,
@@ -348,7 +356,7 @@ fn single_node_note(
     ))
 }
 
-/// Reports a server on which a failover could go unnoticed.
+/// Returns a finding if the proxy might not detect a failover of this Redis server.
 fn undetectable_failover(
     (address, votes, inspected): &InspectedServer,
 ) -> Option<PreflightFinding> {
@@ -405,7 +413,7 @@ fn refuse_unsafe(
 }
 
 /// Determines whether each node is a member of the cluster, using the same rules as a running proxy
-/// with this configuration. Also returns the view from which that follows.
+/// with this configuration. Also returns the membership state built from the nodes' replies.
 fn marker_states<'a>(
     cluster: &ClusterConfig,
     quorum: Quorum,

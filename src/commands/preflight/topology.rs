@@ -1,4 +1,7 @@
-//! The preflight findings about nodes on a Redis Cluster or behind Sentinel (protocol section 13).
+//! Preflight checks for lock nodes on a Redis Cluster or behind Sentinel (section 13 in
+//! `docs/protocol.md`).
+//!
+//! On a Redis Cluster, each lock node is one hash slot, served by that slot's current primary.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,14 +12,14 @@ use redlockd_cluster::node::{Placement, PlacementProblem};
 use redlockd_engine::preflight::{self, FindingSeverity, PreflightFinding, ServerProbe};
 use redlockd_engine::quorum::Quorum;
 
-/// The number of keys on a server above which a scan of all of them is slow.
+/// The number of keys on a Redis server above which a full `SCAN` is considered slow.
 const MAX_SCANNED_KEYS: u64 = 1_000_000;
 
 /// One configured lock node, with the result of its inspection.
 pub(super) struct InspectedNode<'a> {
     pub address: &'a RedisAddress,
     pub probe: &'a ServerProbe,
-    /// Where the node was found, if it has no fixed address and was reached.
+    /// The location of the node's current primary. `None` for a standalone or unreachable server.
     pub placement: Option<&'a Placement>,
 }
 
@@ -26,7 +29,8 @@ impl InspectedNode<'_> {
     }
 }
 
-/// Adapts the findings for servers with a fixed address to `nodes`, and adds those about topologies.
+/// Adjusts `findings`, which assume standalone Redis servers, for Redis Cluster and Sentinel nodes.
+/// Also adds the findings that apply only to such nodes.
 pub(super) fn adapt_findings(
     findings: &mut Vec<PreflightFinding>,
     nodes: &[InspectedNode<'_>],
@@ -50,7 +54,8 @@ pub(super) fn adapt_findings(
     }
 }
 
-/// Rewrites a finding about `node`. Returns `false` if it does not apply to such a node.
+/// Rewrites a finding for the kind of Redis deployment that `node` is on. Returns `false` if the
+/// finding does not apply there.
 fn adapt(
     finding: &mut PreflightFinding,
     node: &InspectedNode<'_>,
@@ -118,7 +123,8 @@ fn explain(
     }
 }
 
-/// Returns the remedy for two slots on one primary. `slots` has one slot of each primary.
+/// Returns the advice for two lock nodes whose hash slots are on the same Redis Cluster primary.
+/// `slots` contains one hash slot of each primary, to suggest as alternatives.
 fn same_shard_advice(slots: &[u16]) -> String {
     match slots {
         [first, second, third, ..] => format!(
@@ -132,7 +138,7 @@ fn same_shard_advice(slots: &[u16]) -> String {
     }
 }
 
-/// Reports a machine that runs the primaries of a quorum.
+/// Returns a finding if one machine runs the Redis primaries of enough nodes to form a quorum.
 fn on_one_machine(nodes: &[InspectedNode<'_>]) -> Option<PreflightFinding> {
     let at_primary = |node: &InspectedNode<'_>| ServerProbe {
         address: node.placement.map_or(&node.probe.address, |placement| &placement.primary).clone(),

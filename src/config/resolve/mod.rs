@@ -31,13 +31,14 @@ impl Layers {
         config(self, self.errors.clone())
     }
 
-    /// Returns the settings that `Config` lacks. Returns the defaults if a value is invalid, which
-    /// [`Self::resolve`] reports.
+    /// Returns the settings that are kept outside `Config`, in an [`ExtraConfig`]. Returns the
+    /// defaults if a value is invalid, which [`Self::resolve`] reports.
     pub(crate) fn extra(&self) -> ExtraConfig {
         ConfigValidator { layers: self, errors: Vec::new() }.extra().unwrap_or_default()
     }
 
-    /// Returns a warning if `limits.max_hold` uses the unit `M`. No other key allows a month.
+    /// Returns a warning if `limits.max_hold` uses the unit `M`, which means months and not
+    /// minutes. The other keys reject a duration that long.
     pub(crate) fn max_hold_warning(&self) -> Option<String> {
         let value = ConfigValidator { layers: self, errors: Vec::new() }.text("limits.max_hold");
         redlock_types::text::month_unit_warning(&value)

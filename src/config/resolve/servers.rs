@@ -104,7 +104,8 @@ impl ConfigValidator<'_> {
             .for_each(|node| node.set_sentinel_login(username.clone(), file.clone()));
     }
 
-    /// Checks that the failover margin outlasts the Sentinels' confirmation of an old primary.
+    /// Checks that `nodes.failover_margin` is at least `MIN_SENTINEL_MARGIN` if any node uses
+    /// Sentinel, where the old primary stays writable for a while after a failover.
     pub(super) fn check_sentinel_margin<'a>(&mut self, groups: impl Iterator<Item = &'a Nodes>) {
         let mut topologies =
             groups.flat_map(|nodes| &nodes.addresses).filter_map(RedisAddress::topology);
@@ -130,8 +131,8 @@ impl ConfigValidator<'_> {
     /// With `fencing.counter = quorum`, the setting counts only as a flag, not in a file or
     /// environment variable.
     ///
-    /// Without a designated counter, only the operator can distinguish a new cluster from one that
-    /// lost all its data, so a persistent setting must not count.
+    /// Without a counter server, only the operator can distinguish a new cluster from one that lost
+    /// all its data, so a persistent setting must not count.
     pub(super) fn stale_bootstrap(&mut self) -> Option<String> {
         let (_, origin) = self.raw_value("nodes.bootstrap");
         let stays = matches!(origin, Origin::File(_) | Origin::Variable(_));
@@ -273,7 +274,10 @@ fn is_slot_node(address: &RedisAddress) -> bool {
     matches!(address.topology(), Some(Topology::Slot { .. }))
 }
 
-/// Returns the `nodes` of one URL, unless they conflict with the `earlier` nodes of a list of `urls`.
+/// Checks the `nodes` parsed from one URL against the `earlier` ones, and returns them. `urls` is
+/// the total number of URLs.
+///
+/// Fails for a duplicate node, and for a Redis Cluster URL that is not the only URL.
 fn check_new_nodes(
     nodes: Vec<RedisAddress>,
     earlier: &[RedisAddress],

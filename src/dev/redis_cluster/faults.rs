@@ -1,4 +1,4 @@
-//! Fails over, kills and reshards the members of a local Redis Cluster.
+//! Injects faults into a local Redis Cluster: failovers, killed servers and hash slot migrations.
 
 use super::{RedisCluster, wait_for};
 use crate::dev::{DevError, spawn, wait_until_ready};
@@ -31,7 +31,7 @@ impl RedisCluster {
         })
     }
 
-    /// Kills a member with `SIGKILL`.
+    /// Kills the Redis server with the index `member` with `SIGKILL`.
     pub fn kill(&mut self, member: usize) {
         self.servers.nodes[member].child.terminate();
     }

@@ -22,7 +22,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SLOT_COUNT: usize = 16_384;
 
-/// The settings of every member. A replica never changes its primary by itself.
+/// The `redis-server` options of every server in the cluster. A replica never changes its primary
+/// by itself.
 const MEMBER_OPTIONS: [[&str; 2]; 9] = [
     ["--save", ""],
     ["--appendonly", "no"],
@@ -35,7 +36,8 @@ const MEMBER_OPTIONS: [[&str; 2]; 9] = [
     ["--repl-ping-replica-period", "1"],
 ];
 
-/// A running Redis Cluster. A member is identified by its index, and the first ones start as primaries.
+/// A running Redis Cluster. Each of its servers (*members*) is identified by an index. The members
+/// with the lowest indexes start as primaries.
 #[derive(Debug)]
 pub struct RedisCluster {
     servers: Cluster,
@@ -46,7 +48,7 @@ pub struct RedisCluster {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct MemberLine {
     id: String,
-    /// The ID of its primary, or `-` for a primary.
+    /// The cluster node ID of this server's primary, or `-` if this server is a primary.
     primary_id: String,
     slots: Vec<String>,
 }
@@ -69,8 +71,8 @@ impl MemberLine {
 }
 
 impl RedisCluster {
-    /// Starts `shards` primaries with `replicas` replicas each, and splits the slots evenly. `options`
-    /// returns further server options for each member.
+    /// Starts `shards` primaries with `replicas` replicas each, and splits the hash slots evenly.
+    /// `options` returns further server options for each member.
     ///
     /// The servers are killed when the *thread* that started them exits.
     pub fn start(
@@ -137,7 +139,7 @@ impl RedisCluster {
         format!("redis+cluster://{}", seeds.join(","))
     }
 
-    /// Returns the processes, for a caller that only keeps them running.
+    /// Converts the cluster to a plain set of server processes, which run until it is dropped.
     pub fn into_servers(self) -> Cluster {
         self.servers
     }
@@ -154,7 +156,8 @@ impl RedisCluster {
         Ok(self.command(member, &["CLUSTER", "MYID"])?.concat())
     }
 
-    /// Returns each running member with its own line of `CLUSTER NODES`.
+    /// Returns the index of each running server, with the `CLUSTER NODES` line in which it
+    /// describes itself.
     fn own_lines(&self) -> impl Iterator<Item = (usize, MemberLine)> {
         (0..self.members().len()).filter_map(|member| {
             let lines = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();

@@ -27,7 +27,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to receive the body of a client-streaming call, such as reflection.
 const STREAMING_BODY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum `content-length` of a body that is still read, in bytes.
+/// The `content-length` in bytes above which a request is rejected without reading its body.
 ///
 /// A slightly oversized body is read up to the size limit, because many clients miss a response
 /// that arrives while they are sending. A larger one is rejected without waiting for any data.
@@ -81,8 +81,6 @@ pub struct LimitedBody<B> {
     time_limit: Duration,
     budget: Arc<MemoryBudget>,
     /// Size of the request headers in bytes.
-    ///
-    /// `received` is the size of the body so far.
     header_len: usize,
     received: usize,
     /// The timeout timer and the memory reservation for a body that has not fully arrived yet.

@@ -1,4 +1,5 @@
-//! Converts the response of a gRPC streaming call to a Connect stream.
+//! Converts the response of a gRPC streaming call to a stream of the Connect protocol
+//! (connectrpc.com).
 //!
 //! Both protocols frame messages in the same way. Connect sends the status as a final message
 //! instead of trailers, so server streaming also works over HTTP/1.1 and in browsers.
@@ -20,7 +21,8 @@ use super::framing::{END_OF_STREAM, FrameBuffer, UNCOMPRESSED, frame};
 use super::json;
 use super::unary_fast_path::ResponseBody;
 
-/// Converts a gRPC response. The HTTP status is 200 even if the call has failed.
+/// Converts a streaming gRPC response to a Connect response. The HTTP status is 200 even if the
+/// call has failed.
 pub(super) fn encode_response(
     codec: Codec,
     method: &MethodDescriptor,

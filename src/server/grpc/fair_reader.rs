@@ -19,7 +19,8 @@ use tokio_util::io::poll_read_buf;
 /// disconnected.
 const MAX_READ_AHEAD: usize = 16 * 1_024;
 
-/// A client connection that gives way to active connections when it resumes after an idle period.
+/// A client connection whose first read after an idle period is delayed, so that active connections
+/// are served first.
 pub struct FairReader<S> {
     stream: S,
     /// Bytes already read from the stream, which the next read returns first.

@@ -2,8 +2,8 @@
 //!
 //! The response body owns the grant and marks it as delivered after the last frame. If the client
 //! cancels or the connection closes earlier, dropping the body drops the grant, which releases the
-//! lock. "Written" means accepted by the transport: the proxy cannot know whether the client read
-//! the response.
+//! lock. A response counts as sent once the transport has accepted it: the proxy cannot know
+//! whether the client read the response.
 
 use std::pin::Pin;
 use std::sync::Arc;

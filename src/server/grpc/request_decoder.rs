@@ -87,7 +87,8 @@ impl<B> DecodedBody<B> {
         Ok(Some(output))
     }
 
-    /// Raises the memory reservation to `bytes`. Fails if that is large and the budget is used up.
+    /// Grows the memory reservation to `bytes`. Fails if it grows beyond `CALL_OVERHEAD` while the
+    /// connection's memory budget is used up.
     fn reserve(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes <= self.peak {
             return Ok(());

@@ -96,7 +96,8 @@ impl GrpcRouter {
         }
     }
 
-    /// Wraps a client connection so that it gives way to active ones after an idle period.
+    /// Wraps a client connection in a `FairReader`, which delays its first read after an idle
+    /// period.
     pub fn fair_reader<S>(&self, stream: S) -> FairReader<S> {
         self.0.service.fair_reader(stream)
     }
@@ -112,10 +113,10 @@ impl hyper::service::Service<Request<Incoming>> for GrpcRouter {
     type Error = Infallible;
     type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
 
-    /// Dispatches a request to any of the services.
+    /// Dispatches a request to the service that handles it.
     ///
-    /// Each branch boxes its own future, so that a rejection uses almost no memory and no request
-    /// pays for a larger kind. Clients control how long these futures live.
+    /// Each branch boxes its own future, so that no request allocates the size of the largest
+    /// branch. This matters because clients control how long these futures live.
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let all = self.0.clone();
         if let Some(peer_credentials) = all.peer_credentials.get() {

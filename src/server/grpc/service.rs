@@ -37,7 +37,8 @@ impl GrpcService {
         Self(self.0.for_peer(peer))
     }
 
-    /// Wraps a client connection so that it gives way to active ones after an idle period.
+    /// Wraps a client connection in a `FairReader`, which delays its first read after an idle
+    /// period.
     pub fn fair_reader<S>(&self, stream: S) -> FairReader<S> {
         let (client_id, activity) = self.0.client_activity();
         FairReader::new(stream, activity, client_id)

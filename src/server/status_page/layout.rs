@@ -26,7 +26,7 @@ pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The cluster and the proxy that a page describes.
+/// The origin of a status page's data: the cluster, and the proxy that served the page.
 pub(super) struct PageSource {
     /// The addresses of the cluster's lock nodes, or `None` if the client may not list the nodes.
     pub cluster: Option<Vec<String>>,

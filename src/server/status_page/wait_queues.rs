@@ -60,8 +60,8 @@ pub(super) fn long(waits: &ListWaitsResponse) -> Vec<&WaitingLine> {
     long
 }
 
-/// Replaces this proxy's waiter counts in `overview` with those of all proxies, which the tables of
-/// wait queues show.
+/// Replaces the waiter counts in `overview`, which cover only this proxy, with the totals of all
+/// proxies from `waits`. They then match the wait queue tables.
 pub(super) fn with_total_waiters(
     mut overview: OverviewResponse,
     waits: &ListWaitsResponse,

@@ -41,7 +41,7 @@ pub(super) struct AuditWriter {
     /// The cached start of the last JSON line, with the timestamp in milliseconds that it was built
     /// for.
     ///
-    /// Consecutive entries usually share both.
+    /// Consecutive entries often have the same timestamp, and then reuse the text.
     cached_prefix: (Option<u128>, String),
     /// Recently written entries by deduplication key, with their repeat counts.
     repeats: HashMap<String, RepeatedEntry>,

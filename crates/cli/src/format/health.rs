@@ -76,8 +76,8 @@ pub fn summarize_health(
 /// The text must match the `not_ready` entry that the coordinator produces.
 const SHUTTING_DOWN: &str = "shutting down";
 
-/// Returns the servers, starting with those whose repair helps soonest. Servers in the same state
-/// keep their order.
+/// Returns the servers, sorted by how urgently they need repair. Servers in the same state keep
+/// their order.
 pub fn failing_nodes_first(nodes: &ListNodesResponse) -> Vec<&NodeStatus> {
     let mut sorted: Vec<&NodeStatus> = nodes.nodes.iter().collect();
     sorted.sort_by_key(|node| urgency(node));

@@ -1,4 +1,6 @@
 //! Phrases that describe the holders of a lock.
+//!
+//! A *hold* keeps a lock unavailable until a set time, even after its holder has released it.
 
 use std::time::Duration;
 
@@ -48,7 +50,8 @@ pub(crate) fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
 }
 
-/// States whether the job under a hold has finished.
+/// Returns a phrase that states whether the holder has released a lock that stays unavailable
+/// because of a hold.
 pub fn lease_state(holder: &Holder) -> &'static str {
     match holder.released {
         true => "released: no job is running under the hold",
@@ -71,25 +74,26 @@ pub fn held_for(holder: &Holder) -> String {
         .unwrap_or_default()
 }
 
-/// Formats the UTC time at which `left` has passed, such as `2026-12-22T14:07:00Z`.
+/// Formats the UTC time that is `left` from now, such as `2026-12-22T14:07:00Z`.
 pub fn end_time(left: Duration) -> String {
     humantime::format_rfc3339_seconds(crate::wall_clock() + left).to_string()
 }
 
-/// Formats the end of a hold, such as `until 2026-12-22T14:07:00Z (4h)`.
+/// Formats when a hold on a lock expires, such as `until 2026-12-22T14:07:00Z (4h)`.
 pub(crate) fn hold_period(left: Duration) -> String {
     format!("until {} ({})", end_time(left), format_duration(left))
 }
 
-/// Formats the end of a hold, followed by its reason if it has one.
+/// Formats when a hold on a lock expires, followed by its reason if it has one.
 pub(crate) fn hold_terms(left: Duration, reason: &str) -> String {
     hold_period(left) + &reason_suffix(reason)
 }
 
-/// Returns the path at which a member of a deadlock both holds and waits, if there is one.
+/// Returns the lock path if a deadlocked client is reported as holding and waiting for the same
+/// path.
 ///
-/// A subtree takes several keys, which are all reported under its path. Such a member holds one of
-/// them and waits for another.
+/// This happens because a subtree lock consists of several Redis keys, all reported under its path.
+/// The client holds one of them and waits for another.
 pub fn contested_subtree(member: &DeadlockMember) -> Option<&str> {
     (member.holds == member.wants && member.holds.starts_with("//")).then_some(&member.holds)
 }

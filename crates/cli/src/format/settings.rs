@@ -1,4 +1,5 @@
-//! Describes the settings that a group's nodes store.
+//! Describes the cluster settings stored on a node group's Redis nodes: the node list and
+//! `max_ttl`.
 
 use redlock_proto::{PendingChange, StoredSettings};
 

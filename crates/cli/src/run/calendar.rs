@@ -56,7 +56,7 @@ impl Period {
         }
     }
 
-    /// Returns a minute or an hour of the local clock.
+    /// Returns the minute or hour of local time that contains `now`. `length` is in seconds.
     ///
     /// The label is the start in UTC, because local times repeat when daylight saving time ends.
     fn of_seconds(length: i64, now: Timestamp, zone: &TimeZone) -> Result<Self, Error> {

@@ -5,8 +5,8 @@
 //! before it expires. Both deadlines use the local monotonic clock and do not depend on a response
 //! from any proxy.
 //!
-//! `job` supervises the processes, `terminal` handles job control, and `child` executes the
-//! program.
+//! `supervisor` supervises the processes, `terminal` handles job control, and `exec_wrapper`
+//! executes the program.
 
 use std::ffi::OsString;
 use std::io;

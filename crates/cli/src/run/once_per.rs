@@ -1,8 +1,8 @@
 //! Records in which calendar periods a `run --once-per` command has succeeded.
 //!
-//! The command runs under the job's ordinary lock, so runs never overlap. A success is recorded as
-//! a hold on a second name, `NAME@PERIOD`, which is called the *marker*. The marker is checked and
-//! stored only under the job's lock.
+//! The command runs under the job's ordinary lock, so runs never overlap. A success is recorded by
+//! keeping a second lock, `NAME@PERIOD`, unavailable until after the period ends. That lock is
+//! called the *marker*. The marker is checked and stored only under the job's lock.
 //!
 //! Each period has its own marker, so no clock decides when the job may run again. A clock only
 //! selects the marker, and the marker outlasts its period on every machine.
@@ -24,14 +24,15 @@ use crate::{CliError, ExitCode, hold_lookup, output, wall_clock};
 /// The maximum length of a lock name in bytes.
 const MAX_NAME_LENGTH: usize = 512;
 
-/// The time by which a marker outlasts its period. A machine whose clock is behind by less than
-/// this does not run the job again.
+/// How long the record of a successful run (the marker) is kept after its period ends. A machine
+/// whose clock is behind by less than this does not run the job again.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
 
-/// The [`CLOCK_MARGIN`] of a minute, whose marker then fits in the default `limits.max_ttl`.
+/// The replacement for [`CLOCK_MARGIN`] with `--once-per minute`. It is shorter, so that the
+/// marker's lifetime fits in the default `limits.max_ttl`.
 const MINUTE_CLOCK_MARGIN: Duration = Duration::from_secs(180);
 
-/// The time for which storing a marker is retried, for example during a failover.
+/// How long to retry recording a successful run, for example during a failover.
 const STORE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The options of `redlockd run` that select calendar periods.
@@ -75,7 +76,8 @@ impl<'a> PeriodicJob<'a> {
         Ok(Some(job))
     }
 
-    /// Returns whether the current period is known to be done, and prints a message if so.
+    /// Returns whether the job is known to have succeeded in the current period, and prints a
+    /// message if so.
     ///
     /// This takes no lock, so it neither waits for a running job nor delays one that is about to
     /// start. `false` is not final: [`Self::due_period`] decides.
@@ -104,7 +106,8 @@ impl<'a> PeriodicJob<'a> {
         }
     }
 
-    /// Returns whether `period` has no marker. Fails if this client could not store one.
+    /// Returns whether the job has yet to succeed in `period`, which is so if the period has no
+    /// marker. Fails if the proxy would reject this client's request to store the marker.
     async fn is_due(
         &self,
         client: &Client,
@@ -140,8 +143,8 @@ impl<'a> PeriodicJob<'a> {
         Ok(true)
     }
 
-    /// Stores the marker of `period`, in which the command started and then exited with `code`.
-    /// Prints a message if that fails.
+    /// Records that the command has run in `period`, by storing the period's marker. `code` is the
+    /// command's exit code. Prints a message if storing fails.
     pub(super) async fn mark_done(
         &self,
         client: &Client,
@@ -180,7 +183,7 @@ impl<'a> PeriodicJob<'a> {
         }
     }
 
-    /// Returns a request for the marker of `period`.
+    /// Builds the request that acquires the marker lock of `period`.
     fn request(&self, client: &Client, lease: &Lease, period: &Period) -> LockRequest {
         // Nothing is written under a marker, so it needs no fencing token.
         let request = client
@@ -195,12 +198,14 @@ impl<'a> PeriodicJob<'a> {
         held.take(MAX_ENCLOSING_LOCKS).fold(request, LockRequest::while_holding)
     }
 
-    /// Returns the marker's lock name. A suffix keeps it in the job's node group and subtree.
+    /// Returns the name of the lock that marks `period` as done. The period is a suffix, so that
+    /// this lock is in the same node group and subtree as the job's lock.
     fn marker(&self, period: &Period) -> String {
         format!("{}@{}", self.args.name, period.label)
     }
 
-    /// Returns how long a marker that is stored now has to last, in whole seconds.
+    /// Returns the time until `period` ends plus the margin for clock differences, in whole
+    /// seconds. A marker that is stored now must last this long.
     fn marker_length(&self, period: &Period) -> Duration {
         let margin =
             if self.unit == CalendarUnit::Minute { MINUTE_CLOCK_MARGIN } else { CLOCK_MARGIN };
@@ -213,7 +218,7 @@ impl<'a> PeriodicJob<'a> {
         period.map_err(|error| internal_error("the system clock is outside the calendar", &error))
     }
 
-    /// Returns whether a lookup finds the marker of `period`, and prints a message if so.
+    /// Returns whether a successful run is recorded for `period`, and prints a message if so.
     async fn report_if_done(&self, period: &Period) -> bool {
         let marker = hold_lookup::find(&self.args.server, &self.marker(period)).await;
         marker.inspect(|marker| self.report_done(period, &marker.owner, &marker.reason)).is_some()

@@ -36,7 +36,7 @@ const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::
 
 /// The command that `redlockd run` started, with all its descendant processes.
 ///
-/// Dropping the job kills these processes, unless the command has already exited.
+/// Dropping this value kills these processes, unless the command has already exited.
 pub(super) struct SupervisedCommand {
     name: String,
     /// PID of the command, which leads its own process group.
@@ -53,7 +53,7 @@ pub(super) struct SupervisedCommand {
 }
 
 impl SupervisedCommand {
-    /// Starts the command. `period` is the label of its `--once-per` period.
+    /// Starts the command. With `--once-per`, `period` names the current calendar period.
     pub(super) fn start(
         args: &RunArgs,
         lease: &Lease,

@@ -10,10 +10,11 @@ use super::RunArgs;
 use crate::format::holder::{held_for, hold_terms, owner_label};
 use crate::{hold_lookup, output};
 
-/// The time after which a wait is reported. Most waits are shorter.
+/// How long `redlockd run` waits for a lock before it prints who holds it. Most waits are shorter.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// Prints the holder of the lock once, if the wait is long and a user is watching. Never returns.
+/// Prints the lock's holder after `NOTICE_DELAY`, if stderr is a terminal and `--quiet` is not set.
+/// Never returns.
 pub(super) async fn print_holder(args: &RunArgs) -> Infallible {
     if !args.quiet && !args.lock_wait().is_zero() && stderr().is_terminal() {
         tokio::time::sleep(NOTICE_DELAY).await;

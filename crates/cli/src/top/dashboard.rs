@@ -199,7 +199,8 @@ fn long_held(lock: &HeldLock) -> [String; 3] {
     [text::name(&lock.name).to_string(), holders_cell(lock), format_proto_duration(lock.held_for)]
 }
 
-/// Formats a hold with its identity, or else its owner, and its reason.
+/// Formats the table row of a lock with a long hold: the lock name, who placed the hold and why,
+/// and the time until it expires.
 fn hold(lock: &HeldLock) -> [String; 3] {
     let by = if lock.identity.is_empty() { &lock.owner } else { &lock.identity };
     [

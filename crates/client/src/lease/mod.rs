@@ -90,7 +90,8 @@ impl Lease {
         }
     }
 
-    /// Releases the lock after its work, and returns `done` unless the release finds the lock gone.
+    /// Releases the lock and returns `done`, the result of the protected work. Returns `Err`
+    /// instead if the release finds that the lease had already ended.
     pub(super) async fn release_after<T>(self, done: Result<T, Lost>) -> Result<T, Lost> {
         // If the release fails, the lease expires after its TTL.
         if self.release().await == Ok(Released::NotHeld) && done.is_ok() {
@@ -167,9 +168,8 @@ impl Lease {
         self.state().clone().wait_for(|state| state.lost.clone())
     }
 
-    /// Returns a future that resolves when the lease is lost or in danger of expiring.
-    ///
-    /// A lease is in danger when it has not been renewed. The future's output describes the reason.
+    /// Returns a future that resolves when the lease is lost or at risk of expiring. Its output
+    /// describes the reason.
     ///
     /// A lease is at risk while less than half of its validity is left and renewal has not
     /// succeeded. It may still be renewed.

@@ -32,7 +32,9 @@ impl LeaseRegistry {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a valid lease that excludes every holder that `request` would exclude.
+    /// Returns a valid lease on the same names that `request` can reuse. The lease must be at least
+    /// as restrictive as the request: exclusive unless the request is shared, and with no more
+    /// semaphore slots.
     pub(crate) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
         let covers = |entry: &&Entry| {
             (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1)

@@ -13,7 +13,7 @@ impl LockStateMachine {
     /// Starts using a newly opened session. Queues requests that move held leases to it and retry
     /// pending acquires.
     ///
-    /// Leases that expire first are taken over first.
+    /// Leases that expire first are moved first.
     pub(crate) fn on_session(&mut self, now: Instant, sends: MessageSendTimes, keeps_place: bool) {
         self.session = Some(SessionState {
             send_times: sends,
@@ -123,8 +123,8 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Records an attempt to open a session. Once no proxy is left to try, the acquires that were
-    /// waiting only for that fail.
+    /// Records the result of an attempt to open a session. If it failed, fails each acquire that
+    /// was waiting to be retried at another proxy and now has none left to try.
     pub(crate) fn on_open_attempt(&mut self, has_succeeded: bool) {
         for id in self.overdue.iter().copied().filter(|_| !has_succeeded).collect::<Vec<_>>() {
             let Some(progress) = self.entries.get_mut(&id).map(|entry| &mut entry.progress) else {

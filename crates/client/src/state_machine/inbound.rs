@@ -199,10 +199,11 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Shortens a lease's notice period in proportion if the proxy grants much less than the TTL.
+    /// Scales down a lease's notice period (how long before its expiry it is reported as lost) if
+    /// the proxy grants much less time than the requested TTL.
     ///
-    /// That happens after an operator has lowered `max_ttl`. The full period could then be longer than
-    /// a renewal, which would lose the lease.
+    /// That happens after an operator has lowered `max_ttl`. The full period could then exceed the
+    /// time that a renewal adds, and the lease would be reported as lost despite being renewed.
     fn fit_notice(&self, now: Instant, id: u64, validity: Duration) {
         let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else {
             return;
@@ -231,11 +232,11 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Tells the caller that its lock was downgraded from exclusive to shared, once a lease renewal
-    /// confirms this.
+    /// Notifies the caller that its lock was downgraded from exclusive to shared, once a lease
+    /// renewal confirms this.
     ///
-    /// `acked` is the last message that the proxy had received before the renewal began. The
-    /// renewal confirms the downgrade if that was sent no later than this message.
+    /// `acked` is the sequence number of the last message that the proxy had received before the
+    /// renewal began. The renewal confirms a downgrade request with that number or a lower one.
     fn complete_downgrade(&mut self, id: u64, acked: u64) {
         let opening = self.entries.get_mut(&id).map(|entry| &mut entry.downgrade);
         let done = opening
@@ -443,8 +444,11 @@ impl LockStateMachine {
         }
     }
 
-    /// Requests the `at_most_every` period in the other way if the proxy has rejected the first one.
-    /// Otherwise fails the acquire.
+    /// Handles an acquire that the proxy has rejected as invalid, normally by failing it.
+    ///
+    /// An `at_most_every` period can be requested as a long first TTL or as a separate hold
+    /// duration. If the proxy has rejected one form, the acquire is first retried once with the
+    /// other.
     fn on_invalid_acquire(&mut self, id: u64, message: String) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let progress = &mut entry.progress;
@@ -466,8 +470,8 @@ impl LockStateMachine {
         self.fail_acquire(id, AcquireError::Invalid(error));
     }
 
-    /// Requests a failover after the proxy could not serve an acquire, for example because it has no
-    /// quorum. A caller whose wait is over still gets one attempt at each proxy.
+    /// Requests a failover after the proxy could not serve an acquire, for example because it has
+    /// no quorum. Even if the caller's wait deadline has passed, each proxy is tried once.
     fn retry_at_another_proxy(
         &mut self,
         now: Instant,

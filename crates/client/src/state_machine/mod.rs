@@ -49,22 +49,26 @@ impl StateMachineConfig {
     }
 }
 
-/// The progress of an acquire across its requests.
+/// The state of one acquire, which may send several requests because of retries or a long wait.
 #[derive(Debug, Default)]
 struct AcquireProgress {
     /// The time at which the first request was sent.
     first_sent: Option<Instant>,
-    /// The end of the current request's wait, if the caller waits longer than that.
+    /// The earliest time at which the current request's wait can end, after which another request
+    /// continues it. `None` if the current request covers the caller's whole wait.
     continues_at: Option<Instant>,
-    /// Whether the `at_most_every` period is requested as a long hold, and not as a long first TTL.
+    /// Whether the `at_most_every` period is requested as a long hold (a duration separate from the
+    /// TTL), instead of as a long first TTL.
     uses_long_hold: bool,
     /// Whether the session broke while a request was unanswered.
     is_in_doubt: bool,
-    /// The error with which a proxy has rejected the other way to request that period.
+    /// The error with which a proxy rejected the first form of the `at_most_every` request (see
+    /// `uses_long_hold`).
     rejection: Option<String>,
     /// The number of proxies that have been unable to serve the request.
     failed_proxies: usize,
-    /// The error to return if no other proxy is reachable. Set while the request waits for a failover.
+    /// The error to return if no other proxy is reachable. Set while the request waits for a
+    /// failover.
     failover_error: Option<AcquireError>,
 }
 
@@ -165,7 +169,8 @@ impl LockEntry {
         }
     }
 
-    /// Returns whether an earlier attempt with an unknown result may have stored a long hold.
+    /// Returns whether an earlier attempt with an unknown result may have made the lock unavailable
+    /// for its whole `at_most_every` period.
     fn may_leave_hold(&self) -> bool {
         self.progress.uses_long_hold && self.progress.is_in_doubt
     }
@@ -271,7 +276,8 @@ pub(super) struct LockStateMachine {
     /// IDs of the locks for which the proxy's response is overdue. If there are any, the client
     /// fails over to a new session.
     overdue: BTreeSet<u64>,
-    /// The pending result of `on_timer`. `None` outside that call.
+    /// The ID of a lock whose response is overdue but caused no failover, for `on_timer` to return.
+    /// `None` outside that call.
     overdue_without_failover: Option<u64>,
     random: u64,
     is_closed: bool,
@@ -342,8 +348,11 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Forgets a lease without releasing it. The caller must then break the session. Fails unless the
-    /// lease is valid and in a session, because its lock ID could otherwise be about to change.
+    /// Stops tracking a lease without releasing it. The caller must then drop the session without a
+    /// graceful close, so that the proxy stops renewing the lease.
+    ///
+    /// Fails unless the lease is valid and held in a session, because its lock ID could otherwise
+    /// be about to change.
     pub(super) fn detach(&mut self, now: Instant, id: u64) -> Result<(), ()> {
         let entry = self.entries.get(&id).filter(|entry| {
             matches!(entry.phase, LockPhase::Held { .. }) && entry.release.is_none()

@@ -15,13 +15,14 @@ use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
 /// requests.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 
-/// Longest wait of one request at a proxy that keeps the caller's place in the queue.
+/// Longest time that one acquire request waits, if the proxy keeps the caller's place in the wait
+/// queue between requests.
 ///
 /// A load balancer closes a stream that has been silent for about a minute.
 const WAIT_SLICE: Duration = Duration::from_secs(20);
 
-/// Longest wait of the first request if there are other proxies. A proxy without a quorum reports
-/// that only when the wait ends.
+/// Longest time that the first request of an acquire waits, if there are other proxies to try. It
+/// is short because a proxy reports that it has no quorum only when the wait ends.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Smallest maximum hold time (`max_hold`) that a proxy accepts for a lease.

@@ -1,4 +1,7 @@
 //! Handles the state machine's timers: retries, timeouts, lease expiry and overdue responses.
+//!
+//! An overdue response causes a failover: the client opens a new session, with another proxy if
+//! there is one.
 
 use std::time::Duration;
 
@@ -21,8 +24,8 @@ impl LockStateMachine {
 
     /// Handles the timers that are due.
     ///
-    /// Returns a lock whose response is overdue but caused no failover, because there is no other
-    /// proxy. The caller may still pass it to [`Self::request_failover`].
+    /// Returns the ID of a lock whose response is overdue but caused no failover, because there is
+    /// no other proxy. The caller can force a new session with [`Self::request_failover`].
     pub(crate) fn on_timer(&mut self, now: Instant) -> Option<u64> {
         while let Some((instant, id)) =
             self.timers.first().copied().filter(|(instant, _)| *instant <= now)
@@ -36,7 +39,8 @@ impl LockStateMachine {
         self.overdue_without_failover.take().filter(|id| self.entries.contains_key(id))
     }
 
-    /// Requests a new session until the proxy responds for lock `id`.
+    /// Marks the response for lock `id` as overdue. While any lock is marked, the background task
+    /// tries to open a new session.
     pub(crate) fn request_failover(&mut self, id: u64) {
         self.overdue.insert(id);
     }

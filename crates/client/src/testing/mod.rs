@@ -34,7 +34,7 @@ use crate::{Client, clock};
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A lock service without proxies or Redis. Its clients exclude each other, and their leases last
-/// until they are released, reach their maximum hold, or are [lost](Self::lose). A lease that is
+/// until they are released, reach their `max_hold`, or are [lost](Self::lose). A lease that is
 /// detached, or whose client is shut down, expires after its TTL.
 ///
 /// It supports every lock type, and rejects the requests that a proxy with the default limits
@@ -46,7 +46,7 @@ pub struct FakeService(Arc<Mutex<ServiceState>>);
 struct ServiceState {
     table: LockTable,
     last_client: u64,
-    /// `None` selects the proxy's default.
+    /// The longest TTL that the service accepts, or `None` for a proxy's default.
     max_ttl: Option<Duration>,
 }
 
@@ -65,7 +65,8 @@ impl FakeService {
         Client::builder(Vec::<String>::new()).build(sender, Vec::new(), Some(connection))
     }
 
-    /// Ends every lease and hold on `name`, and signals the holders.
+    /// Ends every lease and `at_most_every` period on the lock `name`. The holders see their leases
+    /// as lost.
     pub fn lose(&self, name: &str) {
         self.state().table.lose(name);
     }
@@ -81,7 +82,7 @@ impl FakeService {
         self.state().max_ttl = Some(max_ttl);
     }
 
-    /// Locks the state, and removes the leases and holds that have expired.
+    /// Locks the state, and removes the leases and `at_most_every` periods that have expired.
     fn state(&self) -> MutexGuard<'_, ServiceState> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.table.remove_expired();

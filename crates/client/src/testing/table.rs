@@ -1,4 +1,4 @@
-//! The leases, holds and wait queue of a `FakeService`.
+//! The leases and the wait queue of a `FakeService`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::{Token, clock};
 /// The validity of a lease that never needs a renewal.
 const UNLIMITED: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// A client's number and its ID for a request.
+/// The identity of a request and its lease: the client's number and the ID that the client chose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseKey {
     pub(super) client: u64,
@@ -72,7 +72,7 @@ enum Phase {
     Held(LeaseKey),
     /// No client renews the lease, so it expires at this time.
     Unrenewed(Instant),
-    /// Only the hold remains.
+    /// The lease was released, but its `at_most_every` period still keeps the lock unavailable.
     Released,
 }
 
@@ -114,8 +114,9 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Returns whether a later request must wait for this one, although it may not conflict with the
-    /// holders. Otherwise readers could starve a writer, and single names a subtree.
+    /// Returns whether the request `later` must queue behind this waiter, even if no holder blocks
+    /// it. Otherwise shared requests could starve an exclusive one, and requests for single names
+    /// could starve a subtree request.
     fn has_priority_over(&self, later: &LockOptions) -> bool {
         let lock = &self.options.lock;
         (later.is_shared || lock.is_subtree)
@@ -270,7 +271,8 @@ impl LockTable {
         Released::Freed
     }
 
-    /// Makes an exclusive lease shared, which also ends its hold. Other leases do not change.
+    /// Makes an exclusive lease shared, which also ends its `at_most_every` period. Other leases do
+    /// not change.
     pub(super) fn downgrade(&mut self, key: LeaseKey) -> Result<(), ()> {
         let lease = self.held(key)?;
         if lease.scope.mode == Mode::Exclusive {
@@ -304,7 +306,8 @@ impl LockTable {
         }))
     }
 
-    /// Ends a client's requests, signals its holders and leaves their leases to expire.
+    /// Ends a client's pending requests and marks its leases as lost. Their locks stay held until
+    /// the leases expire.
     pub(super) fn close(&mut self, client: u64) {
         self.waiters.retain(|waiter| waiter.key.client != client);
         for lease in self

@@ -1,5 +1,5 @@
-//! Rejects the requests that a proxy with the default limits rejects. The conformance tests compare
-//! the two.
+//! Validates requests like a proxy with the default limits. The conformance tests check that both
+//! reject the same requests.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -34,7 +34,8 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
     )
 }
 
-/// Returns the problem with a request. `max_ttl` is `None` for the default.
+/// Validates an acquire request. `max_ttl` is the longest accepted TTL, or `None` for a proxy's
+/// default.
 pub(super) fn check(options: &AcquireOptions, max_ttl: Option<Duration>) -> Result<(), String> {
     let (lock, max_ttl) = (&options.lock, max_ttl.unwrap_or(DEFAULT_MAX_TTL));
     let names = || std::iter::once(&lock.name).chain(&lock.more_names);

@@ -23,12 +23,13 @@ use crate::node::Key;
 /// This limits the scan to 5% of a node's time.
 const IDLE_FACTOR: u32 = 19;
 
-/// The maximum number of steps per node and scan that skip the pause because a caller is waiting.
+/// The maximum number of batches that one scan reads from a node without pausing, while a caller
+/// waits for the result.
 ///
-/// They take at most a second of the node's time, and cover up to a million other keys.
+/// These batches take at most a second of the node's time, and cover up to a million other keys.
 const MAX_URGENT_STEPS: usize = 1_000;
 
-/// The receiver of a background scan's results. Its needs can change during the scan.
+/// The receiver of a background scan's results. The scan queries its options again for each batch.
 pub trait ScanConsumer {
     /// Receives locks from one node. `asked_ms` is when they were requested, in milliseconds after
     /// the scan began.
@@ -48,8 +49,9 @@ pub trait ScanConsumer {
 impl Coordinator {
     /// Scans the locks on a quorum of the nodes concurrently, and passes them to `consumer`.
     ///
-    /// `rotation` selects among the voting nodes. Returns whether the scanned nodes were a quorum
-    /// of voters; if not, held locks may be missing. The error explains why a node's scan failed.
+    /// `rotation` selects the voting node to start with. Returns whether the scanned nodes were a
+    /// quorum of voters; if not, held locks may be missing. The error explains why a node's scan
+    /// failed.
     pub(crate) async fn scan_in_background(
         &self,
         rotation: usize,
@@ -80,8 +82,8 @@ impl Coordinator {
         Ok(tally.has_quorum(|()| true))
     }
 
-    /// Scans one node for as long as `consumer` needs it. Returns the node's vote if it had one
-    /// throughout.
+    /// Scans one node until the scan ends or `consumer` no longer needs that node. Returns the
+    /// node's membership proof, or `None` unless the node could vote during the whole scan.
     async fn scan_node_slowly(
         &self,
         node: NodeIndex,

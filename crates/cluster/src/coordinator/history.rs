@@ -1,7 +1,7 @@
 //! A bounded in-memory history of lock events at this proxy, served by `OperatorService.History`.
 //! The audit log uses the same event types.
 //!
-//! Names with a notable event (a wait, a loss or a long hold) have their own LRU cache. The many
+//! Names with a notable event, such as a wait or a lost lease, have their own LRU cache. The many
 //! locks that are acquired and released quickly therefore never evict them.
 
 use std::hash::BuildHasher as _;
@@ -116,7 +116,7 @@ impl HistoryShard {
         }
     }
 
-    /// Sets the detail of the latest event of a lease, which makes the lock's history notable.
+    /// Sets the detail text of a lease's latest event, and moves the lock to the `notable` cache.
     fn describe_last(&mut self, name: &LockName, lease: &LockValue, detail: Arc<str>) {
         let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else {
             return;
@@ -243,7 +243,7 @@ impl Coordinator {
         self.history.shard(name).describe_last(name, lease, detail.into());
     }
 
-    /// Records the change of a hold as a new grant with the given detail.
+    /// Records a change to a long hold in the history, as a `Granted` event with the text `detail`.
     pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
         let (at, who) =
             (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));

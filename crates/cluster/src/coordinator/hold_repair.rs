@@ -1,4 +1,7 @@
-//! Makes the copies of long holds on the nodes equal to the best one.
+//! Copies long holds to the nodes that lack them or store an outdated copy.
+//!
+//! A long hold is a lock key that outlives its lease. Each node lists its long holds in a sorted
+//! set, the hold index.
 //!
 //! `redlockd_engine::long_hold` makes every decision. This module reads the nodes and sends the
 //! writes, for a repair within one group, a migration to another group, or a quarantine.
@@ -22,10 +25,11 @@ use crate::node::lua_scripts::{CopyCondition, pack};
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op};
 
-/// The number of holds per call. A call delays other operations by less than 1 ms.
+/// The number of long holds read or copied per Redis call. A call delays other operations by less
+/// than 1 ms.
 pub(crate) const HOLD_BATCH_SIZE: usize = 50;
 
-/// One page of a node's hold index: each member with its remaining time in milliseconds.
+/// One page of a node's index of long holds: each member with its remaining time in milliseconds.
 pub(crate) type IndexPage = Vec<(Arc<str>, u64)>;
 
 /// Splits the reply to [`Op::read_hold_index`] into its members and the next cursor, which is
@@ -57,17 +61,20 @@ pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
     matches!(error, NodeErrorKind::ServerError(text) if is_acl_error(text))
 }
 
-/// The part that a group has in storing one lock name.
+/// The role of a group of nodes for one lock name, which determines how its long holds are
+/// repaired.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupPart {
-    /// The group alone serves the name, so it decides which holds have ended.
+    /// Only this group serves the name, so its nodes determine which long holds have ended.
     Serves,
-    /// The group's holds are in force, but another group may know better which of them have ended.
+    /// Another group may also serve the name. Long holds are copied, but this group's nodes do not
+    /// determine which have ended.
     Undecided,
-    /// The name may be migrating to the group. Only the migration writes its copies, because a
-    /// repair could spread an ended hold that the migration has just deleted on a quorum.
+    /// The name may be migrating to this group. A repair writes nothing, because it could restore
+    /// an ended long hold that the migration has just deleted on a quorum.
     Receives,
-    /// The name belongs to another group in this version of the routing table.
+    /// The name belongs to another group, so its long holds are deleted here. The field is the
+    /// routing table version.
     Left(u64),
 }
 
@@ -75,7 +82,7 @@ pub(crate) enum GroupPart {
 #[derive(Default)]
 pub(crate) struct CopyOutcome {
     pub(crate) writes: usize,
-    /// The number of nodes that differ from the goal afterwards.
+    /// The number of nodes that still lack the intended state after the writes.
     pub(crate) failures: usize,
     /// The error of a node that did not execute its write.
     pub(crate) error: Option<NodeErrorKind>,
@@ -88,7 +95,8 @@ pub(crate) struct CopyTotals {
     pub(crate) failures: usize,
 }
 
-/// Some nodes of one group, with the union of their hold indexes.
+/// A reader and writer of the long holds on some nodes of one group. It keeps the nodes' merged
+/// hold indexes.
 pub(crate) struct HoldStore<'a> {
     links: &'a [Arc<NodeLink>],
     env: &'a dyn Env,
@@ -110,8 +118,8 @@ impl<'a> HoldStore<'a> {
         error.map_or(Ok(store), Err)
     }
 
-    /// Reads the hold indexes of `nodes`, and leaves out those that fail. Also returns one such
-    /// error.
+    /// Reads the hold indexes of `nodes`, skipping nodes that fail. Also returns the last error, if
+    /// any.
     pub(crate) async fn open_available(
         links: &'a [Arc<NodeLink>],
         env: &'a dyn Env,
@@ -141,7 +149,7 @@ impl<'a> HoldStore<'a> {
         (store, error)
     }
 
-    /// Returns the lock names that have an index entry, in order.
+    /// Returns the lock names in the nodes' hold indexes, in sorted order.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.index.keys().filter_map(|key| key.strip_prefix(self.key_prefix))
     }
@@ -187,7 +195,8 @@ impl<'a> HoldStore<'a> {
         Ok(readings)
     }
 
-    /// Returns the goal of storing `hold` on these nodes. See [`CopyGoal`].
+    /// Builds the state that every node must reach for one key. [`CopyGoal`] describes `hold` and
+    /// `witness`.
     pub(crate) fn goal<'r>(
         &self,
         hold: Option<Hold>,
@@ -201,10 +210,10 @@ impl<'a> HoldStore<'a> {
         CopyGoal { hold, witness, longest_lease_ms: ceil_millis(longest_lease) }
     }
 
-    /// Repairs the holds of this group.
+    /// Repairs missing and outdated copies of long holds on this store's nodes.
     ///
-    /// `part_of` is called with each lock name after the nodes were read. Fails unless a quorum
-    /// then stores every hold that may be in force.
+    /// `part_of` returns the group's role for a lock name, and is called after the nodes were read.
+    /// Fails unless a quorum then stores every long hold that may still be active.
     pub(crate) async fn repair(
         &self,
         part_of: impl Fn(&str) -> GroupPart,
@@ -247,7 +256,8 @@ impl<'a> HoldStore<'a> {
         outcome.map(|()| totals)
     }
 
-    /// Deletes the holds under a key that has moved to another group.
+    /// Deletes the long holds on a key that has moved to another group. `table` is the routing
+    /// table version.
     async fn drop_holds(
         &self,
         key: &Key,
@@ -274,8 +284,8 @@ impl<'a> HoldStore<'a> {
         Ok(CopyTotals { writes: replies.len(), failures: 0 })
     }
 
-    /// Makes every node of this store equal to the goal of each key, and copies the holds' metadata
-    /// from `source`. Fails unless a quorum then meets each goal.
+    /// Runs [`Self::copy`] for every node of this store. Fails unless each key then has its
+    /// intended state on a quorum.
     pub(crate) async fn copy_to_quorum(
         &self,
         source: &HoldStore<'_>,
@@ -300,8 +310,8 @@ impl<'a> HoldStore<'a> {
         }
     }
 
-    /// Makes the `targets` equal to the goal of each key, and copies the holds' metadata from
-    /// `source`.
+    /// Writes each key's intended state, given in `goals`, to the `targets` nodes. Also copies the
+    /// long holds' metadata from `source`.
     pub(crate) async fn copy(
         &self,
         source: &HoldStore<'_>,

@@ -66,7 +66,8 @@ pub enum NodeLockState {
 }
 
 impl LockStatus {
-    /// Returns whether the holder has released its lease, so that only a hold remains.
+    /// Returns whether the holder has released its lease, but the lock stays unavailable for a
+    /// requested time (`keep_for`).
     #[doc(hidden)]
     pub fn is_released(&self) -> bool {
         self.votes.iter().any(
@@ -109,8 +110,8 @@ impl Coordinator {
         Ok(self.all_holders(name).await?.0)
     }
 
-    /// Returns every lease on `name`, the first round of replies, and the nodes that store the
-    /// lock.
+    /// Returns every lease on `name`, the nodes' replies to the initial query, and the nodes that
+    /// store the lock.
     async fn all_holders(
         &self,
         name: &LockName,

@@ -22,7 +22,7 @@ use super::lock_id::LockId;
 
 /// The maximum number of cached leases. A full cache takes less than a megabyte.
 ///
-/// Handover counts and hints need only recent leases.
+/// A small cache is enough, because handover counts and cached refusals need only recent leases.
 const MAX_ENTRIES: NonZeroUsize = NonZeroUsize::new(4_096).expect("the capacity is non-zero");
 
 /// How long after the nodes confirm a lease the proxy may refuse other acquires from its cache

@@ -162,7 +162,7 @@ impl Coordinator {
     }
 
     /// Returns the time since each lease was last renewed, or `None` if no renewal is recorded.
-    /// `leases` has the remaining validity of each one.
+    /// `leases` pairs each lease ID with its remaining validity.
     pub(crate) async fn times_since_renewal(
         &self,
         leases: &[(LeaseId, Duration)],

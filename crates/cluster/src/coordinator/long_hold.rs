@@ -1,5 +1,8 @@
-//! Turns a granted lease into a long hold (protocol section 7), and recognizes refusals that a
-//! hold has caused.
+//! Turns a granted lease into a long hold (protocol section 7), and detects acquires that were
+//! refused because of one.
+//!
+//! A long hold is a lock key that outlives its lease: the lock stays taken for a requested time
+//! without renewals.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -27,7 +30,8 @@ use super::{Coordinator, NoQuorum};
 use crate::node::Op;
 use crate::node::operation_queue::DiscardReplyHandler;
 
-/// A granted lease whose key has been extended, and which the client has not received yet.
+/// A granted lease whose key's TTL has been extended to a long hold, and which the client has not
+/// received yet.
 struct HoldGrant {
     lease: Grant,
     /// The group that serves the lock, followed by the destination group of a migration.
@@ -38,8 +42,9 @@ struct HoldGrant {
 }
 
 impl Drop for HoldGrant {
-    /// Stores a tombstone, because a node that misses the lease's release keeps the key for the
-    /// whole hold. No client has the lease, so the tombstone need not wait for a quorum.
+    /// Stores a tombstone if the client never received the lease. Otherwise a node that misses the
+    /// release would keep the key until the long hold expires. No client has the lease, so the
+    /// tombstone need not wait for a quorum.
     fn drop(&mut self) {
         let LockId { name, value, .. } = self.lease.lock_id();
         for group in self.groups.iter().filter(|_| !self.is_delivered.load(Ordering::Relaxed)) {
@@ -91,8 +96,8 @@ impl GrantedLocks for HoldGrant {
     fn abandon(&self) {}
 }
 
-/// Extends the key of a granted lease to `hold_for` on a quorum of each of `groups`. A failure
-/// releases the lease.
+/// Extends the TTL of a granted lease's key to `hold_for`, on a quorum in each of `groups`. A
+/// failure releases the lease.
 pub(crate) async fn extend(
     lease: Grant,
     groups: Vec<Arc<Coordinator>>,
@@ -120,10 +125,12 @@ pub(crate) async fn extend(
     }
 }
 
-/// The lock names on which this coordinator has recently seen a hold.
+/// A lossy cache of the lock names recently seen to stay taken after their lease, because of a long
+/// hold or a release with `keep_for`.
 ///
-/// A refusal names only the holder's label. Reading the reason costs two more round trips, which
-/// the hint limits to holds. Names can displace each other, so the hint can be wrong either way.
+/// A node's refusal contains only the holder's label. Reading the holder's reason costs two more
+/// round trips, so the proxy does that only if such a hold is likely. Names can collide in the
+/// cache, so both false positives and false negatives occur.
 pub(super) struct HoldHints([AtomicU32; 256]);
 
 impl Default for HoldHints {
@@ -162,14 +169,15 @@ impl Coordinator {
         }
     }
 
-    /// Formats the UTC time at which the nodes end a hold of `hold_for` that starts now.
+    /// Formats the UTC expiry time of a long hold that starts now and lasts `hold_for`, plus the
+    /// drift margin.
     pub(crate) fn hold_end(&self, hold_for: Duration) -> String {
         let margin = Duration::from_millis(self.drift().drift_ms(ceil_millis(hold_for)));
         humantime::format_rfc3339_seconds(self.env.wall_clock() + hold_for + margin).to_string()
     }
 
-    /// Describes a hold for the history. `peer` is the stored client address with its
-    /// [`HoldOrigin`].
+    /// Formats a long hold's expiry time, requester and reason for the lock history. `peer` is the
+    /// stored client address, which includes the [`HoldOrigin`].
     pub(crate) fn hold_terms(&self, hold_for: Duration, peer: &str, reason: &str) -> String {
         let identity = HoldOrigin::split(peer).1.map(|origin| origin.identity).unwrap_or_default();
         let (by, colon) = (
@@ -179,30 +187,32 @@ impl Coordinator {
         format!("hold until {}{by}{identity}{colon}{reason}", self.hold_end(hold_for))
     }
 
-    /// Returns whether this group can store long holds. Without a key prefix, a node that loses its
-    /// data is not resynced.
+    /// Returns whether this group can store long holds. That requires a key prefix, because without
+    /// one the locks are not copied back to a node that loses its data.
     pub(crate) fn supports_holds(&self) -> bool {
         !self.settings.key_prefix.is_empty()
     }
 
-    /// Returns whether a refusal with the given retry time may have been caused by a hold.
+    /// Returns whether an acquire of `name` that was refused with `retry_after` may have been
+    /// blocked by a long hold or a release with `keep_for`.
     pub(crate) fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
         self.hold_hints.contains(name) || retry_after > self.longest_lease()
     }
 
-    /// Returns whether this coordinator has granted a hold that may still be in force.
+    /// Returns whether this coordinator has granted or seen a long hold that may still be active.
     pub(crate) fn has_seen_holds(&self) -> bool {
         self.hold_hints.0.iter().any(|slot| slot.load(Ordering::Relaxed) != 0)
     }
 
-    /// Removes the hint that `name` has a hold.
+    /// Removes `name` from the cache of lock names with a long hold.
     pub(crate) fn forget_hold(&self, name: &LockName) {
         let (slot, hash) = self.hold_hints.slot(name);
         // Another name may have taken the slot.
         let _ = slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Deletes the guards under `name` that outlast every lease. Returns whether any node had one.
+    /// Deletes the guards (placeholder values written by a resync) that block `name` for longer
+    /// than any lease can last. Returns whether any node had one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let op = Op::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
         join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env)))
@@ -211,15 +221,15 @@ impl Coordinator {
             .any(|(reply, _)| *reply == Reply::Yes)
     }
 
-    /// Deletes the metadata of a hold that an operator has deleted, and requests a repair, which
-    /// deletes its index entry.
+    /// Cleans up after an operator has deleted a long hold. Deletes its metadata, and triggers the
+    /// background repair that removes it from the nodes' hold indexes.
     pub(crate) fn on_hold_deleted(&self, lease: LeaseId) {
         self.delete_metadata(lease);
         self.hold_changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a number that changes when a hold is granted or deleted, or when a node may have
-    /// missed a write.
+    /// Returns a counter that changes when a long hold is granted or deleted, or when a node may
+    /// have missed a write.
     pub(crate) fn hold_activity(&self) -> u32 {
         self.links
             .iter()
@@ -232,7 +242,7 @@ impl Coordinator {
         self.links.first().map_or(Duration::ZERO, |link| link.probe_interval())
     }
 
-    /// Returns the listed nodes that can vote now.
+    /// Returns the nodes in the stored node list that can vote now.
     pub(crate) fn voters(&self) -> NodeSet {
         self.quorum()
             .members()
@@ -240,7 +250,7 @@ impl Coordinator {
             .fold(NodeSet::default(), NodeSet::with)
     }
 
-    /// Reads the hold indexes of the voting nodes. Fails unless a quorum replies.
+    /// Reads the index of long holds from each voting node. Fails unless a quorum replies.
     pub(crate) async fn hold_store<'a>(
         &'a self,
         key_prefix: &'a str,

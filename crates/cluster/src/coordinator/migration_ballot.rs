@@ -1,5 +1,7 @@
-//! Sends the requests for a migration's ballot to the nodes of the source group (protocol section
-//! 12). `redlockd_engine::migration` interprets the replies.
+//! Reads and updates a migration's ballot: the record on the source group's nodes that decides
+//! whether the migration commits or aborts (protocol section 12).
+//!
+//! `redlockd_engine::migration` interprets the replies.
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -9,20 +11,22 @@ use super::Coordinator;
 use super::fanout::ask;
 use crate::node::Op;
 
-/// What a request does to the ballot. `lua/migration_ballot.lua` describes each action.
+/// An action on the ballot that decides whether a migration commits or aborts.
+/// `lua/migration_ballot.lua` describes each action.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BallotAction<'a> {
     Read,
     Create,
     Merge,
-    /// Contains the ID of the node's recovery.
+    /// Replaces the ballot on a recovering node. The field is the ID of that node's recovery.
     Resync(&'a str),
-    /// Contains the ID of the node's recovery.
+    /// Stops the ballot's timer on a node whose clock has jumped. The field is the ID of that
+    /// node's recovery.
     ClockStep(&'a str),
 }
 
 impl BallotAction<'_> {
-    /// Builds the operation for the ballot of the migration `number`.
+    /// Builds the Redis operation that applies this action to the ballot of migration `number`.
     pub(super) fn to_op(self, number: u64, Ballot { commit, abort }: Ballot) -> Op {
         let (action, recovery_id) = match self {
             Self::Read => ("read", "-"),

@@ -3,6 +3,8 @@
 //! The coordinator sends each operation to the nodes, passes the replies to `redlockd_engine` for a
 //! decision, fetches fencing tokens and cleans up after failed attempts. The engine never reads a
 //! clock; the coordinator supplies the time.
+//!
+//! "Protocol section N" in these modules refers to `docs/protocol.md`.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -69,7 +71,8 @@ use watch::WatchRegistry;
 /// Configuration of a [`Coordinator`].
 #[derive(Clone, Debug)]
 pub struct CoordinatorSettings {
-    /// The number of configured nodes, and the quorum size until a stored node list is known.
+    /// The number of configured nodes, and the quorum size to use until the node list has been read
+    /// from the nodes.
     pub quorum: Quorum,
     /// The prefix that is prepended to a lock name to form its Redis key.
     pub key_prefix: String,
@@ -86,8 +89,8 @@ pub struct CoordinatorSettings {
 
 /// The client side of the locking protocol for one group of nodes, shared through an `Arc`.
 ///
-/// The nodes hold the authoritative lock state. The coordinator stores state only for locks that
-/// callers use.
+/// The nodes hold the authoritative lock state. The coordinator keeps local state only for locks
+/// that its callers use.
 pub struct Coordinator {
     settings: CoordinatorSettings,
     links: Vec<Arc<NodeLink>>,
@@ -148,7 +151,8 @@ pub struct NoQuorum {
 }
 
 impl NoQuorum {
-    /// The start of every diagnostic of a split vote. The released type cannot have a field for it.
+    /// The prefix of each node's message after a split vote. It replaces a flag, because adding a
+    /// field to this struct would break the public API.
     const SPLIT_VOTE: &str = "split vote: ";
 
     fn into_split_vote(mut self) -> Self {
@@ -320,8 +324,8 @@ impl Coordinator {
         self.links.iter().map(ServerStatusSnapshot::from_link).collect()
     }
 
-    /// Returns the status of the dedicated Redis server that issues fencing tokens, or `None` if
-    /// the lock nodes issue them.
+    /// Returns the status of the counter server that issues fencing tokens, or `None` if the lock
+    /// nodes issue them.
     pub fn fence(&self) -> Option<ServerStatusSnapshot> {
         match &self.counter {
             FencingCounter::Designated(fence) => {
@@ -331,12 +335,13 @@ impl Coordinator {
         }
     }
 
-    /// Returns the rule by which new operations count votes. It follows the stored node list.
+    /// Returns the quorum for new operations, based on the node list that the nodes store.
     pub fn quorum(&self) -> Quorum {
         self.links[0].quorum().unwrap_or(self.settings.quorum)
     }
 
-    /// Returns the rule of the previous node list, for as long as that list can get a quorum.
+    /// Returns the quorum of the node list before its last change, or `None` once that list can no
+    /// longer form a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.links[0].previous_quorum()
     }
@@ -356,7 +361,7 @@ impl Coordinator {
 
     /// Returns the time until a quorum of nodes can vote again.
     ///
-    /// Nodes can be barred from voting for a fixed period, for example after data loss. Returns
+    /// Nodes can be excluded from voting for a fixed period, for example after data loss. Returns
     /// `None` if a quorum can already vote, or if waiting alone will not restore one.
     pub fn votes_again_in(&self) -> Option<Duration> {
         let left = |link: &Arc<NodeLink>| match link.status().vote_status? {
@@ -482,8 +487,8 @@ impl Coordinator {
         key.into()
     }
 
-    /// Returns the error for one message per configured node. Omits the nodes outside the stored
-    /// list, because their replies do not count.
+    /// Builds a [`NoQuorum`] error from one message per configured node. Omits nodes that are not
+    /// in the stored node list, because their replies do not count.
     fn no_quorum(&self, messages: Vec<String>) -> NoQuorum {
         let quorum = self.quorum();
         let nodes =
@@ -493,7 +498,7 @@ impl Coordinator {
         NoQuorum { needed: quorum.size(), nodes: nodes.collect() }
     }
 
-    /// Returns the error for a cause that affects every node alike.
+    /// Builds a [`NoQuorum`] error that reports the same `cause` for every node.
     pub(crate) fn no_quorum_for(&self, cause: &str) -> NoQuorum {
         self.no_quorum(vec![cause.to_owned(); self.links.len()])
     }

@@ -104,7 +104,7 @@ impl LinkObserver for NodeObserver {
     }
 }
 
-/// An observer for additional connections to a node that only updates request metrics.
+/// An observer that only updates request metrics, used for a node's additional connections.
 ///
 /// The first connection's [`NodeObserver`] reports state changes, so they are logged once.
 pub struct RequestMetricsObserver(pub NodeMetrics);

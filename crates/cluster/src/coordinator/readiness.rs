@@ -24,7 +24,8 @@ impl TokenReceiver for TestFencingTokenReceiver {
     }
 }
 
-/// Makes each server's periodic test write cover what an acquire needs there.
+/// Configures each server's periodic test write to check the access that an acquire needs on that
+/// server.
 pub(super) fn configure_write_probes(
     links: &[Arc<NodeLink>],
     counter: &FencingCounter,
@@ -64,8 +65,8 @@ impl Coordinator {
 
     /// Checks that fencing tokens can be issued, without taking a lock.
     ///
-    /// With a dedicated counter server, takes tokens and discards them. Counters on the lock nodes
-    /// issue tokens only with a lock, so they are read from a quorum of voting nodes instead.
+    /// With a counter server, fetches tokens and discards them. Counters on the lock nodes issue
+    /// tokens only with a lock, so they are read from a quorum of voting nodes instead.
     pub(crate) async fn probe_counter(&self) -> Result<(), NoQuorum> {
         let FencingCounter::Designated(counter) = &self.counter else {
             return self.token_upper_bound().await.map(drop);
@@ -85,7 +86,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns whether the dedicated counter server, if there is one, is reachable and writable.
+    /// Returns whether the counter server is reachable and writable, or `true` if there is none.
     pub(crate) fn counter_can_serve(&self) -> bool {
         match &self.counter {
             FencingCounter::Designated(counter) => counter.link().can_serve(),

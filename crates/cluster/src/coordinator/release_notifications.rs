@@ -26,8 +26,8 @@ const IDLE_SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pub/sub channels that this proxy subscribes to, and the proxy's ID in published messages.
 pub(super) struct PubSubSubscriptions {
     interests: Mutex<BTreeMap<PubSubChannel, PubSubChannelSubscribers>>,
-    /// The semaphores that have waiters, each with the number of its slots whose releases the proxy
-    /// listens for.
+    /// The semaphores that have waiters, each with the number of slots for which the proxy
+    /// subscribes to releases.
     semaphores: Mutex<BTreeMap<LockName, u32>>,
     /// A random ID of this process.
     proxy_id: Arc<str>,

@@ -57,7 +57,8 @@ pub enum RevokeMode {
 /// ends before the revocation reaches the nodes.
 const MAX_REVOKE_ATTEMPTS: usize = 3;
 
-/// One group of nodes, or the router for all groups, as far as a revocation needs it.
+/// The lease operations that a revocation needs. Implemented for one group of nodes and for the
+/// router across all groups.
 pub(crate) trait LeaseStore {
     /// Returns the leases on `name`, latest expiry first.
     async fn read_leases(&self, name: &LockName) -> Result<Vec<StoredLease>, NoQuorum>;
@@ -78,10 +79,10 @@ impl LeaseStore for Arc<Coordinator> {
 }
 
 impl Coordinator {
-    /// Revokes the lease on the lock `name`. If `only` is given, revokes nothing but the lease with
+    /// Revokes the lease on the lock `name`. If `only` is given, revokes the lease only if it has
     /// that ID.
     ///
-    /// For a shared lock, the default is the lease that expires last.
+    /// For a shared lock without `only`, revokes the lease that expires last.
     pub async fn revoke(
         self: &Arc<Self>,
         name: &LockName,

@@ -1,8 +1,9 @@
-//! Detects when no running proxy announces that it uses a stored setting (protocol section 6).
+//! Detects the end of a rollout that changes a setting stored on the nodes: the node list or
+//! `max_ttl` (protocol section 6).
 //!
-//! A proxy changes a stored setting to its configured value only at the end of a rollout, when
-//! every proxy with the stored value has stopped. A single misconfigured proxy therefore changes
-//! nothing.
+//! Each proxy that is configured with the stored value announces this in an expiring Redis key.
+//! Another proxy replaces the stored value with its own only after those announcements have
+//! stopped. A single misconfigured proxy therefore changes nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,8 @@ use crate::node::time_and_random::Env;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Watches the announcements on one group of nodes. Never returns.
+/// Polls one group of nodes for stored settings that no running proxy is configured with, and
+/// reports them to `membership`. Never returns.
 pub(super) async fn run(
     membership: &SharedMembershipState,
     links: &[Arc<NodeLink>],
@@ -51,7 +53,8 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether a quorum of voting nodes lacks the announcement `key`.
+/// Returns whether `key`, which proxies write while they use a stored setting, is absent on a
+/// quorum of voting nodes.
 async fn is_unused(
     key: &str,
     membership: &SharedMembershipState,

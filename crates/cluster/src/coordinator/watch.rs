@@ -42,7 +42,7 @@ const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of expiry checks started per maintenance run.
 const MAX_EXPIRY_CHECKS: usize = 64;
 
-/// How close to its expiry a lease may disappear and still be reported as expired instead of
+/// The maximum remaining TTL at which a lease that disappears is reported as expired instead of
 /// released.
 ///
 /// Applies when another lease replaces it.
@@ -102,7 +102,7 @@ struct Watcher {
     scope: LockSelector,
     events: mpsc::Sender<WatchEvent>,
     since: Instant,
-    /// Whether the watcher was last told that it receives every event.
+    /// Whether the last marker sent to the watcher stated that no events are being lost.
     ///
     /// `true` after a `Complete` marker, `false` after a `Gap` marker, and `None` until either is
     /// sent.
@@ -366,7 +366,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells each watcher whether it may currently be missing lock events.
+    /// Notifies each watcher of whether it may currently be missing lock events.
     ///
     /// Sends a `Complete` or `Gap` marker to each watcher whose subscription state has changed.
     /// Called periodically and whenever a node's subscription starts or fails.

@@ -1,4 +1,7 @@
-//! Changes the end of a long hold without freeing its lock.
+//! Changes when a long hold expires, without freeing its lock.
+//!
+//! A long hold keeps a lock unavailable after its lease has ended, for example to run a job at most
+//! once a day.
 
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use crate::node::lua_scripts::CopyCondition;
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum HoldChange {
-    /// A quorum stores the new end. The field is the hold's stored value.
+    /// A quorum stores the new expiry time. The field is the value in the lock's key.
     Changed(LockValue),
     /// The lock is free, or has a lease without a long hold.
     NoHold,
@@ -28,7 +31,9 @@ pub enum HoldChange {
 }
 
 impl NodeGroupRouter {
-    /// Makes the long hold on `name` end in `hold_for`. After an error, it has either end.
+    /// Makes the long hold on the lock `name` expire `hold_for` from now.
+    ///
+    /// After an error, either the old or the new expiry time may apply.
     #[doc(hidden)]
     pub async fn change_hold(
         &self,
@@ -51,7 +56,8 @@ impl NodeGroupRouter {
         if self.routing.changes() == changes { Ok(outcome) } else { Err(is_migrating()) }
     }
 
-    /// Replaces the metadata of the hold on `name`, so that it lasts for `ttl`.
+    /// Replaces the metadata (such as the reason) of the long hold on the lock `name`. The new
+    /// metadata expires after `ttl`.
     #[doc(hidden)]
     pub async fn replace_hold_metadata(
         &self,

@@ -21,10 +21,12 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
 use crate::coordinator::{Coordinator, NoQuorum};
 
-/// The maximum number of times that a check is repeated because a copy of the lease was expiring.
+/// The maximum number of times that a lease check is repeated because the lease was about to expire
+/// on one of the nodes that replied.
 const MAX_CHECK_REPEATS: u32 = 4;
 
-/// The maximum wait for such a copy. It has more time left only if the replies were that slow.
+/// The maximum pause before a lease check is repeated. The pause lets the lease expire on a node
+/// where it was about to.
 const MAX_CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 impl NodeGroupRouter {
@@ -70,8 +72,8 @@ impl NodeGroupRouter {
         run.status(verdict, received)
     }
 
-    /// Generates the new lock ID that the lease `old` will be moved to. A retry must use a higher
-    /// `attempt`.
+    /// Generates the new lock ID for [`Self::adopt`], which takes over the lease `old`. A retry
+    /// must use a higher `attempt`.
     pub fn adoption(&self, old: LockId, ttl: Ttl, attempt: u32) -> LeaseAdoption {
         self.default_coordinator().adoption(old, ttl, attempt)
     }
@@ -122,10 +124,11 @@ impl NodeGroupRouter {
         Ok(outcome)
     }
 
-    /// Runs a check or renewal, and repeats it over the previous node list if it is undecided.
+    /// Runs a lease check or renewal on the current nodes. If the result is undecided and the node
+    /// list has recently changed, repeats it on the previous list.
     ///
-    /// A lease can have a quorum only in that list. A renewal there repairs the nodes that lack the
-    /// lease, which gives it a quorum in the current list.
+    /// A lease from before the change may have a quorum only in the previous list. Renewing it
+    /// there also copies it to the nodes that lack it, which gives it a quorum in the current list.
     async fn run_in_either_list(
         &self,
         id: &LockId,
@@ -241,7 +244,8 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Returns the groups that store `key`. `ended_in` is a group that has already ended the lease.
+    /// Returns the node groups that store `key`, one of the lease's lock names. `ended_in` is the
+    /// group, if any, in which an earlier run of `request` has already ended the lease.
     fn groups_of(
         &self,
         id: &LockId,
@@ -263,8 +267,8 @@ impl NodeGroupRouter {
         Ok(groups)
     }
 
-    /// Returns whether the prefix of `key` may have migrated to a group in which some node does not
-    /// know yet that the migration is over.
+    /// Returns whether `key` may have just migrated: its prefix is in the routing table, and some
+    /// node of its group does not store the current table yet.
     fn has_lagging_nodes(&self, key: &LockName) -> bool {
         let routes = self.routing.current();
         routes.entry(key.as_str()).is_some()

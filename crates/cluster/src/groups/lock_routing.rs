@@ -1,4 +1,6 @@
 //! Routes acquires and reads of a lock to the group of nodes that serves it.
+//!
+//! An acquire can request a long hold, which keeps the lock unavailable after its lease has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,8 @@ use crate::coordinator::holder_queries::{HolderInfo, LockStatus};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum, acquire, long_hold};
 
-/// The coordinator or coordinators that serve a lock name.
+/// The node group that serves a lock name, or both groups during a migration. Each group is
+/// represented by its coordinator.
 #[derive(Clone, Copy)]
 pub(super) enum LockLocation<'a> {
     /// The lock is in a single group.
@@ -39,7 +42,7 @@ impl LockLocation<'_> {
         }
     }
 
-    /// Acquires the lock here. Fails in the phases of a migration that pause grants.
+    /// Acquires the lock in this location's group or groups. Fails while a migration pauses grants.
     async fn acquire(self, spec: &KeyRequest) -> Result<Grant, AcquireFailure> {
         match self {
             Self::In(coordinator) => coordinator.acquire_key(spec.clone()).await,
@@ -54,7 +57,8 @@ impl LockLocation<'_> {
 }
 
 impl NodeGroupRouter {
-    /// Returns the groups that serve `key`, each with the worker thread that handles `name`.
+    /// Returns the node groups that serve the lock `key`. In each group, `name` selects the worker
+    /// thread, so that all keys of a multi-key lease use the same connections.
     pub(super) fn locate(
         &self,
         key: &LockName,
@@ -103,7 +107,8 @@ impl NodeGroupRouter {
         self.acquire_with_options(spec, AcquireOptions::default()).await
     }
 
-    /// Acquires a lock like [`Self::acquire`], optionally with a long hold.
+    /// Acquires a lock like [`Self::acquire`], and can keep it unavailable beyond the end of its
+    /// lease (a long hold).
     pub async fn acquire_with_options(
         &self,
         spec: AcquireSpec,
@@ -130,7 +135,8 @@ impl NodeGroupRouter {
         self.acquire_and_send(spec, AcquireOptions::default(), answer).await;
     }
 
-    /// Acquires a lock like [`Self::acquire_with_reply`], optionally with a long hold.
+    /// Acquires a lock like [`Self::acquire_with_reply`], and can keep it unavailable beyond the
+    /// end of its lease (a long hold).
     pub async fn acquire_and_send(
         &self,
         spec: AcquireSpec,
@@ -154,8 +160,9 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Acquires a lock in the groups that the routing table names, and retries if the table changes
-    /// meanwhile. `hold_for` is the length of a long hold.
+    /// Acquires a lock in the groups that the routing table assigns it to, and retries if the table
+    /// changes meanwhile. `hold_for` is how long the lock must stay unavailable, even after its
+    /// lease has ended.
     async fn acquire_routed(
         &self,
         spec: KeyRequest,

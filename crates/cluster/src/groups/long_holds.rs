@@ -1,4 +1,8 @@
-//! Repairs the long holds of every group, and moves them with a migrating prefix.
+//! Copies long holds to the nodes that lack them, and to the destination group of a migration.
+//!
+//! A long hold ("hold" below) is a lock key that outlives its lease, and so keeps the lock
+//! unavailable without a holder. Nothing renews it, so a repair must copy it to any node that has
+//! missed or lost it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,21 +30,24 @@ use crate::node::lua_scripts::CopyCondition;
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The number of probe intervals between a change of the voting nodes and the repair, if this proxy
-/// knows of no hold. This keeps the reads away from the reconnects and cleanups after a failure.
+/// The delay between a change of the voting nodes and the next repair of long holds, in health
+/// check intervals. It applies only if this proxy knows of no hold, and keeps the repair's reads
+/// from adding to the load just after a failure.
 const SETTLE_PROBES: u32 = 5;
 
-/// The delay before a repair is repeated because it failed or changed something.
+/// The minimum delay before a repair of long holds is repeated because it failed or wrote to a
+/// node.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The interval between repairs while every node votes and no call fails.
+/// The interval between repairs of long holds while every node votes and no call fails.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The shortest pause between repeated repairs, as a multiple of their duration.
+/// The shortest pause between two repairs of long holds, as a multiple of the first one's duration.
 const PAUSE_FACTOR: u32 = 20;
 
 impl NodeGroupRouter {
-    /// Repairs the holds of each group whenever a node may have missed a write. Never returns.
+    /// Copies each group's long holds to the nodes that lack them, whenever a node may have missed
+    /// a write. Never returns.
     pub(super) async fn run_hold_repairs(&self) {
         join_all(self.all.iter().map(|group| self.repair_holds_of(group))).await;
     }
@@ -122,11 +129,11 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Copies the holds under the migrating prefix of `routes` to a quorum of the destination
-    /// group.
+    /// Copies the long holds under the prefix that `routes` is migrating to a quorum of the
+    /// destination group.
     ///
-    /// While the source group alone decides, this also deletes the destination's holds that have
-    /// ended since an earlier migration.
+    /// In the `Copying` phase, the source group is still authoritative, so this also deletes holds
+    /// that an earlier migration left in the destination and that have since ended.
     pub(super) async fn migrate_holds(&self, routes: &RoutingTable) -> Result<(), NodeErrorKind> {
         let Some((_, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else {
             return Ok(());
@@ -201,29 +208,31 @@ impl NodeGroupRouter {
         self.coordinator_for(name).is_ok_and(|coordinator| coordinator.supports_holds())
     }
 
-    /// Returns the remaining time of a lock's long hold or minimum hold. Returns `None` if the lock
-    /// is free or has a plain lease.
+    /// Returns how long a lock stays unavailable because of a long hold or a minimum hold time.
+    /// Returns `None` if the lock is free or has only an ordinary lease.
     pub fn hold_left(&self, name: &LockName, status: &LockStatus) -> Option<Duration> {
         let (left, longest_lease) =
             (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
         (left > longest_lease || status.is_released()).then_some(left)
     }
 
-    /// Returns whether a lock with this remaining time outlasts every lease, and so has a long
-    /// hold.
+    /// Returns whether `left`, the remaining time of the lock `name`, is longer than any lease can
+    /// last. Such a lock has a long hold.
     #[doc(hidden)]
     pub fn outlasts_leases(&self, name: &LockName, left: Duration) -> bool {
         self.lease_time_within(name, left) < left
     }
 
-    /// Returns the time until the nodes free a lock that is guaranteed to stay held for `left`.
+    /// Adds the clock drift margin to `left`, the time for which a lock is guaranteed to stay held.
+    /// The result is the time until its keys expire on the nodes.
     #[doc(hidden)]
     pub fn expiry_of(&self, left: Duration) -> Duration {
         let margin = |time| Duration::from_millis(self.drift().drift_ms(ceil_millis(time)));
         left + margin(left + margin(left))
     }
 
-    /// Records a release like [`Self::record_event`], with the end of the hold that it leaves.
+    /// Records a release like [`Self::record_event`]. If the lock stays unavailable for `keep_for`,
+    /// also records until when.
     #[doc(hidden)]
     pub fn record_release(
         &self,
@@ -246,7 +255,8 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Records in the history that the hold with the stored `value` now ends in `hold_for`.
+    /// Records in the lock's history that its long hold now expires `hold_for` from now. `value` is
+    /// the value in the lock's key.
     #[doc(hidden)]
     pub fn record_hold_change(
         &self,
@@ -261,20 +271,21 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Limits the remaining time of the key `name` to the time for which its lease can be valid.
+    /// Caps `left`, the remaining TTL of the lock `name`, at the longest possible lease duration.
+    /// Any time beyond that belongs to a long hold.
     pub fn lease_time_within(&self, name: &LockName, left: Duration) -> Duration {
         self.coordinator_for(name).map_or(left, |coordinator| left.min(coordinator.longest_lease()))
     }
 
-    /// Returns whether a refusal of `name` with this retry time is worth a call of
-    /// [`Self::blocking_hold`].
+    /// Returns whether a long hold may be the reason why an acquire of `name` was refused with
+    /// `retry_after`. This does not contact the nodes; [`Self::blocking_hold`] does.
     pub fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
         self.coordinator_for(name)
             .is_ok_and(|coordinator| coordinator.may_be_hold(name, retry_after))
     }
 
-    /// Returns the lease and the remaining time of the hold on `name`, or `None` if the nodes
-    /// confirm none.
+    /// Reads the lock `name` from the nodes, and returns the lease ID and remaining time of its
+    /// hold. Returns `None` if it has no hold or the read fails.
     pub async fn blocking_hold(&self, name: &LockName) -> Option<(LeaseId, Duration)> {
         let status = self.get(name).await.ok()?;
         let Some(left) = self.hold_left(name, &status) else {
@@ -284,8 +295,8 @@ impl NodeGroupRouter {
         Some((status.held?.lease, left))
     }
 
-    /// Deletes the guards that a resync has written in place of a long hold on `name`. Returns
-    /// whether any node had one.
+    /// Deletes the guards (placeholder values) that block the lock `name` on recovered nodes in
+    /// place of a long hold. Returns whether any node had one.
     pub async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let Ok(coordinator) = self.coordinator_for(name) else { return false };
         coordinator.delete_hold_guards(name).await

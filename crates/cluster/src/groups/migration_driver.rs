@@ -26,19 +26,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval between checks in a phase that should take only a few round trips.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// This proxy's timers for one routing table.
+/// The timers for the current phase of a migration. They restart when the routing table changes.
 struct PhaseTimers {
     table: Arc<RoutingTable>,
-    /// The time at which every group that the phase needs was first seen to store the table.
+    /// The time at which this proxy first saw that every group needed in this phase stores `table`.
     ready_since: Option<Instant>,
-    /// The sum of the poll intervals in which the source group was ready, but locks could not be
-    /// granted. A pause of this process therefore does not abort a migration.
+    /// How long the migration has been stalled although the source group was ready. At
+    /// `ABORT_TIMEOUT`, the proxy votes to abort.
+    ///
+    /// It is a sum of poll intervals, not elapsed time, so that a pause of this process does not
+    /// abort a migration.
     blocked_for: Duration,
 }
 
 impl NodeGroupRouter {
-    /// Drives any move of a lock name prefix between groups of nodes through its phases, and keeps
-    /// long holds on all nodes of their group. Never returns.
+    /// Runs two background loops: one advances prefix migrations through their phases, and one
+    /// copies long holds (lock keys that outlive their lease) to nodes that lack them. Never
+    /// returns.
     pub async fn run_migrations(self: Arc<Self>) {
         join(self.drive_migrations(), self.run_hold_repairs()).await;
     }
@@ -97,7 +101,8 @@ impl NodeGroupRouter {
         interval
     }
 
-    /// Returns the migrating prefix in `routes`, and what this proxy's connections show about it.
+    /// Returns the prefix that `routes` is migrating, its groups, and the migration's state as this
+    /// proxy sees it. Returns `None` if no migration is running.
     fn observe_migration<'a>(
         &self,
         routes: &'a RoutingTable,
@@ -194,7 +199,8 @@ impl NodeGroupRouter {
         self.routing.learn(&Arc::new(next));
     }
 
-    /// Sends a request for the ballot of the migration in `routes` to its source group.
+    /// Reads or updates the migration's ballot, which the source group's nodes store. The ballot
+    /// decides whether the migration commits or aborts.
     async fn ballot(
         &self,
         routes: &RoutingTable,
@@ -210,8 +216,11 @@ impl NodeGroupRouter {
         source.first().exchange_ballot(action, number, ballot).await.reading()
     }
 
-    /// Returns the milliseconds within which the running migration cannot commit, or 0 if that is
-    /// unknown. A commit needs a quorum whose nodes have all copied for the longest lease time.
+    /// Returns the minimum number of milliseconds until the running migration can commit, or 0 if
+    /// that is unknown.
+    ///
+    /// A commit requires a quorum of nodes that have been in the `Copying` phase for the longest
+    /// lease duration.
     pub(super) async fn earliest_commit_ms(&self) -> u64 {
         let routes = self.routes();
         let copying = routes

@@ -1,7 +1,14 @@
-//! Routes requests to the groups of nodes behind one proxy (protocol section 12).
+//! Routes requests to the groups of nodes behind one proxy (protocol section 12, in
+//! `docs/design/protocol/groups.md`).
 //!
-//! Each group has its own coordinators. `lock_routing` routes acquires and reads, `lease_routing`
-//! routes operations on granted leases, and `scatter_gather` merges queries over several groups.
+//! A group is a set of Redis nodes that form quorums together. A [`Coordinator`] runs the locking
+//! protocol on one group, and each group has one per worker thread.
+//!
+//! `lock_routing` routes acquires and reads, `lease_routing` routes operations on granted leases,
+//! and `scatter_gather` and `watch` merge results from several groups. [`prefix_migration`],
+//! `migration_driver` and `dual_write` move a prefix to another group. `long_holds` maintains lock
+//! keys that outlive their lease. `stored_settings` and `table_restore` write the settings and the
+//! routing table that the nodes store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,7 +101,8 @@ impl NodeGroupRouter {
         self.all.iter().flat_map(NodeGroup::coordinators)
     }
 
-    /// Returns the group that serves `name`.
+    /// Returns the group that serves the lock `name`. Until the routing table first changes, the
+    /// default group serves every name.
     fn group_for(&self, name: &LockName) -> Result<&NodeGroup, NoQuorum> {
         if self.routing.changes() == 0 {
             return Ok(&self.all[0]);
@@ -113,7 +121,7 @@ impl NodeGroupRouter {
         self.group_for(name).is_ok_and(|found| *found.name == *group)
     }
 
-    /// Returns the coordinator that owns `name`.
+    /// Returns the coordinator that handles the lock `name`, in the group that serves it.
     fn coordinator_for(&self, name: &LockName) -> Result<&Arc<Coordinator>, NoQuorum> {
         Ok(self.group_for(name)?.shard_for(name))
     }
@@ -124,8 +132,8 @@ impl NodeGroupRouter {
 
     /// Returns an error message if a configured prefix is missing from the nodes' routing table.
     ///
-    /// Nothing is granted under such a prefix: the nodes may have lost the table while other
-    /// proxies still grant by it.
+    /// No lock is granted under such a prefix, because the nodes may have lost a table that other
+    /// proxies still use.
     fn routing_mismatch(&self, (prefix, place): (&Arc<str>, &PrefixPlacement)) -> Option<String> {
         (!self.routing.current().has_prefix(prefix)).then(|| {
             format!(
@@ -182,9 +190,10 @@ impl NodeGroupRouter {
         self.coordinators().map(|coordinator| coordinator.suspend_count()).sum()
     }
 
-    /// Checks that at least one group can grant locks, and otherwise returns all groups' problems.
+    /// Checks that at least one group has no [problems](Self::group_problems), and otherwise
+    /// returns the problems of all groups.
     ///
-    /// One working group is enough, because another proxy would not help callers of a failed group.
+    /// One healthy group is enough, because another proxy would not help callers of a failed group.
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let problems = self.problems();
         if problems.len() < self.all.len() {
@@ -273,7 +282,8 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Waits until the routing table changes, for at most 100 ms and no later than `until`.
+    /// Waits until the routing table's change count differs from `changes`, for at most 100 ms and
+    /// no later than `until`.
     async fn wait_for_routing_change(&self, changes: u64, until: Instant) {
         let env = self.env();
         tokio::select! {

@@ -1,9 +1,10 @@
 //! Defines a group of Redis nodes, and the per-thread sets of connections through which a proxy
 //! accesses it.
 //!
-//! Each set of connections is called a shard. Each lock name belongs to one shard, which owns its
-//! wait queue and history and sends all its operations over the same connections. Shards interact
-//! like separate proxies, so safety does not depend on which shard handles a request.
+//! Each set of connections is called a shard (unrelated to Redis Cluster shards). Each lock name
+//! belongs to one shard, which owns its wait queue and history and sends all its operations over
+//! the same connections. Shards interact like separate proxies, so safety does not depend on which
+//! shard handles a request.
 
 use std::sync::Arc;
 
@@ -64,7 +65,8 @@ impl NodeGroup {
         self.coordinators().map(|coordinator| coordinator.voting()).min().unwrap_or_default()
     }
 
-    /// Returns the `host:port` at which each node was last found, or `None` for a fixed address.
+    /// Returns the `host:port` of each node's current Redis Cluster or Sentinel primary, as last
+    /// discovered. The entry is `None` for a node with a fixed address.
     #[doc(hidden)]
     pub fn primaries(&self) -> Vec<Option<Arc<str>>> {
         self.coordinators().next().map(|first| first.primaries().collect()).unwrap_or_default()
@@ -81,8 +83,8 @@ impl NodeGroup {
             .unwrap_or_default()
     }
 
-    /// Returns the status of the dedicated Redis server that issues fencing tokens, or `None` if
-    /// the lock nodes issue them.
+    /// Returns the status of the counter server, or `None` if the lock nodes issue the fencing
+    /// tokens themselves.
     pub fn fence(&self) -> Option<ServerStatusSnapshot> {
         self.coordinators().filter_map(|coordinator| coordinator.fence()).reduce(merge_views)
     }

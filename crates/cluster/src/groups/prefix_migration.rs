@@ -117,8 +117,8 @@ impl NodeGroupRouter {
         Ok(next)
     }
 
-    /// Votes to abort the migration in `routes`, and returns the table that follows. That table
-    /// assigns the prefix to the destination if the commit had already won.
+    /// Votes to abort the migration in `routes`, and returns the resulting routing table. If the
+    /// migration had already committed, that table assigns the prefix to the destination group.
     async fn abort_migration(
         &self,
         routes: &Arc<RoutingTable>,
@@ -133,12 +133,12 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Moves all locks under `prefix` to the group `to` without the group that stores them, and
-    /// returns the new routing table.
+    /// Moves all locks under `prefix` to the group `to` when their current group has lost its
+    /// quorum, and returns the new routing table.
     ///
-    /// The caller must ensure that the other group's servers stay off. The prefix is unavailable
-    /// for the longest possible lease duration. If that group can vote, the migration is a normal
-    /// one.
+    /// The caller must ensure that the lost group's servers stay off. The prefix is unavailable for
+    /// the longest possible lease duration. If the current group still has a quorum, this starts a
+    /// normal migration instead.
     pub async fn force_migration(
         &self,
         prefix: &str,
@@ -182,16 +182,16 @@ impl NodeGroupRouter {
         Ok(next)
     }
 
-    /// Returns the group without a quorum that a forced migration of `prefix` to `to` would leave
-    /// out. `None` means that forcing the migration would make no difference or would fail too.
+    /// Returns the group that has lost its quorum and that [`Self::force_migration`] would bypass.
+    /// Returns `None` if forcing the migration is unnecessary or would fail too.
     pub fn group_bypassed_by_force(&self, prefix: &str, to: &str) -> Option<Arc<str>> {
         let target = self.group_named(to).ok()?;
         self.lost_group(&self.routes(), prefix, to)
             .filter(|_| target.voting() == target.quorum().listed())
     }
 
-    /// Returns the group other than `to` that stores `prefix`, if it has no quorum and no forced
-    /// migration has left it out yet.
+    /// Returns the group that `prefix` would migrate away from, if that group has no quorum and the
+    /// migration is not already forced.
     fn lost_group(&self, routes: &RoutingTable, prefix: &str, to: &str) -> Option<Arc<str>> {
         let place = routes.placement_of_prefix(prefix);
         let other = if **place.group() == *to { place.destination() } else { place.group() };

@@ -19,7 +19,7 @@ use crate::coordinator::background_scan::ScanConsumer;
 use crate::coordinator::history::HistoryQueryResult;
 use crate::coordinator::listing::{ListedLock, LockListPage};
 
-/// A consumer that drops the keys of locks that have moved to another group.
+/// A wrapper around a scan consumer that filters out locks which have moved to another group.
 struct GroupRows<'a, C> {
     router: &'a NodeGroupRouter,
     group: &'a str,
@@ -107,8 +107,8 @@ impl NodeGroupRouter {
         Ok(LockListPage { held, next_after })
     }
 
-    /// Returns the next page of an unordered listing, and the position after it unless it is the
-    /// last. The groups are listed one after another.
+    /// Returns one page of held locks in no particular order, with the position of the next page if
+    /// there is one. The groups are listed one after another.
     pub async fn list_unordered(
         &self,
         spec: &LockPageQuery,

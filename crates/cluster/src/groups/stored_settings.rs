@@ -1,6 +1,8 @@
-//! Applies an operator's changes to the settings that the nodes store (protocol section 6).
+//! Applies an operator's changes to the node list and `max_ttl`, the two settings that the nodes
+//! store (protocol section 6).
 //!
-//! A change only pins the new value. Every proxy then works towards it in the background.
+//! A change only stores the target value on the nodes ("pins" it). Every proxy then applies it in
+//! the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +35,7 @@ impl NodeGroup {
         self.settings_state()?.update(|view| view.plan_nodes(target))
     }
 
-    /// Starts moving this group to the node list `target`, one node at a time.
+    /// Starts changing this group's node list to `target`, one node at a time.
     ///
     /// After [`SettingsError::NoQuorum`], the change may still take effect.
     pub async fn set_nodes(&self, target: &[Arc<str>]) -> Result<(), SettingsError> {
@@ -42,10 +44,11 @@ impl NodeGroup {
         self.wait_until_pins_are_stored().await
     }
 
-    /// Starts the quarantine of a node that waits for its old server, which an operator has
-    /// stopped. Returns whether the node was waiting.
+    /// Records an operator's confirmation that the server which `node` used before is stopped. The
+    /// node's quarantine, a waiting period before it votes again, can then start.
     ///
-    /// After [`SettingsError::Unreachable`], the change may still take effect.
+    /// Returns whether the node was waiting for this confirmation. After
+    /// [`SettingsError::Unreachable`], the change may still take effect.
     #[doc(hidden)]
     pub async fn confirm_old_server_stopped(&self, node: NodeIndex) -> Result<bool, SettingsError> {
         let (state, server) = (self.settings_state()?, self.nodes().swap_remove(node));
@@ -79,8 +82,8 @@ impl NodeGroup {
         Ok(())
     }
 
-    /// Returns whether this group's node list is changing, or leases of the previous list may be
-    /// valid.
+    /// Returns whether this group's node list is changing, or changed so recently that leases
+    /// granted under the previous list may still be valid.
     pub(super) fn is_reconfiguring(&self) -> bool {
         let is_pending = |settings: StoredSettings| {
             settings.pinned_nodes.is_some() && settings.list_change.is_some()
@@ -126,8 +129,8 @@ impl NodeGroupRouter {
         TtlBounds { default: bounds.default.min(limit), longest: bounds.longest.min(limit) }
     }
 
-    /// Shortens a renewal to the `max_ttl` that an operator has set, so that lowering it ends no
-    /// lease.
+    /// Caps the TTL of a renewal at the `max_ttl` that an operator has set. The renewal is not
+    /// rejected, so lowering the limit ends no lease.
     pub fn clamp_ttl(&self, ttl: Ttl) -> Ttl {
         self.ttl_limit().map_or(ttl, |limit| ttl.min(limit))
     }

@@ -3,8 +3,11 @@
 use super::{NodeGroup, NodeGroupRouter};
 
 impl NodeGroupRouter {
-    /// Checks whether the default group may store the configured table when its quarantine ends,
-    /// and informs its recovery. `was_allowed` is the result of the previous call.
+    /// Decides whether the default group, having lost all its data, may restore the routing table
+    /// from the configuration when it recovers. That requires that no other group stores a table.
+    ///
+    /// Returns the decision and passes it to the group's membership state. `was_allowed` is the
+    /// result of the previous call.
     pub(super) async fn prepare_table_restore(&self, was_allowed: bool) -> bool {
         let (routes, others) = (self.routes(), &self.all[1..]);
         let has_no_table =

@@ -79,7 +79,7 @@ label_enum!(
 );
 
 impl WakeCause {
-    /// A release at another proxy: the released variant `Told`.
+    /// A release at another proxy. An alias for `Told`, which is public API and cannot be renamed.
     #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
     pub(crate) const RemoteRelease: Self = Self::Told;
 }

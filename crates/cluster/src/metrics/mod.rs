@@ -71,8 +71,8 @@ impl Registry {
 
     /// Registers the metrics of a proxy that uses a single group of Redis nodes.
     ///
-    /// `nodes` are the addresses of the lock nodes, and `fence` is the address of the dedicated
-    /// fencing token server. They must not contain credentials.
+    /// `nodes` are the addresses of the lock nodes, and `fence` is the address of the counter
+    /// server, which issues fencing tokens. They must not contain credentials.
     pub fn metrics(&self, nodes: &[Arc<str>], fence: Option<&Arc<str>>) -> Metrics {
         self.metrics_with_groups(nodes, fence, &[])
     }
@@ -80,7 +80,7 @@ impl Registry {
     /// Registers the metrics for one of the proxy's groups of Redis nodes.
     ///
     /// `nodes` are the addresses of the group's lock nodes, and `fence` is the address of its
-    /// dedicated fencing token server. `groups` names all groups of the proxy.
+    /// counter server. `groups` names all groups of the proxy.
     pub fn metrics_with_groups(
         &self,
         nodes: &[Arc<str>],
@@ -359,7 +359,8 @@ impl Metrics {
         self.access_version.set(f64::from(version));
     }
 
-    /// Sets whether the last reload rejected the access control file, and the TLS files.
+    /// Sets the gauges that show whether the last reload rejected the access control file
+    /// (`access`) or the TLS files (`tls`).
     pub fn files_rejected(&self, access: bool, tls: bool) {
         self.files_rejected
             .iter()
@@ -432,8 +433,7 @@ impl Metrics {
         self.nodes[index].clone()
     }
 
-    /// Returns the metric handles of the dedicated Redis server that issues fencing tokens, if
-    /// there is one.
+    /// Returns the metric handles of the counter server, if there is one.
     pub fn fence(&self) -> Option<NodeMetrics> {
         self.fence.clone()
     }
@@ -560,7 +560,8 @@ impl NodeMetrics {
         self.votes_lost.increment(1);
     }
 
-    /// Counts long holds that were copied to the node at the end of its quarantine.
+    /// Counts long holds (lock keys that outlive their lease) that were copied to the node at the
+    /// end of its recovery from data loss.
     pub(crate) fn holds_restored(&self, holds: u64) {
         self.holds_restored.increment(holds);
     }

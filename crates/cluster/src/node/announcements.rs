@@ -1,7 +1,9 @@
-//! Announces on a node which stored settings this proxy uses (protocol section 6).
+//! Marks the cluster-wide settings that this proxy relies on as in use (protocol section 6).
 //!
-//! While an announcement is stored, no other proxy replaces the setting with its configured value.
-//! Announcements travel with the probes, so that they need no round trip of their own.
+//! The nodes store two such settings: the node list and `max_ttl`. An announcement is an expiring
+//! key that marks one of them as in use. While it exists, no other proxy overwrites the setting
+//! with the value from its own configuration. Announcements are sent with the periodic health
+//! checks (probes), so they need no round trip of their own.
 
 use std::time::Duration;
 
@@ -15,18 +17,19 @@ use super::Op;
 pub(crate) const NODES_IN_USE_KEY: &str = "redlockd:in-use:nodes";
 pub(crate) const MAX_TTL_IN_USE_KEY: &str = "redlockd:in-use:max-ttl";
 
-/// The expiry of an announcement, unless the probe interval needs a longer one.
+/// The TTL of the key that marks a setting as in use. A long probe interval extends it.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
-/// The minimum time between two announcements, as a fraction of their expiry.
+/// The number of times per TTL that an announcement is refreshed, at most.
 const INTERVAL_DIVISOR: u32 = 4;
 
-/// The time of the last announcement on one node.
+/// The time at which this proxy last marked its settings as in use on one node.
 #[derive(Default)]
 pub(super) struct Announcer(Mutex<Option<Instant>>);
 
 impl Announcer {
-    /// Returns the writes that are due with a probe at `now`. `in_use` is called only if some are.
+    /// Returns the operations that refresh this proxy's announcements, or none if no refresh is due
+    /// at `now`. `in_use` returns the settings to announce, and is called only if one is due.
     pub(super) fn due(
         &self,
         now: Instant,

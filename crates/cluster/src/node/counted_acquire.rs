@@ -1,6 +1,11 @@
-//! Acquires locks and increments their quorum counter buckets with native commands.
+//! Acquires locks and increments their fencing token counters with native Redis commands.
 //!
-//! A run of acquires is sent as one transaction, which costs Redis far less than `quorum_counter.lua`:
+//! Without a counter server, each node stores the counters in a hash (the quorum counter). A lock
+//! name maps to one counter, called a bucket. The base is the minimum from which unused buckets
+//! start.
+//!
+//! A run of acquires is sent as one transaction, which costs Redis far less than
+//! `quorum_counter.lua`:
 //!
 //! ```text
 //! MULTI, (SET key value NX PX ttl, HINCRBY buckets bucket 1).., HGET buckets base, EXEC
@@ -10,7 +15,8 @@
 //!
 //! - A refused `SET` still increments its bucket. That only skips a token.
 //! - A bucket that is not above the base stays there. A second round trip must raise it before the
-//!   vote counts. To keep that rare, the script handles the first use of each bucket on a connection.
+//!   vote counts. To keep that rare, the script handles the first use of each bucket on a
+//!   connection.
 
 use parking_lot::Mutex;
 use redlockd_engine::fencing::BUCKETS;
@@ -23,18 +29,21 @@ use super::{ConnectionError, Op};
 /// Whether the Redis user of a connection may run transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TransactionSupport {
-    /// Not tested yet, or the latest transaction failed. The next one contains no acquire.
+    /// Unknown, because no transaction has run yet or the latest one failed. The next transaction
+    /// is only a test, and contains no acquire.
     #[default]
     Unknown,
     Allowed,
     Denied,
 }
 
-/// The state of one connection that decides which acquires may be counted in a transaction.
+/// The per-connection state that decides which acquires may increment their fencing token counter
+/// in a `MULTI` transaction instead of a Lua script.
 #[derive(Debug, Default)]
 pub(super) struct NativeCounting {
     pub support: TransactionSupport,
-    /// One bit per bucket, set if the bucket was last seen above the base. Empty until one is.
+    /// One bit per fencing token counter (bucket), set if its last known value was above the base.
+    /// Empty until the first bit is set.
     initialized: Vec<u64>,
 }
 
@@ -46,7 +55,8 @@ impl NativeCounting {
             && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
     }
 
-    /// Records that `bucket` is above the base.
+    /// Records that the counter `bucket` is above the base value, so that `HINCRBY` alone yields a
+    /// valid token.
     pub(super) fn mark_initialized(&mut self, bucket: u16) {
         self.initialized.resize(usize::from(BUCKETS / 64), 0);
         if let Some(word) = self.initialized.get_mut(usize::from(bucket / 64)) {
@@ -55,7 +65,8 @@ impl NativeCounting {
     }
 }
 
-/// Returns the bucket that `op` increments, if it is an acquire for the quorum counter.
+/// Returns the index of the fencing token counter that `op` increments, if `op` is an acquire that
+/// increments one.
 pub(super) fn bucket_of(op: &Op) -> Option<u16> {
     if let Op::Acquire { bucket, .. } = op { *bucket } else { None }
 }
@@ -82,13 +93,14 @@ pub(super) fn write_end(out: &mut Vec<u8>) {
 /// The result of one acquire in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum AcquireResult {
-    /// The key was set, and the acquire has no bucket.
+    /// The key was set, and the acquire increments no fencing token counter.
     Set,
-    /// The key was set, and its bucket now has this value.
+    /// The key was set, and its fencing token counter now has this value.
     Counted(u64),
-    /// The key was set, but its bucket must first be raised to this value.
+    /// The key was set, but its fencing token counter must be raised to this value before the vote
+    /// counts.
     BelowBase(u64),
-    /// The key was not set, so the script can run the acquire.
+    /// The key was not set, so the acquire can be retried in the Lua script.
     NotSet,
     /// The acquire failed with this error, and the key may have been set.
     Failed(String),

@@ -2,7 +2,7 @@
 //!
 //! A connection belongs to one server process and one replication ID. On a server that can fail
 //! over or evict keys, every round trip ends with the `INFO` sections that would reveal it, so no
-//! reply from after the loss counts. On other servers, the link requests those sections at short
+//! reply from after the loss counts. On other servers, the proxy requests those sections at short
 //! intervals. See protocol section 6.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,7 +27,8 @@ const EVICTION_SCRIPT: &str = include_str!("../../../../lua/eviction.lua");
 /// The baseline is the count at the start of the node's last recovery.
 const BASELINE_KEY: &str = "redlockd:evictions";
 
-/// The Redis key that stores the statistics which reveal a later `CONFIG RESETSTAT`.
+/// The Redis key that stores a copy of the server's statistics, so that a later `CONFIG RESETSTAT`
+/// can be detected.
 const STATISTICS_KEY: &str = "redlockd:evictions:statistics";
 
 /// The failover and eviction detection state of one Redis address. All connections to that address
@@ -223,7 +224,8 @@ impl DataLossDetector {
     }
 
     /// Returns how many eviction checks on this connection may have invalidated the membership
-    /// record. If the number changes during a call, the record that the call has read is unreliable.
+    /// record. If the number changes during a call, the record that the call has read is
+    /// unreliable.
     pub(super) fn invalidations(&self) -> u64 {
         self.invalidations.load(Ordering::Relaxed)
     }

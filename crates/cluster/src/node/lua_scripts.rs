@@ -139,8 +139,8 @@ pub enum ScriptArg<'a> {
 
 /// Encodes the `ARGV` for the Lua script that runs a batch of operations.
 ///
-/// The arguments are the probed `run_id` and a flag for lock nodes. Each run of operations of one
-/// type then adds its letter, its length, and the arguments of each operation.
+/// It starts with the server's expected `run_id` and the `is_lock_node` flag. Each sequence of
+/// operations of one type then adds its opcode, its length, and the arguments of each operation.
 pub fn encode<'a>(
     run_id: &'a str,
     is_lock_node: bool,
@@ -155,7 +155,7 @@ pub fn encode<'a>(
     args
 }
 
-/// Adds the Redis replication ID of the fencing token server to the Lua script arguments.
+/// Adds the Redis replication ID of the counter server to the Lua script arguments.
 ///
 /// This keeps the server from issuing tokens from a block that was reserved before a failover.
 /// `args` comes from [`encode`] for that server.
@@ -165,7 +165,7 @@ pub(super) fn bind_counter<'a>(args: &mut [ScriptArg<'a>], replid: &'a str) {
     }
 }
 
-/// Returns the letter under which the batch script defines the operation.
+/// Returns the one-letter code that identifies the operation's type to the batch script.
 fn opcode(op: &Op) -> &'static str {
     match op.view() {
         Operation::Plain(op) => plain_opcode(op),

@@ -38,7 +38,8 @@ pub struct SharedMembershipState {
     suspend_count: AtomicU32,
     /// The result of [`MembershipView::quorum`] as bits, cached because every operation reads it.
     quorum: AtomicU64,
-    /// The pinned `max_ttl` in milliseconds or zero, cached because every request reads it.
+    /// The `max_ttl` that an operator has set, in milliseconds, or zero if none is set. Cached
+    /// because every request reads it.
     pinned_max_ttl_ms: AtomicU64,
     /// One signal per node, which triggers an immediate health check of that node.
     probe_requests: Vec<Notify>,
@@ -88,7 +89,8 @@ impl SharedMembershipState {
         self.members.lock()
     }
 
-    /// Runs `change` on the membership state, and then publishes its effects.
+    /// Runs `change` on the membership state, and then refreshes the values cached outside the
+    /// mutex.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut MembershipView) -> T) -> T {
         let mut members = self.members();
         let result = change(&mut members);
@@ -96,8 +98,8 @@ impl SharedMembershipState {
         result
     }
 
-    /// Refreshes the values that are cached outside the mutex, and probes all nodes if they must
-    /// learn of a change.
+    /// Refreshes the values that are cached outside the mutex. If the nodes must be updated, also
+    /// requests an immediate health check of each.
     fn publish(&self, members: &mut MembershipView) {
         self.suspend_count.store(members.suspend_count(), Ordering::Relaxed);
         self.quorum.store(members.quorum().to_bits(), Ordering::Relaxed);
@@ -108,49 +110,52 @@ impl SharedMembershipState {
         }
     }
 
-    /// See [`MembershipView::quorum`].
+    /// Returns the quorum that new operations must reach. See [`MembershipView::quorum`].
     pub(crate) fn quorum(&self) -> Quorum {
         Quorum::from_bits(self.quorum.load(Ordering::Relaxed))
             .expect("the bits of a quorum are never zero")
     }
 
-    /// See [`MembershipView::set_failover_margin`].
+    /// Applies the `nodes.failover_margin` setting. See [`MembershipView::set_failover_margin`].
     #[doc(hidden)]
     pub fn set_failover_margin(&self, margin: Duration) {
         self.members().set_failover_margin(margin);
     }
 
-    /// See [`MembershipView::stored_key_prefixes`].
+    /// Returns the lock key prefixes that the nodes' membership records list.
     pub(crate) fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
         self.members().stored_key_prefixes()
     }
 
-    /// See [`MembershipView::prefixes_to_recover`].
+    /// Returns the key prefixes that a node's recovery must scan: `own` and those of other proxies.
     pub(crate) fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         self.members().prefixes_to_recover(own)
     }
 
-    /// See [`MembershipView::resync_quorum`].
+    /// Returns the quorum that applies when a recovering node copies its data from `sources`. See
+    /// [`MembershipView::resync_quorum`].
     pub(crate) fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
         self.members().resync_quorum(sources)
     }
 
-    /// See [`MembershipView::pinned_max_ttl_ms`].
+    /// Returns the `max_ttl` that an operator has set, in milliseconds.
     pub(crate) fn pinned_max_ttl_ms(&self) -> Option<u64> {
         Some(self.pinned_max_ttl_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0)
     }
 
-    /// See [`MembershipView::stored_settings`].
+    /// Returns the settings that the nodes store, or `None` if no node has a membership record of
+    /// this group.
     pub(crate) fn stored_settings(&self) -> Option<StoredSettings> {
         self.members().stored_settings()
     }
 
-    /// See [`MembershipView::wanted_changes`].
+    /// Returns which stored settings this proxy would overwrite with its configured values if no
+    /// other proxy were using them.
     pub(crate) fn wanted_changes(&self) -> SettingFlags {
         self.members().wanted_changes()
     }
 
-    /// See [`MembershipView::on_unused_settings`].
+    /// Records which stored settings no running proxy has marked as in use.
     pub(crate) fn on_unused_settings(&self, unused: SettingFlags) {
         self.update(|members| members.on_unused_settings(unused));
     }
@@ -159,8 +164,8 @@ impl SharedMembershipState {
         now.saturating_duration_since(self.epoch)
     }
 
-    /// Records whether the dedicated fencing token server is still unused. An unused server is
-    /// evidence that the cluster is new.
+    /// Records whether the counter server is still unused. An unused server is evidence that the
+    /// cluster is new.
     pub fn on_counter(&self, untouched: bool) {
         self.update_bootstrap_state(|members| members.on_counter(untouched));
     }
@@ -184,7 +189,8 @@ impl SharedMembershipState {
         self.members().recovering_nodes(self.since_epoch(now))
     }
 
-    /// See [`MembershipView::quarantined_nodes`].
+    /// Returns the nodes that this proxy is recovering and that must wait out a quarantine, because
+    /// too few voting nodes are left to copy the data from.
     pub(crate) fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
         self.members().quarantined_nodes()
     }
@@ -295,17 +301,20 @@ impl SharedMembershipState {
         self.members().quarantine()
     }
 
-    /// Returns the lowest `max_ttl` that a node stores. No proxy assumes a shorter longest lease.
+    /// Returns the lowest `max_ttl` that any node stores. Every proxy assumes that a lease can last
+    /// at least this long.
     pub(crate) fn stored_max_ttl(&self) -> Duration {
         Duration::from_millis(self.members().longest_lease_ms())
     }
 
-    /// See [`MembershipView::has_lost_everything`].
+    /// Returns whether the whole group has lost its data: every node responds, is still recovering
+    /// and has no routing table.
     pub(crate) fn has_lost_everything(&self) -> bool {
         self.members().has_lost_everything()
     }
 
-    /// See [`MembershipView::on_other_groups`].
+    /// Records whether the other groups store no routing table, so that this group may restore the
+    /// configured one. See [`MembershipView::on_other_groups`].
     pub(crate) fn on_other_groups(&self, have_no_table: bool) {
         self.members().on_other_groups(have_no_table);
     }
@@ -345,8 +354,8 @@ pub struct VoteEligibility {
 }
 
 impl VoteEligibility {
-    /// Creates a `VoteEligibility` that accepts every reply. Used for the dedicated fencing token
-    /// server, which needs no membership checks.
+    /// Creates a `VoteEligibility` that accepts every reply. Used for the counter server, which
+    /// needs no membership checks.
     pub fn for_counter_server(replies: &BatchReplies) -> Self {
         let block_end = TokenBlockEnd::parse(&replies.block).map_or(0, |end| end.number);
         let vote = Ok(MembershipProof { block_end, ..MembershipProof::default() });
@@ -411,17 +420,19 @@ impl MembershipHandle {
         duplicate
     }
 
-    /// Lets another node use the server that this node was connected to.
+    /// Forgets the `run_id` of this node's last server, so that another node can connect to that
+    /// server without being reported as a duplicate.
     pub(super) fn forget_server(&self) {
         self.membership.identities.lock().remove(&self.node);
     }
 
-    /// See [`MembershipView::on_discovered`].
+    /// Records that this node's server is found through Redis Cluster or Sentinel, and so can
+    /// change in a failover. See [`MembershipView::on_discovered`].
     pub(super) fn on_discovered(&self) {
         self.membership.members().on_discovered(self.node);
     }
 
-    /// See [`MembershipView::on_backlog_ttl`].
+    /// Records the server's `repl-backlog-ttl` setting. See [`MembershipView::on_backlog_ttl`].
     pub(super) fn on_backlog_ttl(&self, backlog_ttl: Option<Duration>) {
         self.membership.members().on_backlog_ttl(self.node, backlog_ttl);
     }
@@ -532,7 +543,7 @@ impl MembershipHandle {
         self.membership.stored_max_ttl()
     }
 
-    /// Records that the node's routing table has rejected a request.
+    /// Records that the node has rejected a request because it stores a different routing table.
     pub(super) fn on_routing_mismatch(&self) {
         self.membership.routing.get().into_iter().for_each(|routing| routing.on_mismatch());
     }

@@ -1,4 +1,5 @@
-//! Communication with one Redis node.
+//! Communication with one Redis server: a lock node, or the counter server, which only issues
+//! fencing tokens.
 //!
 //! The [`Node`] and [`Connection`] traits abstract the transport. The layers above them work with
 //! both real and simulated nodes: [`operation_queue`] queues operations, and [`link`] connects,
@@ -87,13 +88,15 @@ pub trait Connection: Send + Sync {
         course: BatchRoundTripLimit,
     ) -> BoxFuture<'a, Result<BatchReplies, ConnectionError>>;
 
-    /// Returns where the probe found the node, or `None` if the node has a fixed address.
+    /// Returns the server that this connection found through Redis Cluster or Sentinel, or `None`
+    /// if the node has a fixed address.
     #[doc(hidden)]
     fn placement(&self) -> Option<&Placement> {
         None
     }
 
-    /// Returns the server's `repl-backlog-ttl` as of the probe, or `None` if it is unknown.
+    /// Returns the server's `repl-backlog-ttl` as read by [`Connection::probe`], or `None` if it is
+    /// unknown.
     #[doc(hidden)]
     fn backlog_ttl(&self) -> Option<Duration> {
         None
@@ -104,7 +107,8 @@ pub trait Connection: Send + Sync {
     #[doc(hidden)]
     fn request_data_loss_check(&self) {}
 
-    /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in flight.
+    /// Returns whether [`Connection::call_overlapping`] may be used while other calls are in
+    /// flight.
     fn allows_overlap(&self) -> bool {
         false
     }
@@ -220,7 +224,7 @@ pub struct BatchReplies {
     pub record: Arc<str>,
     /// The highest reserved fencing token, as stored on this node. Empty if the node stores none.
     ///
-    /// This is the end of the latest token block of the dedicated fencing token server.
+    /// This is the end of the latest token block of the counter server.
     pub block: Arc<str>,
     /// One reply per operation, in batch order.
     pub replies: Vec<Reply>,

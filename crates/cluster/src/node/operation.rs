@@ -134,8 +134,8 @@ pub enum Op {
         /// Whether the lease is exclusive or shared.
         mode: HoldMode,
     },
-    /// Revokes every version of a lease by replacing its secret value, so that the holder cannot
-    /// renew it. The TTL is unchanged.
+    /// Revokes a lease by replacing its secret value, so that the holder cannot renew it. The TTL
+    /// is unchanged. Also matches the values that the lease had in other sessions.
     Revoke {
         /// The lock's Redis key.
         key: Key,
@@ -237,8 +237,9 @@ pub enum Op {
         /// The TTL of the waiting writer's marker, in milliseconds. Zero removes the marker.
         ms: u64,
     },
-    /// Checks whether a lease is still held, in either mode. If not, returns any other version or
-    /// form of the lease.
+    /// Checks whether a lease is still held, exclusively or shared. If not, returns any value that
+    /// has replaced it for the same lease, for example after a revocation or a move to another
+    /// session.
     Check {
         /// The lock's Redis key.
         key: Key,
@@ -319,23 +320,23 @@ pub enum Op {
         /// The Redis keys to read, encoded by [`super::lua_scripts::pack`].
         keys: Arc<str>,
     },
-    /// Takes fencing tokens from the dedicated Redis server that issues them.
+    /// Takes fencing tokens from the counter server.
     Tokens {
-        /// The Redis key of the counter on the dedicated fencing token server.
+        /// The Redis key of the counter on the counter server.
         key: Key,
         /// The number of tokens to take. Zero only reads the counter.
         count: usize,
     },
-    /// Gives the dedicated fencing token server a newly reserved range of tokens, and takes `count`
-    /// tokens from that range.
+    /// Gives the counter server a newly reserved range of tokens, and takes `count` tokens from
+    /// that range.
     GiveBlock {
-        /// The Redis key of the counter on the dedicated fencing token server.
+        /// The Redis key of the counter on the counter server.
         key: Key,
         /// The number of tokens to take.
         count: usize,
         /// The highest fencing token in the newly reserved range.
         end: u64,
-        /// The current Redis replication ID of the fencing token server.
+        /// The current Redis replication ID of the counter server.
         ///
         /// It is stored with the token block, so that the block is not reused after a failover.
         replid: Arc<str>,

@@ -421,8 +421,8 @@ impl OperationQueue {
         may_send.then(|| self.drain(state, max))
     }
 
-    /// Removes up to `max` operations from the queue. Returns those that are not cancelled, in sending
-    /// order.
+    /// Removes up to `max` operations from the queue. Returns those that are not cancelled, in
+    /// sending order.
     fn drain(&self, mut state: MutexGuard<'_, OperationQueueState>, max: usize) -> Vec<QueuedOp> {
         let count = state.queue.len().min(max);
         let taken: Vec<QueuedOp> = state.queue.drain(..count).collect();

@@ -1,8 +1,11 @@
-//! The operations that have no [`Op`] variant of their own.
+//! Encodes and decodes the operations that have no [`Op`] variant of their own.
 //!
-//! `Op` is a released type and cannot grow. Each newer operation reuses the variant whose reply has
-//! the same form, and marks it with a reserved key or prefix. The constructors here add those marks,
-//! and [`Op::view`] turns them into a typed [`Operation`].
+//! `Op` is public API, so adding a variant would be a breaking change. Each newer operation reuses
+//! a variant whose reply has the same form, and is marked by a reserved key or prefix. The
+//! constructors here add those marks, and [`Op::view`] decodes them into an [`Operation`].
+//!
+//! A tombstone records that a lease has ended. A long hold is a lock key that outlives its lease,
+//! and the hold index is the sorted set in which a node lists its long holds.
 
 use std::sync::Arc;
 
@@ -16,13 +19,16 @@ use super::reserved_keys::RECORD_KEY;
 /// The key of the sorted set in which a node stores tombstones (see `redlockd_engine::tombstone`).
 const TOMBSTONE_KEY: &str = "redlockd:ended";
 
-/// The key of the ballot that decides a prefix migration (see `redlockd_engine::migration`).
+/// The key of the ballot that decides whether a prefix migration commits or aborts (see
+/// `redlockd_engine::migration`).
 const BALLOT_KEY: &str = "redlockd:migration";
 
-/// The key of the sorted set in which a node lists its long holds (see `redlockd_engine::long_hold`).
+/// The key of the sorted set in which a node lists its long holds (see
+/// `redlockd_engine::long_hold`).
 const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
-/// The prefix that distinguishes an action of `holds.lua` from a recovery ID.
+/// The prefix in the `mark` field that makes an [`Op::Teach`] run an action of `holds.lua`. Without
+/// it, the field is a recovery ID.
 const HOLD_ACTION: &str = "hold:";
 
 /// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
@@ -31,10 +37,10 @@ const PERMISSION_TEST: &str = "redlockd:check";
 /// The value of the `list` field that makes an [`Op::Note`] run `write_probe.lua`.
 pub(super) const WRITE_PROBE: &str = "redlockd:probe";
 
-/// The state in which a node accepts a copy of a long hold.
+/// The condition that a node must meet for a long hold to be copied to it.
 pub(crate) enum CopyCondition {
     Always,
-    /// The node's routing table has a migration.
+    /// The node's routing table shows a migration in progress.
     Migrating,
     /// The node is recovering under this recovery ID.
     Recovering(Arc<str>),
@@ -43,10 +49,11 @@ pub(crate) enum CopyCondition {
 /// The first character of a cursor that pages through the holders of one shared lock.
 const HOLDER_CURSOR: char = '@';
 
-/// The meaning of an [`Op`]. The constructor of the same name describes each variant.
+/// An [`Op`] decoded into the operation that it stands for. Each variant is documented on the `Op`
+/// constructor of the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Operation<'a> {
-    /// An operation that does what its `Op` variant documents.
+    /// An ordinary operation, with no reserved key or prefix to decode.
     Plain(&'a Op),
     AddTombstones {
         members: &'a str,
@@ -83,7 +90,8 @@ pub(super) enum Operation<'a> {
 }
 
 impl Op {
-    /// Returns the meaning of this operation. No other function inspects reserved keys and prefixes.
+    /// Decodes this `Op` into a typed [`Operation`]. No other function inspects the reserved keys
+    /// and prefixes.
     #[inline]
     pub(super) fn view(&self) -> Operation<'_> {
         match self {
@@ -118,10 +126,11 @@ impl Op {
         }
     }
 
-    /// Stores tombstones, given as space-separated members, for `ms` milliseconds.
+    /// Builds the operation that stores tombstones (records of ended leases) for `ms` milliseconds.
+    /// `members` lists them, separated by spaces.
     ///
-    /// `packed_keys` is empty, or has each member's lock key (see [`pack`]). With its key, a tombstone
-    /// lasts as long as the lease's long hold, if it has one.
+    /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). If the key has
+    /// a long hold, its tombstone lasts as long as that hold.
     pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
         Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
     }
@@ -153,12 +162,13 @@ impl Op {
         }
     }
 
-    /// Makes the key of a granted lease last for `ms`, and lists it in the hold index.
+    /// Builds the operation that turns a granted lease into a long hold: it extends the key's TTL
+    /// to `ms`, and adds the key to the hold index.
     pub(crate) fn extend_hold(key: Arc<str>, value: &LockValue, ms: u64) -> Self {
         Self::write_hold(key, "extend", value.as_str().into(), ms)
     }
 
-    /// Writes a copy of a long hold.
+    /// Builds the operation that copies a long hold to a node, if the node meets `condition`.
     pub(crate) fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyCondition) -> Self {
         let condition = match condition {
             CopyCondition::Always => {
@@ -175,22 +185,26 @@ impl Op {
         Self::write_hold(key, &action, write.value.as_str().into(), write.min_ms)
     }
 
-    /// Deletes the key if it holds `value`. An empty value stands for any guard that outlasts `ms`.
+    /// Builds the operation that deletes `key` if it contains `value`. An empty `value` matches any
+    /// guard (a recovery placeholder) with more than `ms` milliseconds left.
     pub(crate) fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
         Self::write_hold(key, "drop", value, ms)
     }
 
-    /// Deletes a hold and its index `entry`, if the node stores this version of the routing table.
+    /// Builds the operation that deletes a long hold, and its index `entry`, after the lock has
+    /// migrated to another group. The node must store version `table` of the routing table.
     pub(crate) fn drop_moved_hold(key: Arc<str>, entry: Arc<str>, table: u64) -> Self {
         Self::write_hold(key, &format!("moved {table}"), entry, 1)
     }
 
-    /// Reads one page of the hold index. The first cursor is `0`.
+    /// Builds the operation that reads one page of the node's index of long holds. The first cursor
+    /// is `0`.
     pub(crate) fn read_hold_index(from: Arc<str>) -> Self {
         Self::ReadNotes { key: HOLD_INDEX_KEY.into(), keys: from }
     }
 
-    /// Stores members of the hold index, each for its number of milliseconds. Zero removes a member.
+    /// Builds the operation that adds entries to the node's index of long holds, each with a TTL in
+    /// milliseconds. A TTL of zero removes the entry.
     pub(crate) fn update_hold_index(members: &[(Arc<str>, u64)]) -> Self {
         let words: Vec<Arc<str>> = members
             .iter()
@@ -199,7 +213,8 @@ impl Op {
         Self::Look { key: HOLD_INDEX_KEY.into(), keys: pack(&words) }
     }
 
-    /// Reads the given lock keys, naming only one holder of a shared lock.
+    /// Builds the operation that reads the given lock keys. For a shared lock, the reply has only
+    /// one holder.
     pub(crate) fn read_keys(keys: &[Arc<str>]) -> Self {
         Self::Scan { key: RECORD_KEY.into(), from: format!("={}", pack(keys)).into(), all: false }
     }
@@ -216,7 +231,8 @@ impl Op {
         Self::ReadNotes { key: TOMBSTONE_KEY.into(), keys: skip.to_string().into() }
     }
 
-    /// Runs a request of `migration_ballot.lua`.
+    /// Builds the operation that reads or updates the commit-or-abort ballot of a prefix migration
+    /// (see `migration_ballot.lua`).
     pub(crate) fn ballot(request: String) -> Self {
         Self::ReadNotes { key: BALLOT_KEY.into(), keys: request.into() }
     }

@@ -1,9 +1,12 @@
-//! Describes where a node without a fixed address currently runs.
+//! Describes the server that currently backs a node without a fixed address.
+//!
+//! Such a node is either one hash slot of a Redis Cluster (a slot node) or the primary of a Redis
+//! Sentinel service (a Sentinel node).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The server of a slot node or a Sentinel node, as the probe of a new connection found it.
+/// The Redis Cluster or Sentinel primary that currently backs a node, as found when connecting.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Placement {
@@ -11,20 +14,21 @@ pub struct Placement {
     pub primary: Arc<str>,
     /// The reason why the node cannot vote on that server, if there is one.
     pub problem: Option<PlacementProblem>,
-    /// The highest slot of each primary of the cluster.
+    /// The highest hash slot of each primary in the Redis Cluster.
     pub one_slot_per_primary: Vec<u16>,
     /// Whether `cluster-require-full-coverage` is known to be set.
     pub requires_full_coverage: bool,
     /// The value of `cluster-node-timeout`, or `None` if the server does not report it.
     pub node_timeout: Option<Duration>,
-    /// The number of keys that a scan of the slot visits, or zero if it visits only the slot's own.
+    /// The number of keys on the server if `SCAN` must visit them all to scan one hash slot. Zero
+    /// if the server can scan a single slot.
     pub keys_per_scan: u64,
-    /// The number of Sentinels that monitor the service beyond those that the URL lists.
+    /// The number of Sentinels that monitor the service but are missing from the configured URL.
     pub unlisted_sentinels: usize,
 }
 
 impl Placement {
-    /// The start of the error of a Sentinel node that has no placement.
+    /// The start of the error message for a node whose Sentinels do not agree on a primary.
     pub const NO_SENTINEL_MAJORITY: &str = "no majority of the Sentinels names one primary";
 
     pub(super) fn on(primary: &impl ToString) -> Self {
@@ -32,7 +36,8 @@ impl Placement {
     }
 }
 
-/// The reason why a slot node cannot vote on the server that owns its slot.
+/// The reason why a node that is a Redis Cluster hash slot cannot vote on the server that owns the
+/// slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlacementProblem {
@@ -42,10 +47,10 @@ pub enum PlacementProblem {
     /// The server refuses commands with `CLUSTERDOWN`.
     #[error("the Redis Cluster is down and refuses commands")]
     ClusterDown,
-    /// The server also owns the slot of another node.
+    /// The server also owns the hash slot of another node, and may vote only once.
     #[error("the slot has the same primary as slot {voting_slot}, and a server votes only once")]
     SharedPrimary {
-        /// The slot that votes for this server.
+        /// The hash slot of the node that casts this server's vote.
         voting_slot: u16,
     },
     /// The URL is a cluster URL, but the server does not run in cluster mode.

@@ -1,5 +1,5 @@
 //! The [`Node`] implementation for real Redis servers. Commands use a [`RedisConnection`]. Pub/sub
-//! uses the `fred` client, except on the nodes of [`super::discovery`].
+//! uses the `fred` client, except on Redis Cluster and Sentinel nodes (see [`super::discovery`]).
 //!
 //! Reconnects and retries in `fred` are disabled, because a subscriber must know when it may have
 //! missed messages. Each client therefore lives only as long as its one connection.
@@ -63,8 +63,8 @@ pub struct RedisNode {
 impl RedisNode {
     /// Creates a connection factory for a Redis server, without connecting yet.
     ///
-    /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the dedicated
-    /// fencing token server.
+    /// `tls` is required only for `rediss://` addresses. `is_lock_node` is false for the counter
+    /// server.
     pub fn new(
         address: &RedisAddress,
         tls: Option<Arc<NodeTls>>,

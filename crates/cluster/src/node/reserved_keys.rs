@@ -6,7 +6,8 @@ pub const RECORD_KEY: &str = "redlockd:member";
 
 /// The Redis key that stores the highest fencing token reserved so far.
 ///
-/// Every lock node stores it. Tokens are reserved in blocks for the dedicated fencing token server.
+/// Every lock node stores it. Tokens are reserved in blocks for the counter server, which issues
+/// them.
 pub const BLOCK_KEY: &str = "redlockd:fence:ceiling";
 
 /// The key of the Redis hash in which a node stores its fencing token counters.

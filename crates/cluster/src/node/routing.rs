@@ -48,8 +48,11 @@ impl SharedRoutingTable {
         self.mismatches.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns a number that increases when the table changes or a node disagrees with it. A
-    /// request that failed in between is worth retrying, because the tables converge shortly.
+    /// Returns a counter that increases whenever the routing table changes or a node rejects a
+    /// request because its table differs.
+    ///
+    /// If the counter increased while a request failed, the request is worth retrying, because the
+    /// tables converge shortly.
     pub(crate) fn disturbances(&self) -> u64 {
         self.changes() + self.mismatches.load(Ordering::Acquire)
     }

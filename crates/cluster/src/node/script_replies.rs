@@ -274,7 +274,7 @@ fn decode_scan(list: &[RespValue]) -> Reply {
     }
 }
 
-/// Decodes the reply of the dedicated fencing token server to a request for tokens.
+/// Decodes the reply of the counter server to a request for tokens.
 fn decode_tokens(list: &[RespValue]) -> Reply {
     let text = |bytes: &Arc<[u8]>| Arc::from(String::from_utf8_lossy(bytes));
     match list {

@@ -93,7 +93,8 @@ pub(super) fn settings(
     (settings, next().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs))
 }
 
-/// Returns the value in a reply to `CONFIG GET`, or `None` if the server refused or lacks the setting.
+/// Returns the value in a reply to `CONFIG GET`, or `None` if the server refused or lacks the
+/// setting.
 pub(super) fn config_value(reply: RespReply) -> Option<Arc<str>> {
     match reply {
         Ok(RespValue::List(pair)) => match pair.as_slice() {

@@ -117,7 +117,7 @@ impl RedisConnection {
         self
     }
 
-    /// Returns the stream of a connection that has only logged in.
+    /// Returns the underlying stream. The connection must have sent nothing but its login commands.
     pub(super) fn into_stream(self) -> Box<dyn AsyncStream> {
         Arc::into_inner(self.state)
             .expect("nothing waits for a new connection to close")
@@ -169,8 +169,11 @@ impl RedisConnection {
         }
     }
 
-    /// Probes the server, and sends any command with a key through `wire`. If `serves_slot`, cluster
-    /// mode is expected and is not reported.
+    /// Reads the server's identity, role and settings. Commands that access a key are sent through
+    /// `wire`, which may rewrite the key.
+    ///
+    /// `serves_slot` means that the node is a Redis Cluster hash slot. The result then does not
+    /// report cluster mode, which would make the server unusable.
     pub(super) async fn probe_through(
         &self,
         wire: &impl CommandTransport,

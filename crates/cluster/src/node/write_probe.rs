@@ -32,7 +32,8 @@ pub struct WriteProbe(Mutex<WriteProbeState>);
 
 #[derive(Debug, Default)]
 struct WriteProbeState {
-    /// The test of everything that an acquire needs. Without it, only `SET` is tested.
+    /// The operation that tests every command that an acquire needs. If `None`, only `SET` is
+    /// tested.
     acquire_test: Option<Op>,
     refused: Option<Arc<str>>,
     suspected: bool,

@@ -27,19 +27,21 @@ pub use operation::{Action, GroupRole, LeaseOperation, NodeRequest, ReleasedBy, 
 pub use verdict::{Loss, Outcome, Verdict};
 use votes::{Decision, LeaseVotes};
 
-/// One key of a lease, and the groups of nodes that store it.
+/// One Redis key that a lease has locked, and the groups of nodes that store it.
 #[derive(Clone, Debug)]
 pub struct LeaseEntry {
-    /// The value that the caller's lock ID has for this key.
+    /// The lock value for this key, taken from the caller's lock ID.
     pub value: LockValue,
-    /// The mode in the caller's lock ID. The nodes may store an exclusive lease as downgraded.
+    /// The mode in the caller's lock ID. If it is exclusive, the nodes may since have downgraded
+    /// the lease to shared.
     pub mode: HoldMode,
     /// The quorum of the group that serves the key.
     pub serving: Quorum,
     /// The quorum of the destination group, while the key's prefix is migrating.
     pub destination: Option<Quorum>,
-    /// Whether some node may still accept migration copies of the key. The end of the lease then
-    /// needs a tombstone even if it reaches every node.
+    /// Whether a prefix migration may still copy the key to some node.
+    ///
+    /// Ending the lease then always needs a tombstone, or a late copy could restore the lease.
     pub may_receive_copies: bool,
 }
 
@@ -49,7 +51,7 @@ pub struct NodeResponse {
     pub node: NodeIndex,
     /// The reply, or the reason why there is none.
     pub reply: Reply,
-    /// The node's proof of membership, or `None` if the node cannot vote.
+    /// The evidence that the node was allowed to vote when it replied, or `None` if it was not.
     pub proof: Option<MembershipProof>,
     /// The node's clock at the reply in Unix microseconds, or `None` if the request failed.
     pub node_us: Option<u64>,
@@ -62,17 +64,20 @@ pub struct KeyMachine {
     entry: LeaseEntry,
     /// The step whose replies are awaited, or `None` once the verdict is final.
     step: Option<Step>,
-    /// The replies to the primary and fallback steps.
+    /// The replies to the operation itself and to its retry ([`Step::Primary`],
+    /// [`Step::Fallback`]).
     votes: LeaseVotes,
-    /// The replies to the tombstone or destination step.
+    /// The replies to the latest follow-up request, which either records that the lease has ended
+    /// ([`Step::Tombstone`]) or goes to a migration's destination group ([`Step::Destination`]).
     later_votes: Option<Box<LeaseVotes>>,
     verdict: Verdict,
-    /// Whether a quorum of the serving group has applied the operation.
+    /// Whether a quorum of the group that serves the key has applied the operation.
     is_applied: bool,
     used_fallback: bool,
-    /// The nodes that lack the lease and are not repaired yet, each with its clock reading.
+    /// The nodes on which a renewal found the lease missing and must still restore it, each with
+    /// the node's time in Unix microseconds.
     missing: Vec<(NodeIndex, u64)>,
-    /// Whether the nodes that have not replied yet count as having missed the operation.
+    /// Whether the caller has stopped waiting for slow nodes, by calling [`Self::skip_slow_nodes`].
     is_overdue: bool,
     needs_wake_up: bool,
 }
@@ -97,8 +102,8 @@ impl KeyMachine {
         }
     }
 
-    /// Returns the first request, which goes to every node of the serving group as
-    /// [`Step::Primary`].
+    /// Returns the first request, which the caller must send to every node of the group that serves
+    /// the key. Record the replies as [`Step::Primary`].
     pub fn start(&self, actions: &mut Vec<Action>) -> NodeRequest {
         if self.operation == LeaseOperation::Delete {
             // The lease is already revoked on a quorum, so no vote has to precede its tombstone.
@@ -110,7 +115,8 @@ impl KeyMachine {
         self.operation.primary_request(self.entry.mode)
     }
 
-    /// Starts an operation that the serving group has already applied, instead of [`Self::start`].
+    /// Starts the machine at the step for a migration's destination group. Call this instead of
+    /// [`Self::start`] if the source group has already applied the operation.
     ///
     /// This copies a new lease to the destination group. It also completes a release or revocation
     /// whose replies revealed that a migration has begun.
@@ -119,7 +125,7 @@ impl KeyMachine {
         self.start_destination_step(actions);
     }
 
-    /// Stops waiting for slow nodes to end the lease, and stores a tombstone instead.
+    /// Stops waiting for slow nodes to confirm a release. A tombstone records the release instead.
     ///
     /// Without this call, a release waits until every node has replied or timed out.
     #[doc(hidden)]
@@ -128,14 +134,15 @@ impl KeyMachine {
         self.make_final(actions);
     }
 
-    /// Returns the verdict once it is final. Later replies can still cause repairs.
+    /// Returns the operation's result, or `None` until it is final. Keep recording later replies,
+    /// because they can reveal nodes on which the lease must be restored.
     pub fn verdict(&self) -> Option<Verdict> {
         let is_early = self.step == Some(Step::Tombstone) && mutant!("response-precedes-tombstone");
         (self.step.is_none() || is_early).then_some(self.verdict)
     }
 
-    /// Returns whether a quorum of the serving group has applied the operation, even if the
-    /// destination group then failed.
+    /// Returns whether a quorum of the group that serves the key has applied the operation, even if
+    /// it then failed in a migration's destination group.
     pub fn is_applied(&self) -> bool {
         self.is_applied
     }
@@ -283,7 +290,10 @@ impl KeyMachine {
             .filter(|kind| *kind != TombstoneKind::Deleted && !mutant!("no-tombstones"))
     }
 
-    /// Ends the tombstone step if no node has a copy left, or sends the tombstone once one may.
+    /// Ensures that no node can restore a lease that has ended.
+    ///
+    /// Sends a tombstone if a node may still store the lease. Skips the tombstone if every node has
+    /// confirmed the end and no migration or revocation requires one.
     fn make_final(&mut self, actions: &mut Vec<Action>) {
         let Some(kind) =
             self.tombstone_after_quorum().filter(|_| self.step == Some(Step::Tombstone))
@@ -306,7 +316,8 @@ impl KeyMachine {
         }
     }
 
-    /// Repairs nodes, stores a tombstone and wakes waiters as the replies so far require.
+    /// Appends the work that follows a successful operation: restoring the lease on nodes that lack
+    /// it, storing a tombstone, or waking waiters.
     fn follow_up(&mut self, actions: &mut Vec<Action>) {
         if let Some(ttl) = self.operation.ttl() {
             let mode = self.verdict.mode();
@@ -362,8 +373,8 @@ impl KeyMachine {
         self.start_later_step(Step::Destination, quorum, request, actions);
     }
 
-    /// Returns whether the holder is releasing a lease of which the source group has no copy.
-    /// An earlier release may have reached only that group.
+    /// Returns whether the holder is releasing a lease that a migration's source group no longer
+    /// stores. An earlier release may have reached that group but not the destination.
     fn is_gone_from_source(&self) -> bool {
         self.operation == LeaseOperation::Release(ReleasedBy::Holder)
             && !self.votes.has_copy(&self.entry.value)
@@ -427,8 +438,8 @@ impl KeyMachine {
         }
     }
 
-    /// Returns the value that a request sends in place of the entry's value, for example the
-    /// revoked form. Returns the entry's value if the operation does not replace it.
+    /// Returns the lock value that this operation writes, for example the value that marks the
+    /// lease as revoked. Returns the current value if the operation does not replace it.
     pub fn new_value(&self) -> LockValue {
         match self.operation {
             LeaseOperation::Revoke | LeaseOperation::Delete => {

@@ -1,4 +1,7 @@
 //! The operations on a lease, and the requests that they send to the nodes.
+//!
+//! Adoption gives a lease a new value, called a *version*, so the nodes can store different values
+//! of one lease. See [`crate::lease_identity`].
 
 use crate::lease::{HoldMode, LockValue, Ttl};
 use crate::quorum::NodeIndex;
@@ -13,11 +16,11 @@ pub enum LeaseOperation {
     Renew(Ttl),
     /// Extends the lease and converts it to shared mode.
     Downgrade(Ttl),
-    /// Extends the lease and replaces its value with the given one.
+    /// Takes the lease over from another proxy: extends it and replaces its value with this one.
     Adopt(Ttl, LockValue),
-    /// Stops every version of the lease from being renewed, and keeps its expiry.
+    /// Prevents further renewals of the lease, even if it was adopted. Its expiry is unchanged.
     Revoke,
-    /// Deletes every version of a lease that [`Self::Revoke`] has revoked.
+    /// Deletes a lease that [`Self::Revoke`] has revoked, without waiting for its expiry.
     Delete,
     /// Ends the lease, but keeps the key locked for this number of milliseconds.
     MinimumHold(u64),
@@ -33,35 +36,37 @@ pub enum ReleasedBy {
     /// The holder's session ended. A revoked lease stays, because the client may have moved to
     /// another session and may still rely on it.
     Session,
-    /// No client has received the lease, so it needs no tombstone.
+    /// The proxy is undoing a grant that no client has received, so no tombstone is needed.
     Proxy,
 }
 
 /// A request to a node about the lease on one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeRequest {
-    /// Returns the node's copy of the lease, in any version, form or mode.
+    /// Returns the value that the node stores for the lease, even if the lease has been adopted,
+    /// revoked or downgraded.
     Check,
     /// Extends the lease in the mode in which the node stores it.
     Renew(Ttl),
     /// Extends the lease, and converts it to shared mode if it is exclusive.
     RenewShared(Ttl),
-    /// Extends the lease and replaces its value. With `HoldMode::Shared`, also converts it.
+    /// Extends the lease and replaces its value. With `HoldMode::Shared`, also downgrades it.
     Adopt(HoldMode, Ttl),
     /// Writes the lease to the destination group of a migration.
     Copy(HoldMode, Ttl),
-    /// Revokes every version of the lease.
+    /// Revokes the lease, even if an adoption has changed its value.
     Revoke,
     /// Deletes the exclusive lease. This is the cheapest release.
     Release,
-    /// Deletes the lease in either mode.
+    /// Deletes the lease, whether it is exclusive or shared.
     Leave,
-    /// Replaces an active exclusive lease with its minimum hold for this number of milliseconds.
-    /// Deletes a shared or revoked lease, and with zero an exclusive one too.
+    /// Releases the lease, but keeps an exclusive lock blocked for this number of milliseconds.
+    ///
+    /// The lease is simply deleted if the number is zero, or if it is shared or revoked.
     End(u64),
-    /// Deletes every version and form of the lease.
+    /// Deletes the lease, even if an adoption, revocation or release has changed its value.
     Delete,
-    /// Stores a tombstone for the lease.
+    /// Stores a tombstone: a record that the lease has ended, so that no recovery restores it.
     Tombstone(TombstoneKind),
 }
 
@@ -77,13 +82,14 @@ pub enum GroupRole {
 /// One round of requests within an operation. The [module documentation](super) describes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The operation itself, in the serving group.
+    /// The operation itself, sent to the group that serves the key.
     Primary,
-    /// The search for other forms of the lease, in the serving group.
+    /// A second request after the first has failed. It also finds a lease that was revoked, adopted
+    /// or downgraded.
     Fallback,
-    /// The tombstone of a lease that has ended, in the serving group.
+    /// The write that records the end of the lease, so that no recovery restores it.
     Tombstone,
-    /// The operation's counterpart in the destination group.
+    /// The repetition of the operation in the destination group of a migration.
     Destination,
 }
 
@@ -101,7 +107,7 @@ pub enum Action {
     Send(Step, NodeRequest),
     /// Send the request to every node of the group, and discard the replies.
     Notify(GroupRole, NodeRequest),
-    /// Restore the extended lease on a node of the serving group that lacks it.
+    /// Restore the lease on a node where a successful renewal found it missing.
     Repair {
         /// The node that lacks the lease.
         node: NodeIndex,
@@ -170,7 +176,8 @@ impl LeaseOperation {
         }
     }
 
-    /// Returns the request that follows a failed primary request, if that one can miss a copy.
+    /// Returns the request to send after the first one has failed, or `None` if the first one
+    /// cannot have overlooked the lease.
     ///
     /// A renewal does not search a shared lock for other versions of the lease, because that would
     /// make the repair of a large set quadratic.

@@ -3,12 +3,12 @@
 use super::GroupRole;
 use crate::lease::HoldMode;
 
-/// The reason why the nodes do not store a lease as active.
+/// The reason why the caller no longer holds a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Loss {
     /// The lease has expired or was released.
     Missing,
-    /// A quorum stores a later version, which another proxy has adopted.
+    /// Another proxy has taken over the lease, and a quorum stores its new value.
     Adopted,
     /// An operator has revoked the lease.
     Revoked,
@@ -19,9 +19,9 @@ pub enum Loss {
 pub enum Outcome {
     /// A quorum stored the lease and applied the operation.
     Held,
-    /// A quorum does not store the lease as active.
+    /// A quorum reports that the caller no longer holds the lease.
     NotHeld(Loss),
-    /// The replies of this group prove neither result.
+    /// Too few nodes of this group agree on whether the lease is held.
     Undecided(GroupRole),
 }
 
@@ -30,12 +30,14 @@ pub enum Outcome {
 pub struct Verdict {
     /// Whether the operation found the lease.
     pub outcome: Outcome,
-    /// The milliseconds for which a quorum of the serving group keeps other callers out, counted
-    /// from the start of the operation. `None` if the caller may rely on no time at all.
+    /// How long the lock stays locked for this lease, in milliseconds from the operation's start.
+    ///
+    /// `None` if no time can be guaranteed, for example after a release or an expiry.
     pub left_ms: Option<u64>,
-    /// The same time for the destination group, or `None` if the key is not migrating.
+    /// How long the lock stays locked in a migration's destination group, in milliseconds. `None`
+    /// if the key is not migrating.
     pub destination_ms: Option<u64>,
-    /// Whether the lease is shared, or any node stores it as downgraded.
+    /// Whether the lease is shared, or any node has downgraded it from exclusive to shared.
     pub is_shared: bool,
 }
 
@@ -48,13 +50,14 @@ impl Verdict {
         if self.is_shared { HoldMode::Shared } else { HoldMode::Exclusive }
     }
 
-    /// Returns whether the lease outlasts its copy in the destination group. The caller must then
-    /// apply [`Self::with_commit_in`].
+    /// Returns whether the lease expires sooner in a migration's destination group than in the
+    /// source group. The caller must then apply [`Self::with_commit_in`].
     pub fn depends_on_commit(&self) -> bool {
         self.destination_ms.is_some_and(|destination_ms| Some(destination_ms) < self.left_ms)
     }
 
-    /// Limits the remaining time, given that the migration cannot commit within `commit_ms`.
+    /// Shortens the lease's remaining time to what is safe during a migration that needs at least
+    /// `commit_ms` more milliseconds to commit.
     ///
     /// The source group protects the lease until the commit, and only the destination after it.
     #[must_use]

@@ -8,7 +8,7 @@ use crate::reply::Reply;
 use crate::round::lease_round::{LeaseRound, denies, holds};
 use crate::vote_tally::{MembershipProof, VoteTally, VoterEligibility};
 
-/// The result of one step in one group.
+/// The conclusion from one group's replies to one request about a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Decision {
     Held,
@@ -21,12 +21,15 @@ pub(super) enum Decision {
 pub(super) struct LeaseVotes {
     round: LeaseRound,
     ends_lease: bool,
-    /// The number of replies, as long as each is a voter's first reply and confirms the lease. This
-    /// saves counting the votes after every reply in the usual case.
+    /// The number of replies so far, if all are valid votes that confirm the lease. `None` after
+    /// any other reply.
+    ///
+    /// This saves recounting the votes after every reply in the usual case.
     confirmations: Option<usize>,
 }
 
-/// Returns the identity of the value in a reply, if it is another value of the same lease.
+/// Returns the identity of the value in a reply if it belongs to the same lease as `value` but
+/// differs from it, for example after an adoption.
 fn other_copy(reply: &Reply, value: &LockValue) -> Option<LeaseIdentity> {
     let Reply::Other(stored) = reply else { return None };
     LeaseIdentity::of(stored.value.as_deref()?).filter(|copy| copy.key == value.identity().key)
@@ -37,7 +40,8 @@ fn is_adopted(reply: &Reply, value: &LockValue) -> bool {
         .is_some_and(|copy| copy.form == LeaseForm::Active && copy.is_later_than(&value.identity()))
 }
 
-/// Returns the remaining time of the node's copy of the lease, in any version and form.
+/// Returns the milliseconds for which the replying node still stores the lease, even as an adopted,
+/// revoked or released value.
 fn copy_ms(reply: &Reply, value: &LockValue) -> Option<u64> {
     match reply {
         Reply::Held { left_ms } => Some(*left_ms),
@@ -90,8 +94,8 @@ impl LeaseVotes {
         }
     }
 
-    /// Prepares for a fallback request. A release keeps the replies that show, or leave open, that
-    /// a node has deleted the lease.
+    /// Clears the replies before a second request is sent. A release keeps the replies of nodes
+    /// that have deleted the lease or may have done so.
     pub(super) fn reopen(&mut self) {
         self.confirmations = None;
         for node in 0..self.tally().quorum().nodes() {
@@ -104,10 +108,10 @@ impl LeaseVotes {
         }
     }
 
-    /// Decides whether a quorum stores `value`. Returns `None` while that is still open.
+    /// Decides whether a quorum stores `value`. Returns `None` while more replies are needed.
     ///
-    /// A later version without a quorum abstains, because the adoption that wrote it has not
-    /// succeeded. With `needs_time`, the decision waits for a revoked lease's remaining time.
+    /// A value from an adoption that has no quorum counts neither for nor against the lease. With
+    /// `needs_time`, the decision waits until a revoked lease's remaining time is known.
     #[inline]
     pub(super) fn decide(&self, value: &LockValue, needs_time: bool) -> Option<Decision> {
         let (quorum, pending) = (self.tally().quorum(), self.pending());
@@ -154,17 +158,19 @@ impl LeaseVotes {
         self.blocked_ms(value).or((!self.tally().quorum().reached(possible)).then_some(0))
     }
 
-    /// Returns how long a quorum stores exactly the caller's value.
+    /// Returns the milliseconds for which a quorum still stores exactly the caller's lock value.
     pub(super) fn held_ms(&self, at_least_ms: u64) -> Option<u64> {
         self.round.left_ms(at_least_ms)
     }
 
-    /// Returns how long a quorum stores any version or form of the lease.
+    /// Returns the milliseconds for which the lease still blocks the lock on a quorum, even if it
+    /// has been adopted, revoked or released.
     pub(super) fn blocked_ms(&self, value: &LockValue) -> Option<u64> {
         self.tally().quorum_value(|reply| copy_ms(reply.as_ref()?, value))
     }
 
-    /// Returns whether any node stores any version or form of the lease.
+    /// Returns whether any node stores the lease under a value other than `value`, for example
+    /// after an adoption or a revocation.
     pub(super) fn has_copy(&self, value: &LockValue) -> bool {
         self.replies().any(|reply| other_copy(reply, value).is_some())
     }
@@ -174,19 +180,20 @@ impl LeaseVotes {
         self.replies().any(|reply| !holds(reply) && !matches!(reply, Reply::Unknown(_)))
     }
 
-    /// Returns whether all listed nodes, as voters, have applied the operation or may still do so.
+    /// Returns whether the outstanding replies can still make [`Self::is_unanimous`] true.
     #[inline]
     pub(super) fn may_be_unanimous(&self) -> bool {
         self.held() + self.pending() >= self.tally().quorum().listed()
     }
 
-    /// Returns whether all listed nodes, as voters, have applied the operation.
+    /// Returns whether every node of the group has confirmed the operation with a valid vote.
     #[inline]
     pub(super) fn is_unanimous(&self) -> bool {
         self.held() >= self.tally().quorum().listed()
     }
 
-    /// Returns whether the nodes that applied the operation have the same incarnation in `proof`.
+    /// Returns whether `proof`, taken from a later reply, shows that none of the nodes that
+    /// confirmed the operation has lost data since.
     pub(super) fn confirmers_kept_data(&self, proof: &MembershipProof) -> bool {
         let confirmers = self.tally().voters(|reply| reply.as_ref().is_some_and(holds));
         confirmers.iter().all(|node| self.tally().is_same_incarnation(node, proof))

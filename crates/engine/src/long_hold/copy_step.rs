@@ -1,4 +1,4 @@
-//! Makes one node equal to the best copy of a hold.
+//! Computes the write that brings one node's copy of a [long hold](super) up to date.
 
 use std::sync::Arc;
 
@@ -9,17 +9,18 @@ use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
 use crate::quorum::NodeIndex;
 use crate::reply::StoredLock;
 
-/// The state that every node must reach for one key.
+/// The long hold that every node must store under one key, or the fact that there is none.
 pub struct CopyGoal<'a> {
-    /// The best copy, which may come from another group. `None` if no hold is in force.
+    /// The hold to store, which may come from another group of nodes. `None` if there is none.
     pub hold: Option<Hold>,
-    /// The reading that decides which holds have ended. `None` if no group can decide that now.
+    /// The node replies that are used to decide whether a stored hold has ended. `None` if no group
+    /// can decide that now, in which case nothing is deleted.
     pub witness: Option<&'a KeyReading<'a>>,
-    /// The longest time for which a holder can rely on a lease. No key is shortened below it.
+    /// The longest validity of any lease, in milliseconds. No key's TTL is reduced below this.
     pub longest_lease_ms: u64,
 }
 
-/// A conditional write of a hold and its index entry.
+/// A compare-and-swap that stores a long hold on a node and adds it to the node's index of holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HoldWrite {
     /// The value to store.
@@ -31,23 +32,23 @@ pub struct HoldWrite {
     /// The longest TTL that the key may have afterwards. `None` never shortens the key.
     pub max_ms: Option<u64>,
     /// Whether a release may have deleted the key on this node. The node then refuses the write if
-    /// it lists the hold but lacks the key.
+    /// the hold is in its index but the key is missing.
     pub may_be_released: bool,
 }
 
-/// The write that makes one node equal to a [`CopyGoal`].
+/// The write that one node needs in order to match a [`CopyGoal`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyStep {
-    /// The node needs nothing.
+    /// The node needs no write.
     Keep,
-    /// The node lacks the hold, or stores a stale copy.
+    /// Store the hold, because the node lacks it or has a stale copy.
     Store(HoldWrite),
-    /// The node stores this value, which stands for a hold that has ended.
+    /// Delete this value, because it belongs to a hold that has ended.
     Delete(Arc<str>),
 }
 
 impl KeyReading<'_> {
-    /// Returns the write that makes `node` equal to `goal`.
+    /// Returns the write that `node` needs in order to match `goal`.
     pub fn step(&self, node: NodeIndex, goal: &CopyGoal<'_>) -> CopyStep {
         let stored =
             self.nodes[node].as_ref().and_then(Option::as_ref).filter(|stored| stored.sharers == 0);
@@ -84,7 +85,7 @@ impl KeyReading<'_> {
         if blocks_instead { CopyStep::Keep } else { goal.store(hold, None) }
     }
 
-    /// Returns the write for a node that stores the lease of `hold`.
+    /// Returns the write for a node that already has a copy of `hold`, which may be outdated.
     fn correct_copy(
         &self,
         node: NodeIndex,
@@ -116,8 +117,8 @@ fn lasts(stored: &StoredLock, hold: &Hold) -> bool {
 }
 
 impl CopyGoal<'_> {
-    /// Returns the longest time that a copy may have left. Only a release or a change shortens a
-    /// hold.
+    /// Returns the longest TTL that a node's copy of `hold` may keep, in milliseconds. Returns
+    /// `None` (no limit) until the lease has been released.
     fn max_ms(&self, hold: &Hold) -> Option<u64> {
         hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))
     }

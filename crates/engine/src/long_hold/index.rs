@@ -1,7 +1,7 @@
-//! The hold index, the sorted set in which a node lists its holds.
+//! The hold index: the Redis sorted set in which each node lists its [long holds](super).
 //!
-//! A member is either an entry, which is `h`, the lease's hash and the Redis key, or a
-//! [tombstone](crate::tombstone) of such a lease.
+//! A member is either an entry or a [tombstone](crate::tombstone), which records that a hold's
+//! lease has ended. An entry consists of `h`, the lease's hash and the Redis key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::node_incarnation::NodeSet;
 use crate::quorum::NodeIndex;
 use crate::tombstone::{Tombstones, lease_hash};
 
-/// One member of the index, on all nodes that have it.
+/// One sorted set member of the hold index, with the nodes that store it.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Member {
     pub(super) nodes: NodeSet,
@@ -19,12 +19,12 @@ pub(super) struct Member {
     pub(super) left_ms: u64,
 }
 
-/// The members of the hold indexes of one group's nodes.
+/// The index of all long holds in one group, merged from the sorted sets on its nodes.
 #[derive(Default)]
 pub struct HoldIndex {
-    /// The entries by Redis key and lease hash.
+    /// The listed holds, by Redis key and then by lease hash.
     entries: BTreeMap<Arc<str>, BTreeMap<u128, Member>>,
-    /// The tombstones by lease hash and text.
+    /// The tombstones (records of ended leases), by lease hash and then by member text.
     endings: BTreeMap<u128, BTreeMap<Arc<str>, Member>>,
     pub(super) tombstones: Tombstones,
 }
@@ -43,12 +43,12 @@ impl HoldIndex {
         *member = Member { nodes: member.nodes.with(node), left_ms: member.left_ms.max(left_ms) };
     }
 
-    /// Returns the Redis keys that have an entry, in order.
+    /// Returns the Redis keys for which a long hold is listed, in sorted order.
     pub fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
         self.entries.keys()
     }
 
-    /// Returns the text of each entry under `key`, with the nodes that have it.
+    /// Returns the sorted set member of each hold on `key`, with the nodes that store that member.
     pub fn entry_texts<'a>(&'a self, key: &'a str) -> impl Iterator<Item = (Arc<str>, NodeSet)> {
         self.entries(key).map(move |(hash, member)| (entry_text(key, hash), member.nodes))
     }
@@ -69,7 +69,7 @@ impl HoldIndex {
     }
 }
 
-/// Returns whether a member of a hold index is a tombstone.
+/// Returns whether a member of the hold index records the end of a lease, rather than a hold.
 pub fn is_tombstone(member: &str) -> bool {
     !member.starts_with('h')
 }

@@ -1,9 +1,12 @@
-//! Decides how to keep long holds on the nodes (protocol section 7).
+//! Keeps long holds replicated on the nodes (protocol section 7).
 //!
-//! A long hold is a lock key that outlives its lease. Nothing renews it, and the waits that protect
-//! leases during a quarantine, a node list change or a migration are too short for it. Proxies
-//! therefore copy holds explicitly, always in the same way: a [`KeyReading`] yields the best copy,
-//! and [`KeyReading::step`] returns the write that makes one node equal to it.
+//! A *long hold*, or *hold*, keeps a lock locked for a requested time, possibly days, even after
+//! its lease has been released or has expired. Nothing renews it. A quarantine, a node list change
+//! and a migration all wait until leases have expired, but cannot wait that long.
+//!
+//! Proxies therefore copy holds explicitly, always in the same way. A [`KeyReading`] collects what
+//! the nodes store under one key and selects the authoritative copy, called the *best copy*.
+//! [`KeyReading::step`] then returns the write that brings one node into line with it.
 
 use std::time::Duration;
 
@@ -26,29 +29,32 @@ pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);
 /// The upper limit for `limits.max_hold`.
 pub const MAX_HOLD_LIMIT: Duration = Duration::from_secs(400 * 86_400);
 
-/// The lifetime of the metadata of a hold whose lease has not been released. Repairs renew it.
+/// The TTL of a long hold's metadata until the lease is released. Proxies extend it periodically.
 ///
 /// A release that cancels the hold does not delete the metadata, so it must not last for days.
 pub const ACTIVE_METADATA_TTL: Duration = Duration::from_secs(1_800);
 
-/// The tolerance for times that differ because the nodes are read at different times.
+/// The largest difference between two nodes' remaining times that counts as equal, because the
+/// nodes are not read at the same instant.
 const READ_SKEW_MS: u64 = 1_000;
 
-/// The evidence that a hold is in force.
+/// The strength of the evidence that a long hold is still in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Evidence {
-    /// No quorum lacks the lease.
+    /// The hold may be in force: no quorum stores it, but no quorum lacks it either.
     Possible,
-    /// A quorum stores the lease, so a guard can stand for no other one.
+    /// A quorum stores the hold, so it may overwrite a [guard](crate::resync_guard).
     Confirmed,
-    /// No quorum can vote. The hold replaces whatever a quarantined node stores.
+    /// Too few nodes can vote, but some node still has the hold. It overwrites any other redlockd
+    /// value on a node that lost data.
     Surviving,
 }
 
-/// The best copy of a hold that may still be in force.
+/// A long hold: a lock that stays locked for a requested time, even after its lease has ended. This
+/// is the authoritative copy, merged from the nodes' copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hold {
-    /// The highest version of the lease, in its latest form.
+    /// The newest lock value of the lease that created the hold.
     pub value: LockValue,
     /// The remaining time of the hold in milliseconds.
     pub left_ms: u64,
@@ -56,19 +62,20 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// Returns whether the holder has released the lease, so that only the hold remains.
+    /// Returns whether the lease has been released, so that only the long hold keeps the lock
+    /// locked.
     pub fn is_released(&self) -> bool {
         self.value.identity().form == LeaseForm::MinimumHold
     }
 
-    /// Returns this hold without its lease, which has expired.
+    /// Returns this hold with its lease marked as released. Call this when the lease has expired.
     #[must_use]
     pub fn without_lease(self) -> Self {
         Self { value: self.value.in_form(LeaseForm::MinimumHold), ..self }
     }
 
-    /// Returns the next version of this hold, which ends in `left_ms`. Returns `None` unless the
-    /// lease was released and a quorum stores the hold.
+    /// Returns a replacement for this hold that expires in `left_ms` milliseconds. Returns `None`
+    /// unless the lease was released and a quorum stores the hold.
     pub fn with_time(&self, left_ms: u64) -> Option<Self> {
         (self.is_released() && self.evidence == Evidence::Confirmed).then(|| Self {
             value: self.value.next_version(),
@@ -77,8 +84,8 @@ impl Hold {
         })
     }
 
-    /// Returns the TTL in milliseconds to give this hold's metadata, or `None` if `stored_ms` is
-    /// enough.
+    /// Returns the new TTL for this hold's metadata in milliseconds, or `None` if its remaining
+    /// time `stored_ms` needs no extension.
     pub fn metadata_renewal(&self, stored_ms: u64) -> Option<u64> {
         let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
         let (due_ms, ttl_ms) =

@@ -1,23 +1,24 @@
-//! Records in a lease's metadata that the lease has a long hold, and who requested it.
+//! Records in a lease's metadata that it has a [long hold](super), and who requested the hold.
 //!
-//! The record follows the client's address, because older proxies would show a new field as part of
-//! the reason.
+//! The text is appended to the client's address, because older proxies would show a new field as
+//! part of the reason.
 
 use std::time::Duration;
 
 const START: &str = " (hold of ";
 
-/// The request that created or last changed a long hold.
+/// The duration and requester of a [long hold](super), as of its creation or last change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HoldOrigin {
-    /// The time from the grant to the end of the hold.
+    /// The time from the grant until the hold expires.
     pub length: Duration,
     /// The caller's authenticated identity. Empty without an access file.
     pub identity: String,
 }
 
 impl HoldOrigin {
-    /// Returns the text to store in place of the client address `peer`.
+    /// Returns the client address `peer` followed by the hold's duration and requester, for storage
+    /// in the lease's metadata.
     pub fn append_to(&self, peer: &str) -> String {
         let by = if self.identity.is_empty() { "" } else { " by " };
         format!(
@@ -27,7 +28,8 @@ impl HoldOrigin {
         )
     }
 
-    /// Splits stored text into the client address and the origin of its hold, if it has one.
+    /// Splits the output of [`Self::append_to`] into the client address and the hold's details. The
+    /// details are `None` for a plain address.
     pub fn split(text: &str) -> (&str, Option<Self>) {
         let parse = || {
             let (peer, rest) = text.strip_suffix(')')?.split_once(START)?;

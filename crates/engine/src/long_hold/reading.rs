@@ -1,4 +1,5 @@
-//! Finds the best copy of a hold among the nodes of one group, and the holds that have ended.
+//! Compares the nodes' copies of a [long hold](super), to find the authoritative one and to detect
+//! holds that have ended.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,16 +14,16 @@ use crate::reply::StoredLock;
 use crate::tombstone::{deletion_member, lease_hash};
 use crate::vote_tally::{MembershipProof, VoteTally};
 
-/// A reading of one lock key on the nodes of one group.
+/// The values that the nodes of one group store under one lock key.
 pub struct KeyReading<'a> {
     pub(super) key: &'a str,
-    /// The index, which must have been read before the key.
+    /// The group's index of long holds, which must have been read before the key.
     pub(super) index: &'a HoldIndex,
     /// The content of each node: `None` if it was not read, and `Some(None)` if the key is missing.
     pub(super) nodes: VoteTally<Option<Option<StoredLock>>>,
 }
 
-/// Returns the lease that a node stores, in any mode.
+/// Returns the lease that a stored lock value belongs to, whether it is exclusive or shared.
 pub(super) fn lease_of(stored: &StoredLock) -> Option<LeaseIdentity> {
     LeaseIdentity::of(stored.value.as_deref()?)
 }
@@ -36,7 +37,8 @@ fn is_copy_of(stored: &StoredLock, lease: &LeaseIdentity) -> bool {
 }
 
 impl<'a> KeyReading<'a> {
-    /// Starts a reading of the Redis key `key` in the group with this quorum and index.
+    /// Creates an empty collection of replies for the Redis key `key`. `quorum` and `index` belong
+    /// to the group whose nodes are read.
     pub fn new(key: &'a str, index: &'a HoldIndex, quorum: Quorum) -> Self {
         Self { key, index, nodes: VoteTally::new(quorum, None) }
     }
@@ -66,15 +68,16 @@ impl<'a> KeyReading<'a> {
         self.nodes.has_quorum(|read| read.as_ref().is_some_and(|content| matches(content.as_ref())))
     }
 
-    /// Returns whether the nodes that were read are a quorum, and all have votes that count
-    /// together.
+    /// Returns whether a quorum has been read, and every reply counts as a vote.
     pub fn is_from_voters(&self) -> bool {
         self.has_voting_quorum(|_| true)
             && self.nodes.voters(Option::is_some).count() == self.contents().count()
     }
 
-    /// Returns whether a node's content shows that the node lacks the lease with this hash. A guard
-    /// may stand for it, and a shared lock may have it as a holder that the reply does not name.
+    /// Returns whether a node's `content` proves that it does not store the lease with this hash.
+    ///
+    /// A [guard](crate::resync_guard) or a shared lock proves nothing, because either can hide the
+    /// lease.
     fn lacks(&self, content: Option<&StoredLock>, hash: u128) -> bool {
         let is_it = |lease: LeaseIdentity| lease_hash(self.key, lease.key) == hash;
         content.is_none_or(|stored| {
@@ -82,7 +85,7 @@ impl<'a> KeyReading<'a> {
         })
     }
 
-    /// Returns whether any node lists `lease` as a hold.
+    /// Returns whether `lease` is in any node's index of long holds.
     pub(super) fn is_indexed(&self, lease: &LeaseIdentity) -> bool {
         self.index.nodes_listing(self.key, lease).count() > 0
     }
@@ -92,7 +95,8 @@ impl<'a> KeyReading<'a> {
         self.has_voting_quorum(|content| content.is_some_and(|stored| is_copy_of(stored, lease)))
     }
 
-    /// Returns whether this reading proves that a copy of an indexed lease has ended.
+    /// Returns whether a long hold has ended: a tombstone covers `copy`, or a quorum lacks its
+    /// lease.
     ///
     /// An index entry is written only after a quorum has granted the lease. A later reading in
     /// which a quorum lacks the lease therefore cannot be that of an acquire in progress.
@@ -102,8 +106,11 @@ impl<'a> KeyReading<'a> {
             || self.has_voting_quorum(|content| self.lacks(content, hash))
     }
 
-    /// Returns whether the guard on `node` stands for no lease. It would be a lease from before
-    /// that node rejoined, which agreeing voters know of.
+    /// Returns whether the [guard](crate::resync_guard) on `node` protects no lease, because a
+    /// quorum stores nothing under the key.
+    ///
+    /// A guard can only protect a lease from before its node rejoined. These voters agree on that
+    /// node's incarnation, so one of them would store the lease.
     pub(super) fn is_guard_unused(&self, node: NodeIndex) -> bool {
         let voters = self.nodes.voters(|_| true);
         voters.has(node)
@@ -113,15 +120,16 @@ impl<'a> KeyReading<'a> {
                 .reached(voters.iter().filter(|node| self.nodes[*node] == Some(None)).count())
     }
 
-    /// Returns the exclusive leases that have an index entry, each with the node that stores it.
+    /// Returns the exclusive leases that are indexed as long holds, each with a node that stores
+    /// it.
     fn indexed(&self) -> impl Iterator<Item = (NodeIndex, &StoredLock, LeaseIdentity)> + Clone {
         let leases =
             self.stored().filter_map(|(node, stored)| Some((node, stored, lease_of(stored)?)));
         leases.filter(|(_, stored, lease)| stored.sharers == 0 && self.is_indexed(lease))
     }
 
-    /// Merges the copies of `lease`. The time is the longest that `copies` nodes, or all that know
-    /// it, have left.
+    /// Merges the nodes' copies of `lease` into one hold. Its remaining time is the longest that at
+    /// least `copies` nodes report, or the longest of all if fewer nodes report one.
     fn merge(&self, lease: &LeaseIdentity, copies: usize) -> Option<Hold> {
         // A downgraded lease has no hold.
         if self.stored().any(|(_, stored)| stored.sharers > 0 && is_copy_of(stored, lease)) {
@@ -172,8 +180,8 @@ impl<'a> KeyReading<'a> {
             .into_values()
     }
 
-    /// Returns the hold that may be in force, or the longest if there are several. A quorum of
-    /// nodes must have been read.
+    /// Returns the authoritative copy of the long hold on this key, or `None` if there is none. Of
+    /// several holds, returns the longest. A quorum of nodes must have been read.
     ///
     /// The time of a hold is the longest that enough nodes report. One node whose clock has stepped
     /// back therefore does not lengthen it.
@@ -194,7 +202,8 @@ impl<'a> KeyReading<'a> {
             .max_by_key(|hold| hold.left_ms)
     }
 
-    /// Returns the hold that a quarantined node must store: the longest one that any node has.
+    /// Returns the longest hold that any node still stores. A node that lost data must store this
+    /// hold if too few nodes can vote.
     pub fn surviving_copy(&self) -> Option<Hold> {
         let hold = self
             .leases()
@@ -203,10 +212,10 @@ impl<'a> KeyReading<'a> {
         Some(Hold { evidence: Evidence::Surviving, ..hold })
     }
 
-    /// Returns the index members to write on every node for the holds that have ended, each with
-    /// its TTL in milliseconds. Zero removes a member.
+    /// Returns the writes that update every node's hold index after holds have ended. Each is a
+    /// sorted set member and its TTL in milliseconds, where zero removes the member.
     ///
-    /// A hold leaves nothing once every listed node votes and lacks it. Until then it gets a
+    /// A hold is removed from the index once every node votes and lacks it. Until then it gets a
     /// tombstone, because a later quorum may consist of nodes that still store it and nodes that
     /// lost their data.
     pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {

@@ -14,14 +14,17 @@ const FIELD: &str = " prefixes=";
 
 const DAY_SECONDS: u64 = 86_400;
 
-/// The age at which a proxy renews the entry of its own prefix, in seconds.
+/// The interval at which a proxy refreshes the last-use time of its key prefix, in seconds.
 const RENEWAL_AGE: u64 = DAY_SECONDS;
 
-/// The age at which an entry no longer lets a node vote for its prefix, in seconds.
+/// The time after a key prefix's last recorded use at which a node stops voting on locks with that
+/// prefix, in seconds.
 const MAX_VOTING_AGE: u64 = 2 * DAY_SECONDS;
 
-/// The age at which an entry is dropped, in seconds. The day after the last vote covers the longest
-/// lease and the offsets between clocks. A resync finds long holds through the hold index.
+/// The time after which an unused key prefix is removed from the membership records, in seconds.
+///
+/// The extra day after `MAX_VOTING_AGE` covers the longest lease and the offsets between clocks.
+/// Long holds can last longer, but a resync finds them through the hold index.
 const MAX_AGE: u64 = 3 * DAY_SECONDS;
 
 /// A set of key prefixes, each with the time of its last use in Unix seconds.
@@ -41,7 +44,8 @@ impl KeyPrefixes {
         Self(split_field(record).1.split(',').filter_map(entry).collect())
     }
 
-    /// Returns the field for a membership record, with its leading space. Empty for an empty set.
+    /// Formats the set as the `prefixes=` field of a membership record, with a leading space.
+    /// Returns an empty string for an empty set.
     pub(super) fn to_field(&self) -> String {
         let entry = |(prefix, used): (&Arc<str>, &u64)| {
             format!("{}@{used}", prefix.replace('%', "%25").replace(',', "%2C").replace(' ', "%20"))
@@ -96,8 +100,8 @@ impl MembershipView {
         self.prefixes.0.keys().filter(is_stored).cloned().collect()
     }
 
-    /// Returns the prefixes that a recovery must scan: `own` and those of the other proxies,
-    /// without any that starts with another one.
+    /// Returns the key prefixes that a recovery must scan: `own` and those of the other proxies.
+    /// Omits a prefix that a shorter one already covers.
     #[doc(hidden)]
     pub fn prefixes_to_recover(&self, own: &Arc<str>) -> Vec<Arc<str>> {
         let others = self.prefixes.0.keys().filter(|_| !mutant!("recovery-covers-one-prefix"));
@@ -121,7 +125,7 @@ impl MembershipView {
             .filter(|prefix| !prefix.is_empty() || !self.cluster.teaches)
     }
 
-    /// Renews the entry of this proxy's prefix, and drops the entries that are no longer in use.
+    /// Refreshes the last-use time of this proxy's key prefix, and forgets the unused prefixes.
     pub(super) fn review_prefixes(&mut self) {
         let sampled = self.members().filter(|node| self.clocks.sampled(*node).is_some());
         let times_ms = sampled.map(|node| self.now_ms(node, self.last_reply()));
@@ -137,8 +141,8 @@ impl MembershipView {
         }
     }
 
-    /// Returns whether the node's record lets it vote for this proxy's prefix. A record without the
-    /// field does, because older proxies drop the field whenever they write.
+    /// Returns whether the node's membership record lists this proxy's key prefix as recently used.
+    /// A record without prefixes counts too, because older proxies drop the field when they write.
     pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
         known.prefixes.0.is_empty()

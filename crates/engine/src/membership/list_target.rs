@@ -1,8 +1,8 @@
-//! Decides when to take the next step towards the node list that the operator wants (protocol
+//! Decides when to add or remove the next node in order to reach the target node list (protocol
 //! section 6).
 //!
-//! The target is the pinned list. Without one, it is this proxy's configured list, once no proxy
-//! with the stored list is running.
+//! The target is the list that an operator has pinned with `nodes set`. Without one, it is this
+//! proxy's configured list, once no running proxy is configured with the stored list.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::MembershipView;
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, is_same};
 
-/// The reason why no step towards another node list can start now.
+/// The reason why no node can be added to or removed from the node list now.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ListChangeBlocker {
-    /// The stored list is the wanted one.
+    /// The stored node list needs no change.
     NoTarget,
-    /// Another proxy's configuration has the stored list.
+    /// Another running proxy may still be configured with the stored node list.
     InUse,
     /// A prefix migration is running.
     Migration,
-    /// Leases of the previous list may be valid for this long.
+    /// The previous change is too recent. Contains the time until the next one is allowed.
     Interval(Duration),
     /// The named node must be reachable and up to date first.
     Node(Arc<str>),
-    /// The next list would not have a quorum of voters, or of resync sources.
+    /// Too few nodes could vote or serve as resync sources during the change.
     TooFewVoters,
 }
 
@@ -53,7 +53,7 @@ impl MembershipView {
         })
     }
 
-    /// Returns the list that should replace `stored` now, which differs from it in one node.
+    /// Returns `stored` with the next node added or removed, or the reason why that must wait.
     pub(super) fn due_list_change(
         &self,
         stored: &[Arc<str>],
@@ -111,8 +111,8 @@ impl MembershipView {
         if can_serve { Ok(next) } else { Err(ListChangeBlocker::TooFewVoters) }
     }
 
-    /// Returns whether the named node responds and belongs to no other cluster than that of
-    /// `stored`.
+    /// Returns whether the named node is reachable and does not belong to another cluster. `stored`
+    /// is this cluster's node list.
     pub(super) fn can_be_added(&self, name: &str, stored: &[Arc<str>]) -> bool {
         self.index_of(name)
             .is_some_and(|node| self.nodes[node].reachable && self.is_unclaimed(node, stored))

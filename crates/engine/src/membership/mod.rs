@@ -10,6 +10,15 @@
 //! Every batch of replies includes the node's record and clock, so there is no gap between checking
 //! a node and counting its vote. The state here is one proxy's view. Decisions that affect all
 //! proxies are made by a compare-and-swap of a membership record.
+//!
+//! Terms in this module and its submodules:
+//!
+//! - The *membership record*, or *record*, is the value of `redlockd:member` on a node.
+//! - A *resync* copies the locks from healthy *source nodes* to a recovering node.
+//! - A *quarantine* is the time for which a node must not vote if it cannot be resynced.
+//! - The *stored* node list and `max_ttl` are those in the records, not in the configuration.
+//! - A *pinned* setting is one that an operator has set with `nodes set` or `limits set`.
+//! - A new node list is *committed* once enough nodes of the previous list store it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -157,18 +166,21 @@ struct NodeMembership {
     /// The time at which the current connection was established.
     connected: Duration,
     replication: ReplicationHistory,
-    /// The longest interval between two probes in which a failback of this server is still visible.
+    /// The longest interval between two probes within which the proxy is certain to detect that
+    /// this server was demoted and promoted again.
     max_probe_gap: Duration,
-    /// Whether the node is a slot node or a Sentinel node, whose server can change at any time.
+    /// Whether the node's address is discovered through Redis Cluster or Sentinel, so that its
+    /// server can change at any time.
     is_discovered: bool,
     reachable: bool,
     text: Arc<str>,
     record_state: MembershipRecordState,
-    /// The pinned settings in the node's record.
+    /// The settings that an operator has set by command, as this node's record stores them.
     pins: PinnedSettings,
     /// The key prefixes in the node's record.
     prefixes: KeyPrefixes,
-    /// Whether the node's record has the field that marks its node list as not yet committed.
+    /// Whether the node's record has `uncommitted=1`: its node list was still awaiting a quorum
+    /// when the record was written.
     is_uncommitted: bool,
     /// The node's clock in its last reply, in Unix milliseconds.
     node_ms: u64,
@@ -178,12 +190,11 @@ struct NodeMembership {
     ///
     /// Each ID is paired with the time at which the proxy first saw it on this node.
     recorded_ids: Vec<(IncarnationId, Duration)>,
-    /// The data losses of all nodes, as this node has recorded them. `None` if this node's
+    /// The incarnation IDs of all nodes, as this node has recorded them. `None` if this node's
     /// membership record does not let it vote.
     ///
-    /// Votes add up only if these records agree.
-    ///
-    /// Even if this is set, the node cannot vote while its clock is untrusted.
+    /// Two votes count together only if the voters agree on each other's IDs. Even if this is set,
+    /// the node cannot vote while its clock may have jumped.
     incarnations: Option<IncarnationView>,
     /// Set if the node can vote and its membership record needs no update.
     settled: bool,
@@ -204,7 +215,7 @@ struct NodeMembership {
     /// The number of times that this server has rejoined the cluster after another one replaced it.
     /// Each time doubles the delay before the next rejoin.
     rejoin_count: u32,
-    /// Set once the node has stored the current node list.
+    /// Set once the node has been seen to store the node list that this proxy now uses.
     had_our_list: bool,
     /// The last membership record read from this server process that had all fields. It is used to
     /// restore the fields that proxies of an older release drop.
@@ -236,13 +247,13 @@ enum BootstrapState {
 pub struct MembershipView {
     cluster: ClusterConfig,
     lists: NodeLists,
-    /// The latest known pinned settings.
+    /// The latest known settings that an operator has set with `nodes set` or `limits set`.
     pins: PinnedSettings,
     /// The key prefixes that any proxy uses.
     prefixes: KeyPrefixes,
     /// The time for which an old primary may stay writable after its replica was promoted.
     failover_margin: Duration,
-    /// The settings whose stored value no running proxy uses.
+    /// For each stored setting, whether no running proxy is configured with its stored value.
     unused: SettingFlags,
     nodes: Vec<NodeMembership>,
     clocks: ClusterClocks,
@@ -258,7 +269,7 @@ pub struct MembershipView {
     largest_ms: u64,
     /// Whether a quorum has kept its data, so that `largest_ms` covers every valid lease.
     has_intact_quorum: bool,
-    /// The time since which every node is known to store the pinned `max_ttl`.
+    /// The time since which every node is known to store the `max_ttl` set with `limits set`.
     limit_stored_since: Option<Duration>,
     /// The latest known routing table.
     routes: Arc<RoutingTable>,
@@ -284,7 +295,7 @@ pub struct MembershipView {
     ///
     /// It is kept even if that node has since lost it.
     latest_block: (u64, Arc<str>),
-    /// A random number that gives each proxy different delays.
+    /// A random seed that staggers this proxy's recovery delays against those of other proxies.
     jitter_seed: u64,
 }
 
@@ -473,8 +484,8 @@ impl MembershipView {
         self.verify_bootstrap();
     }
 
-    /// Chooses the node lists, and learns from the record of `node`. If the list has changed,
-    /// learns from all records, because others may have become compatible.
+    /// Updates the node lists in use, and then this proxy's view from the record of `node`. If the
+    /// list has changed, rereads all cached records, because others may have become compatible.
     fn choose_and_learn(&mut self, node: Option<NodeIndex>, now: Duration) {
         let has_changed = self.choose_lists();
         for node in (0..self.nodes.len()).filter(|other| has_changed || node == Some(*other)) {
@@ -598,7 +609,7 @@ impl MembershipView {
         std::mem::take(&mut self.needs_broadcast)
     }
 
-    /// Returns the data losses of all nodes as `node` has recorded them, or `None` if it has no
+    /// Returns the incarnation IDs of all nodes as `node` has recorded them, or `None` if it has no
     /// membership record.
     fn recorded_view(&mut self, node: NodeIndex) -> Option<IncarnationView> {
         let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {

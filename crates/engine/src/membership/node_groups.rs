@@ -96,15 +96,18 @@ impl MembershipView {
             .count()
     }
 
-    /// Returns whether every node responds and is still waiting to rejoin without a routing table.
+    /// Returns whether the whole group has lost its data: every node is reachable and recovering,
+    /// and no routing table is known.
     pub fn has_lost_everything(&self) -> bool {
         self.routes.is_empty()
             && self.members().filter_map(|node| self.recovery_age_ms(node)).count()
                 == self.list_quorum().listed()
     }
 
-    /// Records whether no other group stores a routing table, and all their future tokens exceed
-    /// those that this group issued before it lost its data.
+    /// Records whether the routing table is missing from all other groups too.
+    ///
+    /// Pass `true` only if their future fencing tokens also exceed all that this group issued
+    /// before it lost its data.
     pub fn on_other_groups(&mut self, have_no_table: bool) {
         self.others_have_no_table = have_no_table;
     }
@@ -117,8 +120,8 @@ impl MembershipView {
             && !mutant!("lost-table-is-not-restored")
     }
 
-    /// Returns whether a quorum has been recovering for so long that no lease in this group is
-    /// valid. Only then can a restored table assign its names to other groups.
+    /// Returns whether every lease in this group has expired, because a quorum has been recovering
+    /// for longer than any lease lasts. Only then may the group's names be routed to other groups.
     pub(super) fn has_no_leases(&self) -> bool {
         self.list_quorum()
             .reached(self.members().filter(|node| self.has_served_quarantine(*node)).count())

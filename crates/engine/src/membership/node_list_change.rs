@@ -15,8 +15,7 @@ use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch};
 use crate::vote_tally::{MembershipProof, VoteTally};
 
-/// A safety margin that extends how long a copy of the fencing counters stays valid. Adding or
-/// removing a node can require such a copy.
+/// The extra time for which a completed copy of the fencing counters allows a node list change.
 ///
 /// It is added to the minimum interval between two changes of the node list, which is twice the
 /// longest lease.
@@ -34,17 +33,18 @@ pub struct FencingCounterHandoff {
 }
 
 impl FencingCounterHandoff {
-    /// Returns the rule of the list that is about to be replaced.
+    /// Returns the quorum of the node list that is about to be replaced.
     pub fn quorum(&self) -> Quorum {
         self.quorum
     }
 }
 
 impl MembershipView {
-    /// Returns whether the current list may replace the one in `present`, the record of `node`.
+    /// Returns whether this proxy may now write its new node list to `node`, whose membership
+    /// record is `present`.
     ///
     /// The previous change must be old enough on a quorum. One node is then written first, so that
-    /// competing changes meet in its compare-and-swap.
+    /// its compare-and-swap decides between competing changes.
     pub(super) fn may_replace_list(&self, node: NodeIndex, present: &MembershipRecord) -> bool {
         let Some(quorum) =
             Quorum::of(present.nodes.len()).filter(|_| self.list_awaiting_handoff().is_none())

@@ -25,7 +25,7 @@ const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
 const EVICTION_RETRY_INTERVAL_MS: u64 = 1_000;
 
 impl MembershipView {
-    /// Compares the current node list with the one in the node's record.
+    /// Compares this proxy's node list with the one in the node's membership record.
     pub(super) fn match_node_list(
         &self,
         node: NodeIndex,
@@ -51,7 +51,7 @@ impl MembershipView {
         )
     }
 
-    /// Returns whether the node's record lets it vote for the current list.
+    /// Returns the node's vote status according to its membership record, ignoring clock jumps.
     pub(super) fn status_by_record(&self, node: NodeIndex) -> VoteStatus {
         match self.status_in(&self.lists.current, node) {
             VoteStatus::Unread => VoteStatus::Unread,
@@ -74,8 +74,8 @@ impl MembershipView {
         )
     }
 
-    /// Returns whether the node's record lets it vote for `list`, provided that the list is
-    /// committed.
+    /// Returns the node's vote status for the node list `list`, assuming that the change to that
+    /// list has taken effect.
     pub(super) fn status_in(&self, list: &NodeList, node: NodeIndex) -> VoteStatus {
         if !list.quorum.includes(node) && self.is_unclaimed(node, &list.names) {
             return VoteStatus::Foreign(
@@ -197,8 +197,8 @@ impl MembershipView {
 
     /// Returns whether this proxy may write membership records to the nodes.
     ///
-    /// A proxy that cannot count over the stored list must change nothing, so it first reads the
-    /// records of all reachable nodes.
+    /// A proxy whose configuration does not fit the stored node list must change nothing, so it
+    /// first reads the records of all reachable nodes.
     fn may_write(&self, now: Duration) -> bool {
         let records = self.members().filter_map(|node| Some((node, self.record(node)?)));
         let lists = records.filter(|(node, record)| !self.must_join(*node, record)).map(
@@ -215,7 +215,8 @@ impl MembershipView {
             && (fit == all || self.list_quorum().reached(fit))
     }
 
-    /// Returns whether every configured node's record has been read, or the wait for that is over.
+    /// Returns whether every configured node's membership record has been read, or the wait for the
+    /// missing ones has timed out.
     fn has_read_all(&self, now: Duration) -> bool {
         self.nodes.iter().all(|known| !matches!(known.record_state, MembershipRecordState::Unread))
             || self.began.is_some_and(|began| now.saturating_sub(began) >= ALL_NODES_TIMEOUT)
@@ -287,7 +288,7 @@ impl MembershipView {
         Some(new)
     }
 
-    /// Returns whether enough other nodes are reachable and can vote for `node` to be resynced.
+    /// Returns whether enough other nodes are reachable and voting to copy the locks to `node`.
     pub(super) fn has_other_voters(&self, node: NodeIndex) -> bool {
         let others = self.voters_in(self.list_quorum()).filter(|other| *other != node);
         self.are_enough_sources(others.fold(NodeSet::default(), NodeSet::with))

@@ -11,11 +11,10 @@ use crate::membership_record::{MembershipRecord, RecordedRecovery, RecoveryReaso
 use crate::node_incarnation::{NodeSet, largest_agreeing_set};
 use crate::quorum::{NodeIndex, Quorum};
 
-/// The delay before locks are copied to a node that lost data. It starts when the node to copy from
-/// learns of the loss.
+/// The delay before locks are copied from a healthy node to one that lost data.
 ///
-/// The delay counts from when the healthy node stored the new incarnation ID. Requests sent before
-/// the ID was stored have arrived by then.
+/// It counts from when the healthy node stored the recovering node's new incarnation ID. Requests
+/// sent before the ID was stored have arrived by then.
 pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 
 impl MembershipView {
@@ -34,7 +33,7 @@ impl MembershipView {
             .then_some((joining, is_new))
     }
 
-    /// Returns whether the cause of a recovery allows a resync.
+    /// Returns whether this recovery may copy the locks from other nodes.
     ///
     /// Proxies of format 1 do not record the size of a clock step, so such a node must wait out the
     /// quarantine.
@@ -79,7 +78,8 @@ impl MembershipView {
         self.members().filter_map(recovering).collect()
     }
 
-    /// Returns the nodes whose recovery this proxy runs, and which too few voters could resync.
+    /// Returns the nodes whose recovery this proxy runs, but whose locks cannot be copied from
+    /// other nodes. They must wait until the lost leases have expired.
     #[doc(hidden)]
     pub fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
         let quarantined = |node: NodeIndex| {
@@ -119,7 +119,7 @@ impl MembershipView {
         enough.then_some(source_nodes)
     }
 
-    /// Returns whether every valid lease has a copy on one of `sources`.
+    /// Returns whether `sources` has enough nodes that every valid lease is stored on one of them.
     ///
     /// That normally takes a quorum. If the list has grown from one node to two, the first node is
     /// enough, because it is in every quorum of both lists.
@@ -133,8 +133,8 @@ impl MembershipView {
             || (self.list_quorum().listed() == 2 && sources.iter().any(was_only_node))
     }
 
-    /// Returns the rule of the node list for which `sources` can resync a node, or `None` if the
-    /// list has changed so that they cannot.
+    /// Returns the quorum of the current node list if the nodes in `sources` are still enough to
+    /// restore a recovering node's locks. Returns `None` otherwise, as after a change of the list.
     pub fn resync_quorum(&self, sources: NodeSet) -> Option<Quorum> {
         Some(self.list_quorum()).filter(|quorum| {
             sources.iter().all(|node| quorum.includes(node)) && self.are_enough_sources(sources)

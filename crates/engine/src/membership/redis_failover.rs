@@ -11,8 +11,10 @@ use std::time::Duration;
 use super::MembershipView;
 use crate::quorum::NodeIndex;
 
-/// The longest interval between two probes of a node after which a new replication ID can count as
-/// harmless. It applies if `repl-backlog-ttl` is longer, as it is by default.
+/// The longest interval between two probes of a node across which a changed replication ID can be
+/// recognized as harmless rather than as a failover.
+///
+/// A shorter `repl-backlog-ttl` lowers this limit.
 pub(super) const MAX_PROBE_GAP: Duration = Duration::from_secs(30);
 
 /// The `repl-backlog-ttl` that is assumed for a server that does not report it.

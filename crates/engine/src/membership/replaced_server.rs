@@ -1,8 +1,10 @@
-//! Delays the quarantine of a node whose old server may still be running (protocol section 6).
+//! Delays the recovery of a node after a failover, while the old primary may still be running
+//! (protocol section 6).
 //!
-//! After a failover, the old primary can keep renewing leases for the proxies that still reach it.
-//! The quarantine of the new server therefore starts only when the old one cannot be in a quorum.
-//! The delay is stored as a `since_ms` in the future, which older proxies also wait for.
+//! A node that lost data is quarantined: it cannot vote until its leases have expired. But the old
+//! primary can keep renewing leases for the proxies that still reach it. The quarantine of the new
+//! server therefore starts only when the old one cannot be in a quorum. The delay is stored as a
+//! start time (`since_ms`) in the future, which older proxies also wait for.
 
 use std::time::Duration;
 
@@ -15,28 +17,30 @@ use crate::validity::ceil_millis;
 #[doc(hidden)]
 pub const DEFAULT_FAILOVER_MARGIN: Duration = Duration::from_secs(30);
 
-/// The `since_ms` of a quarantine that has not started. It is a time in the year 5138.
+/// The start time that is stored for a quarantine that has not started. It is in the year 5138.
 const NOT_STARTED_MS: u64 = 100_000_000_000_000;
 
 impl RecordedRecovery {
-    /// Returns whether the quarantine has not started, because the node's old server may still
-    /// vote.
+    /// Returns whether the node's quarantine cannot start yet, because the server that it replaced
+    /// may still vote.
     pub(super) fn awaits_old_server(&self) -> bool {
         self.since_ms >= NOT_STARTED_MS
     }
 }
 
 impl MembershipView {
-    /// Sets `nodes.failover_margin`.
+    /// Sets `nodes.failover_margin`: how long an old primary may stay writable after a failover.
     #[doc(hidden)]
     pub fn set_failover_margin(&mut self, margin: Duration) {
         self.failover_margin = margin;
     }
 
-    /// Records that the node is a slot node or a Sentinel node (protocol section 13).
+    /// Records that the node's address is discovered through Redis Cluster or Sentinel (protocol
+    /// section 13).
     ///
-    /// The old server of such a node stops voting by itself within the failover margin. Each of its
-    /// quarantines therefore waits for that margin, and for nothing else.
+    /// After a failover, the old primary of such a node stops voting by itself within
+    /// `nodes.failover_margin`. The node's quarantine therefore always starts after exactly that
+    /// delay.
     #[doc(hidden)]
     pub fn on_discovered(&mut self, node: NodeIndex) {
         self.nodes[node].is_discovered = true;
@@ -61,7 +65,8 @@ impl MembershipView {
         self.record(node)?.joining.as_ref()
     }
 
-    /// Returns the `since_ms` of a new recovery with the incarnation ID `id`.
+    /// Returns the time at which the quarantine of a new recovery starts, in Unix milliseconds on
+    /// the node's clock. `id` is the node's new incarnation ID.
     ///
     /// A recovery that replaces an unfinished one keeps that one's delay.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
@@ -79,7 +84,8 @@ impl MembershipView {
             .clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
     }
 
-    /// Returns the `since_ms` that the running recovery `joining` should have now.
+    /// Returns the updated start time of the quarantine of the running recovery `joining`, in Unix
+    /// milliseconds on the node's clock.
     pub(super) fn due_quarantine_start_ms(
         &self,
         node: NodeIndex,
@@ -96,7 +102,8 @@ impl MembershipView {
         }
     }
 
-    /// Returns the node's time plus the failover margin.
+    /// Returns the latest time at which a quarantine may be scheduled to start: the node's current
+    /// time plus `nodes.failover_margin`, in Unix milliseconds.
     pub(super) fn latest_start_ms(&self, node: NodeIndex) -> u64 {
         let margin_ms =
             if mutant!("no-failover-margin") { 0 } else { ceil_millis(self.failover_margin) };
@@ -110,10 +117,11 @@ impl MembershipView {
         if is_excluded { self.latest_start_ms(node) } else { NOT_STARTED_MS }
     }
 
-    /// Returns whether another server has held the node's position since its record was written.
+    /// Returns whether the connected server may have taken over from one that is still running.
     ///
-    /// That is true after a promotion, and for a superseded server. A new replication ID in the
-    /// same process may be a failback whose traces Redis has already cleared.
+    /// That is true after a promotion, and if the other nodes have recorded a newer server. It is
+    /// also assumed for a new replication ID in the same process, which may have been demoted and
+    /// promoted again.
     fn may_replace_running_server(&self, node: NodeIndex) -> bool {
         let (known, record) = (&self.nodes[node], self.record(node));
         let current = &known.replication.current;
@@ -125,12 +133,12 @@ impl MembershipView {
         was_promoted || may_have_failed_back || known.superseded_since.is_some()
     }
 
-    /// Returns whether so many other nodes store `id` that an earlier server of `node` cannot be in
-    /// a quorum of `list`.
+    /// Returns whether the old server of `node` can no longer be part of a quorum of `list`,
+    /// because enough other nodes store the node's new incarnation ID `id`.
     ///
     /// A node that has failed over too does not count, because its own old server lacks `id`. If
-    /// such nodes are a quorum, as the only node of a list is, nothing but the margin protects
-    /// them.
+    /// such nodes are a quorum, as in a single-node list, only the failover margin protects the
+    /// locks.
     fn excludes_old_server(&self, list: Quorum, node: NodeIndex, id: IncarnationId) -> bool {
         let has_failed_over =
             |other: &NodeIndex| *other == node || self.is_quarantine_delayed(*other);

@@ -12,7 +12,7 @@ use crate::pinned_settings::Pin;
 use crate::quorum::{MAX_NODES, Quorum};
 use crate::reconfiguration::{self, is_same};
 
-/// One flag for each setting that the nodes store.
+/// One flag for each cluster setting that the nodes store: the node list and `max_ttl`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SettingFlags {
     /// The flag for the node list.
@@ -31,7 +31,7 @@ pub struct StoredSettings {
     pub pinned_nodes: Option<Vec<Arc<str>>>,
     /// The node list in this proxy's configuration.
     pub configured_nodes: Vec<Arc<str>>,
-    /// The stored `max_ttl`, which is the length of a quarantine.
+    /// The stored `max_ttl`. A node that lost data and cannot be resynced waits this long to vote.
     pub max_ttl: Duration,
     /// The longest TTL that the nodes accept now.
     pub grant_limit: Duration,
@@ -49,7 +49,7 @@ pub struct StoredSettings {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SettingsWait {
-    /// No running proxy may have the stored value in its configuration.
+    /// The proxies that are still configured with the stored value must stop.
     OtherProxies,
     /// A prefix migration must end.
     Migration,
@@ -138,15 +138,15 @@ impl fmt::Display for SettingsError {
 impl std::error::Error for SettingsError {}
 
 impl MembershipView {
-    /// Returns the settings that this proxy would change to its configured value if no other proxy
-    /// used the stored one.
+    /// Returns the stored settings that this proxy wants to replace with its configured values. It
+    /// does so once no other proxy uses the stored ones.
     pub fn wanted_changes(&self) -> SettingFlags {
         let nodes = self.stored_list().is_some_and(|stored| self.wants_configured_list(stored));
         SettingFlags { nodes, max_ttl: self.wants_configured_max_ttl() }
     }
 
-    /// Returns the settings that this proxy must announce as in use, so that no rollout changes
-    /// them.
+    /// Returns the stored settings that this proxy relies on. It announces them, so that proxies
+    /// with a different configuration do not change them.
     pub fn settings_in_use(&self) -> SettingFlags {
         let (is_known, wanted) = (self.stored_list().is_some(), self.wanted_changes());
         SettingFlags {
@@ -163,7 +163,8 @@ impl MembershipView {
         }
     }
 
-    /// Validates a change to the node list `target`, and returns the list after each step.
+    /// Validates a change to the node list `target`. Returns the sequence of lists that leads
+    /// there, each of which adds or removes one node.
     pub fn plan_nodes(&self, target: &[Arc<str>]) -> Result<Vec<Vec<Arc<str>>>, SettingsError> {
         Quorum::of(target.len()).ok_or(SettingsError::NodeCount(target.len()))?;
         for (index, name) in target.iter().enumerate() {
@@ -200,13 +201,14 @@ impl MembershipView {
         self.routes.moving().map_or(Ok(()), |_| Err(SettingsError::Migration))
     }
 
-    /// Makes `target` the list that all proxies move towards, regardless of their configuration.
+    /// Sets `target` as the node list that the group must reach, overriding the configuration of
+    /// all proxies.
     pub fn pin_nodes(&mut self, target: Vec<Arc<str>>) {
         self.pins.nodes = Some(Pin::after(self.pins.nodes.as_ref(), self.latest_node_ms(), target));
         self.on_pins_changed();
     }
 
-    /// Makes `max_ttl` the value that all proxies store, regardless of their configuration.
+    /// Sets the `max_ttl` that the nodes must store, overriding the configuration of all proxies.
     pub fn pin_max_ttl(&mut self, max_ttl: Ttl) {
         self.pins.max_ttl_ms = Some(Pin::after(
             self.pins.max_ttl_ms.as_ref(),
@@ -225,7 +227,8 @@ impl MembershipView {
         self.members().map(|node| self.nodes[node].node_ms).max().unwrap_or_default()
     }
 
-    /// Returns whether a quorum stores the pinned settings, so that they outlive this proxy.
+    /// Returns whether a quorum stores the results of [`Self::pin_nodes`] and
+    /// [`Self::pin_max_ttl`], so that they outlive this proxy.
     pub fn are_pins_stored(&self) -> bool {
         let quorum = self.quorum();
         quorum.reached(
@@ -286,7 +289,7 @@ impl MembershipView {
 }
 
 impl StoredSettings {
-    /// Returns the node list that the group has or is moving towards.
+    /// Returns the node list that an operator has set, or else the stored one.
     pub fn target_nodes(&self) -> &[Arc<str>] {
         self.pinned_nodes.as_ref().unwrap_or(&self.nodes)
     }
@@ -296,8 +299,8 @@ impl StoredSettings {
         !is_same(self.target_nodes(), &self.configured_nodes)
     }
 
-    /// Returns whether this proxy is configured with another `max_ttl` than the group has or is
-    /// moving towards.
+    /// Returns whether this proxy's configured `max_ttl` differs from the one that an operator has
+    /// set, or else from the stored one.
     pub fn max_ttl_differs(&self) -> bool {
         self.pinned_max_ttl.unwrap_or(self.max_ttl) != self.configured_max_ttl
     }

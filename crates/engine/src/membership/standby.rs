@@ -1,7 +1,7 @@
-//! Maintains the records of configured nodes that are not in the stored node list (protocol section
-//! 6).
+//! Maintains the membership records of standby nodes: nodes that are configured but are not in the
+//! stored node list (protocol section 6).
 //!
-//! Such a node gets a *standby record*, which contains the stored list and lets it vote for none.
+//! Such a node gets a *standby record*, which contains the stored list and does not let it vote.
 //! Otherwise a proxy that reaches only standby nodes would take them for a majority that has lost
 //! its data, and start a second cluster on them after the quarantine.
 
@@ -13,15 +13,16 @@ use crate::quorum::NodeIndex;
 use crate::reconfiguration::{self, NodeListMatch, is_same};
 
 impl MembershipView {
-    /// Returns whether a configured node is outside the stored list and belongs to no other
-    /// cluster.
+    /// Returns whether a configured node is a spare: it is not in the stored node list, and belongs
+    /// to no other cluster.
     pub fn is_standby(&self, node: NodeIndex) -> bool {
         self.has_enough_addresses()
             && !self.list_quorum().includes(node)
             && self.is_unclaimed(node, &self.lists.current.names)
     }
 
-    /// Returns whether the node is empty, on standby, or has a record of the cluster with `list`.
+    /// Returns whether no other cluster uses the node: it is empty, is on standby, or has a
+    /// membership record of this cluster, whose node list is `list`.
     pub(super) fn is_unclaimed(&self, node: NodeIndex, list: &[Arc<str>]) -> bool {
         match &self.nodes[node].record_state {
             MembershipRecordState::Absent => true,
@@ -39,7 +40,8 @@ impl MembershipView {
         }
     }
 
-    /// Returns whether the node's record belongs to this cluster and predates its current list.
+    /// Returns whether the node's membership record belongs to this cluster, but was written before
+    /// the last change of the node list.
     fn is_outdated(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let names = &self.lists.current.names;
         self.is_unclaimed(node, names)
@@ -47,9 +49,10 @@ impl MembershipView {
             && self.list_age_ms(node, record) >= self.youngest_age_ms(names)
     }
 
-    /// Returns whether a node of the current list must start over as a new member: it was on
-    /// standby, was removed earlier, has missed more than one change, or is recovering under
-    /// another list.
+    /// Returns whether a node in the node list must join as a new member, despite having a record.
+    ///
+    /// That applies if it was on standby, was removed earlier, has missed more than one change of
+    /// the list, or is recovering under another list.
     pub(super) fn must_join(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let names = &self.lists.current.names;
         let was_removed =
@@ -71,7 +74,8 @@ impl MembershipView {
         *record.run_id == *STANDBY || was_removed() || has_missed_changes() || has_wrong_recovery()
     }
 
-    /// Returns the record that a node outside the current list should get now, if any.
+    /// Returns the membership record to write to a node that is not in the node list, or `None` if
+    /// no write is due.
     pub(super) fn non_member_record(&self, node: NodeIndex) -> Option<MembershipRecord> {
         let names = &self.lists.current.names;
         let Some(record) = self.record(node).filter(|record| *record.run_id != *STANDBY) else {

@@ -4,6 +4,9 @@
 //! the proxy evaluates every node for both the current and the previous list, and each operation
 //! counts over one of them. Safety does not depend on the choice of a list, because a node votes
 //! only for a list that its own record allows.
+//!
+//! A new list is *committed* once enough nodes of the previous list store it. Only then can it
+//! grant locks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +16,8 @@ use crate::membership_record::{MembershipRecord, STANDBY};
 use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch, is_same};
 
-/// The field of a membership record whose node list was not committed when the record was written.
+/// The field that marks a membership record as written during a node list change, before enough
+/// nodes had stored the new list.
 const UNCOMMITTED_FIELD: &str = " uncommitted=1";
 
 /// Returns whether the text of a membership record has [`UNCOMMITTED_FIELD`].
@@ -21,12 +25,13 @@ pub(super) fn is_marked_uncommitted(record: &str) -> bool {
     record.split_once(" nodes=").is_some_and(|(fields, _)| fields.contains(UNCOMMITTED_FIELD))
 }
 
-/// Returns whether a record starts a recovery from data loss, and so replaces an unknown record.
+/// Returns whether the record was written for a recovery from data loss. The node's earlier record,
+/// and the node list in it, are then unknown.
 fn is_recovering(record: &MembershipRecord) -> bool {
     record.joining.is_some() && record.before.is_empty()
 }
 
-/// A node list, and the rule for counting votes over it.
+/// A list of node names and its quorum.
 #[derive(Clone, Debug)]
 pub(super) struct NodeList {
     pub names: Vec<Arc<str>>,
@@ -38,14 +43,14 @@ pub(super) struct NodeList {
 pub(super) struct NodeLists {
     /// The list that this proxy writes into membership records.
     pub current: NodeList,
-    /// The list before `current`, for as long as a quorum of its nodes may vote for it.
+    /// The node list that `current` replaced. `None` once it can no longer get a quorum.
     pub previous: Option<NodeList>,
-    /// Whether this proxy is about to start the change to `current`, which no node stores yet.
+    /// Whether `current` is only this proxy's proposal, which no node stores yet.
     pub is_proposal: bool,
-    /// Whether enough nodes of the previous list have stored `current`. Until then it gets no
-    /// votes.
+    /// Whether enough nodes of the previous list have stored `current` for it to grant locks.
     pub is_committed: bool,
-    /// Every list seen so far, starting with the configured one. The index is the list's number.
+    /// Every node list seen so far, starting with the configured one. A list's index here
+    /// identifies it in a `Quorum`.
     known: Vec<Vec<Arc<str>>>,
 }
 
@@ -61,7 +66,8 @@ impl NodeLists {
         }
     }
 
-    /// Returns the list with these names. `None` if no cluster can have such a list.
+    /// Returns the node list with these names and its quorum. `None` if there are no names or too
+    /// many.
     fn resolve(&mut self, names: &[Arc<str>]) -> Option<NodeList> {
         Quorum::of(names.len())?;
         let number =
@@ -82,11 +88,11 @@ impl NodeLists {
 }
 
 impl MembershipView {
-    /// Returns the rule by which new operations count votes.
+    /// Returns the quorum that new operations must reach.
     ///
-    /// That is the previous list's rule for as long as only that list has a quorum of voters, for
-    /// example while an added node is resynced. A proxy without that node's address also stays with
-    /// the previous list, in which it tolerates one more failure.
+    /// During a node list change, that is the previous list's quorum while only that list has
+    /// enough voters, for example while an added node is resynced. A proxy without that node's
+    /// address also stays with the previous list, in which it tolerates one more failure.
     pub fn quorum(&self) -> Quorum {
         let has_voters = |quorum: Quorum| quorum.reached(self.voters_in(quorum).count());
         let missing = |quorum: Quorum| quorum.listed() - quorum.members().count();
@@ -97,7 +103,7 @@ impl MembershipView {
         self.previous_quorum().filter(is_better).unwrap_or(current)
     }
 
-    /// Returns the rule of the previous node list, for as long as that list can get a quorum.
+    /// Returns the quorum of the previous node list, or `None` once that list cannot grant locks.
     pub fn previous_quorum(&self) -> Option<Quorum> {
         self.lists.previous.as_ref().map(|list| list.quorum)
     }
@@ -111,14 +117,14 @@ impl MembershipView {
         self.list_quorum().members()
     }
 
-    /// Returns the reachable nodes that vote for the list of `quorum`.
+    /// Returns the reachable nodes whose votes count towards `quorum`.
     pub(super) fn voters_in(&self, quorum: Quorum) -> impl Iterator<Item = NodeIndex> {
         quorum
             .members()
             .filter(move |node| self.nodes[*node].reachable && self.votes_in(*node, quorum))
     }
 
-    /// Returns whether the node's replies count for the list of `quorum`.
+    /// Returns whether the node's replies count as votes towards `quorum`.
     pub fn votes_in(&self, node: NodeIndex, quorum: Quorum) -> bool {
         self.vote(node).is_some_and(|proof| proof.names.is_for(quorum))
     }
@@ -130,8 +136,8 @@ impl MembershipView {
         }
     }
 
-    /// Returns the records of this proxy's group and counter kind, including those of standby
-    /// nodes.
+    /// Returns the membership records that match this proxy's group and source of fencing tokens,
+    /// including those of standby nodes.
     fn compatible_records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
         let records = (0..self.nodes.len()).filter_map(|node| Some((node, self.record(node)?)));
         records.filter(|(_, record)| {
@@ -139,7 +145,8 @@ impl MembershipView {
         })
     }
 
-    /// Returns the compatible records of the nodes that are, or recently were, in a node list.
+    /// Returns the membership records that match this proxy's group and source of fencing tokens,
+    /// except those of standby nodes.
     pub(super) fn records(&self) -> impl Iterator<Item = (NodeIndex, &MembershipRecord)> + Clone {
         self.compatible_records().filter(|(_, record)| *record.run_id != *STANDBY)
     }
@@ -157,14 +164,15 @@ impl MembershipView {
         }
     }
 
-    /// Returns the age of the latest record with the list `names`. See [`Self::list_age_ms`].
+    /// Returns the milliseconds since a node last switched to the node list `names`. See
+    /// [`Self::list_age_ms`].
     pub(super) fn youngest_age_ms(&self, names: &[Arc<str>]) -> i128 {
         let same = self.compatible_records().filter(|(_, record)| is_same(names, &record.nodes));
         same.map(|(node, record)| self.list_age_ms(node, record)).min().unwrap_or(i128::MAX)
     }
 
-    /// Returns whether a quorum of the nodes in `names` is reachable and has joined under that
-    /// list.
+    /// Returns whether a quorum of the nodes in `names` store that list, are reachable and are not
+    /// recovering.
     pub(super) fn is_stored_on_quorum(&self, names: &[Arc<str>]) -> bool {
         let has_joined = |(node, record): &(NodeIndex, &MembershipRecord)| {
             self.nodes[*node].reachable
@@ -208,7 +216,7 @@ impl MembershipView {
         Some(successors.map(|(_, record)| &record.nodes[..]).max_by_key(rank).unwrap_or(best))
     }
 
-    /// Returns the list that `names` replaced, according to the latest record that has one.
+    /// Returns the node list that preceded `names`, or `None` if no membership record names one.
     fn list_before(&self, names: &[Arc<str>]) -> Option<&[Arc<str>]> {
         let changed = self
             .records()
@@ -248,7 +256,8 @@ impl MembershipView {
         has_changed
     }
 
-    /// Returns whether the records of a quorum of `list` let those nodes vote for it.
+    /// Returns whether the node list `list` can still get a quorum, according to the membership
+    /// records.
     fn accepts_votes(&self, list: &NodeList) -> bool {
         let accepts = |(node, record): &(NodeIndex, &MembershipRecord)| {
             list.quorum.includes(*node)
@@ -260,8 +269,8 @@ impl MembershipView {
         list.quorum.reached(self.records().filter(accepts).count())
     }
 
-    /// Returns whether the records show that enough nodes of the previous list store the current
-    /// one.
+    /// Returns whether enough nodes of the previous node list store the new one for the change to
+    /// take effect.
     fn has_commit_quorum(&self) -> bool {
         let names = &self.lists.current.names;
         let changed = self.records().filter(|(_, record)| is_same(names, &record.nodes));
@@ -305,8 +314,9 @@ impl MembershipView {
         )
     }
 
-    /// Returns whether a record shows that some proxy has seen the list `names` committed. Older
-    /// proxies do not mark uncommitted lists, so their records always do.
+    /// Returns whether a membership record proves that the change to the node list `names` has
+    /// taken effect. A record from an older proxy always does, because it never has
+    /// `uncommitted=1`.
     fn shows_commit(&self, names: &[Arc<str>]) -> bool {
         self.records().any(|(node, record)| {
             is_same(names, &record.nodes)
@@ -315,7 +325,11 @@ impl MembershipView {
         })
     }
 
-    /// Returns whether `new`, the next record of `node`, must be marked as uncommitted.
+    /// Returns whether `new`, the membership record about to be written to `node`, needs the field
+    /// `uncommitted=1`.
+    ///
+    /// The field shows that a change from an even-sized node list has not taken effect yet. The
+    /// other half of that list may store a competing change.
     pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
         let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
         let is_committed =
@@ -332,8 +346,8 @@ impl MembershipView {
         can_split && !is_committed && (is_changed || self.nodes[node].is_uncommitted)
     }
 
-    /// Returns the text that stores `new` as the record of `node`, with the pinned settings and the
-    /// key prefixes.
+    /// Serializes `new` as the membership record of `node`, adding the key prefixes and the
+    /// settings that an operator has set.
     pub(super) fn record_text(&self, node: NodeIndex, new: &MembershipRecord) -> Arc<str> {
         let mark = if self.needs_mark(node, new) { UNCOMMITTED_FIELD } else { "" };
         self.pins
@@ -342,7 +356,8 @@ impl MembershipView {
             .into()
     }
 
-    /// Returns whether the current list may get votes.
+    /// Returns whether the current node list may grant locks: it is the cluster's first list, or
+    /// the change to it has taken effect.
     pub(super) fn is_list_committed(&self) -> bool {
         let is_first_list =
             || !self.lists.is_proposal && self.list_before(&self.lists.current.names).is_none();

@@ -1,8 +1,9 @@
 //! Raises and lowers the `max_ttl` that the nodes store (protocol section 6).
 //!
-//! The stored value is the length of a quarantine, so no valid lease may be longer. A higher value
-//! is therefore stored on every node before it is used. A lower value first becomes a grant limit,
-//! and replaces the stored value only when all longer leases have expired.
+//! A node that lost data may wait for only this long before it votes again, so no valid lease may
+//! be longer. A higher value is therefore stored on every node before it is used. A lower value
+//! first only caps new grants, as the *grant limit*. It replaces the stored value when all longer
+//! leases have expired.
 
 use std::time::Duration;
 
@@ -39,7 +40,8 @@ impl MembershipView {
         })
     }
 
-    /// Returns the longest time for which any lease can be valid, without drift.
+    /// Returns the longest TTL that any valid lease can have, in milliseconds and without the
+    /// allowance for clock drift.
     ///
     /// The configured value counts only while too few nodes have kept their data to rule it out.
     pub(super) fn stored_max_ttl_ms(&self) -> u64 {
@@ -50,7 +52,8 @@ impl MembershipView {
         }
     }
 
-    /// Recomputes the stored `max_ttl`, the grant limit and the progress of a lowering.
+    /// Recomputes the stored `max_ttl` and the longest TTL that may be granted, and notes when all
+    /// nodes have stored the operator's limit.
     pub(super) fn review_max_ttl(&mut self) {
         let intact = |quorum: Quorum| quorum.members().filter(|node| self.is_intact(*node)).count();
         let (list, previous) = (self.list_quorum(), self.previous_quorum());
@@ -89,8 +92,8 @@ impl MembershipView {
             self.limit_stored_since.or(Some(self.last_reply())).filter(|_| is_everywhere);
     }
 
-    /// Returns the time until every lease above the grant limit has expired. Returns `None` while
-    /// some node does not store the limit.
+    /// Returns the time until all leases that exceed a lowered `max_ttl` have expired. Returns
+    /// `None` while some node has not stored the new limit.
     pub(super) fn lowering_left(&self) -> Option<Duration> {
         let wait =
             if mutant!("max-ttl-is-lowered-at-once") { Duration::ZERO } else { self.quarantine() };

@@ -8,7 +8,8 @@ use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::RecoveryReason;
 use crate::quorum::NodeIndex;
 
-/// The remaining time of a quarantine that waits for the node's old server to be excluded.
+/// The remaining time reported for a quarantine that cannot start, because the node's old primary
+/// may still vote.
 const INDEFINITE: Duration = Duration::MAX;
 
 /// A node's current ability to vote, with the reason and remaining time if it cannot.
@@ -69,7 +70,8 @@ impl VoteStatus {
         }
     }
 
-    /// Returns whether the quarantine cannot start, because the node's old server may still vote.
+    /// Returns whether the node's quarantine cannot start, because the server that it replaced may
+    /// still vote.
     #[doc(hidden)]
     pub fn awaits_old_server(&self) -> bool {
         matches!(self, Self::Quarantined { left: Some(INDEFINITE), .. })

@@ -1,8 +1,9 @@
 //! The ballot with which proxies agree on whether a migration commits or aborts.
 //!
-//! Each node of the source group stores a round number for each outcome, and only ever raises them.
-//! Proxies raise the leading number by one at a time, and an outcome wins with a lead of two. This
-//! is the racing-counters consensus algorithm. Unlike a single vote per node, it cannot stay split.
+//! Each node of the source group stores two counters, called rounds: one for commit and one for
+//! abort. They only increase. Proxies increment the leading one, and an outcome wins with a lead of
+//! two. This is the racing-counters consensus algorithm. Unlike a single vote per node, it cannot
+//! stay split.
 
 use std::time::Duration;
 
@@ -11,18 +12,20 @@ use crate::reply::Reply;
 use crate::routing_table::MigrationTransition;
 use crate::vote_tally::{MembershipProof, VoteTally};
 
-/// The round that each outcome of a migration has reached.
+/// The two counters that decide whether a migration commits or aborts. A lead of two wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ballot {
-    /// The rounds in favour of moving the prefix to the destination group.
+    /// The counter in favour of moving the prefix to the destination group.
     pub commit: u32,
-    /// The rounds in favour of keeping the prefix in the source group.
+    /// The counter in favour of keeping the prefix in the source group.
     pub abort: u32,
 }
 
 impl Ballot {
-    /// Parses a node's reply to a ballot request. Returns the version of the routing table that
-    /// started the migration, the rounds, and the time for which the node has stored that table.
+    /// Parses a node's reply to a ballot request.
+    ///
+    /// Returns the version of the routing table that started the migration, the ballot, and the
+    /// time for which the node has stored that table.
     pub fn from_reply(reply: &Reply) -> Option<(u64, Self, Duration)> {
         let Reply::Notes(notes) = reply else { return None };
         let (text, age_ms) = notes.first()?;
@@ -33,13 +36,14 @@ impl Ballot {
         Some((number, ballot, Duration::from_millis(*age_ms)))
     }
 
-    /// Returns the higher round of each outcome.
+    /// Merges two ballots by taking the maximum of each counter.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self { commit: self.commit.max(other.commit), abort: self.abort.max(other.abort) }
     }
 
-    /// Returns the winning outcome. Valid only if a quorum has replied with exactly these rounds.
+    /// Returns the outcome that leads by two, if any. The result is valid only if a quorum has
+    /// replied with exactly this ballot.
     ///
     /// To catch up, the other outcome must first be stored one round behind the winner, on a
     /// quorum. That quorum includes a node that already reports the winner's lead.
@@ -52,7 +56,7 @@ impl Ballot {
         (self.commit.abs_diff(self.abort) >= 2).then_some(leader)
     }
 
-    /// Returns the ballot with the leading outcome one round further. A tie favours the abort.
+    /// Returns the ballot with its leading counter incremented. A tie increments `abort`.
     pub(super) fn next_round(self) -> Self {
         match self.commit > self.abort {
             true => Self { commit: self.commit.saturating_add(1), ..self },
@@ -61,22 +65,22 @@ impl Ballot {
     }
 }
 
-/// The state of a migration's ballot according to the source group.
+/// The result of reading a migration's commit-or-abort ballot from the source group's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BallotReading {
     /// A quorum of voting nodes stores the ballot.
     Read {
-        /// The rounds that the request wrote.
+        /// The ballot that the request wrote.
         written: Ballot,
-        /// The highest rounds that any of these nodes returned.
+        /// The maximum of each counter over the nodes' replies and `written`.
         merged: Ballot,
         /// The time for which a quorum has stored the migration's routing table.
         quorum_age: Duration,
         /// The longest time for which any of these nodes has stored that table.
         longest_age: Duration,
     },
-    /// A quorum can vote, but too few of its nodes store the ballot. A node loses the ballot if it
-    /// rejoins without a resync.
+    /// A quorum can vote, but too few nodes store the ballot. A node lacks it after a data loss if
+    /// its data could not be copied from the other nodes.
     Lost,
     /// Too few nodes can vote.
     Unavailable,
@@ -97,7 +101,8 @@ pub struct BallotTally {
 }
 
 impl BallotTally {
-    /// Starts a request that writes `written` to the ballot of the migration `number`.
+    /// Creates the tally for a request that writes the ballot `written`. `number` is the version of
+    /// the routing table that started the migration.
     pub fn new(quorum: Quorum, number: u64, written: Ballot) -> Self {
         Self { number, written, replies: VoteTally::new(quorum, NodeBallot::NoReply) }
     }

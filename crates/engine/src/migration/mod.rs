@@ -26,13 +26,15 @@ pub struct MigrationState {
     /// Whether a quorum of the destination group stores the current table and can vote, and the
     /// group's fencing counter is usable.
     pub destination_is_ready: bool,
-    /// The time since this proxy first saw the current table on every group that the phase needs.
+    /// The time since this proxy first saw the current routing table stored in all groups that take
+    /// part in this phase.
     pub phase_age: Duration,
     /// The longest time for which a lease can be valid.
     pub longest_lease: Duration,
     /// Whether an operator has requested an abort, or [`ABORT_TIMEOUT`] has passed.
     pub wants_abort: bool,
-    /// The result of the latest [`MigrationStep::Exchange`] since the fields above were read.
+    /// The commit-or-abort ballot that the latest [`MigrationStep::Exchange`] read. `None` if none
+    /// has run since the fields above were read.
     pub ballot: Option<BallotReading>,
     /// Whether [`MigrationStep::RaiseCounter`] has succeeded since the fields above were read.
     pub counter_is_raised: bool,
@@ -43,7 +45,8 @@ pub struct MigrationState {
 pub enum MigrationStep {
     /// Do nothing until the next poll.
     Wait,
-    /// Merge these rounds into the ballot on the source group's nodes, and read the result.
+    /// Merge these commit and abort counters into those on the source group's nodes, and read the
+    /// result.
     Exchange(Ballot),
     /// Raise the destination group's fencing counter above every token of the source group.
     RaiseCounter,

@@ -352,8 +352,8 @@ pub const ALL: &[(&str, &str)] = &[
     ("stale-holds-move-back", "a cancelled hold returns when its prefix moves back"),
 ];
 
-/// The mutants of the rules for Redis Cluster and Sentinel, which the simulation does not model.
-/// `make prove-cluster` checks that a test on real servers catches each one.
+/// The deliberate bugs in the Redis Cluster and Sentinel support, which the simulation does not
+/// model. `make prove-cluster` checks that a test on real servers catches each one.
 #[doc(hidden)]
 pub const ON_REAL_SERVERS: &[(&str, &str)] = &[
     ("slot-scans-keep-the-prefix", "a scan of a slot returns keys that no other node has"),

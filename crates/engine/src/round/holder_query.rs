@@ -29,7 +29,7 @@ pub enum LockOccupancy {
     /// The lock is free: the replies rule out that any lease is stored on a quorum.
     Free,
     /// The lock may be held or free. Too many nodes did not reply, cannot vote, or store only a
-    /// placeholder from their recovery.
+    /// [guard](crate::resync_guard).
     Unknown,
 }
 
@@ -150,8 +150,8 @@ impl PossibleCurrentHolder<'_> {
     }
 }
 
-/// Returns the lock that a node's reply reports. Ignores the placeholders that block a key after
-/// node recovery.
+/// Returns the lock that a node's reply reports. Ignores a [guard](crate::resync_guard), which has
+/// no known holder.
 fn stored(reply: &Option<Reply>) -> Option<&StoredLock> {
     match reply {
         Some(Reply::Other(stored)) if !stored.is_guard() => Some(stored),

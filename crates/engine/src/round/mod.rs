@@ -2,6 +2,13 @@
 //!
 //! A round decides once, as soon as the outstanding replies cannot change the outcome. It still
 //! records later replies, because they show whether their nodes need a clean-up.
+//!
+//! [`AcquireRound`] decides an acquire attempt and checks its fencing token against the nodes'
+//! *token blocks*, the ranges of tokens reserved for the counter server. [`LeaseRound`] decides a
+//! release, renewal or check. The query types read a lock's holders or metadata.
+//!
+//! Conditions with `mutant!` are [deliberate bugs](crate::mutants) for mutation testing, and are
+//! always false in a normal build.
 
 use crate::lease::OwnerLabel;
 use crate::node_incarnation::NodeSet;
@@ -35,21 +42,17 @@ pub enum AcquireStep {
 }
 
 /// The result of checking that a fencing token is current and safe to return to the client.
-///
-/// The token is compared with the token blocks (reserved ranges) that the granting nodes store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FencingTokenVerdict {
     /// The token can be returned to the client.
     Good,
-    /// The fencing token cannot be returned until these nodes have stored the reserved range that
-    /// contains it.
+    /// The fencing token cannot be returned until these nodes have stored its token block.
     ///
     /// Empty if too few granting nodes are left to do so.
     Tell(Vec<NodeIndex>),
-    /// The fencing token is outdated: a node reports that a newer range of tokens has been
-    /// reserved.
+    /// The fencing token is outdated: a node reports that a newer token block has been reserved.
     LeftBehind {
-        /// The highest fencing token in the newer reserved range.
+        /// The highest fencing token in the newer block.
         later: u64,
     },
 }
@@ -73,8 +76,7 @@ enum VoteState {
     Queued,
     /// The request was sent and has not been answered.
     Sent,
-    /// The node granted the lock. Contains the highest reserved fencing token that the node has
-    /// recorded.
+    /// The node granted the lock. Contains the end of the latest token block that it stores.
     Yes(u64),
     /// The node refused the lock because the key is already occupied. Contains the key's content.
     No(StoredLock),
@@ -143,12 +145,12 @@ impl AcquireRound {
         (0..self.quorum.nodes()).filter(move |node| Some(*node) != first)
     }
 
-    /// Returns the rule by which this attempt counts votes.
+    /// Returns the quorum that this attempt must reach.
     pub fn quorum(&self) -> Quorum {
         self.quorum
     }
 
-    /// Returns whether the attempt has been abandoned.
+    /// Returns whether [`Self::give_up`] has been called.
     pub fn is_given_up(&self) -> bool {
         self.given_up
     }
@@ -172,8 +174,8 @@ impl AcquireRound {
         true
     }
 
-    /// Records a node's reply, which counts as a vote only if `proof` is `Some`. A late reply
-    /// replaces the node's timeout.
+    /// Records a node's reply. It counts as a vote only with `proof`, the evidence that the node
+    /// was allowed to vote. A late reply replaces the node's timeout.
     #[inline]
     pub fn record(
         &mut self,
@@ -313,8 +315,8 @@ impl AcquireRound {
         self.votes.voters(|vote| matches!(vote, VoteState::Yes(_)))
     }
 
-    /// Returns each node that granted the lock, paired with the highest reserved fencing token that
-    /// the node has recorded.
+    /// Returns each node that granted the lock, with the end of the latest token block that it
+    /// stores.
     fn block_ends(&self) -> impl Iterator<Item = (NodeIndex, u64)> {
         self.votes.replies().enumerate().filter_map(|(node, vote)| match vote {
             VoteState::Yes(block_end) => Some((node, *block_end)),
@@ -324,7 +326,7 @@ impl AcquireRound {
 
     /// Checks whether a fencing token is safe to return with the granted lock (protocol section 4).
     ///
-    /// `end` is the end of the token block (reserved range) that the token comes from.
+    /// `end` is the end of the token block that the token comes from.
     ///
     /// No voter may store a later block, and a quorum of voters must store this one. The next grant
     /// of the lock then includes a node that knows the block.
@@ -344,8 +346,7 @@ impl AcquireRound {
         )
     }
 
-    /// Records a node's reply to a request to store the reserved range (block) of fencing tokens
-    /// that ends at `end`.
+    /// Records a node's reply to a request to store the token block that ends at `end`.
     ///
     /// `new_proof` is the proof of membership in that reply, or `None` if the write failed.
     ///
@@ -418,7 +419,8 @@ impl AcquireRound {
         )
     }
 
-    /// Returns whether any node refused the lock because a released lease keeps it unavailable.
+    /// Returns whether any node refused because the lock was released before its minimum hold time,
+    /// and stays blocked until then.
     pub fn is_refused_by_minimum_hold(&self) -> bool {
         self.refusals().any(|stored| {
             stored.value.as_deref().is_some_and(crate::lease_identity::is_minimum_hold)

@@ -72,7 +72,8 @@ impl SharedHolderQuery {
             .any(|holder| self.replies.quorum().reached(holder.lefts.len()))
     }
 
-    /// Returns the shared leases that no quorum denies, or `None` if too few voters replied.
+    /// Returns the shared leases that may be held, because no quorum lacks them. Returns `None` if
+    /// too few voting nodes replied.
     fn possible_holders(&self) -> Option<impl Iterator<Item = HolderCopies>> {
         let (quorum, voters) =
             (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));
@@ -131,8 +132,10 @@ impl HolderCopies {
     }
 }
 
-/// Chooses which of two values of a lease represents it: the earlier form, so that an incomplete
-/// revocation is not reported as done, and then the later version.
+/// Chooses which of two nodes' values for the same lease to report.
+///
+/// An active value is preferred, so that an incomplete revocation is not reported as done.
+/// Otherwise the value from the later adoption is preferred.
 pub(super) fn preferred_value(known: Arc<[u8]>, found: Arc<[u8]>) -> Arc<[u8]> {
     let is_preferred =
         LeaseIdentity::of(&known).zip(LeaseIdentity::of(&found)).is_some_and(|(known, found)| {

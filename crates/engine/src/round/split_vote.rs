@@ -1,4 +1,5 @@
-//! Decides what follows a refusal that does not show a holder (protocol section 3).
+//! Decides whether to retry an acquire attempt that was refused although no holder has a quorum
+//! (protocol section 3).
 //!
 //! Callers that arrive at once can split the votes, so that nobody holds the lock. A caller that
 //! does not wait must not report such a lock as held. It retries until one caller has a quorum.
@@ -17,7 +18,8 @@ const MIN_RETRIES: u32 = 2;
 
 const MAX_RETRIES: u32 = 8;
 
-/// The time after the first refusal from which only [`MIN_RETRIES`] are made.
+/// The time after the first refusal at which retries stop, provided that [`MIN_RETRIES`] have been
+/// made.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MIN_DELAY: Duration = Duration::from_millis(10);
@@ -28,7 +30,7 @@ const MAX_DELAY: Duration = Duration::from_millis(600);
 pub enum SplitVoteStep {
     /// Report that another caller holds the lock, or may hold it.
     Contended,
-    /// Report that the votes stayed split.
+    /// Report that the votes stayed split between competing callers, so that none got the lock.
     Unsettled,
     /// Retry, and ask one node before the others.
     RetryOneFirst,
@@ -44,7 +46,7 @@ pub struct SplitVoteRetries {
     earlier: Vec<(NodeIndex, StoredLock)>,
 }
 
-/// Returns the pause before a retry, in which the competing attempts end. `round_trip` is the
+/// Returns the delay before a retry, which lets the competing attempts finish. `round_trip` is the
 /// duration of the first attempt.
 pub fn retry_delay(round_trip: Duration, retries: u32, random: u64) -> Duration {
     Backoff::new(MIN_DELAY.max(2 * round_trip), MAX_DELAY).delay(1 + retries / 2, random)
@@ -56,7 +58,7 @@ impl SplitVoteRetries {
         self.retries
     }
 
-    /// Returns the step after the refused `round`, which should include its late replies.
+    /// Decides whether to retry after `round` was refused. Record its late replies first.
     ///
     /// `elapsed` counts from the first refusal. `may_have_free_slot` is set for a semaphore that
     /// the nodes have not reported as full.
@@ -85,10 +87,12 @@ impl SplitVoteRetries {
         if may_be_held { SplitVoteStep::RetryAll } else { SplitVoteStep::RetryOneFirst }
     }
 
-    /// Returns whether a holder that also refused the previous attempt may have a quorum, together
-    /// with the nodes that cast no vote.
+    /// Returns whether the refusals may come from a real holder rather than from a competing
+    /// attempt.
     ///
-    /// Every attempt has its own value, so a competitor's failed attempt does not last that long.
+    /// That requires the same value to have refused the previous attempt too, on enough nodes to
+    /// form a quorum with those that did not vote. Every attempt has its own value, so a
+    /// competitor's failed attempt does not last that long.
     fn shows_lasting_holder(
         &self,
         round: &AcquireRound,

@@ -28,14 +28,15 @@ pub const MAX_PREFIX_BYTES: usize = 128;
 pub enum PrefixPlacement {
     /// This group serves the locks.
     In(Arc<str>),
-    /// A [phase](MigrationPhase) of a migration during which the prefix's locks are not granted.
+    /// The prefix is migrating, and its locks are not granted in this [phase](MigrationPhase).
     Leaving {
         /// The source group.
         from: Arc<str>,
         /// The destination group.
         to: Arc<str>,
     },
-    /// A [phase](MigrationPhase) of a migration during which a lock needs a quorum in both groups.
+    /// The prefix is migrating, and in this [phase](MigrationPhase) a lock needs a quorum in both
+    /// groups.
     Both {
         /// The source group.
         from: Arc<str>,
@@ -86,11 +87,12 @@ impl fmt::Display for PrefixPlacement {
 pub enum MigrationPhase {
     /// The source group issues the tokens, and every lease is copied to the destination.
     Copying,
-    /// Nothing is granted, while the proxies decide between a commit and an abort.
+    /// No locks are granted, while the proxies decide whether to commit or abort the migration.
     Frozen,
-    /// Nothing is granted, while the destination's counter is raised. This phase and the next
-    /// cannot be aborted. They complete a migration that an earlier version started or whose
-    /// ballot was lost.
+    /// No locks are granted, while the destination group's fencing counter is raised.
+    ///
+    /// This phase and the next cannot be aborted. They complete a migration that an older release
+    /// started, or whose [ballot](crate::migration::Ballot) was lost.
     Paused,
     /// The destination group issues the tokens, and every lease is stored in both groups.
     DualWrite,
@@ -124,13 +126,14 @@ impl MigrationPhase {
 /// A change of the routing table during a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MigrationTransition {
-    /// Enter the only phase that can follow the current one.
+    /// Enter the next phase, or complete the migration if this was the last.
     Advance,
-    /// Assign the prefix to the destination group, as the ballot has decided.
+    /// Assign the prefix to the destination group, because the proxies agreed to commit.
     Commit,
-    /// Keep the prefix in the source group, as the ballot has decided.
+    /// Keep the prefix in the source group, because the proxies agreed to abort.
     Abort,
-    /// Enter [`MigrationPhase::Paused`] with a table that supersedes both outcomes.
+    /// Continue from [`MigrationPhase::Paused`], because the decision to commit or abort was lost.
+    /// The new table supersedes both outcomes.
     Restart,
 }
 
@@ -154,9 +157,11 @@ pub fn affinity_key(name: &str) -> &str {
     root.strip_prefix("//").and_then(|path| path.split('/').next()).unwrap_or(name)
 }
 
-/// Returns the name that the root of a path is routed by: `//eu` for `//eu/a` and for `//eu#1/a`.
+/// Returns the first segment of a hierarchical lock name, which selects its group: `//eu` for
+/// `//eu/a`.
 ///
-/// The root `//eu#1` looks like a slot of `//eu`, and a path must be in the group of its root.
+/// A suffix that looks like a semaphore slot is removed, so `//eu#1/a` also yields `//eu`. Its
+/// ancestor `//eu#1` is routed as slot 1 of `//eu`, and both must be in the same group.
 fn path_root(name: &str) -> Option<&str> {
     Some(base_name(ancestors(name)?.first()?))
 }
@@ -306,8 +311,9 @@ impl RoutingTable {
         self.phases.get(prefix).copied()
     }
 
-    /// Returns the version of the table that started the migration of `prefix`, if the migration
-    /// can still be aborted. This number identifies its ballot.
+    /// Returns the ID of the [ballot](crate::migration::Ballot) on the migration of `prefix`, or
+    /// `None` if no abort is possible. The ID is the version of the table that started the
+    /// migration.
     pub fn ballot_number(&self, prefix: &str) -> Option<u64> {
         match self.phase(prefix)? {
             MigrationPhase::Copying => Some(self.number),

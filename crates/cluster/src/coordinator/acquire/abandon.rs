@@ -1,6 +1,6 @@
 //! Ends the earlier attempts of a request whose caller has cancelled it (protocol section 5).
 //!
-//! A load balancer can keep such an attempt open, or can discard its grant.
+//! A load balancer can keep such an attempt running, or can drop the response that grants the lock.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
     )
 }
 
-/// Returns the result for a request none of whose attempts holds the lock.
+/// Returns the failure to report when no earlier attempt of the cancelled request holds the lock.
 pub(super) fn not_granted() -> AcquireFailure {
     let (retry_after, line) = (Duration::ZERO, QueuePosition::default());
     AcquireFailure::Contended {

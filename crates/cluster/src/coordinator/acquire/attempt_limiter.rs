@@ -31,8 +31,7 @@ impl AttemptLimiter {
     }
 }
 
-/// A drop guard that removes a caller from the queue of callers waiting to start an acquire
-/// attempt.
+/// A guard that removes a caller from the limiter's queue when dropped.
 struct AttemptQueueGuard<'a> {
     attempts: &'a AttemptLimiter,
     weight: u32,

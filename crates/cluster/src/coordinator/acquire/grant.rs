@@ -40,7 +40,7 @@ pub(crate) trait GrantedLocks: Send + Sync {
 
     /// Marks the lease as received by the client, so that it is no longer released on drop.
     ///
-    /// Without an observer, the lease is part of a larger one and no event is recorded.
+    /// `observer` is `None` if these locks are only part of a lease. No event is then recorded.
     fn delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>);
 
     /// Releases the undelivered lease and wakes the next waiter.
@@ -95,7 +95,7 @@ impl Grant {
 
     /// Marks the lease as received by the client, so that it is no longer released on drop.
     ///
-    /// `token` and `observer` may be those of an enclosing grant.
+    /// If this grant is wrapped in another one, `token` and `observer` come from the outer grant.
     pub(crate) fn mark_delivered(
         &self,
         token: Option<Token>,

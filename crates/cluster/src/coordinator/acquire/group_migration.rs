@@ -28,7 +28,8 @@ use crate::node::Op;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 
 impl Coordinator {
-    /// Copies a new lease into this group during a migration in which this group issues the tokens.
+    /// Copies a new lease into this group, the destination of a migration, once this group issues
+    /// the fencing tokens.
     ///
     /// Returns a fencing token above all tokens that this group granted earlier. The copy replaces
     /// the lease's previous value, `before`. A failed write is not cleaned up, because the holder
@@ -147,8 +148,8 @@ impl Coordinator {
         fence.above_all().await.map_err(counter_error)
     }
 
-    /// Raises the fencing counters above the time on the nodes' clocks in microseconds. That time
-    /// exceeds the tokens of a group whose counter cannot be read.
+    /// Raises the fencing counters above the nodes' current Unix time in microseconds. Used when
+    /// another group's counters cannot be read, because that time exceeds all of its tokens.
     pub(crate) async fn raise_tokens_above_clock(&self) -> Result<(), NoQuorum> {
         let now_us = latest_time(&self.links, &*self.env).await;
         if now_us == 0 {

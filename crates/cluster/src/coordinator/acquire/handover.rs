@@ -1,4 +1,5 @@
-//! Hands a lock directly from its holder to a local waiter in one round trip (protocol section 5).
+//! Performs a handover: releases a lock and grants it to a waiter at this proxy in one round trip
+//! (protocol section 5).
 
 use std::sync::Arc;
 

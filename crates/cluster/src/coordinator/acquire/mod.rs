@@ -70,10 +70,10 @@ pub(crate) async fn run(
     }
 }
 
-/// Acquires the lock ahead of the queue if the waiters in it are waiting for this very caller.
+/// Acquires the lock without queueing if the queued waiters are blocked by this same caller.
 ///
-/// That is the case if an earlier attempt of the request holds the lock, or if the caller already
-/// shares it. Returns `None` if the request has to take its turn.
+/// That is the case if an earlier attempt of the request holds the lock, or if the caller is
+/// already a shared holder. Returns `None` if the request must queue.
 async fn skip_queue(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,

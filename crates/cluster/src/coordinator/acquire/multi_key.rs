@@ -32,14 +32,14 @@ use crate::coordinator::history::{LeaseEvent, LeaseObserver};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
 
-/// The number of retries of a caller that does not wait, after it has acquired only some keys.
+/// The maximum number of retries for a non-waiting request that acquired only some of its keys.
 const MAX_SPLIT_RETRIES: u32 = 2;
 
-/// The retries that a caller has left after split votes.
+/// The retries that a request has left for attempts in which competing callers split the votes.
 struct SplitRetries {
-    /// The retries of the first missing key alone.
+    /// The remaining retries that request only the first missing key.
     keys: usize,
-    /// The retries of all keys.
+    /// The remaining retries that release all keys and start again.
     all: u32,
 }
 
@@ -155,8 +155,8 @@ impl MultiKeyGrant {
 ///
 /// The caller's reason is omitted for keys that only lock an ancestor of the requested name. A key
 /// whose `mode` differs from the request's is such an ancestor. Other callers may be allowed to see
-/// it without being allowed to see the requested name. Without a reason, a shared key stores no
-/// address either.
+/// the ancestor but not the requested name. Without a reason, a shared key stores no caller address
+/// either.
 fn caller_info_for_key(spec: &KeyRequest, mode: HoldMode) -> Arc<CallerInfo> {
     if mode == spec.mode || spec.caller.reason.is_empty() {
         return spec.caller.clone();
@@ -169,7 +169,7 @@ fn is_slot_of(name: &LockName, semaphore: &LockName) -> bool {
         || slot_of(name.as_str()).is_some_and(|(first, _)| first == semaphore.as_str())
 }
 
-/// Returns the request ID and attempt number with which each of `keys` is requested.
+/// Returns the request ID and attempt number to use when acquiring each of `keys`.
 ///
 /// All names are hashed into the ID, because the same ID with other names is a different request.
 pub(super) fn request_of_keys(spec: &KeyRequest, keys: &[KeyToLock]) -> Option<(Vec<u8>, u32)> {
@@ -208,7 +208,8 @@ struct MultiKeyAcquisition<'a> {
     spec: &'a KeyRequest,
     /// The keys in acquisition order.
     keys: &'a [KeyToLock],
-    /// The lease key for each of `keys`, if it shares one with the other keys of its path.
+    /// The secret part of the lock value for each of `keys`. The keys of one hierarchical name such
+    /// as `//a/b` share a secret. `None` for other keys, and for keys that several names need.
     lease_keys: Vec<Option<LeaseKey>>,
     /// The idempotency key and the client's attempt number. The key is a hash of all lock names and
     /// the client's request ID.
@@ -283,9 +284,9 @@ impl MultiKeyAcquisition<'_> {
         }
     }
 
-    /// Prepares another attempt of a caller that may not wait, if `failure` may be due to a
-    /// competitor that has failed too (protocol section 3). Returns the request's failure
-    /// otherwise.
+    /// Prepares a retry for a request that cannot wait any longer, if `failure` may have been
+    /// caused by a competing request that also failed (protocol section 3). Otherwise returns the
+    /// failure as `Err`.
     async fn prepare_retry(
         &self,
         mut failure: AcquireFailure,

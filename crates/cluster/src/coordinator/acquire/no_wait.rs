@@ -47,10 +47,11 @@ pub(super) async fn acquire(
     Box::pin(retry(coordinator, spec, collector, result, answer)).await.outcome()
 }
 
-/// Returns whether `result` is a refusal that does not show a holder.
+/// Returns whether `result` is a refusal in which no quorum reported the same holder, as after a
+/// split vote.
 ///
-/// The slots of a semaphore can appear taken while their votes are split, so the attempt on one of
-/// them must agree.
+/// A semaphore can appear full while the votes for its slots are split, so the votes in `collector`
+/// for the attempted slot are checked too.
 fn is_unsettled(result: &AttemptResult, collector: &VoteCollector) -> bool {
     let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = result else {
         return false;
@@ -58,7 +59,8 @@ fn is_unsettled(result: &AttemptResult, collector: &VoteCollector) -> bool {
     !settled || !collector.lock().round.is_settled()
 }
 
-/// Retries the attempt `collector` until the lock is granted or a holder is known.
+/// Retries after a split vote until the lock is granted, a holder is known or the retries run out.
+/// `collector` and `result` belong to the failed attempt.
 async fn retry(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,

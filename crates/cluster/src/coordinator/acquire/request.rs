@@ -82,15 +82,18 @@ impl From<Instant> for LeaseRequestContext {
     }
 }
 
-/// The parameters of an acquire request that [`AcquireSpec`], a released type, cannot have.
+/// Additional parameters of an acquire request. They are separate from [`AcquireSpec`] because
+/// adding fields to that struct would break the public API.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct AcquireOptions {
-    /// The length of the long hold, or `None` for a plain lease.
+    /// How long the lock stays taken without renewal, even after its lease ends (a long hold).
+    /// `None` for an ordinary lease.
     pub hold_for: Option<Duration>,
     /// The time that earlier attempts of the request have waited.
     pub waited: Duration,
-    /// Whether to end the earlier attempts of the request, and to grant only a lock that they hold.
+    /// Whether to cancel the earlier attempts of this request. The lock is then granted only if one
+    /// of them already holds it.
     pub abandon: bool,
 }
 
@@ -121,10 +124,11 @@ pub(crate) struct KeyRequest {
     pub migration_role: GroupMigrationRole,
     pub waited: Duration,
     pub abandon: bool,
-    /// The lease key that this key shares with the other keys of its path. `None` gives every
-    /// attempt a random one.
+    /// The secret part of the lock value, shared by all keys of one hierarchical lock name. `None`
+    /// generates a random secret for each attempt.
     pub lease_key: Option<LeaseKey>,
-    /// Whether a split vote is retried. If not, it is a refusal that shows no holder.
+    /// Whether to retry when competing callers split the votes. If `false`, the request fails as
+    /// `Contended` with `settled: false`.
     pub retries_split_vote: bool,
 }
 
@@ -168,15 +172,16 @@ impl KeyRequest {
         now.saturating_duration_since(self.received) + self.waited
     }
 
-    /// Returns the time at which the request stops waiting, for all its keys and in every group.
+    /// Returns the time at which the request stops waiting. It applies to all keys of the request.
     ///
-    /// The wait ends early if the drift margin for a longer wait would leave no usable lease.
+    /// The wait is shortened if the clock drift margin for the full wait would leave too little
+    /// validity.
     pub(crate) fn wait_ends(&self, drift: DriftFactor) -> Instant {
         self.received + self.wait.min(validity::longest_wait(self.ttl, self.min_validity_ms, drift))
     }
 
-    /// Returns whether the caller requests a shared key that it already holds. It may then pass
-    /// waiting writers, because they are waiting for it.
+    /// Returns whether the caller requests a shared lock that it already holds. Such a request
+    /// skips ahead of waiting writers, because they are waiting for this caller.
     pub(crate) fn passes_writers(&self) -> bool {
         let is_held = || {
             self.caller.holds.iter().any(|held| held.name == self.name && held.mode == self.mode)

@@ -223,7 +223,7 @@ struct RetrySchedule {
     /// The time of the next attempt. `None` until the waiter reaches the head of the queue and a
     /// delay is scheduled.
     next_try: Option<Instant>,
-    /// The event that triggered the next attempt, or `None` if the retry timer did.
+    /// The event that triggers the next attempt, or `None` if it is the retry timer.
     cause: Option<WakeCause>,
     /// The earliest time to retry after an error other than "lock is held".
     ///
@@ -383,8 +383,8 @@ fn next(
     WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
 }
 
-/// Adjusts `schedule` to the reason why the waiter was woken. Returns the cause for the metrics,
-/// and the fan-out order if the reason determines it.
+/// Adjusts `schedule` according to why the waiter was woken. Returns the cause to record in the
+/// metrics, and the order in which to contact the nodes if that reason requires one.
 fn apply_wake_reason(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,

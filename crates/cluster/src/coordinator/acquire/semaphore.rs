@@ -26,8 +26,8 @@ const MAX_SLOT_ATTEMPTS: u32 = 4;
 
 /// Chooses the semaphore slot to try first: one known to be free, or otherwise an arbitrary one.
 ///
-/// With a request ID the arbitrary choice is deterministic, so a duplicate request meets its own
-/// value.
+/// With a request ID the arbitrary choice is deterministic, so a duplicate request tries the same
+/// slot.
 pub(super) fn first_slot(
     coordinator: &Coordinator,
     spec: &KeyRequest,
@@ -61,7 +61,7 @@ pub(super) async fn reclaim_previous_slot(
 }
 
 /// Waits for the result of an acquire attempt. If the attempt found its semaphore slot taken, tries
-/// other free slots, and replaces `collector` with the last attempt.
+/// other free slots. `collector` then refers to the last attempt.
 pub(super) async fn finish(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -72,8 +72,8 @@ pub(super) async fn finish(
     try_other_slots(coordinator, spec, collector, result, answer).await
 }
 
-/// Returns the result of an attempt on one slot as a result for the whole lock. A known holder of
-/// one slot does not mean that all slots are taken.
+/// Clears `settled` in a refusal for one semaphore slot, because one taken slot does not mean that
+/// the semaphore is full.
 pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
     if let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result {
         *settled = false;

@@ -55,7 +55,7 @@ pub(crate) struct VoteCollector {
     handovers: u32,
     /// The index of the fencing token counter that the lock name hashes to.
     ///
-    /// The index is the same on each node. `None` if a dedicated Redis server issues the tokens.
+    /// The index is the same on each node. `None` if a counter server issues the tokens.
     pub(super) bucket: Option<u16>,
     caller_info: Arc<CallerInfo>,
     is_migrating: bool,
@@ -71,7 +71,7 @@ pub(crate) struct VoteCollector {
 pub(crate) struct VoteCollectorState {
     pub(crate) round: AcquireRound,
     /// The fencing token counter values that the nodes returned with their votes. `None` if a
-    /// dedicated Redis server issues the tokens.
+    /// counter server issues the tokens.
     counts: Option<QuorumTokenRound>,
     /// Reserved capacity in each node's send queue, so that a failed attempt can always queue its
     /// release.
@@ -112,7 +112,8 @@ impl VoteCollector {
         self.store_release_permits(nodes.into_iter().map(post).collect());
     }
 
-    /// Returns the wait time with which a reader competes against waiting writers.
+    /// Returns how long this shared request has waited, in milliseconds. The nodes refuse it if a
+    /// writer has waited longer. Returns `u32::MAX` for a request that may skip waiting writers.
     fn waited_ms(&self) -> u64 {
         if self.passes_writers {
             u32::MAX.into()
@@ -195,11 +196,11 @@ impl VoteCollector {
         }
     }
 
-    /// Checks that a fencing token from the dedicated counter server is not outdated.
+    /// Checks that a fencing token from the counter server is not outdated.
     ///
-    /// Tokens come from reserved ranges, and each voting node reports the latest range that it
-    /// knows. Requests a new token if a voter knows a later range. Stores the token's range on
-    /// voters that lack it.
+    /// Tokens come from reserved ranges (token blocks), and each voter reports the latest block
+    /// that it knows. Requests a new token if a voter knows a later block. Stores the token's block
+    /// on voters that lack it.
     fn validate_token(self: &Arc<Self>, minted: IssuedToken) {
         let FencingCounter::Designated(fence) = &self.coordinator.counter else { return };
         let step = self.lock().round.check_token(minted.block_end);
@@ -447,10 +448,10 @@ impl TokenReceiver for VoteCollector {
     }
 }
 
-/// The reply handler for storing a newly reserved range of fencing tokens on the nodes that voted.
+/// The reply handler for storing a new token block on the nodes that voted.
 ///
-/// The range (token block) must be stored before the caller receives a token from it. This is
-/// needed once per range.
+/// The block must be stored before the caller receives a token from it. This is needed once per
+/// block.
 struct TokenBlockAckCollector {
     collector: Arc<VoteCollector>,
     minted: IssuedToken,

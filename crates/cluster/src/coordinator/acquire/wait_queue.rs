@@ -73,7 +73,7 @@ struct WaiterNotifications {
     freed: Option<u32>,
     /// A detected deadlock. If set, this waiter's request must fail in order to break it.
     deadlock: Option<Arc<DeadlockCycle>>,
-    /// Whether a later attempt of the waiter's request has abandoned it.
+    /// Whether the client has cancelled this wait through a later attempt of the same request.
     is_abandoned: bool,
     /// Whether the waiter has left the queue.
     gone: bool,
@@ -129,7 +129,8 @@ pub(crate) enum WakeReason {
     Subscribed,
     /// Another proxy released the lock.
     RemoteRelease {
-        /// Whether the release notification came from the node that a retry contacts first.
+        /// Whether the release notification came from the node that retries contact before the
+        /// others.
         from_first_node: bool,
         /// Whether waiters at other proxies should get the lock first, because this proxy had it
         /// recently.
@@ -173,7 +174,7 @@ impl Waiter {
     /// if the waiter has left the queue.
     ///
     /// Every node announces the same release. A duplicate wakes the waiter only if it comes from
-    /// the node that retries ask first.
+    /// the node that retries contact before the others.
     fn on_remote_release(&self, release: &str, from_first_node: bool) -> bool {
         let (is_new, after_others) = {
             let heard = &mut self.wake_state().remote_releases;
@@ -443,7 +444,8 @@ impl WaitQueueGuard {
         self.waiter.wake_state().deadlock.take()
     }
 
-    /// Returns whether a later attempt of this waiter's request has abandoned it.
+    /// Returns whether the client has cancelled this wait through a later attempt of the same
+    /// request.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.waiter.wake_state().is_abandoned
     }

@@ -27,17 +27,20 @@ use crate::trace::Trace;
 /// The groups of nodes that store one key of a lease.
 #[derive(Clone, Copy)]
 pub(crate) struct KeyGroups<'a> {
-    /// The group that serves the key, which is the source group during a migration.
+    /// The group that serves the key. During a migration, this is the source group.
     pub serving: &'a Arc<Coordinator>,
-    /// The destination group, if the operation must reach it too.
+    /// The destination group of a migration, if the operation must also be sent there.
     pub destination: Option<&'a Arc<Coordinator>>,
-    /// Whether the key is migrating, so that the nodes accept only requests that know this.
+    /// Whether the key is migrating. Requests must then be marked as such, or the nodes reject
+    /// them.
     pub is_migrating: bool,
-    /// See [`LeaseEntry::may_receive_copies`].
+    /// Whether a migration may still copy the key to some node. See
+    /// [`LeaseEntry::may_receive_copies`].
     pub may_receive_copies: bool,
     /// Whether the serving group has already applied the operation. See [`KeyMachine::resume`].
     pub is_applied: bool,
-    /// Whether the serving group counts over its previous node list, if it still has one.
+    /// Whether to count votes against the serving group's previous node list, if that list can
+    /// still form a quorum.
     pub uses_previous_list: bool,
 }
 
@@ -55,7 +58,8 @@ impl<'a> KeyGroups<'a> {
     }
 }
 
-/// A running operation on one key of a lease. It also handles the replies to the primary request.
+/// A running operation on one key of a lease. It also handles the replies to the operation's main
+/// request (`Step::Primary`).
 pub(super) struct KeyDriver {
     pub(super) id: LockId,
     pub(super) serving: Arc<Coordinator>,
@@ -65,7 +69,8 @@ pub(super) struct KeyDriver {
     key: Key,
     trace: Trace,
     state: Mutex<DriverState>,
-    /// Signals that the serving group has applied the operation, or that the verdict is final.
+    /// Signals that a quorum of the serving group has applied the operation, or that its result is
+    /// final.
     applied: Notify,
     finished: Notify,
     this: Weak<Self>,
@@ -81,7 +86,7 @@ struct DriverState {
     is_deleted_in_destination: bool,
 }
 
-/// The handler for the replies to every step after the primary one.
+/// The reply handler for an operation's additional requests, such as storing a tombstone.
 struct StepHandler(Arc<KeyDriver>, Step);
 
 impl ReplyHandler for StepHandler {
@@ -181,7 +186,8 @@ impl KeyDriver {
         driver
     }
 
-    /// Waits for the verdict. Always completes, because every node either replies or times out.
+    /// Waits for the operation's result. Always completes, because every node either replies or
+    /// times out.
     pub(super) async fn verdict(&self) -> Verdict {
         loop {
             self.finished.notified().await;
@@ -191,14 +197,14 @@ impl KeyDriver {
         }
     }
 
-    /// Waits until a quorum has applied the operation, or the verdict is final.
+    /// Waits until a quorum has applied the operation, or its result is final.
     pub(super) async fn applied(&self) {
         while !self.inspect(has_quorum_or_verdict) {
             self.applied.notified().await;
         }
     }
 
-    /// See [`KeyMachine::skip_slow_nodes`].
+    /// Stops waiting for slow nodes to end the lease. See [`KeyMachine::skip_slow_nodes`].
     pub(super) fn skip_slow_nodes(&self) {
         let mut actions = Vec::new();
         self.state.lock().machine.skip_slow_nodes(&mut actions);
@@ -230,7 +236,7 @@ impl KeyDriver {
         self.destination.clone().filter(|_| has_quorum && state.is_deleted_in_destination)
     }
 
-    /// Returns the error for a verdict that the replies of this group left undecided.
+    /// Builds the error for an operation that got no quorum in the group `role`.
     pub(super) fn no_quorum(&self, role: GroupRole) -> NoQuorum {
         let mut error = self.group(role).no_quorum(self.inspect(KeyMachine::report));
         if role == GroupRole::Destination {

@@ -1,8 +1,8 @@
 //! Operations on a granted lease in one group of nodes.
 //!
 //! `redlockd_engine::lease_machine` makes every decision. `key_driver` performs the I/O for one
-//! key, and `run` starts it for all keys of a lease. The router uses the same two for several
-//! groups.
+//! key, and `run` starts a driver for each key of a lease. The `groups` module also uses both for
+//! leases that span several groups.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,8 @@ pub(super) use in_flight_renewals::InFlightRenewals;
 pub(crate) use key_driver::KeyGroups;
 pub(crate) use run::{LeaseRequest, LeaseRun};
 
-/// The upper bound of the random `try` number in an adopted value, which may have 16 digits.
+/// The exclusive upper bound of the random `try_number` in the lock value of an adopted lease. The
+/// number may have at most 16 digits.
 const ADOPTION_TRY_LIMIT: u128 = 10_u128.pow(16);
 
 /// The result of releasing a lease.
@@ -87,7 +88,8 @@ pub struct LeaseAdoption {
 }
 
 impl LeaseAdoption {
-    /// Makes both lock IDs shared if the nodes have reported that the lease was downgraded.
+    /// Changes both lock IDs to shared mode if the nodes have reported that the lease was
+    /// downgraded.
     pub(crate) fn update_mode(&mut self, run: &LeaseRun) {
         if run.is_downgraded() {
             (self.old, self.new) = (self.old.shared(), self.new.shared());
@@ -220,14 +222,15 @@ impl Coordinator {
         run.status(run.verdict().await, context.received)
     }
 
-    /// Returns the handover count to assume for a lease that is not cached. It is the limit at
-    /// random, so that other proxies get a turn equally often.
+    /// Returns the number of consecutive handovers to assume for a lease that is not cached.
+    /// Returns `handover_limit` once in `handover_limit + 1` calls on average, and otherwise 0, so
+    /// that other proxies get the lock as often as with an exact count.
     fn random_handover_count(&self) -> u32 {
         let limit = self.settings.handover_limit;
         if self.env.random().is_multiple_of(u64::from(limit) + 1) { limit } else { 0 }
     }
 
-    /// Returns the stored `max_ttl` in milliseconds.
+    /// Returns the cluster's `max_ttl` setting, as stored on the nodes, in milliseconds.
     fn max_ttl_ms(&self) -> u64 {
         self.links
             .first()
@@ -237,8 +240,8 @@ impl Coordinator {
 
     /// Builds the operation that stores a tombstone for `value` under the Redis key `key`.
     ///
-    /// A leftover copy lasts for up to the longest lease, and a renewal that was in flight can
-    /// extend it once. The tombstone lasts for both.
+    /// The tombstone lasts twice as long as the longest lease, because an in-flight renewal can
+    /// extend a leftover copy of the lease once.
     pub(super) fn tombstone(&self, kind: TombstoneKind, key: Key, value: &LockValue) -> Op {
         Op::add_tombstones(
             kind.member(&key, value).into(),

@@ -1,4 +1,4 @@
-//! Runs a request on all keys of a lease, and converts the verdict to a response.
+//! Runs a request on all keys of a lease, and converts the combined result to a response.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -20,8 +20,8 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::{LossReason, RenewalOutcome};
 
-/// The shortest time that a release assumes for its quorum. It waits as long again for the other
-/// nodes, because a release that reaches every node needs no tombstone.
+/// The lower bound on a release's measured time to reach a quorum. The release waits up to twice
+/// that time for the slower nodes, because it needs no tombstone if it reaches every node.
 const MIN_QUORUM_TIME: Duration = Duration::from_millis(5);
 
 /// A request that applies to every key of a lease.
@@ -33,7 +33,7 @@ pub(crate) enum LeaseRequest<'a> {
     Adopt(&'a LeaseAdoption),
     Revoke,
     Delete,
-    /// A release, with the minimum hold. Zero means that there is none.
+    /// A release. The duration is how long the lock stays unavailable afterwards, and may be zero.
     Release(ReleasedBy, Duration),
 }
 
@@ -106,7 +106,7 @@ impl LeaseRun {
         std::iter::once(&self.first).chain(&self.rest)
     }
 
-    /// Waits for every key, and returns the verdict for the whole lease. Call this only once.
+    /// Waits for every key, and returns the result for the whole lease. Call this only once.
     pub(crate) async fn verdict(&self) -> Verdict {
         tokio::select! {
             biased;
@@ -115,7 +115,7 @@ impl LeaseRun {
         }
     }
 
-    /// Lets every key stop waiting for slow nodes after twice the time that the quorum took.
+    /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum.
     async fn skip_slow_nodes(&self) -> Infallible {
         let env = &self.first.serving.env;
         env.sleep_until(self.started + MIN_QUORUM_TIME).await;
@@ -141,7 +141,7 @@ impl LeaseRun {
         self.keys().map(|key| key.applied_in())
     }
 
-    /// Returns whether the request found the lease, or the replies that left this undecided.
+    /// Returns whether a quorum held the lease, or `Err` if too few nodes replied to decide.
     pub(crate) fn is_held(&self, verdict: Verdict) -> Result<bool, NoQuorum> {
         let Outcome::Undecided(role) = verdict.outcome else {
             return Ok(verdict.outcome == Outcome::Held);
@@ -152,7 +152,7 @@ impl LeaseRun {
         Err(self.keys().find(is_cause).unwrap_or(&self.first).no_quorum(role))
     }
 
-    /// Returns the response to a release, and records the hold time.
+    /// Returns the response to a release, and records in the metrics how long the lock was held.
     pub(crate) fn release_outcome(&self, verdict: Verdict) -> Result<ReleaseOutcome, NoQuorum> {
         if !self.is_held(verdict)? {
             return Ok(ReleaseOutcome::NotHeld);
@@ -226,7 +226,8 @@ impl LeaseRun {
         )
     }
 
-    /// Returns whether any key that the lock ID has as exclusive turned out to be downgraded.
+    /// Returns whether the nodes reported a shared lease for any key that is exclusive in the lock
+    /// ID.
     pub(crate) fn is_downgraded(&self) -> bool {
         self.keys().any(|key| key.id.mode == HoldMode::Exclusive && is_shared(key))
     }
@@ -298,7 +299,8 @@ fn is_shared(key: &KeyDriver) -> bool {
     key.inspect(KeyMachine::verdict).is_some_and(|verdict| verdict.is_shared)
 }
 
-/// Recognizes an adoption by a version that does not keep the lease key.
+/// Returns whether an older proxy version has moved the lease to a new lock ID. Such versions
+/// replace the secret in the lock value, so the lease otherwise appears to be missing.
 fn is_adopted_by_older_proxy(key: &KeyDriver) -> bool {
     let request = adoption_request_hash(&key.id.value);
     let value = |reply: &Reply| match reply {

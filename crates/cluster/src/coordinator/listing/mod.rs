@@ -46,7 +46,7 @@ pub(super) const MAX_STEP_BUSY_TIME: Duration = Duration::from_millis(1);
 /// The delay before a timed-out scan step is retried.
 const SCAN_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The results of a node's scan, as reported in a [`NoQuorum`] error.
+/// The message for a node whose scan completed, as reported in a [`NoQuorum`] error.
 const SCAN_COMPLETED: &str = "the lock scan of this node completed";
 const NOT_LISTED: &str = "the node is not in the stored node list";
 const SCAN_HAS_NO_VOTE: &str = "the node cannot vote, so its list of locks may be incomplete";
@@ -128,8 +128,8 @@ impl NodeLockScan<'_> {
         Self { cursor: Some(format!("={}", lua_scripts::pack(keys)).into()), ..self }
     }
 
-    /// Runs the scan to its end and adds the locks to `page`. Returns the node's vote if it had one
-    /// throughout.
+    /// Runs the scan to its end and adds the locks to `page`. Returns the node's membership proof,
+    /// or `None` unless the node could vote during the whole scan.
     async fn fill(
         mut self,
         page: &mut NodeLockPage,
@@ -199,7 +199,8 @@ impl Coordinator {
         self.list_on_host(spec, None, shard_for).await
     }
 
-    /// Returns one page of the locks that have a holder on `host`. `None` matches any host.
+    /// Returns one page of the locks whose holder runs on the client host `host`. `None` matches
+    /// any host.
     pub(crate) async fn list_on_host<'a>(
         &self,
         spec: &LockPageQuery,

@@ -62,7 +62,8 @@ impl Coordinator {
         self.node_run_id(node).map(|run_id| crc32fast::hash(run_id.as_bytes()))
     }
 
-    /// Runs one scan step on `node` and records it. The error explains why the node does not count.
+    /// Runs one scan step on `node` and records it in `progress`. The error explains why the node's
+    /// scan cannot count towards a quorum.
     async fn advance_scan(
         &self,
         spec: &LockPageQuery,

@@ -1,4 +1,7 @@
-//! Restores long holds on a quarantined node (protocol section 6).
+//! Restores long holds (lock keys that outlive their leases) on a quarantined node (protocol
+//! section 6).
+//!
+//! A quarantined node may not vote until every lease that it could have lost has expired.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,12 +17,12 @@ use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
 use crate::node::lua_scripts::CopyCondition;
 
-/// The stage of a quarantine at which holds are copied.
+/// The stage of a node's quarantine at which long holds are copied to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum QuarantineStage {
-    /// The leases may still be valid.
+    /// The quarantine is in progress, so leases from before it may still be valid.
     Running,
-    /// Every lease has expired.
+    /// The quarantine has ended, so every lease from before it has expired.
     Over,
 }
 
@@ -32,8 +35,8 @@ impl NodeRecovery {
             .fold(NodeSet::default(), NodeSet::with)
     }
 
-    /// Starts copying the holds to each node that has entered a quarantine, and repeats this when
-    /// other nodes become reachable. Those nodes may be the next to restart.
+    /// Starts copying the long holds to each newly quarantined node. Copies again when the set of
+    /// reachable nodes changes, because those nodes may restart and lose their data next.
     pub(super) fn save_holds(self: &Arc<Self>) {
         if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")]
             .contains(&true)
@@ -63,8 +66,8 @@ impl NodeRecovery {
         }
     }
 
-    /// Copies the holds to a node whose quarantine has ended. Otherwise the nodes that lost their
-    /// data would outvote the ones that kept it.
+    /// Copies the long holds to a node whose quarantine has ended. Otherwise the nodes that lost
+    /// their data would outvote the ones that kept it.
     pub(super) async fn restore_holds(
         &self,
         recovering: &RecoveringNode,
@@ -79,10 +82,11 @@ impl NodeRecovery {
         Ok(())
     }
 
-    /// Copies every hold that a reachable node has to the recovering node, whether or not that node
-    /// can vote. Returns the number of holds.
+    /// Copies the long holds from every reachable node, voting or not, to the recovering node.
+    /// Returns the number of long holds that it then stores.
     ///
-    /// This covers every key prefix, unless the Redis user may access only this proxy's own.
+    /// Covers every key prefix, or only this proxy's prefix if the Redis ACL denies access to
+    /// others.
     async fn copy_holds(
         &self,
         recovering: &RecoveringNode,

@@ -1,9 +1,9 @@
 //! Recovers nodes that cannot vote, for example after data loss or a clock step (protocol section
 //! 6).
 //!
-//! Recovery copies locks and fencing counters from the source nodes and then admits the node.
-//! `redlockd_engine::membership` decides which recovery action a node needs, and the engine's
-//! resync module decides which writes to send.
+//! Recovery copies locks and fencing counters from healthy nodes (the source nodes), and then lets
+//! the node vote again. `redlockd_engine::membership` decides which recovery action a node needs,
+//! and the engine's resync module decides which writes to send.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -62,7 +62,8 @@ struct RecoveryProgress {
     /// The ID of the last recovery that extended the node's lock TTLs, and the time at which the
     /// extension finished.
     extension: Mutex<Option<(Arc<str>, Instant)>>,
-    /// The ID of the last quarantine in which the holds were copied, and the nodes that were read.
+    /// The ID of the last recovery during which long holds were copied to this node, and the nodes
+    /// that they were read from.
     saved_holds: Mutex<Option<(Arc<str>, NodeSet)>>,
     /// The last error that was logged, used to suppress repeats.
     last_error: Mutex<Option<NodeErrorKind>>,
@@ -233,7 +234,7 @@ impl NodeRecovery {
     /// votes.
     ///
     /// This is the end of the latest token block that any node reported, and at least `least_us`.
-    /// After a majority lost data, `least_us` is the current time.
+    /// If a majority of the nodes lost data, `least_us` is the current Unix time in microseconds.
     fn required_block_end(&self, least_us: u64) -> Option<Arc<str>> {
         let known = TokenBlockEnd::parse(&self.membership.latest_block());
         let latest = known.as_ref().map_or(0, |end| end.number);
@@ -308,8 +309,8 @@ impl NodeRecovery {
         Ok(())
     }
 
-    /// Returns the `outcome` of restoring the locks under `prefix`. If the Redis user may not
-    /// access that prefix of another proxy, waits until its leases have expired instead.
+    /// Handles an ACL error from restoring the locks under another proxy's key `prefix`, by waiting
+    /// until those leases have expired. Returns any other `outcome` unchanged.
     async fn outlast_if_denied<T: Default>(
         &self,
         recovering: &RecoveringNode,
@@ -330,8 +331,9 @@ impl NodeRecovery {
         Ok(T::default())
     }
 
-    /// Copies the ballot of a migration. Unless every source has that ballot, the recovering node
-    /// gets none, because the sources may then lack rounds that it had stored.
+    /// Copies a migration's ballot (its commit and abort rounds) to the recovering node. Copies
+    /// none unless every source node has that ballot, because the source nodes may otherwise lack
+    /// rounds that the recovering node had stored.
     async fn copy_ballot(
         &self,
         recovering: &RecoveringNode,
@@ -373,8 +375,8 @@ impl NodeRecovery {
         }
     }
 
-    /// Raises the recovering node's fencing token counters to the highest values on the healthy
-    /// nodes in `sources`.
+    /// Raises the recovering node's fencing token counters to the highest values on the source
+    /// nodes.
     ///
     /// Every quorum that stored a token includes at least one of those nodes.
     async fn copy_counters(
@@ -395,8 +397,8 @@ impl NodeRecovery {
     /// Raises the recovering node's fencing token counters to at least the current time in
     /// microseconds.
     ///
-    /// After a majority lost data, the highest counters may be gone from every node. The current
-    /// time exceeds every token issued so far.
+    /// If a majority of the nodes lost data, the highest counters may be gone from every node. The
+    /// current time exceeds every token issued so far.
     async fn reseed_counters(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
         if self.counter != FencingCounterKind::Quorum {
             return Ok(());
@@ -426,11 +428,10 @@ impl NodeRecovery {
     }
 }
 
-/// Checks that a healthy node has registered the recovering node's new identity.
+/// Checks that a source node's reply lists the recovering node's new incarnation ID.
 ///
-/// The healthy node is one from which data is being copied. The healthy node must have recorded the
-/// new incarnation ID. Otherwise its vote could still form a quorum with a vote that the recovering
-/// node lost.
+/// Otherwise the source node's vote could still form a quorum with a vote that the recovering node
+/// lost.
 fn verify_source(
     recovering: &RecoveringNode,
     metadata: Option<ReplyMetadata>,

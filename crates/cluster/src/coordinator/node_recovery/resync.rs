@@ -1,4 +1,5 @@
-//! Copies the tombstones and locks from the source nodes to a recovering node (protocol section 6).
+//! Performs a resync: copies the tombstones and locks from healthy nodes (the source nodes) to a
+//! recovering node (protocol section 6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,18 +38,18 @@ const MAX_CONCURRENT_BATCHES: usize = 4;
 
 /// The maximum number of passes to copy one batch of locks to a recovering node.
 ///
-/// A batch is copied again if its keys changed on the healthy nodes.
+/// A batch is copied again if its keys changed on the source nodes.
 const MAX_RESYNC_PASSES: usize = 3;
 
-/// How long recovery waits for the healthy nodes to agree when they store different values for one
+/// How long recovery waits for the source nodes to agree when they store different values for one
 /// key.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval between reads of a key for which the healthy nodes store different values.
+/// The interval between reads of a key for which the source nodes store different values.
 const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a request is repeated after its first failure. The resync then fails, so that the next
-/// one can use other source nodes.
+/// How long a request is retried after its first failure. The resync then fails, so that the next
+/// resync can use other source nodes.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay before a failed request is repeated.
@@ -60,8 +61,8 @@ const TOMBSTONE_PAGE_SIZE: usize = 500;
 /// The number of shared holders per page in `lua/scan.lua`.
 const HOLDER_PAGE_SIZE: usize = 500;
 
-/// The number of values in a batch above which it is planned on another thread, so that a large
-/// shared lock does not delay requests.
+/// The maximum number of lock values in a batch whose writes are computed on the async thread.
+/// Larger batches use a blocking thread, so that a large shared lock does not delay requests.
 const MAX_INLINE_VALUES: usize = 2_000;
 
 /// The result of one scan step: the next cursor and the locks found.
@@ -72,10 +73,10 @@ pub(super) struct Resync<'a> {
     recovery: &'a NodeRecovery,
     recovering: &'a RecoveringNode,
     sources: NodeSet,
-    /// The incarnation of each source that has replied. All replies of a source must come from one
-    /// incarnation, because a cursor or tombstone page of another one could miss entries.
+    /// The incarnation ID of each source node that has replied. It must not change during the
+    /// resync, because a scan that continues after the node has lost data could miss entries.
     incarnations: Mutex<BTreeMap<NodeIndex, ScanEligibility>>,
-    /// The rule of the node list at the start of the resync.
+    /// The quorum of the node list at the start of the resync.
     quorum: Quorum,
     tombstones: Arc<Tombstones>,
     /// The shared locks that are too large for one reply, and are therefore read in pages.
@@ -105,8 +106,8 @@ async fn compute<T: Send + 'static>(
 }
 
 impl<'a> Resync<'a> {
-    /// Copies the locks from the healthy nodes in `sources` to the recovering node. Returns the
-    /// number of locks found.
+    /// Copies the locks from the source nodes to the recovering node. Returns the number of locks
+    /// found.
     pub(super) async fn run(
         recovery: &'a NodeRecovery,
         recovering: &'a RecoveringNode,
@@ -144,8 +145,8 @@ impl<'a> Resync<'a> {
         Ok(locks)
     }
 
-    /// Copies every source's tombstones and hold index to the recovering node. Returns the
-    /// tombstones, and adds the index to `holds`.
+    /// Copies each source node's tombstones and index of long holds to the recovering node. Returns
+    /// the tombstones, and adds the index entries to `holds`.
     async fn copy_tombstones(&self, holds: &mut HoldIndex) -> Result<Tombstones, RecoveryError> {
         let mut tombstones = Tombstones::default();
         for source in self.sources.iter() {
@@ -166,8 +167,8 @@ impl<'a> Resync<'a> {
         Ok(tombstones)
     }
 
-    /// Copies a source's hold index to the recovering node, and adds its members to `tombstones`
-    /// and `holds`.
+    /// Copies a source node's index of long holds to the recovering node. Adds the index's
+    /// tombstones to `tombstones` and its other entries to `holds`.
     async fn copy_hold_index(
         &self,
         source: NodeIndex,
@@ -216,9 +217,9 @@ impl<'a> Resync<'a> {
         outcome
     }
 
-    /// Sends `op` to a source or to the recovering node, with retries, and returns the reply.
+    /// Sends `op` to a source node or to the recovering node, with retries, and returns the reply.
     ///
-    /// Fails at once if a source replies without a vote or as another incarnation than before.
+    /// Fails without a retry if a source node can no longer vote or its incarnation ID has changed.
     async fn request(&self, node: NodeIndex, op: Op) -> Result<Reply, RecoveryError> {
         let send = || async {
             match self.recovery.ask(node, op.clone()).await {
@@ -429,8 +430,8 @@ impl<'a> Resync<'a> {
         }
     }
 
-    /// Rereads the keys for which the healthy nodes store different values, until the nodes agree
-    /// or `CONFLICT_TIMEOUT` passes.
+    /// Rereads the keys for which the source nodes store different values, until the nodes agree or
+    /// `CONFLICT_TIMEOUT` passes.
     async fn await_conflicts(
         &self,
         mut held: SourceNodeLocks,
@@ -450,7 +451,7 @@ impl<'a> Resync<'a> {
         }
     }
 
-    /// Reads the current values of the keys `names` from the healthy nodes in `sources`.
+    /// Reads the current values of the keys `names` from the source nodes.
     async fn read_keys(&self, names: &[Key]) -> Result<SourceNodeLocks, RecoveryError> {
         let mut held = self.no_locks(HashSeed::default());
         let (large, small): (Vec<Key>, Vec<Key>) =

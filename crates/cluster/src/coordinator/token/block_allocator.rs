@@ -1,8 +1,8 @@
-//! Reserves ranges of fencing tokens for the dedicated Redis server that issues them (protocol
+//! Reserves token blocks: the ranges from which the counter server issues fencing tokens (protocol
 //! section 4).
 //!
-//! Such a range is called a token block. The lock nodes store the end of the latest block. This
-//! lets the counter lose its data safely, and prevents two counters from issuing the same tokens.
+//! The lock nodes store the end of the latest block. This lets the counter server lose its data
+//! safely, and prevents two counter servers from issuing the same tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use crate::node::lua_scripts::BLOCK_KEY;
 use crate::node::time_and_random::Env;
 use crate::node::{Op, ReplyMetadata};
 
-/// An allocator that reserves ranges of fencing tokens on a quorum of the lock nodes.
+/// An allocator that reserves token blocks (ranges of fencing tokens) on a quorum of the lock
+/// nodes.
 pub struct TokenBlockAllocator {
     links: Vec<Arc<NodeLink>>,
     quorum: Quorum,
@@ -44,9 +45,9 @@ impl TokenBlockAllocator {
         self.quorum().reached(self.links.iter().filter(|link| link.can_serve()).count())
     }
 
-    /// Returns the upper bound of the next range of fencing tokens to reserve.
+    /// Returns the upper bound of the next token block to reserve.
     ///
-    /// Reads the latest reserved range from a quorum first.
+    /// Reads the latest reserved block from a quorum first.
     pub async fn next(&self) -> Result<u64, NodeErrorKind> {
         let replies = self.ask_all(Op::Inspect { key: BLOCK_KEY.into() }, |_| true).await;
         let heard = || replies.replies().flatten().filter_map(|(_, heard)| heard.as_ref());
@@ -62,8 +63,8 @@ impl TokenBlockAllocator {
         Ok(next_block(latest, now_us))
     }
 
-    /// Reserves the range of fencing tokens that ends at `end`. Returns `false` if another proxy
-    /// reserved it first.
+    /// Reserves the token block that ends at `end`. Returns `false` if another proxy reserved it
+    /// first.
     ///
     /// `owner` is the Redis run ID of the counter server that will issue the tokens.
     pub async fn take(&self, end: u64, owner: &Arc<str>) -> Result<bool, NodeErrorKind> {
@@ -91,8 +92,8 @@ impl TokenBlockAllocator {
         if has_matching_quorum(&answers, knows) { Ok(()) } else { Err(self.no_quorum("raised")) }
     }
 
-    /// Sleeps for a random 1 to 11 ms, so that a competing proxy can finish reserving a range of
-    /// fencing tokens.
+    /// Sleeps for a random 1 to 11 ms, so that a competing proxy can finish reserving a token
+    /// block.
     pub async fn pause(&self) {
         let pause = Duration::from_micros(1_000 + self.env.random() % 10_000);
         self.env.sleep_until(self.env.now() + pause).await;
@@ -129,7 +130,7 @@ fn has_matching_quorum(answers: &TokenBlockReplies, accepts: fn(&Reply) -> bool)
     answers.has_quorum(|answer| answer.as_ref().is_some_and(|(reply, _)| accepts(reply)))
 }
 
-/// A collector of the nodes' replies to an operation on a reserved range of fencing tokens.
+/// A collector of the nodes' replies to a read or reservation of a token block.
 ///
 /// It finishes once a quorum of replies is accepted, or all nodes have replied or timed out.
 struct TokenBlockReplyCollector {

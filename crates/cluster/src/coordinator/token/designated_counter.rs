@@ -1,12 +1,12 @@
-//! Fetches fencing tokens from a counter on one dedicated Redis server.
+//! Fetches fencing tokens from the counter server, the one Redis server that issues them.
 //!
-//! This server is called the designated counter. Attempts that reach their quorum before a request
-//! is sent share that request and get tokens in quorum order. The counter therefore runs one
-//! command per round trip, for any number of locks. Requests to a distant server overlap.
+//! All attempts that reach their quorum before a token request is sent share that request, and get
+//! tokens in the order of their quorums. The counter server therefore runs one command per round
+//! trip, for any number of locks. If its latency is high, several requests can be in flight.
 //!
 //! Tokens come from reserved ranges (token blocks) that the lock nodes record; see
-//! [`TokenBlockAllocator`]. They keep increasing if the counter loses its data, moves, or its
-//! hostname resolves to two servers.
+//! [`TokenBlockAllocator`]. Tokens keep increasing even if the counter server loses its data or
+//! moves, or if its hostname resolves to two servers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -39,13 +39,11 @@ const MAX_TOKENS_PER_REQUEST: usize = 4_096;
 
 /// The maximum number of attempts to fetch fencing tokens from the counter server.
 ///
-/// An attempt is repeated while the server has no reserved range to issue tokens from. This
-/// happens, for example, while other proxies are reserving a range or after the server's hostname
-/// has moved.
+/// An attempt is repeated while the server has no token block. This happens, for example, while
+/// other proxies are reserving a block or after the server's hostname has moved.
 const MAX_FETCH_ATTEMPTS: u32 = 6;
 
-/// The interval between checks that the counter server has a reserved range of fencing tokens to
-/// issue from.
+/// The interval between checks that the counter server has a token block to issue tokens from.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The delay before the counter is queried again after an error.
@@ -59,13 +57,12 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 /// advance.
 const MUTANT_SPARE_TOKENS: usize = 8;
 
-/// A fencing token from the dedicated counter server, with the reserved range of tokens that it
-/// belongs to.
+/// A fencing token from the counter server, with the token block that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IssuedToken {
     /// The fencing token.
     pub token: Token,
-    /// The end of the reserved range of fencing tokens that contains this token.
+    /// The upper bound of the token block that contains this token.
     pub block_end: u64,
     /// The run ID of the Redis process that issued the token.
     pub owner: Arc<str>,
@@ -78,8 +75,8 @@ pub trait TokenReceiver: Send + Sync {
     fn on_token(&self, token: Result<IssuedToken, NodeErrorKind>);
 }
 
-/// A client for the dedicated Redis server that issues fencing tokens. It batches token requests
-/// and reserves ranges of tokens for the server.
+/// A client for the counter server, which issues fencing tokens. It batches token requests and
+/// reserves token blocks for the server.
 pub struct DesignatedCounter {
     link: Arc<NodeLink>,
     blocks: TokenBlockAllocator,
@@ -88,12 +85,12 @@ pub struct DesignatedCounter {
     env: Arc<dyn Env>,
     metrics: Arc<Metrics>,
     queue: Mutex<TokenRequestQueue>,
-    /// The upper bound of the newest known range of reserved fencing tokens.
+    /// The upper bound of the newest known token block.
     ///
-    /// Tokens from earlier ranges are discarded.
+    /// Tokens from earlier blocks are discarded.
     min_block_end: AtomicU64,
     state: Mutex<TokenBlockState>,
-    /// A mutex that allows only one range of fencing tokens to be reserved at a time.
+    /// A mutex that allows only one token block to be reserved at a time.
     renewal: tokio::sync::Mutex<()>,
     began: Instant,
 }
@@ -101,9 +98,10 @@ pub struct DesignatedCounter {
 #[derive(Default)]
 struct TokenRequestQueue {
     waiting: VecDeque<Arc<dyn TokenReceiver>>,
-    /// Whether a request exists that will start the next one, so that new grants only have to wait.
+    /// Whether a pending token request will also take care of `waiting`, so that a new grant need
+    /// not send its own request.
     in_flight: bool,
-    /// Whether requests must not overlap, because one of them has to be retried.
+    /// Whether token requests must be sent one at a time, because one of them has to be retried.
     ///
     /// Concurrent retries would compete to install a token block.
     needs_retry: bool,
@@ -149,7 +147,7 @@ impl DesignatedCounter {
         })
     }
 
-    /// Returns the connection to the Redis server that issues fencing tokens.
+    /// Returns the connection to the counter server.
     pub fn link(&self) -> &Arc<NodeLink> {
         &self.link
     }
@@ -162,10 +160,11 @@ impl DesignatedCounter {
         ask(&self.link, op, &*self.env).await
     }
 
-    /// Checks the counter server periodically and reserves a new range of fencing tokens whenever
-    /// it needs one. Never returns.
+    /// Checks the counter server periodically and reserves a new token block whenever it needs one.
+    /// Never returns.
     ///
-    /// With `bootstrap`, first reports to the membership whether the counter has ever been used.
+    /// If `bootstrap` is set, first records in the membership state whether the counter has ever
+    /// been used.
     pub async fn run(self: Arc<Self>, bootstrap: bool) {
         if bootstrap {
             self.membership.on_counter(self.is_untouched().await);
@@ -204,8 +203,8 @@ impl DesignatedCounter {
         }
     }
 
-    /// Checks in advance that the counter server can issue fencing tokens, and reserves a range of
-    /// tokens if needed.
+    /// Checks that the counter server can issue fencing tokens, and reserves a token block if
+    /// needed.
     async fn probe(&self) -> Result<(), NodeErrorKind> {
         // The connection closes itself if this probe reveals a failover.
         self.ask_counter(Op::Replication { key: RECORD_KEY.into() }).await;
@@ -215,8 +214,8 @@ impl DesignatedCounter {
         self.fetch_tokens(0).await.map(drop)
     }
 
-    /// Fetches `count` fencing tokens. First reserves a new range of tokens if the counter server
-    /// has no current one.
+    /// Fetches `count` fencing tokens. First reserves a new token block if the counter server has
+    /// no current one.
     async fn fetch_tokens(&self, count: usize) -> Result<TokenBatch, NodeErrorKind> {
         let mut attempts = 0;
         while attempts < MAX_FETCH_ATTEMPTS {
@@ -258,11 +257,11 @@ impl DesignatedCounter {
         self.state().resolved_at.is_some_and(|at| self.env.now() - at < RECONNECT_GRACE)
     }
 
-    /// Installs a newly reserved range of fencing tokens on the counter server and fetches `count`
-    /// tokens from it.
+    /// Reserves a new token block, installs it on the counter server and fetches `count` tokens
+    /// from it.
     ///
-    /// Both happen in one call. Returns `None` if the caller should retry. A range is sent only
-    /// once, because installing it twice would issue duplicate tokens.
+    /// One call installs the block and fetches the tokens. Returns `None` if the caller should
+    /// retry. A block is sent only once, because installing it twice would issue duplicate tokens.
     async fn install_block(
         &self,
         run_id: &Arc<str>,
@@ -292,8 +291,8 @@ impl DesignatedCounter {
         }
     }
 
-    /// Reserves a new range of fencing tokens and returns its end, or `None` if another proxy
-    /// reserved it first.
+    /// Reserves a new token block and returns its upper bound, or `None` if another proxy reserved
+    /// it first.
     async fn reserve_block(&self, run_id: &Arc<str>) -> Result<Option<u64>, NodeErrorKind> {
         let end = self.blocks.next().await?;
         let waits = self.state().allowance.take(self.env.now() - self.began).err();
@@ -326,7 +325,8 @@ impl DesignatedCounter {
 
     /// Ensures that all future fencing tokens exceed `number`.
     ///
-    /// Stores a block end on the lock nodes that no counter owns yet.
+    /// Raises the end of the latest token block on the lock nodes, so that the counter server needs
+    /// a new block.
     pub async fn raise_above(&self, number: u64) -> Result<(), NodeErrorKind> {
         let owner = self
             .link
@@ -341,10 +341,11 @@ impl DesignatedCounter {
         Ok(())
     }
 
-    /// Reconnects to the counter server after it issued a fencing token from an outdated range.
+    /// Reconnects to the counter server after it issued a fencing token from an outdated token
+    /// block.
     ///
-    /// `later` is the end of the newer range, which shows that another counter has taken over. The
-    /// counter's hostname is resolved again.
+    /// `later` is the end of the newer block, which shows that another counter server has taken
+    /// over. The hostname is resolved again.
     pub fn on_stale_block(&self, later: u64) {
         if self.min_block_end.fetch_max(later, Ordering::Relaxed) < later && !self.is_reconnecting()
         {
@@ -394,7 +395,8 @@ impl DesignatedCounter {
         }
     }
 
-    /// Puts the grants of an overlapping request that must be retried back in the queue.
+    /// Puts `receivers` back at the front of the queue when their token request must be retried and
+    /// other requests may be in flight.
     fn requeue(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>) {
         let was_in_flight = {
             let mut queue = self.queue();
@@ -407,7 +409,7 @@ impl DesignatedCounter {
         }
     }
 
-    /// Starts the next request after one that did not overlap has finished.
+    /// Sends the next token request, after the request that blocked the queue has finished.
     fn finish_request(self: &Arc<Self>) {
         self.queue().needs_retry = false;
         self.send_request();
@@ -415,7 +417,7 @@ impl DesignatedCounter {
 
     /// Retries a failed request for fencing tokens in a separate task.
     ///
-    /// The task can reserve a new range of tokens. Later requests stay queued until it finishes.
+    /// The task can reserve a new token block. Later requests stay queued until it finishes.
     fn retry_in_task(self: &Arc<Self>, receivers: Vec<Arc<dyn TokenReceiver>>) {
         let fence = self.clone();
         tokio::spawn(async move {
@@ -466,7 +468,7 @@ struct TokenRequest {
     /// The grants that wait for these fencing tokens, in the order in which they reached their
     /// quorums. Empty after the first reply.
     receivers: Mutex<Vec<Arc<dyn TokenReceiver>>>,
-    /// Whether the next request could start as soon as this one was sent.
+    /// Whether later token requests may be sent before this one gets its reply.
     overlaps: AtomicBool,
 }
 

@@ -1,5 +1,5 @@
-//! Issues fencing tokens, either from one dedicated Redis server or from counters on the lock nodes
-//! (protocol section 4).
+//! Issues fencing tokens, either from one dedicated Redis server (the counter server) or from
+//! counters on the lock nodes (protocol section 4).
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use designated_counter::DesignatedCounter;
 
 /// The source of fencing tokens.
 pub enum FencingCounter {
-    /// One dedicated Redis server issues all fencing tokens.
+    /// One dedicated Redis server, the counter server, issues all fencing tokens.
     Designated(Arc<DesignatedCounter>),
     /// Each lock node increments a counter with its vote, and the highest value is the token.
     Quorum,

@@ -40,7 +40,8 @@ impl NodeTokenCounters {
     /// Reads a node's fencing token counters and merges them into `self`, keeping the higher value
     /// of each.
     ///
-    /// The returned metadata has a vote only if one voting incarnation of the node sent all parts.
+    /// The returned metadata has a membership proof only if the node could vote and kept its
+    /// incarnation ID during the whole read.
     pub(crate) async fn read(
         &mut self,
         link: &NodeLink,
@@ -75,8 +76,8 @@ impl NodeTokenCounters {
 
     /// Raises a node's fencing token counters to these values.
     ///
-    /// Returns `Ok(false)` if the node is no longer in the recovery `recovery_id`. An empty ID
-    /// skips that check.
+    /// Returns `Ok(false)` if the node's recovery with the ID `recovery_id` has finished or was
+    /// replaced. An empty ID skips that check.
     pub(crate) async fn write_to(
         &self,
         link: &NodeLink,

@@ -1,7 +1,8 @@
 //! Parses `redis+cluster://` and `redis+sentinel://` URLs, whose nodes have no fixed address.
 //!
-//! [`RedisAddress`] is a released type and cannot grow. It carries a [`Topology`] as several lines
-//! in the host of a TCP transport, and only [`RedisAddress::topology`] reads them.
+//! [`RedisAddress`] is public API, so adding a field would be a breaking change. A [`Topology`] is
+//! therefore encoded as several lines in the `host` of a TCP transport, and only
+//! [`RedisAddress::topology`] decodes it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -11,10 +12,11 @@ use url::Url;
 
 use super::{RedisAddress, Transport, database, host, password, percent_decode, user};
 
-/// The slots of a cluster URL without `?slots=`.
+/// The hash slots that act as nodes if a Redis Cluster URL has no `?slots=`.
 ///
-/// They are more than a third of the range apart, so every even split into three or more shards
-/// separates them. They lie high in their shards, because `redis-cli` moves low slots first.
+/// They are more than a third of the slot range apart, so every even split into three or more
+/// shards puts them on different shards. Each is near the top of its shard's range, because
+/// `redis-cli` moves low slots first when it reshards.
 pub const DEFAULT_SLOTS: [u16; 3] = [5_000, 10_500, 16_000];
 
 const SLOT_COUNT: u16 = 16_384;
@@ -53,9 +55,9 @@ pub enum Topology {
     Slot {
         /// The slot that stores this node's keys.
         slot: u16,
-        /// The slots of all nodes on this cluster.
+        /// The hash slots of all nodes on this Redis Cluster.
         slots: Vec<u16>,
-        /// The cluster members to ask first.
+        /// The Redis Cluster members to query first for the slot's primary.
         seeds: Vec<HostPort>,
     },
     /// The primary of a service that Redis Sentinel monitors.
@@ -63,7 +65,7 @@ pub enum Topology {
     Sentinel {
         /// The service's name in the Sentinels' configuration.
         service: String,
-        /// The Sentinels, of which a majority must name the primary.
+        /// The Sentinels to query. A majority of them must report the same primary.
         sentinels: Vec<HostPort>,
         /// The ACL user on the Sentinels, or `None` for the default user.
         username: Option<String>,
@@ -129,7 +131,8 @@ impl Topology {
 }
 
 impl RedisAddress {
-    /// Parses one URL of `nodes.urls`. A cluster URL gives one address per slot.
+    /// Parses one URL of the `nodes.urls` setting. A Redis Cluster URL yields one address per
+    /// configured hash slot.
     ///
     /// Errors never quote the input, as in [`Self::parse`].
     #[doc(hidden)]
@@ -162,8 +165,8 @@ impl RedisAddress {
     }
 }
 
-/// Rejoins the URLs of a list that was split at every comma. After a cluster or Sentinel URL, only an
-/// entry with a scheme starts a new URL.
+/// Repairs a list of URLs that was split at every comma, although Redis Cluster and Sentinel URLs
+/// contain commas themselves. After such a URL, only an entry with a scheme starts a new one.
 pub fn join_url_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for entry in entries {

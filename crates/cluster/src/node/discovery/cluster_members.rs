@@ -28,12 +28,13 @@ struct SlotRange {
     servers: Vec<(String, Endpoint)>,
 }
 
-/// One member's view of which servers own which slots.
+/// The assignment of hash slots to servers, as one Redis Cluster member reports it.
 #[derive(Debug, Default)]
 pub(super) struct SlotMap(Vec<SlotRange>);
 
 impl SlotMap {
-    /// Parses the reply of `member` to `CLUSTER SLOTS`. Skips the ranges whose primary has no address.
+    /// Parses the reply of `member` to `CLUSTER SLOTS`. Skips the ranges whose primary has no
+    /// address.
     pub(super) fn parse(reply: RespReply, member: &Endpoint) -> Result<Self, String> {
         let reply = reply.map_err(|error| resp::format_error(&error).to_string())?;
         let RespValue::List(ranges) = reply else {
@@ -94,7 +95,7 @@ fn server(entry: &RespValue, member: &Endpoint) -> Option<(String, Endpoint)> {
     Some((string(id), member.announced(&host, u16::try_from(*port).ok()?, hostname.as_deref())))
 }
 
-/// The servers that one slot node can ask for its primary.
+/// The known members of a Redis Cluster, which can be queried for the primary of a hash slot.
 pub(super) struct ClusterMembers {
     seeds: Vec<Endpoint>,
     state: Mutex<MembersState>,
@@ -102,9 +103,9 @@ pub(super) struct ClusterMembers {
 
 #[derive(Default)]
 struct MembersState {
-    /// The map from the latest discovery.
+    /// The slot assignment that the latest lookup of the primary returned.
     map: SlotMap,
-    /// The result of the latest discovery.
+    /// The primary that the latest lookup found.
     chosen: Option<HostPort>,
     discoveries: usize,
 }
@@ -117,17 +118,18 @@ impl ClusterMembers {
         }
     }
 
-    /// Returns whether `map` has a server of the latest discovery. The address of a former member may
-    /// now belong to another cluster.
+    /// Returns whether `map` shares a server with the slot map of the latest lookup. This detects a
+    /// former member whose address now belongs to another Redis Cluster.
     pub(super) fn is_same_cluster(&self, map: &SlotMap) -> bool {
         let known = &self.state.lock().map;
         map.servers().any(|(id, _)| known.servers().any(|(known, _)| known == id))
     }
 
-    /// Returns the seeds and the members last seen, in the order in which to ask them.
+    /// Returns the configured and the last seen cluster members, in the order in which to query
+    /// them.
     ///
-    /// The order rotates, so that one member's outdated view does not prevail. The server that was
-    /// chosen last comes last, because an isolated primary would name itself again.
+    /// The order rotates, so that one member's outdated view does not prevail. The previous primary
+    /// comes last, because if it is isolated, it still reports itself as the primary.
     fn candidates(&self) -> Vec<Endpoint> {
         let state = &mut *self.state.lock();
         let mut all = self.seeds.clone();
@@ -143,7 +145,7 @@ impl ClusterMembers {
         all
     }
 
-    /// Returns the primary of `slot` according to the first member that names one.
+    /// Returns the primary of `slot`, according to the first member that reports one.
     pub(super) async fn find_primary(
         &self,
         slot: u16,

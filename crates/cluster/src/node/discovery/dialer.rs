@@ -1,4 +1,4 @@
-//! Opens connections to the addresses that a cluster or a Sentinel announces.
+//! Opens connections to servers that are found through Redis Cluster or Sentinel.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -17,20 +17,21 @@ use crate::tls::nodes::{NodeTls, describe_io_error};
 #[derive(Clone, Debug)]
 pub(super) struct Endpoint {
     pub address: HostPort,
-    /// The hostname that the server announces beside its IP address.
+    /// The hostname that Redis Cluster reports for the server in addition to its IP address.
     hostname: Option<String>,
     /// The configured hostname through which the server was found.
     seed_name: Option<String>,
 }
 
 impl Endpoint {
-    /// Creates the endpoint of a server that the URL lists.
+    /// Creates the endpoint of a server that is listed in the node's configured URL.
     pub(super) fn configured(address: HostPort) -> Self {
         let seed_name = Some(address.host.clone()).filter(|host| !is_ip_address(host));
         Self { address, hostname: None, seed_name }
     }
 
-    /// Creates the endpoint that this server has announced. An empty `host` means its own.
+    /// Creates the endpoint for an address that this server has reported, such as that of a
+    /// primary. An empty `host` means the same host as this server.
     pub(super) fn announced(&self, host: &str, port: u16, hostname: Option<&str>) -> Self {
         let host = if host.is_empty() { &self.address.host } else { host }.to_owned();
         Self {
@@ -40,7 +41,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the name to verify before the IP address, if the host is an IP address.
+    /// Returns the hostname to try first when verifying the TLS certificate of a server that is
+    /// reached by IP address. `None` means that only the host in `address` is verified.
     fn certificate_name(&self) -> Option<&str> {
         let name = self.hostname.as_deref().or(self.seed_name.as_deref());
         name.filter(|_| is_ip_address(&self.address.host))
@@ -51,7 +53,7 @@ fn is_ip_address(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok()
 }
 
-/// The settings that all connections of one node share.
+/// A connector for the servers of one node, with the TLS settings and timeouts that they share.
 pub(in crate::node) struct Dialer {
     pub tls: Option<Arc<NodeTls>>,
     pub connect_timeout: Duration,
@@ -60,7 +62,8 @@ pub(in crate::node) struct Dialer {
 }
 
 impl Dialer {
-    /// Connects to `server`, and logs in with the credentials and database of `login`.
+    /// Connects to `server` and logs in. `login` is the node's configured address, which supplies
+    /// the credentials, the database and whether to use TLS.
     pub(super) async fn open(
         &self,
         server: &Endpoint,

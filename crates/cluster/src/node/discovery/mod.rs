@@ -1,8 +1,8 @@
-//! Connects to nodes that have no fixed address: a hash slot of a Redis Cluster, or the primary of a
-//! Sentinel service (protocol section 13).
+//! Connects to nodes that have no fixed address: a hash slot of a Redis Cluster, or the primary of
+//! a Sentinel service (protocol section 13).
 //!
 //! Discovery only chooses the server of the next connection. A connection never moves: it closes at
-//! the first sign that its server is no longer the node, and the link then connects again. The
+//! the first sign that its server is no longer the primary, and the proxy then reconnects. The
 //! membership record decides whether the new server may vote.
 
 use std::sync::{Arc, OnceLock};
@@ -96,8 +96,8 @@ impl Discovery {
         }))
     }
 
-    /// Opens a pub/sub connection to the server of the command connection, once there is one. It ends
-    /// with that connection, because a former primary receives no further events.
+    /// Opens a pub/sub connection to the server of the command connection, once there is one. It
+    /// ends with that connection, because a former primary receives no further events.
     pub(super) async fn listen(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
         let mut current = self.current.subscribe();
         let (server, ended) = loop {
@@ -117,7 +117,7 @@ impl Discovery {
     }
 }
 
-/// A command connection that is usable only while its server is the node.
+/// A command connection that is usable only while its server remains the node's primary.
 struct DiscoveredConnection {
     socket: RedisConnection,
     kind: Arc<NodeKind>,

@@ -1,4 +1,5 @@
-//! The rules for a Sentinel node, which is the primary that a majority of the listed Sentinels names.
+//! Finds and verifies the server of a Sentinel node: the primary that a majority of the configured
+//! Redis Sentinels reports.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -20,7 +21,7 @@ use crate::node::socket::RedisConnection;
 use crate::node::time_and_random::{Env, SystemEnv};
 use crate::node::{ConnectionError, Placement};
 
-/// The interval between two questions to one Sentinel.
+/// The interval at which each Sentinel is queried for the primary.
 const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a Sentinel may take to accept a connection and answer.
@@ -36,17 +37,17 @@ pub(super) fn login(
     RedisAddress { transport: node.transport.clone(), database: 0, username, password }
 }
 
-/// What is known of one listed Sentinel.
+/// The latest result of querying one configured Sentinel.
 #[derive(Clone, Debug, Default)]
 struct SentinelState {
     answer: Option<SentinelAnswer<HostPort>>,
-    /// The number of other Sentinels that it knows for the service.
+    /// The number of other Sentinels that this one reports for the service.
     peers: usize,
-    /// The reason why the latest question failed, if it did.
+    /// The error of the latest query, if it failed.
     error: Option<String>,
 }
 
-/// The questions to the Sentinels of one node, and their answers.
+/// The state of the periodic queries to one node's Sentinels, with their latest replies.
 struct Poll {
     service: String,
     sentinels: Vec<Endpoint>,
@@ -76,7 +77,8 @@ impl SentinelNode {
         Self { poll: Arc::new(poll), tasks: OnceLock::new() }
     }
 
-    /// Returns the primary that a majority names. Waits for the Sentinels that have yet to answer.
+    /// Returns the primary that a majority of the Sentinels reports. Waits for those that have not
+    /// replied yet.
     pub(super) async fn find_primary(&self) -> Result<Endpoint, ConnectionError> {
         let poll = &self.poll;
         self.tasks.get_or_init(|| {
@@ -103,8 +105,8 @@ impl SentinelNode {
         }
     }
 
-    /// Sends a pipeline to `server`. Fails unless a majority names that server both before the
-    /// pipeline is sent and when its replies have arrived.
+    /// Sends a pipeline to `server`. Fails unless a majority of the Sentinels reports that server
+    /// as the primary, both before the pipeline is sent and after its replies have arrived.
     pub(super) async fn exchange(
         &self,
         socket: &RedisConnection,
@@ -159,7 +161,7 @@ impl Poll {
         )
     }
 
-    /// Asks one Sentinel for the primary once per interval. Never returns.
+    /// Queries one Sentinel for the primary once per interval. Never returns.
     async fn run(self: Arc<Self>, index: usize) {
         let mut socket = None;
         loop {
@@ -224,7 +226,7 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
     Ok(values.into_iter().filter_map(string).collect())
 }
 
-/// Adds the remedy to an error from a Sentinel.
+/// Appends advice on how to fix it to an error message from a Sentinel.
 fn explain(error: &str) -> String {
     if error.starts_with("auth:") {
         "it refused the login, so set nodes.sentinel_username and nodes.sentinel_password_file"

@@ -1,4 +1,5 @@
-//! The rules for a slot node, which is one hash slot of a Redis Cluster.
+//! Finds and verifies the server of a slot node: a node whose keys are all in one hash slot of a
+//! Redis Cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,8 +48,8 @@ impl Refusal {
         }
     }
 
-    /// Returns the refusals in the replies to one pipeline. `exec` is the position of `EXEC`, in whose
-    /// reply an error is parsed as a string.
+    /// Returns the Redis Cluster errors (such as `MOVED`) in the replies to one pipeline. `exec` is
+    /// the position of the `EXEC` reply, whose nested errors are parsed as strings.
     fn all_in(replies: &[RespReply], exec: Option<usize>) -> impl Iterator<Item = Self> {
         let results = match exec.and_then(|position| replies.get(position)) {
             Some(Ok(RespValue::List(results))) => &results[..],
@@ -63,14 +64,15 @@ impl Refusal {
     }
 }
 
-/// The state that all connections of one slot node share.
+/// The state that all connections to one Redis Cluster hash slot share.
 pub(super) struct SlotNode {
     slot: u16,
-    /// The slots of all nodes on this cluster, each with its prefix.
+    /// The hash slots of all nodes on this Redis Cluster, each with its key prefix.
     slots: Vec<(u16, String)>,
     members: ClusterMembers,
     commands: SlotCommands,
-    /// The `run_id` of a server on which the slot was migrating, until its record is invalidated.
+    /// The `run_id` of a server on which the slot was seen migrating. Cleared once the node's
+    /// membership record has been invalidated.
     migrated_from: Mutex<Option<Arc<str>>>,
 }
 
@@ -127,7 +129,8 @@ impl SlotNode {
         closed(format_args!("slot {} has moved to another server", self.slot))
     }
 
-    /// Checks whether the server of a new connection can be this node.
+    /// Checks whether the server of a new connection owns this node's hash slot and may vote for
+    /// it.
     pub(super) async fn inspect(
         &self,
         socket: &RedisConnection,
@@ -183,7 +186,8 @@ impl SlotNode {
         Ok(placement)
     }
 
-    /// Returns why the slot cannot vote on the server `run_id`, given each slot's record there.
+    /// Returns why this node cannot vote on the server `run_id`, or `None` if it can. `records` has
+    /// that server's reply to a read of each configured slot's membership record.
     fn ownership_problem(
         &self,
         records: impl Iterator<Item = RespReply>,
@@ -212,8 +216,11 @@ impl SlotNode {
         Ok(other.map(|voting_slot| PlacementProblem::SharedPrimary { voting_slot }))
     }
 
-    /// Invalidates the node's record if a migration was seen. If `would_vote`, a failure is an error.
-    /// Otherwise the next connection tries again.
+    /// Invalidates the node's membership record if its hash slot was seen migrating, because a
+    /// migration counts as data loss.
+    ///
+    /// If the server refuses, this fails only if the node `would_vote`. Otherwise the next
+    /// connection tries again.
     async fn invalidate_after_migration(
         &self,
         socket: &RedisConnection,

@@ -12,7 +12,8 @@ use crate::node::resp;
 
 const PRELUDE: &str = include_str!("../../../../../lua/slot_prelude.lua");
 
-/// A key that never exists. While a slot migrates, Redis refuses every command with a missing key.
+/// A key that never exists, used to detect that a slot is migrating: Redis then refuses every
+/// command with a missing key.
 pub(super) const ABSENT_KEY: &str = "redlockd:absent";
 
 /// Returns the prefix of all keys and channels in `slot`, such as `redlockd:{1324}:`.
@@ -25,11 +26,11 @@ pub fn slot_prefix(slot: u16) -> String {
     format!("redlockd:{{{}}}:", tag.expect("every slot below 16384 has a hash tag"))
 }
 
-/// The rewriter for one slot.
+/// A rewriter that confines Redis commands to one hash slot by prefixing their keys and channels.
 pub(super) struct SlotCommands {
     pub prefix: String,
     prelude: String,
-    /// The hash of each script, with the hash that it has behind the prelude.
+    /// The SHA-1 hash of each Lua script, without and with `prelude` prepended.
     hashes: [(Arc<str>, String); 2],
 }
 
@@ -50,8 +51,8 @@ impl SlotCommands {
         Self { prefix: slot_prefix(slot), prelude, hashes }
     }
 
-    /// Appends the commands in `pipeline` to `out`, confined to the slot. Returns the position of the
-    /// `EXEC` command, if there is one.
+    /// Appends the commands in `pipeline` to `out`, confined to the slot. Returns the position of
+    /// the `EXEC` command, if there is one.
     ///
     /// # Panics
     ///
@@ -98,7 +99,7 @@ impl SlotCommands {
         }
     }
 
-    /// Writes one command, in which `keys` get the prefix.
+    /// Writes one command, adding the slot's prefix to each of `keys`.
     fn write(
         &self,
         out: &mut Vec<u8>,

@@ -1,7 +1,7 @@
-//! The pub/sub connection of a node without a fixed address.
+//! The pub/sub connection of a Redis Cluster or Sentinel node.
 //!
-//! It does not use `fred`, which discards the notice with which a cluster member ends a sharded
-//! subscription.
+//! It does not use the `fred` client, which discards the message with which a cluster member ends a
+//! sharded subscription.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,9 +19,10 @@ use crate::node::stream::AsyncStream;
 use crate::node::{ConnectionError, PubSubChannel, PubSubConnection};
 use crate::tls::nodes::describe_io_error;
 
-/// A pub/sub connection that ends together with a command connection.
+/// A pub/sub connection that closes when the node's command connection does.
 pub(super) struct Subscriber {
-    /// The prefix of a slot node's channels, which are sharded. `None` for ordinary channels.
+    /// The channel prefix for sharded pub/sub on a Redis Cluster hash slot. `None` for ordinary
+    /// pub/sub.
     slot_prefix: Option<String>,
     reader: Mutex<Reader>,
 }
@@ -34,7 +35,7 @@ struct Reader {
     ended: CancellationToken,
 }
 
-/// What a server sends on a pub/sub connection.
+/// A message or confirmation that a server sends on a pub/sub connection.
 enum Push {
     Message(Arc<str>),
     /// The confirmation of `command` for one channel.
@@ -45,7 +46,8 @@ enum Push {
 }
 
 impl Subscriber {
-    /// Takes over a stream that has logged in. `ended` is cancelled when the command connection ends.
+    /// Wraps a stream that has already logged in. `ended` is cancelled when the command connection
+    /// ends.
     pub(super) fn new(
         stream: Box<dyn AsyncStream>,
         slot_prefix: Option<String>,
@@ -94,7 +96,7 @@ impl Subscriber {
 }
 
 impl Reader {
-    /// Reads the next push. Cancel safe.
+    /// Reads the next message or confirmation from the server. Cancel safe.
     async fn read(&mut self) -> Result<Push, ConnectionError> {
         loop {
             if let Some((reply, length)) =

@@ -31,10 +31,11 @@ const SUSPENDED_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// [`BatchRoundTripLimit`]).
 const MAX_ROUND_TRIPS: u32 = 3;
 
-/// The longest time after a check for data loss in which a call may grant without another check.
+/// The interval between checks for data loss (a failover or evicted keys). Once it has passed, the
+/// next call that grants or extends a lease, or takes fencing tokens, includes a check.
 ///
-/// A server that had no replica and no eviction policy at the check cannot plausibly gain one and
-/// lose data in this time. Other servers are checked in every call.
+/// A server that had no replica and no eviction policy at one check cannot plausibly gain one and
+/// lose data before the next. Other servers are checked in every call.
 const DATA_LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 impl NodeLink {
@@ -64,8 +65,8 @@ impl NodeLink {
         }
     }
 
-    /// Reports an unknown result for a batch that the server rejected as a whole. The script may have
-    /// failed halfway and kept its earlier writes.
+    /// Reports an unknown result for a batch that the server rejected as a whole. The script may
+    /// have failed halfway and kept its earlier writes.
     pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
         if mutant!("error-is-refusal") {
             let refusal = Reply::Other(StoredLock::default());
@@ -76,8 +77,8 @@ impl NodeLink {
         self.fail_batch(batch, &NodeErrorKind::ServerError(error), true);
     }
 
-    /// Retries the releases in `rejected`, and waits for an open circuit breaker to close. Call this
-    /// only while no call is in flight. Fails if the connection is no longer usable.
+    /// Retries the releases in `rejected`, and waits for an open circuit breaker to close. Call
+    /// this only while no call is in flight. Fails if the connection is no longer usable.
     pub(super) async fn recover(
         &self,
         connection: &dyn Connection,
@@ -223,8 +224,8 @@ impl NodeLink {
         outcome
     }
 
-    /// Sends one batch and waits for its replies. At the call timeout, reports an unknown result for
-    /// its operations and keeps waiting.
+    /// Sends one batch and waits for its replies. At the call timeout, reports an unknown result
+    /// for its operations and keeps waiting.
     pub(super) async fn call(
         &self,
         connection: &dyn Connection,

@@ -1,7 +1,7 @@
 //! The send loop of one connection: starts calls, delivers their results and schedules probes.
 //!
-//! A nearby server has one batch in flight, because an extra call costs it more than 30 extra
-//! operations. The operations that arrive meanwhile form the next batch.
+//! A server with low latency has only one batch in flight, because one more call costs it more than
+//! 30 more operations in a call do. The operations that arrive meanwhile form the next batch.
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -39,7 +39,7 @@ impl SentBatch {
 #[derive(Default)]
 struct OpenBatches<'a> {
     sent: Vec<SentBatch>,
-    /// The call for each entry of `sent`.
+    /// The pending call of each batch in `sent`, in the same order.
     calls: Vec<BoxFuture<'a, CallResult>>,
     /// The operations of calls that the server rejected. Their releases are retried once no call is
     /// in flight, and nothing else is sent until then.
@@ -150,11 +150,11 @@ impl NodeLink {
         Ok(())
     }
 
-    /// Returns the next batch for a distant server. Never returns if that batch must wait for a call
-    /// in `sent`. Cancel safe.
+    /// Returns the next batch to send to a high-latency server while the batches in `sent` are
+    /// still in flight. Never returns if the batch conflicts with one of them. Cancel safe.
     ///
-    /// If any of its operations must wait, the whole batch waits. Sending only the operations before
-    /// that one would make the batches ever smaller while clients reuse their keys.
+    /// If any of its operations conflicts, the whole batch waits. Sending only the operations
+    /// before that one would make the batches ever smaller while clients reuse their keys.
     async fn next_overlapping_batch(
         &self,
         sent: &[SentBatch],

@@ -100,7 +100,8 @@ pub trait LinkObserver: Send + Sync + 'static {
     fn on_vote_status(&self, _status: &VoteStatus) {}
     /// Reports a successful reply that was ignored because the node was not allowed to vote.
     fn on_vote_lost(&self) {}
-    /// Reports long holds that were copied to the node at the end of its quarantine.
+    /// Reports how many long holds (lock keys that outlive their lease) were copied to the node at
+    /// the end of its recovery from data loss.
     fn on_holds_restored(&self, _holds: u64) {}
 }
 
@@ -121,8 +122,8 @@ pub struct LinkStatus {
     pub in_flight: usize,
     /// The number of server restarts detected, by a changed `run_id`.
     pub restarts: u64,
-    /// Whether the node may vote, and if not, why. `None` for the dedicated fencing token server,
-    /// which never votes.
+    /// Whether the node may vote, and if not, why. `None` for the counter server, which never
+    /// votes.
     pub vote_status: Option<VoteStatus>,
     /// The offset and drift of the node's clock relative to the proxy's.
     pub clock: ClockEstimate,
@@ -140,7 +141,7 @@ struct LinkState {
     /// The time at which the server's identity and settings were read, just after connecting.
     probed: Option<Instant>,
     last_reply: Option<Instant>,
-    /// The time of the last call for which the link requested a check for data loss.
+    /// The time of the last call that included a check for data loss.
     last_check: Option<Instant>,
     round_trip: Option<Duration>,
     restarts: u64,
@@ -168,8 +169,8 @@ pub struct NodeLink {
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
     announcer: Announcer,
-    /// A signal that requests a new DNS lookup and a reconnect. Only the connection to the
-    /// dedicated fencing token server uses it.
+    /// A signal that requests a new DNS lookup and a reconnect. Only the connection to the counter
+    /// server uses it.
     ///
     /// Lock nodes use their membership state for this instead.
     reconnect_request: Notify,
@@ -281,7 +282,8 @@ impl NodeLink {
         &self.address
     }
 
-    /// Returns the `host:port` at which a slot node or a Sentinel node was last found.
+    /// Returns the `host:port` of the node's last known Redis Cluster or Sentinel primary, or
+    /// `None` if the node has a fixed address.
     pub(crate) fn primary(&self) -> Option<Arc<str>> {
         self.state().primary.clone()
     }
@@ -364,13 +366,13 @@ impl NodeLink {
         self.is_distant.load(Ordering::Relaxed)
     }
 
-    /// Requests a reconnect to the dedicated fencing token server, because its hostname may now
-    /// resolve to another server. Has no effect on a lock node.
+    /// Requests a reconnect to the counter server, because its hostname may now resolve to another
+    /// server. Has no effect on a lock node.
     pub fn request_reconnect(&self) {
         self.reconnect_request.notify_one();
     }
 
-    /// Makes the periodic test writes cover what an acquire needs on this server.
+    /// Makes the periodic test writes use the same commands and key prefix as an acquire.
     pub(crate) fn probe_acquires(&self, key_prefix: &str, has_quorum_counter: bool) {
         self.writes.test_acquires(key_prefix, has_quorum_counter);
     }
@@ -388,35 +390,36 @@ impl NodeLink {
         self.membership.as_ref().map_or(0, MembershipHandle::suspend_count)
     }
 
-    /// Returns the longest time for which a lease in the node's group can be valid, or `None` for a
-    /// server without membership checks.
+    /// Returns the longest time for which a lease in the node's group can be valid, or `None` for
+    /// the counter server.
     pub(crate) fn longest_lease(&self) -> Option<Duration> {
         self.membership.as_ref().map(MembershipHandle::longest_lease)
     }
 
-    /// Returns the interval between probes of an idle node.
+    /// Returns the interval between health checks of an idle node.
     pub(crate) fn probe_interval(&self) -> Duration {
         self.timing.look
     }
 
-    /// Returns the lowest `max_ttl` that a node of the group stores, or `None` for a server without
-    /// membership checks.
+    /// Returns the lowest `max_ttl` that a node of the group stores, or `None` for the counter
+    /// server.
     pub(crate) fn stored_max_ttl(&self) -> Option<Duration> {
         self.membership.as_ref().map(MembershipHandle::stored_max_ttl)
     }
 
-    /// Counts long holds that were copied to the node at the end of its quarantine.
+    /// Counts long holds (lock keys that outlive their lease) that were copied to the node at the
+    /// end of its recovery from data loss.
     pub(crate) fn on_holds_restored(&self, holds: u64) {
         self.observer.on_holds_restored(holds);
     }
 
-    /// Returns the rule by which the node's group counts votes now, or `None` for a server without
-    /// membership checks.
+    /// Returns the current quorum of the node's group, or `None` for the counter server.
     pub(crate) fn quorum(&self) -> Option<Quorum> {
         self.membership.as_ref().map(MembershipHandle::quorum)
     }
 
-    /// Returns the rule of the group's previous node list, for as long as that list can get a quorum.
+    /// Returns the quorum of the group's previous node list after a change, or `None` once that
+    /// list can no longer reach a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.membership.as_ref()?.previous_quorum()
     }

@@ -1,8 +1,8 @@
 //! Decides whether a batch may be sent while earlier batches to the same server are in flight.
 //!
-//! A nearby server receives one batch at a time, because an extra call costs it more than the wait
-//! costs the clients. For a distant server, that wait would add up to one round trip to every step
-//! of an acquire.
+//! A nearby server receives one batch at a time, because an extra call costs the server more than
+//! waiting costs the clients. For a distant (high-latency) server, waiting would add up to one
+//! round trip to every step of an acquire.
 //!
 //! A call can resend some of its operations in a later round trip, after those of a later call.
 //! Batches therefore overlap only if they have no key in common, which preserves the order of the
@@ -17,7 +17,7 @@ use crate::node::Op;
 use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::operation_view::Operation;
 
-/// The lowest round-trip time at which batches overlap.
+/// The round-trip time from which a server counts as distant, and is sent several batches at once.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
 
 /// The minimum duration and number of calls over which the lowest round-trip time is measured.
@@ -88,7 +88,8 @@ impl NetworkLatency {
 pub(super) struct KeysInFlight<'a>(FxHashSet<&'a str>);
 
 impl<'a> KeysInFlight<'a> {
-    /// Collects the keys of `ops`. Returns `None` if one of them must run alone.
+    /// Collects the keys of `ops`. Returns `None` if one of the operations must not overlap with
+    /// any other call.
     pub(super) fn of(ops: impl Iterator<Item = &'a Op>) -> Option<Self> {
         let mut keys = FxHashSet::default();
         for op in ops {
@@ -111,9 +112,9 @@ impl<'a> KeysInFlight<'a> {
     }
 }
 
-/// The other operations whose order relative to an operation must be preserved.
+/// The operations that a given operation must stay in order with.
 enum RequiredOrder {
-    /// No other operation.
+    /// None: the operation can run in any order.
     Any,
     /// The operations on the same key.
     PerKey,

@@ -33,7 +33,8 @@ pub(super) struct BatchProgress<'a> {
     round_trip: RoundTripCommands,
     /// The sequence number of the current round trip, counted per connection.
     sequence: u64,
-    /// The operations that raise a bucket above its base, each with the batch index of its acquire.
+    /// The follow-up operations that raise a fencing token counter above its base value, each with
+    /// the batch index of the acquire that needs it.
     raises: Vec<(usize, Op)>,
 }
 
@@ -254,8 +255,8 @@ impl<'a> BatchProgress<'a> {
         None
     }
 
-    /// Processes the result of an acquire that was sent in a transaction. Returns the operation that
-    /// the script must run next, if any.
+    /// Processes the result of an acquire that was sent in a transaction. Returns the operation
+    /// that the script must run next, if any.
     fn process_counted(
         &mut self,
         index: usize,
@@ -431,7 +432,7 @@ fn is_script_missing(error: &str, by: ScriptEvalMode) -> bool {
 }
 
 /// Encodes each lock acquire in `sets` as a Redis `SET NX PX` command, followed by the increment of
-/// its bucket if it has one.
+/// its fencing token counter if it has one.
 ///
 /// The encoded options are reused while the TTL stays the same.
 fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {

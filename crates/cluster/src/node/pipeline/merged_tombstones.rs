@@ -1,8 +1,8 @@
-//! Merges consecutive tombstone operations into one.
+//! Merges consecutive operations that store tombstones (records of ended leases) into one.
 //!
 //! While a node is down, every release stores a tombstone on the other nodes. All tombstones are
-//! members of one sorted set, so a merged operation adds them, and trims the set, with one command
-//! each.
+//! members of one sorted set, so a merged operation needs only one command to add them and one to
+//! trim the set.
 
 use std::iter::repeat_n;
 
@@ -11,9 +11,10 @@ use redlockd_engine::reply::Reply;
 use crate::node::Op;
 use crate::node::operation_view::Operation;
 
-/// A batch in which each run of tombstones with the same TTL has become one operation.
+/// A batch in which consecutive tombstone operations with the same TTL have been merged into one.
 pub(super) struct MergedTombstones<'a> {
-    /// The original operations, each run with its replacement if it has several operations.
+    /// The original operations, split into consecutive runs. A run of several operations is paired
+    /// with the merged operation that replaces it.
     runs: Vec<(&'a [&'a Op], Option<Op>)>,
 }
 

@@ -7,26 +7,27 @@
 //!
 //! 1. the leading releases, as one call of `fast_release.lua`;
 //! 2. the acquires that follow, each as `SET key value NX PX ttl`, in a transaction if they also
-//!    increment the quorum counter (see `counted_acquire.rs`);
+//!    increment a fencing token counter (see `counted_acquire.rs`);
 //! 3. the rest, as one call of `batch.lua`.
 //!
 //! After the `SET`s, the pipeline reads the membership record and `TIME`, which every vote needs
-//! (protocol section 6), and the subscriber counts. A whole recovery can happen between two commands
-//! of a pipeline, so the first two parts count only if the connection's previous reading has the
-//! same incarnation. They are not used until the node has been seen outside a recovery.
+//! (protocol section 6), and the subscriber counts. A whole recovery can happen between two
+//! commands of a pipeline, so the results of the first two parts count only if the record has the
+//! same incarnation ID as when this connection last read it. Those parts are not used until the
+//! connection has read a record that shows no recovery.
 //!
 //! Most calls end there. A second round trip runs the batch script in four cases:
 //!
 //! - A `SET` was refused. It may be a retry that can replace an earlier attempt, and otherwise the
 //!   caller needs to know the holder.
 //! - A watch has started since the last call, so the grants must be published.
-//! - A quorum counter bucket was not above its base.
+//! - A fencing token counter was not above its base value.
 //! - The server had not cached a script.
 //!
 //! A second round trip delays the whole batch. Acquires therefore go directly to the script when
 //! there is no time for one ([`BatchRoundTripLimit`]), and after a call with a refusal, because
-//! more refusals are likely. They also do while there are watchers, because the script publishes
-//! events in order.
+//! more refusals are likely. The same applies while clients watch locks, because the script
+//! publishes events in order.
 
 use std::future::Future;
 use std::ops::Range;
@@ -70,9 +71,9 @@ pub trait CommandTransport: Sync {
 #[derive(Debug)]
 pub struct PipelinePlanner {
     scripts: Arc<Scripts>,
-    /// Whether the server stores locks, as opposed to being the dedicated fencing token server.
+    /// Whether the server stores locks, as opposed to being the counter server.
     ///
-    /// The token server has no membership record, and its ACL may forbid `MGET`.
+    /// The counter server has no membership record, and its ACL may forbid `MGET`.
     is_lock_node: bool,
     pub(super) monitor: DataLossDetector,
     /// Whether any proxy subscribes to this node's lock events, according to the latest
@@ -221,8 +222,11 @@ impl PipelinePlanner {
         Ok(())
     }
 
-    /// Plans the first round trip. Without `has_reading`, only the batch script is used, because it
-    /// reads the record atomically with its operations.
+    /// Plans the first round trip of a batch.
+    ///
+    /// `has_reading` is false for a lock node whose membership record is unread on this connection
+    /// or shows a recovery. Only the batch script is then used, because it reads the record
+    /// atomically with its operations.
     fn first_round_trip(
         &self,
         batch: &[&Op],
@@ -275,8 +279,8 @@ impl PipelinePlanner {
         }
     }
 
-    /// Returns how many operations at the start of `ops` are sent as native `SET`s, and whether they
-    /// need a transaction. An empty transaction tests whether the Redis user may run one.
+    /// Returns how many operations at the start of `ops` are sent as native `SET`s, and whether
+    /// they need a transaction. An empty transaction tests whether the Redis user may run one.
     fn native_acquires(&self, ops: &[&Op]) -> (usize, bool) {
         let counting = self.counting.lock();
         if counting.support == TransactionSupport::Unknown
@@ -302,7 +306,8 @@ fn is_recovering(record: &str) -> bool {
     record.contains(" joining=")
 }
 
-/// Returns whether two records of one node differ in its process, incarnation or recovery.
+/// Returns whether two membership records of one node differ in their `run_id`, incarnation ID or
+/// recovery ID.
 fn has_other_identity(earlier: &str, later: &str) -> bool {
     let identity = |text: &str| {
         let record = MembershipRecord::parse(text);
@@ -316,7 +321,7 @@ fn has_other_identity(earlier: &str, later: &str) -> bool {
     earlier != later && identity(earlier) != identity(later)
 }
 
-/// Returns whether the node has completed a recovery between two readings of its record.
+/// Returns whether the node has completed a recovery between two reads of its membership record.
 fn has_rejoined(earlier: &str, later: &str) -> bool {
     let is_member =
         |record: MembershipRecord| record.joining.is_none() && *record.run_id != *EVICTED;
@@ -343,7 +348,8 @@ enum LuaOperationIndex {
     /// Publishes a "lock granted" event for the acquire at this batch index, which has already run
     /// as a plain `SET`.
     PublishGrant(usize),
-    /// Runs the entry at this index of `BatchProgress::raises`.
+    /// Raises a fencing token counter, using the operation at this index of
+    /// `BatchProgress::raises`.
     Raise(usize),
 }
 
@@ -353,7 +359,8 @@ enum LuaOperationIndex {
 struct RoundTripCommands {
     free: Vec<(Vec<usize>, ScriptEvalMode)>,
     sets: Range<usize>,
-    /// Whether the `SET`s are sent in a transaction that increments their quorum counter buckets.
+    /// Whether the `SET`s are sent in a transaction that also increments their fencing token
+    /// counters.
     is_transaction: bool,
     script: Option<(Vec<LuaOperationIndex>, ScriptEvalMode)>,
     /// Whether this round trip also reads the node's cluster membership data, clock and pub/sub
