@@ -148,3 +148,22 @@ async fn watch_reports_a_gap_and_follows_its_slot() {
     let promoted = cluster.fail_over(5_000).unwrap();
     wait_for_subscriber(&cluster, promoted, &watchers).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_evicted_lock_is_restored() {
+    let cluster = start_cluster(3, 0);
+    let proxy = start_proxy(&cluster.url(), &[]).await;
+    granted(&mut proxy.client().await, long_lease("job")).await;
+    wait_for_copies(&cluster, "job").await;
+    let configure =
+        |setting, value| cluster.command(0, &["CONFIG", "SET", setting, value]).unwrap();
+    configure("maxmemory-policy", "volatile-lru");
+    configure("maxmemory", "1");
+    until("the eviction", || async {
+        (on_key(&cluster, SLOTS[0], "EXISTS", "lock:job") == "0").then_some(())
+    })
+    .await;
+    configure("maxmemory", "0");
+    wait_for_copies(&cluster, "job").await;
+    wait_until_settled(&proxy, &cluster).await;
+}
