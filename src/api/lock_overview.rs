@@ -11,7 +11,7 @@ use redlockd_engine::lock_summary::{LockFilter, owner_without_pid};
 use super::convert;
 use super::error::ApiError;
 use super::handle::{Api, RequestContext};
-use super::overview_cache::{MAX_VIEWS, OverviewSnapshot, View};
+use super::overview_cache::{MAX_VIEWS, OverviewFilter, OverviewSnapshot};
 use crate::access::authorization::CallerAuthorizer;
 use crate::admission::LimitedResource;
 use crate::proto::{self, proto_duration};
@@ -68,12 +68,15 @@ impl Api {
         &self,
         message: proto::OverviewRequest,
         authorizer: &CallerAuthorizer,
-    ) -> Result<View, ApiError> {
+    ) -> Result<OverviewFilter, ApiError> {
         let prefix = convert::prefix(&message.prefix)?;
         authorizer.may_see_below(prefix.as_str())?;
         let owner = convert::share(&message.owner)?;
         let host = convert::host(&message.host)?.map(str::to_ascii_lowercase);
-        Ok(View { filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() }, host })
+        Ok(OverviewFilter {
+            filter: LockFilter { prefix, owner, seen_by: authorizer.visibility() },
+            host,
+        })
     }
 
     fn spawn_scanner(&self) {
@@ -89,7 +92,7 @@ impl Api {
 
     /// Returns the cached lock summary for the filter `view`. If the filter is new, waits briefly
     /// for its first scan to finish.
-    async fn wait_for_snapshot(&self, view: &View) -> Option<OverviewSnapshot> {
+    async fn wait_for_snapshot(&self, view: &OverviewFilter) -> Option<OverviewSnapshot> {
         loop {
             let read = self.overviews.scan_finished.notified();
             tokio::pin!(read);
@@ -117,7 +120,7 @@ impl Api {
 
     async fn overview_response(
         &self,
-        view: &View,
+        view: &OverviewFilter,
         known: Option<OverviewSnapshot>,
     ) -> proto::OverviewResponse {
         let weakest = self.coordinator.weakest();

@@ -12,6 +12,7 @@
 
 mod acquire;
 mod acquire_options;
+mod confirm_stopped;
 pub mod convert;
 pub mod error;
 pub mod field_error;
@@ -29,7 +30,6 @@ mod node_groups;
 pub mod operators;
 mod overview_cache;
 pub mod page_token;
-mod recovery;
 mod renew_batch;
 pub mod session;
 mod settings;

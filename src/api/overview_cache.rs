@@ -1,7 +1,7 @@
 //! Caches the summaries of held locks that `Overview` returns.
 //!
 //! One background task scans the locks for all callers and runs only while overviews are being
-//! requested. Each filter ([`View`]) has its own summary. A filter is one combination of prefix,
+//! requested. Each filter ([`OverviewFilter`]) has its own summary. A filter is one combination of prefix,
 //! owner, host and permissions.
 
 use std::sync::Arc;
@@ -52,13 +52,13 @@ struct OverviewCacheState {
 
 /// The filter that selects the locks which one `Overview` response summarizes.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct View {
+pub(super) struct OverviewFilter {
     pub filter: LockFilter,
     /// The host on which a lock must have a holder. `None` matches any host.
     pub host: Option<String>,
 }
 
-impl View {
+impl OverviewFilter {
     fn survey(&self) -> LockSurvey {
         LockSurvey::new(self.filter.clone(), self.host.clone())
     }
@@ -69,7 +69,7 @@ impl View {
 /// It holds the result of the last complete scan, and the summary that the current scan is
 /// building.
 struct CachedOverview {
-    view: View,
+    view: OverviewFilter,
     last_requested: Instant,
     /// The result of the last complete scan. `None` until the first one finishes.
     complete: Option<OverviewSnapshot>,
@@ -77,7 +77,7 @@ struct CachedOverview {
 }
 
 impl CachedOverview {
-    fn new(view: View, now: Instant) -> Self {
+    fn new(view: OverviewFilter, now: Instant) -> Self {
         let in_progress = (now, view.survey());
         Self { view, last_requested: now, complete: None, in_progress }
     }
@@ -105,7 +105,7 @@ impl OverviewCache {
     ///
     /// Returns whether the caller must start the scanner, or `None` if the cache is full of
     /// summaries that are still in use.
-    pub(super) fn request_view(&self, view: &View, now: Instant) -> Option<bool> {
+    pub(super) fn request_view(&self, view: &OverviewFilter, now: Instant) -> Option<bool> {
         let state = &mut *self.state();
         if let Some(known) = state.views.iter_mut().find(|known| known.view == *view) {
             known.last_requested = now;
@@ -130,7 +130,7 @@ impl OverviewCache {
         Some(!std::mem::replace(&mut state.is_scanning, true))
     }
 
-    pub(super) fn snapshot(&self, view: &View) -> Option<OverviewSnapshot> {
+    pub(super) fn snapshot(&self, view: &OverviewFilter) -> Option<OverviewSnapshot> {
         let state = self.state();
         let known = state.views.iter().find(|known| known.view == *view)?;
         let (since, survey) = &known.in_progress;
@@ -216,8 +216,8 @@ mod tests {
 
     use super::*;
 
-    fn view(number: usize) -> View {
-        View {
+    fn view(number: usize) -> OverviewFilter {
+        OverviewFilter {
             filter: LockFilter {
                 prefix: NamePrefix::new(&number.to_string()).unwrap(),
                 owner: None,

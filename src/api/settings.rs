@@ -16,7 +16,7 @@ use super::acquire_options::MAX_REASON;
 use super::error::{ApiError, ErrorCode};
 use super::field_error::{abbreviate, invalid_field};
 use super::handle::{Api, RequestContext};
-use crate::config::stored::differences;
+use crate::config::stored_settings::differences;
 use crate::proto::{self, proto_duration};
 
 impl Api {

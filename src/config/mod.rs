@@ -27,7 +27,7 @@ mod layers;
 mod log_filter;
 mod opentelemetry;
 mod resolve;
-pub(crate) mod stored;
+pub(crate) mod stored_settings;
 mod trace_export;
 
 pub use groups::Group;

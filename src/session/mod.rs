@@ -35,7 +35,7 @@ use crate::admission::{
 };
 
 mod at_risk_leases;
-mod completion;
+mod operation_results;
 mod renewal;
 mod requests;
 mod revoke;

@@ -1,5 +1,5 @@
 //! Executes the requests of a session's client. Each request runs as a future inside the session's
-//! task, and `completion` turns its result into a response.
+//! task, and `operation_results` turns its result into a response.
 
 use std::time::Duration;
 

@@ -12,14 +12,14 @@ use crate::quorum::Quorum;
 
 /// The value that an operator has given one setting.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Pin<T> {
+pub(crate) struct VersionedSetting<T> {
     /// The version that orders changes of this setting: the time of the command in Unix
     /// milliseconds, but always greater than the previous version.
     version: u64,
     pub value: T,
 }
 
-impl<T> Pin<T> {
+impl<T> VersionedSetting<T> {
     /// Creates a setting with a higher version than `earlier`, even if the clock has gone
     /// backwards.
     pub(crate) fn after(earlier: Option<&Self>, now_ms: u64, value: T) -> Self {
@@ -37,9 +37,9 @@ impl<T> Pin<T> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PinnedSettings {
     /// The node list that the group must reach.
-    pub nodes: Option<Pin<Vec<Arc<str>>>>,
+    pub nodes: Option<VersionedSetting<Vec<Arc<str>>>>,
     /// The longest TTL that may be granted, in milliseconds.
-    pub max_ttl_ms: Option<Pin<u64>>,
+    pub max_ttl_ms: Option<VersionedSetting<u64>>,
 }
 
 impl PinnedSettings {
@@ -55,19 +55,20 @@ impl PinnedSettings {
             Quorum::of(names.len()).map(|_| names)
         };
         Self {
-            nodes: field("pinned_nodes=").and_then(|text| Pin::parse(text, names)),
-            max_ttl_ms: field("pinned_ttl_ms=")
-                .and_then(|text| Pin::parse(text, |ms| ms.parse().ok().filter(|ms| *ms > 0))),
+            nodes: field("pinned_nodes=").and_then(|text| VersionedSetting::parse(text, names)),
+            max_ttl_ms: field("pinned_ttl_ms=").and_then(|text| {
+                VersionedSetting::parse(text, |ms| ms.parse().ok().filter(|ms| *ms > 0))
+            }),
         }
     }
 
     /// Returns the text of `record` with these settings.
     pub(crate) fn write_into(&self, record: &MembershipRecord) -> Arc<str> {
         let mut fields = String::new();
-        if let Some(Pin { version, value }) = &self.max_ttl_ms {
+        if let Some(VersionedSetting { version, value }) = &self.max_ttl_ms {
             fields += &format!(" pinned_ttl_ms={version}:{value}");
         }
-        if let Some(Pin { version, value }) = &self.nodes {
+        if let Some(VersionedSetting { version, value }) = &self.nodes {
             fields += &format!(
                 " pinned_nodes={version}:{}",
                 value.join(",").replace('%', "%25").replace(' ', "%20")
@@ -110,16 +111,18 @@ mod tests {
 
     #[test]
     fn concurrent_commands_for_different_settings_both_apply() {
-        let mut known =
-            PinnedSettings { max_ttl_ms: Some(Pin::after(None, 9, 1_000)), nodes: None };
+        let mut known = PinnedSettings {
+            max_ttl_ms: Some(VersionedSetting::after(None, 9, 1_000)),
+            nodes: None,
+        };
         let earlier = PinnedSettings {
-            max_ttl_ms: Some(Pin::after(None, 8, 2_000)),
-            nodes: Some(Pin::after(None, 1, vec!["a".into()])),
+            max_ttl_ms: Some(VersionedSetting::after(None, 8, 2_000)),
+            nodes: Some(VersionedSetting::after(None, 1, vec!["a".into()])),
         };
         assert!(known.merge(&earlier) && !known.merge(&earlier));
         assert_eq!((known.ttl_limit_ms(), &known.nodes), (Some(1_000), &earlier.nodes));
         assert!(
-            Some(Pin::after(known.max_ttl_ms.as_ref(), 0, 1)) > known.max_ttl_ms,
+            Some(VersionedSetting::after(known.max_ttl_ms.as_ref(), 0, 1)) > known.max_ttl_ms,
             "the clock went backwards"
         );
     }
@@ -132,7 +135,7 @@ mod tests {
             version: u64,
         ) {
             let names = names.into_iter().map(Arc::from).collect();
-            let pins = PinnedSettings { nodes: Some(Pin { version, value: names }), max_ttl_ms: Some(Pin { version, value: ms }) };
+            let pins = PinnedSettings { nodes: Some(VersionedSetting { version, value: names }), max_ttl_ms: Some(VersionedSetting { version, value: ms }) };
             let record = MembershipRecord::parse(RECORD).unwrap();
             let text = pins.write_into(&record);
             prop_assert_eq!((PinnedSettings::parse(&text), MembershipRecord::parse(&text)), (pins, Some(record)));

@@ -28,10 +28,10 @@ pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 const EVENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of inspecting one Redis server: its settings, and its state if a test call succeeded.
-pub(super) type Inspection = (ServerProperties, Option<Observation>);
+pub(super) type Inspection = (ServerProperties, Option<ObservedServerState>);
 
 /// The state that a Redis server reported during a successful test call.
-pub(super) struct Observation {
+pub(super) struct ObservedServerState {
     pub info: ServerInfo,
     pub replies: BatchReplies,
     /// The server's `repl-backlog-ttl`, or `None` if it is not reported.
@@ -113,7 +113,7 @@ async fn inspect_connection(
         if refused.is_empty() {
             refused = check_other_prefixes(connection, config, &replies.record).await;
         }
-        observed = Some(Observation {
+        observed = Some(ObservedServerState {
             info: probe.clone(),
             replies,
             backlog_ttl: connection.backlog_ttl(),

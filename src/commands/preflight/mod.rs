@@ -24,13 +24,13 @@ use redlockd_engine::preflight::{
 use redlockd_engine::quorum::Quorum;
 use serde_json::{Value, json};
 
-use crate::config::stored::differences;
+use crate::config::stored_settings::differences;
 use crate::config::{Config, ExtraConfig};
 
 mod inspection;
 mod topology;
 
-use inspection::{INSPECT_TIMEOUT, Inspection, Observation, inspect_server};
+use inspection::{INSPECT_TIMEOUT, Inspection, ObservedServerState, inspect_server};
 use topology::InspectedNode;
 
 /// The result of the preflight checks on all configured servers.
@@ -361,7 +361,7 @@ fn undetectable_failover(
     (address, votes, inspected): &InspectedServer,
 ) -> Option<PreflightFinding> {
     let (server, observed) = inspected.as_ref().ok()?;
-    let Observation { info: ServerInfo { replication, .. }, backlog_ttl, .. } =
+    let ObservedServerState { info: ServerInfo { replication, .. }, backlog_ttl, .. } =
         observed.as_ref()?;
     preflight::undetectable_failover(address, replication)
         .or_else(|| preflight::hidden_failover(address, server, replication))
@@ -424,7 +424,7 @@ fn marker_states<'a>(
         (MembershipView::new(cluster.clone(), quorum, 0), Duration::from_secs(60));
     let observed: Vec<_> =
         inspected.take(quorum.nodes()).map(|inspected| inspected?.1.as_ref()).collect();
-    for (node, Observation { info: probe, replies, .. }) in
+    for (node, ObservedServerState { info: probe, replies, .. }) in
         observed.iter().enumerate().filter_map(|(node, observed)| Some((node, (*observed)?)))
     {
         members.on_connected(node, probe.run_id.clone(), probe.replication.clone(), Duration::ZERO);
@@ -432,21 +432,22 @@ fn marker_states<'a>(
         members.on_batch(node, &replies.record, &replies.block, sample);
     }
     members.review();
-    let state =
-        |(node, observed): (usize, &Option<&Observation>)| match members.vote_status(node, now) {
-            // The `settings` finding covers standby nodes.
-            _ if members.is_standby(node) => MembershipStatus::Member,
-            _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
-                MembershipStatus::None
-            }
-            VoteStatus::Foreign(why) => MembershipStatus::Foreign(why.to_string()),
-            VoteStatus::Votes
-            | VoteStatus::Unread
-            | VoteStatus::Raising
-            | VoteStatus::Listing
-            | VoteStatus::Elsewhere => MembershipStatus::Member,
-            status => MembershipStatus::Joining(status.to_string()),
-        };
+    let state = |(node, observed): (usize, &Option<&ObservedServerState>)| match members
+        .vote_status(node, now)
+    {
+        // The `settings` finding covers standby nodes.
+        _ if members.is_standby(node) => MembershipStatus::Member,
+        _ if observed.is_none_or(|observed| observed.replies.record.is_empty()) => {
+            MembershipStatus::None
+        }
+        VoteStatus::Foreign(why) => MembershipStatus::Foreign(why.to_string()),
+        VoteStatus::Votes
+        | VoteStatus::Unread
+        | VoteStatus::Raising
+        | VoteStatus::Listing
+        | VoteStatus::Elsewhere => MembershipStatus::Member,
+        status => MembershipStatus::Joining(status.to_string()),
+    };
     (observed.iter().enumerate().map(state).collect(), members)
 }
 

@@ -27,7 +27,7 @@ pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
 });
 
 /// The origin of a status page's data: the cluster, and the proxy that served the page.
-pub(super) struct PageSource {
+pub(super) struct ClusterAndProxy {
     /// The addresses of the cluster's lock nodes, or `None` if the client may not list the nodes.
     pub cluster: Option<Vec<String>>,
     /// The proxy's host name and port.
@@ -43,7 +43,7 @@ pub(super) struct PageLayout<'a> {
     /// The client's identity, or empty if the proxy does not authenticate clients.
     pub identity: &'a str,
     /// The cluster and proxy, or `None` if the client is not authenticated.
-    pub source: Option<&'a PageSource>,
+    pub source: Option<&'a ClusterAndProxy>,
     /// The label of the navigation link that leads to this page, or empty.
     pub section: &'a str,
     /// Whether the page reloads itself periodically.
@@ -125,7 +125,7 @@ impl PageLayout<'_> {
                 "anybody" => header.leaf("a", &[("href", &"./login")], "Log in"),
                 known => header.leaf("small", &[], format!("Logged in as {known}")),
             }
-            let Some(PageSource { cluster, proxy }) = self.source else { return };
+            let Some(ClusterAndProxy { cluster, proxy }) = self.source else { return };
             header.tag("p", &[("class", &"source")], |line| {
                 if let Some(nodes) = cluster {
                     line.leaf(
@@ -177,8 +177,10 @@ mod tests {
                 && !CONTENT_SECURITY_POLICY.contains('*')
         );
         assert_eq!(CONTENT_SECURITY_POLICY.matches("'sha256-").count(), 2);
-        let source =
-            PageSource { cluster: Some(vec!["\"><script>".to_owned()]), proxy: "<b>".to_owned() };
+        let source = ClusterAndProxy {
+            cluster: Some(vec!["\"><script>".to_owned()]),
+            proxy: "<b>".to_owned(),
+        };
         let frame = PageLayout {
             source: Some(&source),
             section: "",

@@ -53,7 +53,7 @@ mod wait_queues;
 use csrf::CsrfTokens;
 use dashboard::DashboardData;
 use host_header::HostAllowlist;
-use layout::{PageLayout, PageSource};
+use layout::{ClusterAndProxy, PageLayout};
 use lock::RevokeMethod;
 use wait_queues::{SlowQueue, with_total_waiters};
 
@@ -99,7 +99,7 @@ struct PageRequest {
     credentials: Option<Credentials>,
     who: WhoAmIResponse,
     /// The cluster and proxy. `None` until the client is authenticated.
-    source: Option<PageSource>,
+    source: Option<ClusterAndProxy>,
     wants_json: bool,
     fields: Vec<(String, String)>,
 }
@@ -209,7 +209,7 @@ impl PageConnection {
             .map_err(|failure| page_request.error_response(&failure))?;
         let PageRequest { api, who, .. } = &page_request;
         let cluster = (who.identity.is_empty() || who.operate).then(|| api.cluster_addresses());
-        page_request.source = Some(PageSource { cluster, proxy: api.proxy_name().to_owned() });
+        page_request.source = Some(ClusterAndProxy { cluster, proxy: api.proxy_name().to_owned() });
         Ok(page_request)
     }
 

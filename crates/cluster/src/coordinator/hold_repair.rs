@@ -64,7 +64,7 @@ pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
 /// The role of a group of nodes for one lock name, which determines how its long holds are
 /// repaired.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum GroupPart {
+pub(crate) enum HoldRepairRole {
     /// Only this group serves the name, so its nodes determine which long holds have ended.
     Serves,
     /// Another group may also serve the name. Long holds are copied, but this group's nodes do not
@@ -216,7 +216,7 @@ impl<'a> HoldStore<'a> {
     /// Fails unless a quorum then stores every long hold that may still be active.
     pub(crate) async fn repair(
         &self,
-        part_of: impl Fn(&str) -> GroupPart,
+        part_of: impl Fn(&str) -> HoldRepairRole,
     ) -> Result<CopyTotals, NodeErrorKind> {
         let (mut totals, mut outcome) = (CopyTotals::default(), Ok(()));
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
@@ -225,13 +225,13 @@ impl<'a> HoldStore<'a> {
             let (mut goals, mut index_updates, mut left) = (Vec::new(), Vec::new(), Vec::new());
             for ((name, key), reading) in names.iter().zip(&keys).zip(&readings) {
                 goals.push(match part_of(name) {
-                    GroupPart::Serves => {
+                    HoldRepairRole::Serves => {
                         index_updates.extend(reading.index_updates());
                         self.goal(reading.best_copy(), Some(reading))
                     }
-                    GroupPart::Undecided => self.goal(reading.best_copy(), None),
-                    GroupPart::Receives => self.goal(None, None),
-                    GroupPart::Left(table) => {
+                    HoldRepairRole::Undecided => self.goal(reading.best_copy(), None),
+                    HoldRepairRole::Receives => self.goal(None, None),
+                    HoldRepairRole::Left(table) => {
                         left.push(self.drop_holds(key, reading.best_copy(), table));
                         self.goal(None, None)
                     }

@@ -108,7 +108,7 @@ pub struct Coordinator {
     shutdown_announced: AtomicBool,
     draining: CancellationToken,
     lease_cache: LeaseCache,
-    hold_hints: long_hold::HoldHints,
+    hold_hints: long_hold::RecentlyHeldNames,
     /// The number of long holds that this coordinator has granted or deleted.
     hold_changes: AtomicU32,
     wait_queues: LocalWaitQueues,
@@ -203,7 +203,7 @@ impl Coordinator {
             shutdown_announced: AtomicBool::new(false),
             draining: CancellationToken::new(),
             lease_cache: LeaseCache::default(),
-            hold_hints: long_hold::HoldHints::default(),
+            hold_hints: long_hold::RecentlyHeldNames::default(),
             hold_changes: AtomicU32::new(0),
             next_try_number: AtomicU64::new(u64::try_from(first_try).unwrap_or_default()),
             group_routing: OnceLock::new(),

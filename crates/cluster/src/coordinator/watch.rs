@@ -80,7 +80,7 @@ struct WatchState {
     next: u64,
     tallies: BTreeMap<(LockName, LockEventKind, Arc<str>), LockEventQuorumTracker>,
     /// The leases on watched locks, tracked to detect their expiry.
-    leases: BTreeMap<LeaseKey, TrackedLease>,
+    leases: BTreeMap<TrackedLeaseKey, TrackedLease>,
     /// The watched names and prefixes that still need a scan for leases granted before the watch
     /// started.
     pending_scans: VecDeque<LockSelector>,
@@ -92,9 +92,9 @@ struct WatchState {
 }
 
 /// The key of a tracked lease: the lock name, plus the lease ID for a shared holder.
-type LeaseKey = (LockName, Option<Arc<str>>);
+type TrackedLeaseKey = (LockName, Option<Arc<str>>);
 
-fn mode_of(lease_key: &LeaseKey) -> HoldMode {
+fn mode_of(lease_key: &TrackedLeaseKey) -> HoldMode {
     if lease_key.1.is_some() { HoldMode::Shared } else { HoldMode::Exclusive }
 }
 
@@ -165,7 +165,7 @@ impl WatchState {
         watchers.for_each(|watcher| watcher.send(event));
     }
 
-    fn track_lease(&mut self, lease_key: LeaseKey, lease: TrackedLease) {
+    fn track_lease(&mut self, lease_key: TrackedLeaseKey, lease: TrackedLease) {
         if self.leases.len() < MAX_ENTRIES || self.leases.contains_key(&lease_key) {
             self.leases.insert(lease_key, lease);
         }
@@ -489,7 +489,7 @@ impl Coordinator {
 
     /// Lists the exclusive leases under `prefix`, up to `INITIAL_SCAN_LIMITS`. Skips shared locks,
     /// because a listing returns only one of their holders.
-    async fn first_pages(&self, prefix: &NamePrefix) -> Vec<(LeaseKey, Duration)> {
+    async fn first_pages(&self, prefix: &NamePrefix) -> Vec<(TrackedLeaseKey, Duration)> {
         let (mut found, mut after) = (Vec::new(), None);
         for _ in 0..INITIAL_SCAN_LIMITS.1 {
             let Ok(page) = self
@@ -518,7 +518,7 @@ impl Coordinator {
     /// periodically.
     pub(super) fn check_expiries(self: &Arc<Self>) {
         let now = self.env.now();
-        let over: Vec<LeaseKey> = {
+        let over: Vec<TrackedLeaseKey> = {
             let state = &mut *self.watches.state();
             state.tallies.retain(|_, tally| now - tally.since < TALLY_TIMEOUT);
             let over = state.leases.iter_mut().filter(|(_, lease)| lease.check_at <= now);
@@ -536,7 +536,7 @@ impl Coordinator {
         }
     }
 
-    async fn check_expiry(&self, lease_key: LeaseKey) {
+    async fn check_expiry(&self, lease_key: TrackedLeaseKey) {
         let id = |state: &WatchState| state.leases.get(&lease_key).map(|lease| lease.id.clone());
         let Some(before) = id(&self.watches.state()) else { return };
         let Ok(holding) = self.get(&lease_key.0).await else { return };

@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::history::LeaseObserver;
-use crate::coordinator::hold_repair::{CopyTotals, GroupPart, HOLD_BATCH_SIZE, is_denied};
+use crate::coordinator::hold_repair::{CopyTotals, HOLD_BATCH_SIZE, HoldRepairRole, is_denied};
 use crate::coordinator::holder_queries::LockStatus;
 use crate::coordinator::lease::ReleaseOutcome;
 use crate::coordinator::lock_id::LockId;
@@ -83,7 +83,7 @@ impl NodeGroupRouter {
                             if is_current() {
                                 self.part_of(group, name)
                             } else {
-                                GroupPart::Receives
+                                HoldRepairRole::Receives
                             }
                         })
                         .await
@@ -114,18 +114,18 @@ impl NodeGroupRouter {
         }
     }
 
-    fn part_of(&self, group: &NodeGroup, name: &str) -> GroupPart {
+    fn part_of(&self, group: &NodeGroup, name: &str) -> HoldRepairRole {
         let routes = self.routes();
         match routes.entry(name).map(|(_, place)| place) {
-            None if *group.name == *DEFAULT_GROUP => GroupPart::Serves,
-            Some(PrefixPlacement::In(owner)) if *owner == group.name => GroupPart::Serves,
+            None if *group.name == *DEFAULT_GROUP => HoldRepairRole::Serves,
+            Some(PrefixPlacement::In(owner)) if *owner == group.name => HoldRepairRole::Serves,
             Some(PrefixPlacement::In(_)) if !mutant!("old-group-keeps-its-holds") => {
-                GroupPart::Left(routes.version())
+                HoldRepairRole::Left(routes.version())
             }
             Some(place) if *place.group() != group.name && *place.destination() == group.name => {
-                GroupPart::Receives
+                HoldRepairRole::Receives
             }
-            _ => GroupPart::Undecided,
+            _ => HoldRepairRole::Undecided,
         }
     }
 

@@ -36,7 +36,7 @@ use crate::routing_table::RoutingTable;
 use crate::validity::{DriftFactor, ceil_millis};
 
 mod key_prefixes;
-mod list_target;
+mod next_node_list;
 mod node_groups;
 mod node_list_change;
 mod record_updates;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::MembershipView;
-use super::list_target::ListChangeBlocker;
+use super::next_node_list::ListChangeBlocker;
 use crate::lease::Ttl;
-use crate::pinned_settings::Pin;
+use crate::pinned_settings::VersionedSetting;
 use crate::quorum::{MAX_NODES, Quorum};
 use crate::reconfiguration::{self, is_same};
 
@@ -204,13 +204,14 @@ impl MembershipView {
     /// Sets `target` as the node list that the group must reach, overriding the configuration of
     /// all proxies.
     pub fn pin_nodes(&mut self, target: Vec<Arc<str>>) {
-        self.pins.nodes = Some(Pin::after(self.pins.nodes.as_ref(), self.latest_node_ms(), target));
+        self.pins.nodes =
+            Some(VersionedSetting::after(self.pins.nodes.as_ref(), self.latest_node_ms(), target));
         self.on_pins_changed();
     }
 
     /// Sets the `max_ttl` that the nodes must store, overriding the configuration of all proxies.
     pub fn pin_max_ttl(&mut self, max_ttl: Ttl) {
-        self.pins.max_ttl_ms = Some(Pin::after(
+        self.pins.max_ttl_ms = Some(VersionedSetting::after(
             self.pins.max_ttl_ms.as_ref(),
             self.latest_node_ms(),
             max_ttl.as_millis(),

@@ -12,7 +12,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeErrorKind, Reply};
 
 use crate::coordinator::fanout::ask;
-use crate::coordinator::hold_repair::{GroupPart, HoldStore, is_denied};
+use crate::coordinator::hold_repair::{HoldRepairRole, HoldStore, is_denied};
 use crate::coordinator::token::quorum_counter::NodeTokenCounters;
 use crate::node::Op;
 use crate::node::link::NodeLink;
@@ -35,7 +35,10 @@ pub(crate) async fn run(
         // Like a token, a hold from before the previous change may be on only half of the list.
         let nodes = (handoff.quorum(), handoff.nodes);
         let repair = |prefix| async move {
-            HoldStore::open(links, env, prefix, nodes).await?.repair(|_| GroupPart::Undecided).await
+            HoldStore::open(links, env, prefix, nodes)
+                .await?
+                .repair(|_| HoldRepairRole::Undecided)
+                .await
         };
         match repair("").await {
             // The Redis user may not access the key prefixes of other proxies.

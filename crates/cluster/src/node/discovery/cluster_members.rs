@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use redlock_types::text;
 use tokio::time::{sleep, timeout};
 
-use super::dialer::{Dialer, Endpoint};
+use super::dialer::{Dialer, ServerEndpoint};
 use crate::node::ConnectionError;
 use crate::node::address::RedisAddress;
 use crate::node::address::topology::HostPort;
@@ -25,7 +25,7 @@ const NEXT_MEMBER_DELAY: Duration = Duration::from_millis(100);
 struct SlotRange {
     slots: RangeInclusive<u16>,
     /// The cluster node ID and address of each server, starting with the primary.
-    servers: Vec<(String, Endpoint)>,
+    servers: Vec<(String, ServerEndpoint)>,
 }
 
 /// The assignment of hash slots to servers, as one Redis Cluster member reports it.
@@ -35,7 +35,7 @@ pub(super) struct SlotMap(Vec<SlotRange>);
 impl SlotMap {
     /// Parses the reply of `member` to `CLUSTER SLOTS`. Skips the ranges whose primary has no
     /// address.
-    pub(super) fn parse(reply: RespReply, member: &Endpoint) -> Result<Self, String> {
+    pub(super) fn parse(reply: RespReply, member: &ServerEndpoint) -> Result<Self, String> {
         let reply = reply.map_err(|error| resp::format_error(&error).to_string())?;
         let RespValue::List(ranges) = reply else {
             return Err("the reply to CLUSTER SLOTS is not a list".to_owned());
@@ -53,11 +53,11 @@ impl SlotMap {
         Ok(Self(ranges.iter().filter_map(range).collect()))
     }
 
-    fn primary(&self, slot: u16) -> Option<&Endpoint> {
+    fn primary(&self, slot: u16) -> Option<&ServerEndpoint> {
         self.0.iter().find(|range| range.slots.contains(&slot)).map(|range| &range.servers[0].1)
     }
 
-    fn servers(&self) -> impl Iterator<Item = &(String, Endpoint)> {
+    fn servers(&self) -> impl Iterator<Item = &(String, ServerEndpoint)> {
         self.0.iter().flat_map(|range| &range.servers)
     }
 
@@ -79,7 +79,7 @@ fn list(value: &RespValue) -> &[RespValue] {
 }
 
 /// Parses one server of a slot range: its host, port, ID and a list of further names.
-fn server(entry: &RespValue, member: &Endpoint) -> Option<(String, Endpoint)> {
+fn server(entry: &RespValue, member: &ServerEndpoint) -> Option<(String, ServerEndpoint)> {
     let string = |value: &RespValue| match value {
         RespValue::Bytes(bytes) => text::visible(&String::from_utf8_lossy(bytes)).into_owned(),
         _ => String::new(),
@@ -97,7 +97,7 @@ fn server(entry: &RespValue, member: &Endpoint) -> Option<(String, Endpoint)> {
 
 /// The known members of a Redis Cluster, which can be queried for the primary of a hash slot.
 pub(super) struct ClusterMembers {
-    seeds: Vec<Endpoint>,
+    seeds: Vec<ServerEndpoint>,
     state: Mutex<MembersState>,
 }
 
@@ -113,7 +113,7 @@ struct MembersState {
 impl ClusterMembers {
     pub(super) fn new(seeds: Vec<HostPort>) -> Self {
         Self {
-            seeds: seeds.into_iter().map(Endpoint::configured).collect(),
+            seeds: seeds.into_iter().map(ServerEndpoint::configured).collect(),
             state: Mutex::default(),
         }
     }
@@ -130,7 +130,7 @@ impl ClusterMembers {
     ///
     /// The order rotates, so that one member's outdated view does not prevail. The previous primary
     /// comes last, because if it is isolated, it still reports itself as the primary.
-    fn candidates(&self) -> Vec<Endpoint> {
+    fn candidates(&self) -> Vec<ServerEndpoint> {
         let state = &mut *self.state.lock();
         let mut all = self.seeds.clone();
         for (_, member) in state.map.servers() {
@@ -151,8 +151,8 @@ impl ClusterMembers {
         slot: u16,
         dialer: &Dialer,
         login: &RedisAddress,
-    ) -> Result<Endpoint, ConnectionError> {
-        let ask = |member: Endpoint| async move {
+    ) -> Result<ServerEndpoint, ConnectionError> {
+        let ask = |member: ServerEndpoint| async move {
             let answer = self.ask(&member, slot, dialer, login);
             // Leave time to connect to the primary.
             let answer = timeout(dialer.connect_timeout.mul_f32(0.7), answer).await;
@@ -187,11 +187,11 @@ impl ClusterMembers {
 
     async fn ask(
         &self,
-        member: &Endpoint,
+        member: &ServerEndpoint,
         slot: u16,
         dialer: &Dialer,
         login: &RedisAddress,
-    ) -> Result<Endpoint, String> {
+    ) -> Result<ServerEndpoint, String> {
         let socket = dialer.open(member, login).await.map_err(|error| error.to_string())?;
         let replies =
             socket.exchange(1, |out| resp::write_command(out, &["CLUSTER", "SLOTS"])).await;
@@ -228,7 +228,7 @@ mod tests {
             RespValue::List(vec![first, last, RespValue::List(server)])
         };
         let reply = Ok(RespValue::List(ranges.iter().map(range).collect()));
-        SlotMap::parse(reply, &Endpoint::configured(address("seed", 1))).unwrap()
+        SlotMap::parse(reply, &ServerEndpoint::configured(address("seed", 1))).unwrap()
     }
 
     #[test]

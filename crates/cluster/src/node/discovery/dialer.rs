@@ -15,7 +15,7 @@ use crate::tls::nodes::{NodeTls, describe_io_error};
 
 /// The address of a server, with the names that its TLS certificate may have.
 #[derive(Clone, Debug)]
-pub(super) struct Endpoint {
+pub(super) struct ServerEndpoint {
     pub address: HostPort,
     /// The hostname that Redis Cluster reports for the server in addition to its IP address.
     hostname: Option<String>,
@@ -23,7 +23,7 @@ pub(super) struct Endpoint {
     seed_name: Option<String>,
 }
 
-impl Endpoint {
+impl ServerEndpoint {
     /// Creates the endpoint of a server that is listed in the node's configured URL.
     pub(super) fn configured(address: HostPort) -> Self {
         let seed_name = Some(address.host.clone()).filter(|host| !is_ip_address(host));
@@ -66,7 +66,7 @@ impl Dialer {
     /// the credentials, the database and whether to use TLS.
     pub(super) async fn open(
         &self,
-        server: &Endpoint,
+        server: &ServerEndpoint,
         login: &RedisAddress,
     ) -> Result<RedisConnection, ConnectionError> {
         let HostPort { host, port } = &server.address;

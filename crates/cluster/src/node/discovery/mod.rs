@@ -31,7 +31,7 @@ mod slot_commands;
 mod subscriber;
 
 pub(super) use dialer::Dialer;
-use dialer::Endpoint;
+use dialer::ServerEndpoint;
 use sentinel::SentinelNode;
 use slot::SlotNode;
 pub use slot_commands::slot_prefix;
@@ -44,7 +44,7 @@ pub(super) struct Discovery {
     dialer: Arc<Dialer>,
     kind: Arc<NodeKind>,
     /// The server of the latest command connection, and a token that is cancelled when it ends.
-    current: watch::Sender<Option<(Endpoint, CancellationToken)>>,
+    current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
 }
 
 enum NodeKind {
@@ -121,9 +121,9 @@ impl Discovery {
 struct DiscoveredConnection {
     socket: RedisConnection,
     kind: Arc<NodeKind>,
-    server: Endpoint,
+    server: ServerEndpoint,
     placement: OnceLock<Placement>,
-    current: watch::Sender<Option<(Endpoint, CancellationToken)>>,
+    current: watch::Sender<Option<(ServerEndpoint, CancellationToken)>>,
     ended: CancellationToken,
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::dialer::{Dialer, Endpoint};
+use super::dialer::{Dialer, ServerEndpoint};
 use crate::node::address::topology::HostPort;
 use crate::node::address::{Password, RedisAddress};
 use crate::node::lua_scripts::RespValue;
@@ -48,9 +48,9 @@ struct SentinelState {
 }
 
 /// The state of the periodic queries to one node's Sentinels, with their latest replies.
-struct Poll {
+struct SentinelQueries {
     service: String,
-    sentinels: Vec<Endpoint>,
+    sentinels: Vec<ServerEndpoint>,
     login: RedisAddress,
     dialer: Arc<Dialer>,
     epoch: Instant,
@@ -59,7 +59,7 @@ struct Poll {
 
 /// The state that all connections of one Sentinel node share.
 pub(super) struct SentinelNode {
-    poll: Arc<Poll>,
+    poll: Arc<SentinelQueries>,
     /// One task per Sentinel. The tasks start with the first connection and end with the node.
     tasks: OnceLock<JoinSet<()>>,
 }
@@ -72,14 +72,15 @@ impl SentinelNode {
         dialer: Arc<Dialer>,
     ) -> Self {
         let states = watch::Sender::new(vec![SentinelState::default(); sentinels.len()]);
-        let sentinels = sentinels.into_iter().map(Endpoint::configured).collect();
-        let poll = Poll { service, sentinels, login, dialer, epoch: SystemEnv.now(), states };
+        let sentinels = sentinels.into_iter().map(ServerEndpoint::configured).collect();
+        let poll =
+            SentinelQueries { service, sentinels, login, dialer, epoch: SystemEnv.now(), states };
         Self { poll: Arc::new(poll), tasks: OnceLock::new() }
     }
 
     /// Returns the primary that a majority of the Sentinels reports. Waits for those that have not
     /// replied yet.
-    pub(super) async fn find_primary(&self) -> Result<Endpoint, ConnectionError> {
+    pub(super) async fn find_primary(&self) -> Result<ServerEndpoint, ConnectionError> {
         let poll = &self.poll;
         self.tasks.get_or_init(|| {
             (0..poll.sentinels.len()).map(|index| poll.clone().run(index)).collect()
@@ -96,7 +97,7 @@ impl SentinelNode {
         Ok(poll.sentinels[0].announced(&primary.host, primary.port, None))
     }
 
-    pub(super) fn placement(&self, server: &Endpoint) -> Placement {
+    pub(super) fn placement(&self, server: &ServerEndpoint) -> Placement {
         let states = self.poll.states.borrow();
         let known = states.iter().map(|state| state.peers + 1).max().unwrap_or_default();
         Placement {
@@ -110,7 +111,7 @@ impl SentinelNode {
     pub(super) async fn exchange(
         &self,
         socket: &RedisConnection,
-        server: &Endpoint,
+        server: &ServerEndpoint,
         commands: usize,
         write: impl FnOnce(&mut Vec<u8>) + Send,
     ) -> Result<Vec<RespReply>, ConnectionError> {
@@ -119,7 +120,7 @@ impl SentinelNode {
         self.confirm(server).map(|()| replies)
     }
 
-    fn confirm(&self, server: &Endpoint) -> Result<(), ConnectionError> {
+    fn confirm(&self, server: &ServerEndpoint) -> Result<(), ConnectionError> {
         let states = self.poll.states.borrow();
         match self.poll.confirmed(&states) {
             Some(primary) if *primary == server.address => Ok(()),
@@ -131,7 +132,7 @@ impl SentinelNode {
     }
 }
 
-impl Poll {
+impl SentinelQueries {
     fn elapsed(&self) -> Duration {
         SystemEnv.now() - self.epoch
     }

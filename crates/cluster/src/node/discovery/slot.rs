@@ -10,7 +10,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::placement::voting_slot;
 
 use super::cluster_members::{ClusterMembers, SlotMap};
-use super::dialer::{Dialer, Endpoint};
+use super::dialer::{Dialer, ServerEndpoint};
 use super::slot_commands::{ABSENT_KEY, SlotCommands, slot_prefix};
 use crate::node::address::RedisAddress;
 use crate::node::address::topology::HostPort;
@@ -31,14 +31,14 @@ const SLOT_SCAN_MAJOR_VERSION: u32 = 8;
 
 /// An error with which a cluster member refuses to serve a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refusal {
+enum SlotRefusal {
     /// Another server owns the slot.
     Moved,
     Migrating,
     ClusterDown,
 }
 
-impl Refusal {
+impl SlotRefusal {
     fn of(error: &[u8]) -> Option<Self> {
         match error.split(|byte| *byte == b' ').next()? {
             b"MOVED" | b"READONLY" => Some(Self::Moved),
@@ -96,7 +96,7 @@ impl SlotNode {
         &self,
         dialer: &Dialer,
         login: &RedisAddress,
-    ) -> Result<Endpoint, ConnectionError> {
+    ) -> Result<ServerEndpoint, ConnectionError> {
         self.members.find_primary(self.slot, dialer, login).await
     }
 
@@ -112,13 +112,13 @@ impl SlotNode {
         write(&mut pipeline);
         let replies =
             socket.exchange(commands, |out| exec = self.commands.rewrite(&pipeline, out)).await?;
-        let refusal =
-            Refusal::all_in(&replies, exec).max_by_key(|refusal| *refusal == Refusal::Migrating);
+        let refusal = SlotRefusal::all_in(&replies, exec)
+            .max_by_key(|refusal| *refusal == SlotRefusal::Migrating);
         match refusal.filter(|_| !mutant!("redirects-are-ignored")) {
             None => Ok(replies),
-            Some(Refusal::Moved) => Err(self.moved()),
-            Some(Refusal::ClusterDown) => Err(closed(PlacementProblem::ClusterDown)),
-            Some(Refusal::Migrating) => {
+            Some(SlotRefusal::Moved) => Err(self.moved()),
+            Some(SlotRefusal::ClusterDown) => Err(closed(PlacementProblem::ClusterDown)),
+            Some(SlotRefusal::Migrating) => {
                 *self.migrated_from.lock() = socket.planner.monitor.run_id.get().cloned();
                 Err(closed(PlacementProblem::Migrating))
             }
@@ -134,7 +134,7 @@ impl SlotNode {
     pub(super) async fn inspect(
         &self,
         socket: &RedisConnection,
-        server: &Endpoint,
+        server: &ServerEndpoint,
     ) -> Result<Placement, ConnectionError> {
         let mut replies = socket
             .exchange(4 + self.slots.len(), |out| {
@@ -199,11 +199,11 @@ impl SlotNode {
                 Ok(values) => owned.push((*slot, has_run_id(&values, run_id))),
                 Err(_) if *slot != self.slot => {}
                 Err(error) => {
-                    return match Refusal::of(error.as_bytes()) {
+                    return match SlotRefusal::of(error.as_bytes()) {
                         None => Err(closed(resp::format_error(&error))),
-                        Some(Refusal::Moved) => Err(self.moved()),
-                        Some(Refusal::ClusterDown) => Ok(Some(PlacementProblem::ClusterDown)),
-                        Some(Refusal::Migrating) => {
+                        Some(SlotRefusal::Moved) => Err(self.moved()),
+                        Some(SlotRefusal::ClusterDown) => Ok(Some(PlacementProblem::ClusterDown)),
+                        Some(SlotRefusal::Migrating) => {
                             *self.migrated_from.lock() = Some(run_id.into());
                             Ok(Some(PlacementProblem::Migrating))
                         }
@@ -260,20 +260,21 @@ mod tests {
     #[test]
     fn refusals_are_found_in_replies_and_in_the_results_of_a_transaction() {
         for (error, expected) in [
-            ("MOVED 5000 127.0.0.1:7001", Refusal::Moved),
-            ("READONLY You can't write against a read only replica.", Refusal::Moved),
-            ("ASK 5000 127.0.0.1:7001", Refusal::Migrating),
-            ("TRYAGAIN Multiple keys request during rehashing of slot", Refusal::Migrating),
-            ("CLUSTERDOWN The cluster is down", Refusal::ClusterDown),
+            ("MOVED 5000 127.0.0.1:7001", SlotRefusal::Moved),
+            ("READONLY You can't write against a read only replica.", SlotRefusal::Moved),
+            ("ASK 5000 127.0.0.1:7001", SlotRefusal::Migrating),
+            ("TRYAGAIN Multiple keys request during rehashing of slot", SlotRefusal::Migrating),
+            ("CLUSTERDOWN The cluster is down", SlotRefusal::ClusterDown),
         ] {
-            let found =
-                |replies: &[RespReply], exec| Refusal::all_in(replies, exec).collect::<Vec<_>>();
+            let found = |replies: &[RespReply], exec| {
+                SlotRefusal::all_in(replies, exec).collect::<Vec<_>>()
+            };
             assert_eq!(found(&[Ok(RespValue::Done), Err(error.into())], None), [expected]);
             let results = [Ok(RespValue::List(vec![RespValue::Bytes(error.as_bytes().into())]))];
             assert_eq!(found(&results, Some(0)), [expected]);
             // Outside a transaction, the same text is a stored value.
             assert_eq!(found(&results, None), []);
         }
-        assert_eq!(Refusal::of(b"EXECABORT Transaction discarded"), None);
+        assert_eq!(SlotRefusal::of(b"EXECABORT Transaction discarded"), None);
     }
 }

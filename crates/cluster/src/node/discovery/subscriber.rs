@@ -24,10 +24,10 @@ pub(super) struct Subscriber {
     /// The channel prefix for sharded pub/sub on a Redis Cluster hash slot. `None` for ordinary
     /// pub/sub.
     slot_prefix: Option<String>,
-    reader: Mutex<Reader>,
+    reader: Mutex<PushReader>,
 }
 
-struct Reader {
+struct PushReader {
     stream: Box<dyn AsyncStream>,
     received: BytesMut,
     /// The messages that arrived while a command was waiting for its confirmation.
@@ -36,7 +36,7 @@ struct Reader {
 }
 
 /// A message or confirmation that a server sends on a pub/sub connection.
-enum Push {
+enum PubSubPush {
     Message(Arc<str>),
     /// The confirmation of `command` for one channel.
     Confirmation {
@@ -58,7 +58,8 @@ impl Subscriber {
         } else {
             ended
         };
-        let reader = Reader { stream, received: BytesMut::new(), messages: VecDeque::new(), ended };
+        let reader =
+            PushReader { stream, received: BytesMut::new(), messages: VecDeque::new(), ended };
         Self { slot_prefix, reader: Mutex::new(reader) }
     }
 
@@ -82,22 +83,22 @@ impl Subscriber {
         let mut pending = &names[..];
         while let [name, rest @ ..] = pending {
             match reader.read().await? {
-                Push::Message(message) => reader.messages.push_back(message),
-                Push::Confirmation { command: confirmed, channel }
+                PubSubPush::Message(message) => reader.messages.push_back(message),
+                PubSubPush::Confirmation { command: confirmed, channel }
                     if *confirmed == *command.as_bytes() && *channel == *name.as_bytes() =>
                 {
                     pending = rest;
                 }
-                Push::Confirmation { .. } => return Err(ended_by_server()),
+                PubSubPush::Confirmation { .. } => return Err(ended_by_server()),
             }
         }
         Ok(())
     }
 }
 
-impl Reader {
+impl PushReader {
     /// Reads the next message or confirmation from the server. Cancel safe.
-    async fn read(&mut self) -> Result<Push, ConnectionError> {
+    async fn read(&mut self) -> Result<PubSubPush, ConnectionError> {
         loop {
             if let Some((reply, length)) =
                 resp::read(&self.received).map_err(ConnectionError::Closed)?
@@ -105,7 +106,7 @@ impl Reader {
                 self.received.advance(length);
                 let reply =
                     reply.map_err(|error| ConnectionError::Closed(resp::format_error(&error)))?;
-                return Push::parse(reply).ok_or_else(|| {
+                return PubSubPush::parse(reply).ok_or_else(|| {
                     ConnectionError::Closed(
                         "the Redis server sent a malformed pub/sub message".into(),
                     )
@@ -132,7 +133,7 @@ impl Reader {
     }
 }
 
-impl Push {
+impl PubSubPush {
     fn parse(reply: RespValue) -> Option<Self> {
         let RespValue::List(parts) = reply else { return None };
         match <[RespValue; 3]>::try_from(parts).ok()? {
@@ -169,8 +170,8 @@ impl PubSubConnection for Subscriber {
                 return Ok(message);
             }
             match reader.read().await? {
-                Push::Message(message) => Ok(message),
-                Push::Confirmation { .. } => Err(ended_by_server()),
+                PubSubPush::Message(message) => Ok(message),
+                PubSubPush::Confirmation { .. } => Err(ended_by_server()),
             }
         })
     }
