@@ -36,6 +36,9 @@ pub struct BenchResults {
     /// The throughput and latency samples over time.
     #[serde(default)]
     pub timelines: Vec<Timeline>,
+    /// The work and the faults of each shard. Empty unless the run used a Redis Cluster.
+    #[serde(default)]
+    pub shards: Vec<ShardResult>,
     /// The counts of safety checks and of the violations that they found.
     pub checks: SafetyChecks,
 }
@@ -185,12 +188,16 @@ pub struct ServerSetup {
     /// Whether access control, lease auditing and tracing were enabled.
     #[serde(default)]
     pub all_on: bool,
+    /// Whether the nodes were hash slots of a Redis Cluster.
+    #[serde(default)]
+    pub redis_cluster: bool,
 }
 
 /// The closed-loop results for one target, client count and setup.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClosedLoopResult {
-    /// The target's name: `unary`, `json`, `tonic`, `stream`, `direct`, `bare`, `rslock` or `etcd`.
+    /// The target's name: `unary`, `json`, `tonic`, `stream`, `direct`, `bare`, `rslock`,
+    /// `set-nx` or `etcd`.
     pub target: String,
     /// The number of concurrent clients, each with one acquire/release cycle in flight.
     pub clients: u32,
@@ -384,6 +391,43 @@ pub struct FaultResult {
     /// (`null` in JSON) if there is no baseline.
     #[serde(deserialize_with = "null_is_nan")]
     pub p99_ratio: f64,
+    /// The number of this target's grants that overlapped another valid lease, in all phases.
+    #[serde(default)]
+    pub double_grants: Option<u64>,
+}
+
+/// The work and the faults of one shard of a Redis Cluster during the whole run.
+///
+/// The work is reported by `INFO`, so it includes that of other clients. A value is `None` if no
+/// member in that role could be queried.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ShardResult {
+    /// The shard's number, from 1 in the order of the slots.
+    pub shard: u32,
+    /// The address of the primary at the end of the run.
+    pub primary: String,
+    /// The slots that redlockd used as nodes on this shard at the end of the run.
+    pub lock_slots: Vec<u16>,
+    /// The number of commands that the shard's successive primaries processed.
+    pub commands: Option<u64>,
+    /// The CPU time of the shard's successive primaries.
+    pub cpu_s: Option<f64>,
+    pub replica_cpu_s: Option<f64>,
+    pub faults: Vec<ShardFault>,
+}
+
+/// One fault that was injected into a shard. Times are in seconds since the start of the run.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct ShardFault {
+    pub kind: FaultKind,
+    /// A description of the fault, with the members involved.
+    pub what: String,
+    /// The target that was under load.
+    pub target: String,
+    pub began_s: f64,
+    /// The time at which the cluster was stable and the proxies had all nodes up, or `None` if
+    /// that did not happen.
+    pub recovered_s: Option<f64>,
 }
 
 /// The type of fault injected into a Redis node.
@@ -397,6 +441,19 @@ pub enum FaultKind {
     Kill,
     /// The node is paused repeatedly, which delays its replies.
     Slow,
+    /// A replica of a Redis Cluster is promoted with `CLUSTER FAILOVER`.
+    Failover,
+    /// A primary of a Redis Cluster is killed with SIGKILL, and restarted after the takeover.
+    KillPrimary,
+    /// A lock slot of a Redis Cluster is moved to another shard.
+    Reshard,
+}
+
+impl FaultKind {
+    /// Returns whether the fault applies to a Redis Cluster instead of plain nodes.
+    pub fn needs_cluster(self) -> bool {
+        matches!(self, Self::Failover | Self::KillPrimary | Self::Reshard)
+    }
 }
 
 /// The results of one phase of a fault test: before, during or after the fault.
@@ -484,6 +541,13 @@ pub struct SafetyChecks {
     pub keys_left: u64,
     /// Human-readable descriptions of some of the violations.
     pub lies: Vec<String>,
+    /// The number of checked grants of the `set-nx` target, which the other fields exclude.
+    #[serde(default)]
+    pub set_nx_grants: u64,
+    /// The number of `set-nx` grants that overlapped another valid lease. They are a result, and
+    /// do not count as violations.
+    #[serde(default)]
+    pub set_nx_double_grants: u64,
 }
 
 impl SafetyChecks {
@@ -503,6 +567,8 @@ impl SafetyChecks {
         self.sweeps += other.sweeps;
         self.servers_swept += other.servers_swept;
         self.keys_left += other.keys_left;
+        self.set_nx_grants += other.set_nx_grants;
+        self.set_nx_double_grants += other.set_nx_double_grants;
         self.lies.extend(other.lies.iter().cloned());
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use redlockd::dev::redis_cluster::RedisCluster;
 use redlockd::dev::{self, Cluster, Server};
 use results::{BenchResults, FaultKind, TimelineEventKind};
 
@@ -435,6 +436,85 @@ fn overlapping_leases_fail_the_run() {
         run.combined_output()
     );
     assert!(run.results.unwrap().checks.overlaps > 0);
+}
+
+/// Runs `load` with space-separated flags.
+fn load_with(flags: &str) -> CommandOutcome {
+    load(&flags.split_whitespace().collect::<Vec<_>>())
+}
+
+#[test]
+fn an_external_cluster_must_be_bootstrapped_and_reports_each_shard() {
+    let cluster = RedisCluster::start(None, 3, 0, |_| vec![]).unwrap();
+    let on_each = |words: &[&str]| [0, 1, 2].map(|member| cluster.command(member, words).unwrap());
+    on_each(&["ACL", "SETUSER", "tester", "on", ">s3cret", "~*", "&*", "+@all"]);
+    let url = cluster.url().replace("://", "://tester:s3cret@");
+    let flags =
+        format!("--cluster {url} --yes-load 127.0.0.1 --clients 16 --window 300ms --rounds 1");
+
+    let refused = load_with(&flags);
+    let text = refused.combined_output();
+    assert_eq!(refused.output.status.code(), Some(1), "{text}");
+    assert!(text.contains("redlockd bootstrap") && !text.contains("s3cret"), "{text}");
+    assert_eq!(on_each(&["DBSIZE"]).concat(), ["0", "0", "0"]);
+
+    let bootstrap = Command::new(redlockd()).args(["bootstrap", "--nodes-urls", &url]).output();
+    assert!(bootstrap.as_ref().unwrap().status.success(), "{bootstrap:?}");
+    let run = load_with(&flags);
+    let text = run.combined_output();
+    let results = run.expect_success();
+    assert!(!format!("{text}{results:?}").contains("s3cret"), "{text}");
+    let targets: Vec<&str> = results.rows.iter().map(|row| row.target.as_str()).collect();
+    assert_eq!(targets, ["unary", "tonic", "stream", "set-nx"]);
+    assert_eq!((results.shards.len(), results.checks.servers_swept), (3, 3));
+    for (shard, member) in results.shards.iter().zip(cluster.members()) {
+        assert_eq!((&shard.primary, shard.lock_slots.len()), (&member.address().to_string(), 1));
+        assert!(shard.commands > Some(0) && shard.cpu_s > Some(0.0), "{shard:?}");
+        assert!(text.contains(&format!("| {} |", shard.primary)), "{text}");
+    }
+}
+
+#[test]
+fn a_planned_failover_and_a_slot_move_are_reported_on_their_shard() {
+    for (flags, kind, lock_slots) in [
+        ("--fail-over 500ms+1s", FaultKind::Failover, &[1, 1, 1][..]),
+        ("--reshard 500ms+1s --cluster-replicas 0", FaultKind::Reshard, &[1, 0, 1, 1]),
+    ] {
+        let results =
+            load_with(&format!("--cluster --targets unary --clients 4 {flags}")).expect_success();
+        let shards = &results.shards;
+        let slot_counts: Vec<usize> = shards.iter().map(|shard| shard.lock_slots.len()).collect();
+        assert_eq!(slot_counts, lock_slots, "{shards:?}");
+        let faults: Vec<_> = shards.iter().flat_map(|shard| &shard.faults).collect();
+        let [fault] = faults[..] else { panic!("{shards:?}") };
+        assert!(fault.kind == kind && fault.recovered_s.is_some(), "{fault:?}");
+        assert!(fault.what.ends_with(&format!("to {}", shards[0].primary)), "{shards:?}");
+    }
+}
+
+#[test]
+fn a_killed_primary_gives_double_grants_only_to_set_nx() {
+    // Many locks are first granted while the replica is disconnected. Their holders keep them for
+    // several node timeouts, while other clients keep requesting them.
+    let run = |target: &str| {
+        load_with(&format!(
+            "--cluster --cluster-node-timeout 2s --kill-primary 500ms+12s --replication-lag 2s \
+             --targets {target} --rate 100 --names uniform:200 --hold 13s --ttl 60s --warm-up 0s"
+        ))
+        .expect_success()
+    };
+    let (set_nx, unary) = std::thread::scope(|scope| {
+        let set_nx = scope.spawn(|| run("set-nx"));
+        let unary = run("unary");
+        (set_nx.join().unwrap(), unary)
+    });
+    assert!(set_nx.checks.set_nx_double_grants > 0, "{:?}", set_nx.shards);
+    assert_eq!(set_nx.faults[0].double_grants, Some(set_nx.checks.set_nx_double_grants));
+    assert!(unary.checks.grants > 0 && unary.faults[0].double_grants == Some(0), "{unary:?}");
+    for results in [set_nx, unary] {
+        let [fault] = &results.shards[0].faults[..] else { panic!("{:?}", results.shards) };
+        assert!(fault.kind == FaultKind::KillPrimary && fault.recovered_s.is_some(), "{fault:?}");
+    }
 }
 
 fn delete_locks(node: &Server) {

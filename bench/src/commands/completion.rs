@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::Error;
 use crate::driver::runner::BenchRunner;
 use crate::report::text;
-use crate::results::BenchResults;
+use crate::results::{BenchResults, FaultResult};
 
 /// The reason why a benchmark run ended before all measurements were complete.
 #[derive(Debug)]
@@ -127,11 +127,18 @@ fn count_problems(results: &BenchResults, strict: bool) -> u64 {
             .iter()
             .filter(|open| open.steps.iter().all(|step| step.latency.count == 0))
             .count()
-        + results.faults.iter().filter(|fault| fault.before.pairs == 0).count();
+        + results.faults.iter().filter(|fault| is_idle(fault)).count();
     let rows = results.rows.iter().flat_map(|row| &row.errors);
     let before = results.faults.iter().flat_map(|fault| &fault.before.errors);
     let failed: u64 = if strict { rows.chain(before).map(|error| error.count).sum() } else { 0 };
     results.checks.violation_count() + idle as u64 + failed
+}
+
+/// Returns whether a fault test completed no cycle while the nodes were healthy. On a Redis Cluster,
+/// later phases count too, because a lock must be held through a failover to be granted twice.
+fn is_idle(fault: &FaultResult) -> bool {
+    let later = fault.during.pairs + fault.after.as_ref().map_or(0, |after| after.pairs);
+    fault.before.pairs == 0 && (later == 0 || !fault.kind.needs_cluster())
 }
 
 #[cfg(test)]

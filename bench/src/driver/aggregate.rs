@@ -19,7 +19,7 @@ impl BenchTarget {
             Self::Unary | Self::Json | Self::Tonic | Self::Stream => {
                 &[ServerKind::Proxy, ServerKind::Redis]
             }
-            Self::Direct | Self::Bare | Self::Rslock => &[ServerKind::Redis],
+            Self::Direct | Self::Bare | Self::Rslock | Self::SetNx => &[ServerKind::Redis],
             Self::Etcd => &[ServerKind::Etcd],
         }
     }

@@ -17,6 +17,7 @@ use crate::servers::BenchServers;
 use crate::servers::fault::{ActiveFault, FaultPlan};
 use crate::servers::process_stats::{CpuTime, ServerProcess, proxy_resident_kib};
 use crate::servers::redis_admin::RedisCounters;
+use crate::servers::redis_cluster::faults::FaultContext;
 
 /// The extra time, beyond the wait timeout and the hold time, that a cycle gets to finish after the
 /// window ends.
@@ -79,6 +80,8 @@ impl WindowResult {
 /// A runner for measurement windows, with the servers to observe and the progress display to
 /// update.
 pub struct WindowRunner<'a> {
+    /// The name of the target under load.
+    pub target: &'a str,
     pub servers: &'a BenchServers,
     pub processes: &'a [ServerProcess],
     pub progress: &'a ProgressReporter,
@@ -94,8 +97,8 @@ impl WindowRunner<'_> {
         spec: &WindowSpec,
     ) -> Result<WindowResult, Error> {
         let fault_pids = match &spec.fault {
-            Some(fault) => self.servers.node_pids(fault.nodes)?,
-            None => vec![],
+            Some(fault) if !fault.kind.needs_cluster() => self.servers.node_pids(fault.nodes)?,
+            _ => vec![],
         };
         let redis = self.servers.counters().await;
         let cpu = CpuTime::read(self.processes)?;
@@ -106,7 +109,10 @@ impl WindowRunner<'_> {
         let pace = arrivals.clone().map_or(LoadMode::Closed, LoadMode::Open);
         driver.start(&WorkerSchedule { mode: pace, end: started + spec.length, ramp: spec.ramp });
         let mut state = WindowProgress::new(self, started, spec.fault, fault_pids);
-        state.run_to_completion(driver, spec).await?;
+        tokio::try_join!(
+            state.run_to_completion(driver, spec),
+            self.disturb_cluster(spec, started)
+        )?;
 
         let took = started.elapsed();
         let cpu = CpuTime::read(self.processes)?.since(&cpu);
@@ -129,6 +135,21 @@ impl WindowRunner<'_> {
             samples: state.samples,
             marks: state.marks,
         })
+    }
+
+    /// Injects the window's Redis Cluster faults, if any, and waits for the recovery from the last.
+    async fn disturb_cluster(&self, spec: &WindowSpec, started: Instant) -> Result<(), Error> {
+        let (Some(plan), Some(cluster)) = (&spec.fault, self.servers.redis_cluster()) else {
+            return Ok(());
+        };
+        let context = FaultContext {
+            target: self.target,
+            proxies: &self.servers.proxies(),
+            run_started: self.began,
+            window_started: started,
+            log: &|text| self.progress.line(text),
+        };
+        cluster.inject(plan, &context).await
     }
 }
 
@@ -238,7 +259,7 @@ impl<'a> WindowProgress<'a> {
         };
         let at_s = self.at_s();
         let what = match kind {
-            TimelineEventKind::FaultBegins => fault.describe(self.runner.servers.urls().len()),
+            TimelineEventKind::FaultBegins => fault.describe(self.runner.servers.node_count()),
             TimelineEventKind::FaultEnds => "fault ended".to_owned(),
         };
         self.runner.progress.line(&format!("{at_s:.1} s: {what}"));

@@ -12,7 +12,9 @@ pub fn clients(number: u32) -> String {
 /// string for the default setup.
 pub fn setup(setup: &ServerSetup) -> String {
     let mut words = Vec::new();
-    if setup.nodes != 0 && setup.nodes != u32::from(DEFAULT_NODE_COUNT) {
+    if setup.redis_cluster {
+        words.push("Redis Cluster".to_owned());
+    } else if setup.nodes != 0 && setup.nodes != u32::from(DEFAULT_NODE_COUNT) {
         words.push(format!("{} node{}", setup.nodes, if setup.nodes == 1 { "" } else { "s" }));
     }
     if setup.proxies > 1 {

@@ -2,4 +2,5 @@
 
 pub mod html;
 pub mod labels;
+mod shards;
 pub mod text;

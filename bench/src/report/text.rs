@@ -1,9 +1,10 @@
 //! Formats benchmark results as Markdown tables that are also readable in a terminal.
 
 use super::labels::{failures, setup};
+use super::shards;
 use crate::results::{
     BenchResults, ClosedLoopResult, ErrorCount, FaultResult, GoalDirection, GoalStatus,
-    OpenLoopResult, PerformanceGoal, RedisUsage, SafetyChecks,
+    OpenLoopResult, PerformanceGoal, RedisUsage, SafetyChecks, ShardResult,
 };
 
 /// Formats a number with fewer decimal places the larger it is.
@@ -56,7 +57,9 @@ pub fn text(results: &BenchResults) -> String {
         rows(&results.rows),
         results.open_loop.iter().map(open_loop).collect::<Vec<_>>().join("\n"),
         faults(&results.faults),
+        shard_table(&results.shards),
         errors(results),
+        double_grants(&results.faults),
         checks(&results.checks),
     ];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n")
@@ -286,6 +289,33 @@ fn faults(faults: &[FaultResult]) -> String {
     format!("Faults under load\n\n{}", markdown(&head, &rows))
 }
 
+fn shard_table(results: &[ShardResult]) -> String {
+    if results.is_empty() {
+        return String::new();
+    }
+    let rows: Vec<Vec<String>> = results.iter().map(shards::cells).collect();
+    let faults: String =
+        shards::fault_lines(results).iter().map(|line| format!("- {line}\n")).collect();
+    let gap = if faults.is_empty() { "" } else { "\n" };
+    format!(
+        "Shards of the Redis Cluster during the whole run\n\n{}{gap}{faults}",
+        markdown(&shards::COLUMNS, &rows)
+    )
+}
+
+/// Lists the double grants of each target under the faults of a Redis Cluster.
+fn double_grants(faults: &[FaultResult]) -> String {
+    let line = |fault: &FaultResult| {
+        let count = fault.double_grants.filter(|_| fault.kind.needs_cluster())?;
+        Some(format!("- {}, {} clients, {}: {count}\n", fault.target, fault.clients, fault.what))
+    };
+    let lines: String = faults.iter().filter_map(line).collect();
+    if lines.is_empty() {
+        return lines;
+    }
+    format!("Double grants: locks granted while another client's lease was valid\n\n{lines}")
+}
+
 fn checks(checks: &SafetyChecks) -> String {
     let mut text = format!(
         "Checked: {} grants of {} locks with {} overlaps; {} fencing tokens with {} not \
@@ -301,6 +331,12 @@ fn checks(checks: &SafetyChecks) -> String {
         checks.servers_swept,
         checks.keys_left
     );
+    if checks.set_nx_grants > 0 {
+        text += &format!(
+            "Checked separately: {} grants of set-nx with {} double grants\n",
+            checks.set_nx_grants, checks.set_nx_double_grants
+        );
+    }
     if checks.violation_count() > 0 {
         text += &format!("{} SAFETY VIOLATIONS, including:\n", checks.violation_count());
         checks.lies.iter().for_each(|violation| text += &format!("  {violation}\n"));

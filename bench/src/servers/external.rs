@@ -27,11 +27,11 @@ pub struct ExternalServerArgs {
     /// URL of the Redis server that issues the fencing tokens for --nodes
     #[arg(long, value_name = "URL", requires = "nodes")]
     pub fencing_url: Option<String>,
-    /// Prefix of the lock keys on the Redis servers in --nodes
+    /// Prefix of the lock keys on the Redis servers in --nodes or --cluster
     #[arg(long, value_name = "TEXT", default_value = "lock:")]
     pub key_prefix: String,
     /// Confirm that these hosts may be put under heavy load. Required for every host in --server,
-    /// --nodes and --fencing-url, including localhost
+    /// --nodes, --fencing-url and --cluster, including localhost
     #[arg(long, value_delimiter = ',', value_name = "HOSTS")]
     pub yes_load: Vec<String>,
     /// Limit the duration of a run against external servers. A run is rejected if its estimated
@@ -70,17 +70,21 @@ impl ExternalServerArgs {
                 .into());
         }
         for url in self.server.iter().chain(&self.nodes).chain(&self.fencing_url) {
-            let host = host(url)?;
-            if !self.yes_load.contains(&host) {
-                let url = mask_passwords(url);
-                return Err(format!(
-                    "{url}: the benchmark would put this server under maximum load; pass \
-                     --yes-load {host} to confirm"
-                )
-                .into());
-            }
+            self.check_confirmed(&host(url)?, &mask_passwords(url))?;
         }
         Ok(())
+    }
+
+    /// Checks that `host` is listed in `--yes-load`. `server` names it in the error message.
+    pub fn check_confirmed(&self, host: &str, server: &str) -> Result<(), Error> {
+        if self.yes_load.iter().any(|confirmed| confirmed == host) {
+            return Ok(());
+        }
+        Err(format!(
+            "{server}: the benchmark would put this server under maximum load; pass --yes-load \
+             {host} to confirm"
+        )
+        .into())
     }
 }
 

@@ -1,5 +1,5 @@
 //! Injects faults into Redis nodes during a load test by stopping, killing or slowing their
-//! processes.
+//! processes. [`super::redis_cluster::faults`] injects the faults of a Redis Cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -23,8 +23,10 @@ pub struct FaultPlan {
     pub kind: FaultKind,
     pub nodes: usize,
     pub when: FaultTiming,
-    /// The length of each pause of a slow node.
+    /// The length of each pause of a slow node, or the replication lag of a killed primary.
     pub delay: Duration,
+    /// The interval between the faults of a Redis Cluster. Zero for plain nodes.
+    pub every: Duration,
 }
 
 /// The start time and duration of a fault, written as `AT+LENGTH`. The start is relative to the
@@ -64,7 +66,20 @@ impl FaultPlan {
         } else {
             format!("{} nodes of {total_nodes}", self.nodes)
         };
+        let times = |one: &str, many: &str| match self.repeats() {
+            1 => format!("1 {one}"),
+            count => format!("up to {count} {many}"),
+        };
         match self.kind {
+            FaultKind::Failover => times("planned failover", "planned failovers"),
+            FaultKind::Reshard => times("slot move", "slot moves"),
+            FaultKind::KillPrimary => {
+                let killed = times("killed primary", "killed primaries");
+                match self.delay {
+                    Duration::ZERO => killed,
+                    lag => format!("{killed} with {lag:?} of replication lag"),
+                }
+            }
             FaultKind::Stop => format!("{nodes} hung (stopped by SIGSTOP)"),
             FaultKind::Kill => format!("{nodes} dead (SIGKILL)"),
             FaultKind::Slow => {
@@ -74,6 +89,12 @@ impl FaultPlan {
                 )
             }
         }
+    }
+
+    /// Returns the number of faults that fit into the fault phase, which is at least one.
+    pub fn repeats(&self) -> u32 {
+        let fitting = self.when.lasts.as_millis().checked_div(self.every.as_millis());
+        fitting.unwrap_or(1).max(1) as u32
     }
 
     /// Returns the total duration of the load. The load runs as long after a temporary fault as
@@ -97,15 +118,24 @@ impl FaultPlan {
                 pids.iter().try_for_each(|pid| kill(*pid, Signal::SIGKILL))?;
                 ActiveFault::Killed
             }
+            FaultKind::Failover | FaultKind::KillPrimary | FaultKind::Reshard => {
+                ActiveFault::InCluster
+            }
         })
     }
 }
 
 /// A guard that ends an injected fault when dropped. Killed nodes are not restarted.
 pub enum ActiveFault {
-    Stopped { _stopped: PausedProcesses },
-    Slow { _slow: NodeThrottle },
+    Stopped {
+        _stopped: PausedProcesses,
+    },
+    Slow {
+        _slow: NodeThrottle,
+    },
     Killed,
+    /// The faults of a Redis Cluster, which begin and end on their own schedule.
+    InCluster,
 }
 
 impl fmt::Debug for ActiveFault {
@@ -114,6 +144,7 @@ impl fmt::Debug for ActiveFault {
             Self::Stopped { .. } => "stopped",
             Self::Slow { .. } => "slow",
             Self::Killed => "killed",
+            Self::InCluster => "in cluster",
         })
     }
 }
@@ -190,7 +221,7 @@ mod tests {
 
     fn plan(kind: FaultKind) -> FaultPlan {
         let when = FaultTiming { at: Duration::from_secs(15), lasts: Duration::from_secs(60) };
-        FaultPlan { kind, nodes: 1, when, delay: Duration::from_millis(5) }
+        FaultPlan { kind, nodes: 1, when, delay: Duration::from_millis(5), every: Duration::ZERO }
     }
 
     #[test]
@@ -206,6 +237,13 @@ mod tests {
         assert_eq!(plan(FaultKind::Stop).length(), Duration::from_secs(90));
         assert_eq!(plan(FaultKind::Kill).length(), Duration::from_secs(75));
         assert_eq!(plan(FaultKind::Kill).describe(5), "1 node of 5 dead (SIGKILL)");
+    }
+
+    #[test]
+    fn only_whole_intervals_get_a_cluster_fault() {
+        let every =
+            |seconds| FaultPlan { every: Duration::from_secs(seconds), ..plan(FaultKind::Reshard) };
+        assert_eq!([15, 25, 90].map(|seconds| every(seconds).repeats()), [4, 2, 1]);
     }
 
     struct TestProcess(Child);

@@ -4,6 +4,7 @@
 //!
 //! - [`proxy`] and [`etcd`] start those servers.
 //! - [`redis_admin`] queries Redis directly.
+//! - [`redis_cluster`] manages a Redis Cluster whose slots are the lock nodes.
 //! - [`fault`] stops, kills or slows Redis nodes.
 //! - [`process_stats`] reads the servers' resource use, and [`machine`] describes the host.
 //! - [`external`] validates external servers that the user specifies.
@@ -27,12 +28,15 @@ mod ports;
 pub mod process_stats;
 pub mod proxy;
 pub mod redis_admin;
+pub mod redis_cluster;
 
 use delay_relay::DelayRelay;
 use external::ExternalServerArgs;
 use process_stats::{ServerKind, ServerProcess};
 use proxy::{ProxyLauncher, ProxyProcess};
 use redis_admin::{RedisAdminClient, RedisCounters};
+use redis_cluster::BenchCluster;
+use redis_cluster::local::{ClusterLayout, LocalCluster};
 
 /// The default number of Redis lock nodes.
 pub const DEFAULT_NODE_COUNT: u8 = 5;
@@ -98,8 +102,10 @@ pub struct BenchServers {
     proxies: Vec<ProxyProcess>,
     /// The relays that delay the traffic to the Redis servers. Usually empty.
     _relays: Vec<DelayRelay>,
-    /// The temporary Redis servers, or `None` if external servers are used.
+    /// The temporary plain Redis servers, or `None` if other servers are used.
     cluster: Option<Cluster>,
+    /// The Redis Cluster, or `None` if the nodes are plain servers.
+    redis_cluster: Option<BenchCluster>,
     /// The URLs of the external proxies.
     external_proxies: Vec<String>,
     launcher: ProxyLauncher,
@@ -138,6 +144,7 @@ impl BenchServers {
         let launcher = ProxyLauncher {
             program: args.program()?,
             nodes: cluster.nodes.iter().map(&mut url).collect::<Result<_, _>>()?,
+            bootstraps: true,
             fencing_url: cluster.fence.as_ref().map(url).transpose()?,
             serve: args.serve.clone(),
         };
@@ -146,19 +153,52 @@ impl BenchServers {
             proxies,
             _relays: relays,
             cluster: Some(cluster),
+            redis_cluster: None,
             external_proxies: vec![],
             launcher,
             key_prefix: "lock:".to_owned(),
         })
     }
 
-    /// Validates and uses external servers. Starts a temporary proxy if only Redis nodes were
-    /// specified. Must be called from the main thread.
-    pub fn external(args: &ServersArgs, external: &ExternalServerArgs) -> Result<Self, Error> {
-        external.check(args.quorum_counter)?;
+    /// Starts a temporary Redis Cluster and proxies with the quorum counter. Must be called from
+    /// the main thread.
+    pub fn start_redis_cluster(
+        args: &ServersArgs,
+        layout: ClusterLayout,
+        proxies: usize,
+    ) -> Result<Self, Error> {
+        let local = LocalCluster::start(args.redis_server.as_deref(), layout)?;
         let launcher = ProxyLauncher {
             program: args.program()?,
-            nodes: external.nodes.clone(),
+            nodes: vec![local.url().to_owned()],
+            bootstraps: true,
+            fencing_url: None,
+            serve: args.serve.clone(),
+        };
+        Ok(Self {
+            proxies: (0..proxies).map(|_| launcher.start()).collect::<Result<_, _>>()?,
+            _relays: vec![],
+            cluster: None,
+            redis_cluster: Some(BenchCluster::temporary(local)?),
+            external_proxies: vec![],
+            launcher,
+            key_prefix: "lock:".to_owned(),
+        })
+    }
+
+    /// Validates and uses external servers, with the Redis Cluster at `cluster_url` if it is set.
+    /// Starts a temporary proxy if none was specified. Must be called from the main thread.
+    pub fn external(
+        args: &ServersArgs,
+        external: &ExternalServerArgs,
+        cluster_url: Option<&str>,
+    ) -> Result<Self, Error> {
+        external.check(args.quorum_counter)?;
+        let redis_cluster = cluster_url.map(BenchCluster::external).transpose()?;
+        let launcher = ProxyLauncher {
+            program: args.program()?,
+            nodes: cluster_url.map_or_else(|| external.nodes.clone(), |url| vec![url.to_owned()]),
+            bootstraps: cluster_url.is_none(),
             fencing_url: external.fencing_url.clone(),
             serve: [
                 vec!["--nodes-key-prefix".to_owned(), external.key_prefix.clone()],
@@ -171,6 +211,7 @@ impl BenchServers {
             proxies,
             _relays: vec![],
             cluster: None,
+            redis_cluster,
             external_proxies: external.server.clone(),
             launcher,
             key_prefix: external.key_prefix.clone(),
@@ -201,7 +242,19 @@ impl BenchServers {
         self.launcher.arguments()
     }
 
-    /// Returns the URLs of the lock nodes. Empty if only external proxies were specified.
+    /// Returns the Redis Cluster, or `None` if the nodes are plain servers.
+    pub fn redis_cluster(&self) -> Option<&BenchCluster> {
+        self.redis_cluster.as_ref()
+    }
+
+    /// Returns the number of lock nodes. Zero if only external proxies were specified.
+    pub fn node_count(&self) -> usize {
+        self.redis_cluster()
+            .map_or(self.launcher.nodes.len(), |cluster| cluster.url.lock_slots.len())
+    }
+
+    /// Returns the URLs of the lock nodes, or the one URL of the Redis Cluster. Empty if only
+    /// external proxies were specified.
     pub fn urls(&self) -> Vec<String> {
         self.launcher.nodes.clone()
     }
@@ -216,19 +269,22 @@ impl BenchServers {
         &self.key_prefix
     }
 
-    /// Returns the URLs of the lock nodes and the designated token counter.
-    fn redis_urls(&self) -> impl Iterator<Item = &String> {
-        self.launcher.nodes.iter().chain(&self.launcher.fencing_url)
+    /// Returns the URLs of the lock nodes, or of all primaries of the Redis Cluster.
+    async fn server_urls(&self) -> Result<Vec<String>, Error> {
+        match &self.redis_cluster {
+            Some(cluster) => cluster.primary_urls().await,
+            None => Ok(self.urls()),
+        }
     }
 
-    /// Opens a direct connection to each lock node.
+    /// Opens a direct connection to each lock node, or to each primary of the Redis Cluster.
     pub async fn connect_to_nodes(&self) -> Result<Vec<RedisAdminClient>, Error> {
-        open(self.launcher.nodes.iter()).await
+        open(self.server_urls().await?.iter()).await
     }
 
     /// Opens a direct connection to each lock node and to the designated token counter.
     pub async fn connect_to_all_redis(&self) -> Result<Vec<RedisAdminClient>, Error> {
-        open(self.redis_urls()).await
+        open(self.server_urls().await?.iter().chain(&self.launcher.fencing_url)).await
     }
 
     /// Returns the proxy and Redis processes that the load generator started.
@@ -244,7 +300,10 @@ impl BenchServers {
         let fences = cluster.filter_map(|cluster| cluster.fence.as_ref());
         let fences =
             fences.map(|fence| process("fence".to_owned(), ServerKind::Redis, fence.pid()));
-        proxies.chain(nodes).chain(fences).collect()
+        let members = self.redis_cluster.iter().flat_map(BenchCluster::pids).enumerate();
+        let members =
+            members.map(|(i, pid)| process(format!("member {}", i + 1), ServerKind::Redis, pid));
+        proxies.chain(nodes).chain(fences).chain(members).collect()
     }
 
     /// Waits until every proxy reports all Redis servers as up, with empty send queues.
@@ -291,12 +350,18 @@ impl BenchServers {
     /// Counts the keys of locks with the given name prefix on all running nodes. Polls until none
     /// remain or the cleanup timeout elapses. All those locks must have been released.
     pub async fn count_leftover_keys(&self, prefix: &str) -> Result<u64, Error> {
-        let pattern = format!("{}{prefix}*", self.key_prefix);
-        let mut links = open(self.launcher.nodes.iter().filter(|url| !self.is_dead(url))).await?;
+        let mut links = match &self.redis_cluster {
+            Some(cluster) => cluster.connect_to_lock_slots().await?,
+            None => {
+                let alive = self.launcher.nodes.iter().filter(|url| !self.is_dead(url));
+                open(alive).await?.into_iter().map(|link| (String::new(), link)).collect()
+            }
+        };
         let started = Instant::now();
         loop {
             let mut left = 0;
-            for link in &mut links {
+            for (slot_prefix, link) in &mut links {
+                let pattern = format!("{slot_prefix}{}{prefix}*", self.key_prefix);
                 left += link.count_keys(&pattern).await?;
             }
             if left == 0 || started.elapsed() > KEY_CLEANUP_TIMEOUT {
@@ -308,7 +373,7 @@ impl BenchServers {
 
     /// Returns the number of lock nodes that have not been killed.
     pub fn nodes_alive(&self) -> usize {
-        self.launcher.nodes.iter().filter(|url| !self.is_dead(url)).count()
+        self.node_count() - self.launcher.nodes.iter().filter(|url| self.is_dead(url)).count()
     }
 
     fn is_dead(&self, url: &str) -> bool {

@@ -6,7 +6,7 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use redlockd::dev::child_process::ChildGuard;
-use redlockd::proto::{ListNodesRequest, ListNodesResponse, NodeState};
+use redlockd::proto::{ListNodesRequest, ListNodesResponse, NodeState, NodeStatus};
 
 use super::STARTUP_TIMEOUT;
 use crate::Error;
@@ -18,8 +18,10 @@ const LIST_NODES: &str = "/redlock.v1.OperatorService/ListNodes";
 #[derive(Clone, Debug)]
 pub struct ProxyLauncher {
     pub program: PathBuf,
-    /// The URLs of the Redis lock nodes.
+    /// The URLs of the Redis lock nodes, or the one URL of a Redis Cluster.
     pub nodes: Vec<String>,
+    /// Whether the proxy bootstraps the nodes if they are all empty.
+    pub bootstraps: bool,
     /// The URL of the designated token counter. `None` selects the quorum counter.
     pub fencing_url: Option<String>,
     /// Additional arguments for `redlockd serve`.
@@ -78,8 +80,9 @@ impl ProxyLauncher {
             Some(url) => ["--fencing-url", url],
             None => ["--fencing-counter", "quorum"],
         };
-        let nodes =
-            ["--nodes-urls", &self.nodes.join(","), "--nodes-bootstrap", "now"].map(str::to_owned);
+        let bootstrap = if self.bootstraps { "now" } else { "wait" };
+        let nodes = ["--nodes-urls", &self.nodes.join(","), "--nodes-bootstrap", bootstrap]
+            .map(str::to_owned);
         nodes
             .into_iter()
             .chain(counter.map(str::to_owned))
@@ -102,11 +105,20 @@ impl ProxyProcess {
 
 /// Waits until the proxy at `url` reports all Redis servers as up, with empty send queues.
 pub async fn wait_until_ready(url: &str) -> Result<(), Error> {
+    wait_until_up(url, |nodes| nodes.iter().all(|node| node.queued == 0)).await
+}
+
+/// Waits until the proxy at `url` reports all Redis servers as up, and one of them has `run_id`.
+pub async fn wait_until_using(url: &str, run_id: &str) -> Result<(), Error> {
+    wait_until_up(url, |nodes| nodes.iter().any(|node| node.run_id == run_id)).await
+}
+
+async fn wait_until_up(url: &str, is_ready: impl Fn(&[NodeStatus]) -> bool) -> Result<(), Error> {
     let mut caller = H2Client::connect(url).await?;
     let started = Instant::now();
     loop {
         let nodes: ListNodesResponse = caller.call(LIST_NODES, ListNodesRequest {}).await?;
-        if nodes.nodes.iter().all(|node| node.state() == NodeState::Up && node.queued == 0) {
+        if nodes.nodes.iter().all(|node| node.state() == NodeState::Up) && is_ready(&nodes.nodes) {
             return Ok(());
         }
         if started.elapsed() > STARTUP_TIMEOUT {

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, InfoDict};
+use redis::{AsyncConnectionConfig, Cmd, FromRedisValue, InfoDict, Value};
 
 use crate::Error;
 
@@ -29,6 +29,28 @@ pub struct RedisCounters {
     pub scripts: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
+}
+
+/// The role of a Redis server, and its work since it started.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ServerUsage {
+    /// The ID that changes when the server restarts.
+    pub run_id: String,
+    pub is_primary: bool,
+    pub commands: u64,
+    /// The user and system CPU time in seconds.
+    pub cpu_s: f64,
+}
+
+impl ServerUsage {
+    fn from_info(info: &InfoDict) -> Option<Self> {
+        Some(Self {
+            run_id: info.get("run_id")?,
+            is_primary: info.get::<String>("role")? == "master",
+            commands: info.get("total_commands_processed")?,
+            cpu_s: info.get::<f64>("used_cpu_user")? + info.get::<f64>("used_cpu_sys")?,
+        })
+    }
 }
 
 impl RedisCounters {
@@ -99,6 +121,22 @@ impl RedisAdminClient {
         RedisCounters::from_info(&info).ok_or_else(|| {
             format!("{}: the INFO response has no command or traffic counters", self.url).into()
         })
+    }
+
+    /// Fetches the server's role, command count and CPU time.
+    pub async fn usage(&mut self) -> Result<ServerUsage, Error> {
+        ServerUsage::from_info(&self.query(&redis::cmd("INFO")).await?)
+            .ok_or_else(|| format!("{}: the INFO response is incomplete", self.url).into())
+    }
+
+    /// Returns the slot ranges of the server's cluster, each followed by its members.
+    pub async fn cluster_slots(&mut self) -> Result<Vec<Vec<Value>>, Error> {
+        self.query(redis::cmd("CLUSTER").arg("SLOTS")).await
+    }
+
+    /// Returns whether the string `key` exists. Uses `GET`, because the proxy's ACL lacks `EXISTS`.
+    pub async fn has_string(&mut self, key: &str) -> Result<bool, Error> {
+        Ok(self.query::<Option<Vec<u8>>>(redis::cmd("GET").arg(key)).await?.is_some())
     }
 
     /// Returns the server's product name (`redis` or `valkey`) and its version.

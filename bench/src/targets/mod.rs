@@ -7,6 +7,7 @@ pub mod client;
 pub mod direct;
 pub mod etcd;
 pub mod rslock;
+pub mod set_nx;
 pub mod stream;
 pub mod unary;
 
@@ -34,6 +35,8 @@ pub enum BenchTarget {
     Bare,
     /// The rslock library: standard Redlock without fencing tokens
     Rslock,
+    /// The usual single-key lock with SET NX PX, on a Redis Cluster or on the first node
+    SetNx,
     /// etcd's lock service with unary gRPC calls
     Etcd,
 }
@@ -49,6 +52,7 @@ impl BenchTarget {
             Self::Direct => "direct",
             Self::Bare => "bare",
             Self::Rslock => "rslock",
+            Self::SetNx => "set-nx",
             Self::Etcd => "etcd",
         }
     }
@@ -60,6 +64,11 @@ impl BenchTarget {
 
     /// Returns whether the target's clients connect directly to the Redis lock nodes.
     pub fn connects_to_nodes(self) -> bool {
-        matches!(self, Self::Direct | Self::Bare | Self::Rslock)
+        matches!(self, Self::Direct | Self::Bare | Self::Rslock | Self::SetNx)
+    }
+
+    /// Returns whether the target can run on a Redis Cluster.
+    pub fn supports_cluster(self) -> bool {
+        self.uses_proxy() || self == Self::SetNx
     }
 }

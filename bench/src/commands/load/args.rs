@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, value_parser};
 
+use super::cluster_args::ClusterArgs;
 use crate::Error;
 use crate::commands::arguments::{MAX_THREADS, parse_duration_in_range, parse_window_length};
 use crate::commands::completion;
@@ -38,13 +39,14 @@ const WARM_UP_DIVISOR: u32 = 4;
 /// With --stop-node, --kill-node or --slow-node, one long window reports results before, during and
 /// after the fault.
 ///
-/// The command starts temporary servers on loopback unless you specify your own with --server or
-/// --nodes.
+/// The command starts temporary servers on loopback unless you specify your own with --server,
+/// --nodes or --cluster URL. With --cluster, the report has a line for each shard, and
+/// --fail-over, --kill-primary and --reshard inject faults.
 ///
 /// The exit code is 1 after a safety violation: overlapping leases, a fencing token that does not
 /// increase, an invalid response or a leftover lock key. It is also 1 if a target completes no
-/// cycle or, with --strict, if a request fails while all nodes are healthy. Performance does not
-/// affect the exit code.
+/// cycle or, with --strict, if a request fails while all nodes are healthy. Performance and the
+/// double grants of set-nx do not affect the exit code.
 ///
 /// CPU time per cycle is the user and system time of all processes in a window, divided by the
 /// number of cycles. The `client` share is this process, including the target's client code: the
@@ -53,9 +55,10 @@ const WARM_UP_DIVISOR: u32 = 4;
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("fault").args(["stop_node", "kill_node", "slow_node"])))]
 pub struct LoadArgs {
-    /// Measure these lock implementations [default: all except json and bare; etcd is omitted with
-    /// a fault, with external servers, or with contended names and no --wait; targets that external
-    /// servers cannot support are omitted]
+    /// Measure these lock implementations [default: all except json, bare and set-nx; etcd is
+    /// omitted with a fault, with external servers, or with contended names and no --wait; targets
+    /// that external servers cannot support are omitted; with --cluster: unary, tonic, stream and
+    /// set-nx]
     #[arg(short, long, value_delimiter = ',', value_name = "TARGETS")]
     pub targets: Vec<BenchTarget>,
     /// Number of concurrent clients; each value in the list is measured separately. With --rate,
@@ -213,6 +216,8 @@ pub struct LoadArgs {
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
     #[command(flatten)]
+    pub cluster: ClusterArgs,
+    #[command(flatten)]
     pub external: ExternalServerArgs,
     #[command(flatten)]
     pub etcd: EtcdArgs,
@@ -250,6 +255,11 @@ fn rates(text: &str) -> Result<RatePlan, String> {
 }
 
 impl LoadArgs {
+    /// Returns whether the run uses servers that it does not start.
+    pub(super) fn is_external(&self) -> bool {
+        self.external.any() || self.cluster.url().is_some()
+    }
+
     fn window(&self) -> Duration {
         let default = Duration::from_secs(if self.quick { 1 } else { 3 });
         let open = Duration::from_secs(5);
@@ -283,6 +293,10 @@ impl LoadArgs {
             return self.targets.clone();
         }
         let mut targets = vec![BenchTarget::Unary, BenchTarget::Tonic, BenchTarget::Stream];
+        if self.cluster.is_used() {
+            targets.push(BenchTarget::SetNx);
+            return targets;
+        }
         if self.token_counter_is_known() {
             targets.push(BenchTarget::Direct);
         }
@@ -315,8 +329,12 @@ impl LoadArgs {
             (FaultKind::Kill, self.kill_node),
             (FaultKind::Slow, self.slow_node),
         ];
-        let (kind, when) = kinds.into_iter().find_map(|(kind, when)| Some((kind, when?)))?;
-        Some(FaultPlan { kind, nodes: self.fault_nodes.into(), when, delay: self.slow_by })
+        let Some((kind, when)) = kinds.into_iter().find_map(|(kind, when)| Some((kind, when?)))
+        else {
+            return self.cluster.fault();
+        };
+        let nodes = self.fault_nodes.into();
+        Some(FaultPlan { kind, nodes, when, delay: self.slow_by, every: Duration::ZERO })
     }
 
     /// Estimates the duration of the run, excluding server startup.
@@ -340,6 +358,12 @@ impl LoadArgs {
 
     /// Rejects invalid flag combinations before any server is started.
     pub fn check(&self) -> Result<(), Error> {
+        self.cluster.check(&self.external)?;
+        if self.cluster.url().is_some() && self.start_proxies > 1 {
+            return Err("--start-proxies applies only to temporary Redis servers; remove it or \
+                the URL of --cluster"
+                .into());
+        }
         self.targets().into_iter().try_for_each(|target| self.check_target(target))?;
         if let Some(plan) = self.fault() {
             self.check_fault(&plan)?;
@@ -350,7 +374,7 @@ impl LoadArgs {
                     .into(),
             );
         }
-        if !self.external.any() {
+        if !self.is_external() {
             return Ok(());
         }
         self.external.check(self.servers.quorum_counter)?;
@@ -368,6 +392,14 @@ impl LoadArgs {
 
     fn check_target(&self, target: BenchTarget) -> Result<(), Error> {
         let reason = match target {
+            _ if self.cluster.is_used() && target.supports_cluster() => return Ok(()),
+            _ if self.cluster.is_used() => {
+                return Err(format!(
+                    "target {} cannot run on a Redis Cluster; remove it from --targets",
+                    target.name()
+                )
+                .into());
+            }
             _ if target.connects_to_nodes()
                 && self.external.any()
                 && self.external.nodes.is_empty() =>
@@ -425,8 +457,11 @@ impl LoadArgs {
     /// called from the main thread.
     pub fn start(&self) -> Result<BenchServers, Error> {
         completion::check_output_file(self.json.as_deref())?;
-        if self.external.any() {
-            BenchServers::external(&self.servers, &self.external)
+        if self.is_external() {
+            BenchServers::external(&self.servers, &self.external, self.cluster.url())
+        } else if self.cluster.is_used() {
+            let proxies = self.start_proxies.into();
+            BenchServers::start_redis_cluster(&self.servers, self.cluster.layout(), proxies)
         } else {
             self.start_servers()
         }
@@ -518,7 +553,8 @@ mod tests {
                 kind: FaultKind::Slow,
                 nodes: 2,
                 when,
-                delay: Duration::from_millis(7)
+                delay: Duration::from_millis(7),
+                every: Duration::ZERO
             })
         );
         assert!(
@@ -573,6 +609,47 @@ mod tests {
             assert!(parse(args).unwrap().check().is_err(), "{args:?}");
         }
         assert!(parse(&["--server", "http://h:1", "--yes-load", "h"]).unwrap().check().is_ok());
+    }
+
+    #[test]
+    fn impossible_cluster_flags_are_rejected() {
+        let check = |flags: &str| {
+            let args = parse(&flags.split(' ').collect::<Vec<_>>())?;
+            args.check()
+        };
+        let own = "--cluster redis+cluster://:secret@a,b:7000";
+        for (flags, hint) in [
+            ("--fail-over 1s+1s", "--cluster"),
+            ("--cluster-replicas 0", "--cluster"),
+            ("--cluster --nodes redis://a", "--nodes"),
+            ("--cluster --start-nodes 3", "--start-nodes"),
+            ("--cluster --kill-node 1s+1s", "--kill-node"),
+            ("--cluster --reshard 1s+1s --fail-over 1s+1s", "--reshard"),
+            ("--cluster --reshard 1s+1s --fault-nodes 2", "--fault-nodes"),
+            ("--cluster --reshard 1s+1s --rounds 2", "--rounds"),
+            ("--cluster --reshard 1s+1s --rate find", "--rate"),
+            ("--cluster --fault-every 5s", "--reshard"),
+            ("--cluster --replication-lag 1s", "--kill-primary"),
+            ("--cluster --fail-over 1s+1s --replication-lag 1s", "--replication-lag"),
+            ("--cluster --cluster-replicas 0 --kill-primary 1s+1s", "--cluster-replicas"),
+            ("--cluster --targets rslock", "rslock"),
+            ("--cluster --server http://a:1 --yes-load a", "--server"),
+            (&format!("{own} --yes-load a"), "--yes-load b"),
+            (&format!("{own} --yes-load a,b --reshard 1s+1s"), "your own cluster"),
+            (&format!("{own} --yes-load a,b --cluster-replicas 1"), "temporary"),
+            (&format!("{own} --yes-load a,b --start-proxies 2"), "--start-proxies"),
+            (&format!("{own} --yes-load a,b --window 1h"), "--at-most"),
+        ] {
+            let error = check(flags).expect_err(flags).to_string();
+            assert!(error.contains(hint) && !error.contains("secret"), "{flags}: {error}");
+        }
+        for flags in [
+            "--cluster --cluster-replicas 0 --reshard 1s+1s",
+            &format!("{own} --yes-load a,b"),
+            &format!("{own} --yes-load a,b,p --server http://p:1"),
+        ] {
+            check(flags).expect(flags);
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! targets.
 
 mod args;
+mod cluster_args;
 
 use crate::Error;
 use crate::commands::completion::{self, EarlyExit};
@@ -18,8 +19,14 @@ pub use args::LoadArgs;
 /// Must be called from the main thread, because it can start server processes.
 pub async fn run(args: &LoadArgs, servers: &BenchServers) -> Result<u64, EarlyExit> {
     let mut bench = BenchRunner::new(args.settings(), args.threads);
-    let at_most = args.external.any().then_some(args.external.at_most);
+    let at_most = args.is_external().then_some(args.external.at_most);
     let ended = completion::run_until_stopped(measure(args, servers, &mut bench), at_most).await;
+    if let Some(cluster) = servers.redis_cluster() {
+        match cluster.sample().await {
+            Ok(()) => bench.results.shards = cluster.shard_results().await,
+            Err(error) => bench.log(&format!("cannot report the shards: {error}")),
+        }
+    }
     completion::finish(bench, ended, args.json.as_deref(), args.strict)
 }
 
@@ -34,6 +41,9 @@ async fn measure(
         bench.etcd = Some(EtcdServer::start(&args.etcd).await?);
     }
     bench.record_versions(&args.servers, &args.etcd, servers).await?;
+    if let Some(cluster) = servers.redis_cluster() {
+        cluster.sample().await?;
+    }
     match (args.fault(), &args.rate) {
         (Some(plan), _) => faults(args, servers, bench, &plan).await?,
         (None, Some(rates)) => {
@@ -68,6 +78,12 @@ async fn faults(
         Some(RatePlan::Steps(rates)) => rates.first().map(|rate| (*rate, args.arrivals)),
         _ => None,
     };
+    if plan.kind.needs_cluster() && !args.names.is_contended() {
+        bench.log(
+            "no two clients request the same lock, so no double grant can occur; to look for one, \
+             set --names and --hold",
+        );
+    }
     for clients in args.clients() {
         for target in args.targets() {
             if plan.is_temporary() || bench.results.faults.is_empty() {

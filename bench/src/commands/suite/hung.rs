@@ -39,6 +39,7 @@ fn hang_one_node(lasts: Duration, healthy_phase: Duration) -> FaultPlan {
         nodes: 1,
         when: FaultTiming { at: healthy_phase, lasts },
         delay: Duration::ZERO,
+        every: Duration::ZERO,
     }
 }
 

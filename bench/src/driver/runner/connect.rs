@@ -6,7 +6,7 @@ use crate::driver::workers::{ClientWorkload, LoadDriver, WorkerPool};
 use crate::results::ServerSetup;
 use crate::rpc_client::{H2Client, JsonClient, TonicClient};
 use crate::servers::BenchServers;
-use crate::targets::{BenchTarget, bare, direct, etcd, rslock, stream, unary};
+use crate::targets::{BenchTarget, bare, direct, etcd, rslock, set_nx, stream, unary};
 
 impl BenchRunner {
     /// Connects `clients` clients for `target`, distributed over all proxies.
@@ -61,6 +61,16 @@ impl BenchRunner {
                 rslock::clients(&servers.urls(), clients, options)?,
                 &workload,
             )),
+            BenchTarget::SetNx => {
+                let clients = match (servers.redis_cluster(), servers.urls().first()) {
+                    (Some(cluster), _) => {
+                        set_nx::cluster_clients(&cluster.url, clients, options).await?
+                    }
+                    (None, Some(node)) => set_nx::node_clients(node, clients, options),
+                    (None, None) => return Err("target set-nx needs a Redis node".into()),
+                };
+                Box::new(WorkerPool::new(clients, &workload))
+            }
             BenchTarget::Etcd => {
                 let etcd = self
                     .etcd
@@ -69,8 +79,14 @@ impl BenchRunner {
                 Box::new(WorkerPool::new(etcd::clients(etcd, clients).await?, &workload))
             }
         };
+        let redis_cluster = servers.redis_cluster().is_some();
         let setup = ServerSetup {
-            nodes: if target == BenchTarget::Etcd { 0 } else { servers.urls().len() as u32 },
+            nodes: match target {
+                BenchTarget::Etcd => 0,
+                BenchTarget::SetNx if !redis_cluster => 1,
+                _ => servers.node_count() as u32,
+            },
+            redis_cluster,
             proxies: if target.uses_proxy() { proxies.len() as u32 } else { 0 },
             ..ServerSetup::default()
         };

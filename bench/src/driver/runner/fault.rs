@@ -4,7 +4,7 @@ use super::BenchRunner;
 use crate::Error;
 use crate::driver::arrivals::{ArrivalProcess, RateRamp};
 use crate::driver::window::WindowSpec;
-use crate::results::FaultResult;
+use crate::results::{FaultKind, FaultResult};
 use crate::servers::BenchServers;
 use crate::servers::fault::FaultPlan;
 use crate::targets::BenchTarget;
@@ -21,7 +21,7 @@ impl BenchRunner {
         rate: Option<(f64, ArrivalProcess)>,
     ) -> Result<(), Error> {
         let mut run = self.prepare_target(target, servers, clients).await?;
-        let what = plan.describe(servers.urls().len());
+        let what = plan.describe(servers.node_count());
         self.warm_up(&mut run, target.name()).await?;
         self.progress.step(format!("{} with {clients} clients, {what}", target.name()));
         let open = rate.map(|(rate, arrivals)| (RateRamp::constant(rate), arrivals));
@@ -35,6 +35,7 @@ impl BenchRunner {
             clients: clients as u32,
             setup: run.setup.clone(),
             offered_per_s: rate.map(|(rate, _)| rate),
+            double_grants: Some(run.driver.monitor().checks().overlaps),
             ..FaultResult::default()
         };
         if !fault.fill_from_window(&window) {
@@ -52,6 +53,10 @@ impl BenchRunner {
         self.finish_target(run);
         if plan.is_temporary() {
             servers.wait_until_ready().await?;
+        }
+        if plan.kind == FaultKind::KillPrimary {
+            // The promoted replica can have missed a release, and keeps that key until it expires.
+            return Ok(());
         }
         self.check_no_leftover_keys(servers).await
     }

@@ -15,7 +15,7 @@ use crate::driver::window::{WindowResult, WindowRunner, WindowSpec};
 use crate::driver::workers::LoadDriver;
 use crate::report::labels::setup;
 use crate::results::{
-    self, BenchResults, ClosedLoopResult, ServerSetup, SoftwareVersion, Timeline,
+    self, BenchResults, ClosedLoopResult, SafetyChecks, ServerSetup, SoftwareVersion, Timeline,
 };
 use crate::servers::etcd::{self, EtcdArgs, EtcdServer};
 use crate::servers::process_stats::{ServerKind, ServerProcess, proxy_resident_kib};
@@ -165,6 +165,7 @@ impl BenchRunner {
     ) -> Result<WindowResult, Error> {
         let processes = self.processes(run.servers);
         let runner = WindowRunner {
+            target: run.target.name(),
             servers: run.servers,
             processes: &processes,
             progress: &self.progress,
@@ -212,8 +213,7 @@ impl BenchRunner {
             ));
             self.partial_results =
                 BenchResults { rows: self.rows(&runs, clients), ..BenchResults::default() };
-            runs.iter()
-                .for_each(|run| self.partial_results.checks.add(&run.driver.monitor().checks()));
+            runs.iter().for_each(|run| self.partial_results.checks.add(&run.checks()));
         }
         Ok(runs)
     }
@@ -275,7 +275,7 @@ impl BenchRunner {
     /// caller must already have recorded any measurements it needs.
     pub fn finish_target(&mut self, run: TargetRun<'_>) {
         self.partial_results = BenchResults::default();
-        self.results.checks.add(&run.driver.monitor().checks());
+        self.results.checks.add(&run.checks());
     }
 
     /// Compares `targets` with the given number of clients and records the results.
@@ -326,6 +326,19 @@ impl BenchRunner {
 }
 
 impl TargetRun<'_> {
+    /// Returns the safety checks so far. The overlaps of `set-nx` are a result, not violations.
+    fn checks(&self) -> SafetyChecks {
+        let checks = self.driver.monitor().checks();
+        match self.target {
+            BenchTarget::SetNx => SafetyChecks {
+                set_nx_grants: checks.grants,
+                set_nx_double_grants: checks.overlaps,
+                ..SafetyChecks::default()
+            },
+            _ => checks,
+        }
+    }
+
     /// Returns the target name followed by any non-default setup, such as `unary (3 proxies)`.
     fn label(&self) -> String {
         format!("{}{}", self.target.name(), setup(&self.setup))

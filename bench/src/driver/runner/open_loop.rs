@@ -67,7 +67,7 @@ impl BenchRunner {
             }
             result.steps.push(step);
             result.steps.sort_by(|one, other| one.offered_per_s.total_cmp(&other.offered_per_s));
-            let (open_loop, checks) = (vec![result.clone()], run.driver.monitor().checks());
+            let (open_loop, checks) = (vec![result.clone()], run.checks());
             self.partial_results = BenchResults { open_loop, checks, ..BenchResults::default() };
         }
         result.knee =

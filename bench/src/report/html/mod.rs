@@ -73,6 +73,7 @@ impl HtmlReport<'_> {
         self.redis_and_fairness(body);
         self.open_loop(body);
         self.faults(body);
+        self.shards(body);
         self.setups(body);
         self.timelines(body);
         self.errors(body);

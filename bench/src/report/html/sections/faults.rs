@@ -1,5 +1,7 @@
-//! The report section that shows throughput and latency before, during and after a node fault.
+//! The report sections that show throughput and latency before, during and after a node fault, and
+//! the shards of a Redis Cluster.
 
+use crate::report::shards;
 use crate::results::{FaultPhaseResult, FaultResult};
 
 use super::super::HtmlReport;
@@ -23,6 +25,17 @@ impl HtmlReport<'_> {
             fault_summary(page, fault);
         }
         self.fault_timelines(page);
+    }
+
+    pub(in super::super) fn shards(&self, page: &mut HtmlBuilder) {
+        let results = &self.results.shards;
+        if results.is_empty() {
+            return;
+        }
+        heading(page, "Shards", "The work and the faults of each shard during the whole run.");
+        let rows: Vec<_> = results.iter().map(shards::cells).collect();
+        table::draw(page, &shards::COLUMNS, &rows);
+        shards::fault_lines(results).iter().for_each(|line| page.leaf("p", &[], line));
     }
 }
 

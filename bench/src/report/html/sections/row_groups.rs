@@ -76,6 +76,7 @@ pub(super) fn setup_text(setup: &ServerSetup) -> String {
     };
     let parts = [
         many(setup.nodes.into(), "node", "nodes"),
+        setup.redis_cluster.then(|| "Redis Cluster".to_owned()),
         many(setup.proxies.into(), "proxy", "proxies"),
         many(setup.threads.into(), "thread", "threads"),
         setup.all_on.then(|| "access control, audit log and tracing enabled".to_owned()),

@@ -76,6 +76,13 @@ impl HtmlReport<'_> {
                 count(checks.keys_left),
                 count(checks.servers_swept),
             ));
+            if checks.set_nx_grants > 0 {
+                verdict.text(format_args!(
+                    " Counted separately: set-nx gave {} double grants in {} grants.",
+                    count(checks.set_nx_double_grants),
+                    count(checks.set_nx_grants),
+                ));
+            }
             if !checks.lies.is_empty() {
                 verdict.tag("ul", &[], |list| {
                     checks

@@ -1,0 +1,160 @@
+//! Parses a `redis+cluster://` URL, and asks the cluster which members serve which slots.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use redis::Value;
+use redlockd_cluster::node::address::RedisAddress;
+use redlockd_cluster::node::address::topology::{HostPort, Topology};
+
+use crate::Error;
+use crate::servers::redis_admin::RedisAdminClient;
+
+/// How long one member may take to accept a connection and answer a query.
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A parsed cluster URL. It has no `Debug` output, because it can contain a password.
+#[derive(Clone)]
+pub struct ClusterUrl {
+    /// The `user:password@` part as written, or an empty string.
+    credentials: String,
+    pub seeds: Vec<HostPort>,
+    /// The slots that redlockd uses as its nodes.
+    pub lock_slots: Vec<u16>,
+}
+
+/// A primary with its replicas and its slots. Addresses have the form `host:port`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Shard {
+    pub primary: String,
+    pub replicas: Vec<String>,
+    pub slots: Vec<RangeInclusive<u16>>,
+}
+
+impl Shard {
+    /// Returns whether this shard serves `slot`.
+    pub fn owns(&self, slot: u16) -> bool {
+        self.slots.iter().any(|range| range.contains(&slot))
+    }
+}
+
+impl ClusterUrl {
+    /// Parses the URL as the proxy does. Errors never quote it.
+    pub fn parse(url: &str) -> Result<Self, Error> {
+        let invalid = |why: &str| format!("invalid --cluster URL: {why}");
+        let Some(rest) = url.strip_prefix("redis+cluster://") else {
+            return Err(invalid("it must start with redis+cluster://; TLS is not supported").into());
+        };
+        let nodes = RedisAddress::parse_nodes(url).map_err(|why| invalid(&why))?;
+        let Some(Topology::Slot { slots, seeds, .. }) =
+            nodes.first().and_then(RedisAddress::topology)
+        else {
+            return Err(invalid("it names no slot").into());
+        };
+        let credentials = rest.rfind('@').map_or("", |at| &rest[..=at]).to_owned();
+        Ok(Self { credentials, seeds, lock_slots: slots })
+    }
+
+    /// Returns a `redis://` URL with the cluster's credentials for the member at `address`.
+    pub fn member_url(&self, address: &str) -> String {
+        format!("redis://{}{address}", self.credentials)
+    }
+
+    /// Returns the shards in slot order, as reported by the first seed that answers.
+    pub async fn shards(&self) -> Result<Vec<Shard>, Error> {
+        let mut failures = Vec::new();
+        for seed in &self.seeds {
+            let query = async {
+                let url = self.member_url(&seed.to_string());
+                let ranges = RedisAdminClient::open(&url).await?.cluster_slots().await?;
+                parse_shards(&ranges, &seed.host)
+                    .ok_or_else(|| Error::from(format!("{seed}: invalid CLUSTER SLOTS response")))
+            };
+            match tokio::time::timeout(QUERY_TIMEOUT, query).await {
+                Ok(Ok(shards)) => return Ok(shards),
+                Ok(Err(error)) => failures.push(error.to_string()),
+                Err(_) => failures.push(format!("{seed}: no response in {QUERY_TIMEOUT:?}")),
+            }
+        }
+        Err(format!("cannot read the slots of the Redis Cluster: {}", failures.join("; ")).into())
+    }
+
+    /// Opens a direct connection to the current primary of `slot`.
+    pub async fn connect_to_slot(&self, slot: u16) -> Result<RedisAdminClient, Error> {
+        let shard = self.shards().await?.into_iter().find(|shard| shard.owns(slot));
+        let shard = shard.ok_or_else(|| format!("no cluster member serves slot {slot}"))?;
+        RedisAdminClient::open(&self.member_url(&shard.primary)).await
+    }
+}
+
+/// Formats `host:port`, with brackets around an IPv6 address.
+pub fn member_address(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Groups the ranges of a `CLUSTER SLOTS` response by primary. An empty host means `own_host`.
+fn parse_shards(ranges: &[Vec<Value>], own_host: &str) -> Option<Vec<Shard>> {
+    let number = |value: &Value| match value {
+        Value::Int(number) => u16::try_from(*number).ok(),
+        _ => None,
+    };
+    let address = |member: &Value| {
+        let [host, port, ..] = member.as_sequence()? else { return None };
+        let host = match host {
+            Value::BulkString(host) if !host.is_empty() => str::from_utf8(host).ok()?,
+            _ => own_host,
+        };
+        Some(member_address(host, number(port)?))
+    };
+    let mut shards: Vec<Shard> = Vec::new();
+    for range in ranges {
+        let [first, last, primary, replicas @ ..] = &range[..] else { return None };
+        let (slots, primary) = (number(first)?..=number(last)?, address(primary)?);
+        match shards.iter_mut().find(|shard| shard.primary == primary) {
+            Some(shard) => shard.slots.push(slots),
+            None => {
+                let replicas = replicas.iter().filter_map(address).collect();
+                shards.push(Shard { primary, replicas, slots: vec![slots] });
+            }
+        }
+    }
+    shards.sort_by_key(|shard| shard.slots.iter().map(|range| *range.start()).min());
+    Some(shards)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_get_the_credentials_of_the_url() {
+        let url = ClusterUrl::parse("redis+cluster://u:secret@a,b:7000?slots=1,2,3").unwrap();
+        assert_eq!(url.member_url("c:1"), "redis://u:secret@c:1");
+        assert_eq!((url.seeds.len(), url.lock_slots), (2, vec![1, 2, 3]));
+    }
+
+    #[test]
+    fn errors_do_not_show_the_password() {
+        for url in
+            ["redis://:secret@a", "rediss+cluster://:secret@a", "redis+cluster://:secret@a/1"]
+        {
+            let error = ClusterUrl::parse(url).err().unwrap().to_string();
+            assert!(error.contains("--cluster") && !error.contains("secret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn slot_ranges_are_grouped_by_primary() {
+        let member =
+            |host: &str, port| Value::Array(vec![Value::BulkString(host.into()), Value::Int(port)]);
+        let ranges = [
+            vec![Value::Int(10), Value::Int(19), member("::1", 2)],
+            vec![Value::Int(0), Value::Int(9), member("", 1), member("b", 3)],
+            vec![Value::Int(20), Value::Int(20), member("", 1), member("b", 3)],
+        ];
+        let shards = parse_shards(&ranges, "a").unwrap();
+        let (primary, replicas) = ("a:1".to_owned(), vec!["b:3".to_owned()]);
+        assert_eq!(shards[0], Shard { primary, replicas, slots: vec![0..=9, 20..=20] });
+        assert_eq!((shards.len(), shards[1].primary.as_str()), (2, "[::1]:2"));
+    }
+}
