@@ -139,16 +139,14 @@ pub(super) fn node_name(
     }
     // Such a text can contain a password, so an error must not repeat it.
     let address = match text.contains("://") || text.contains('@') {
-        true => {
-            RedisAddress::parse(text).map(|address| address.label().to_owned()).map_err(|_| {
-                invalid_field(
-                    field,
-                    "one node is not a valid Redis URL; give each node as `redlockd nodes` shows \
-                     it"
-                    .to_owned(),
-                )
-            })?
-        }
+        true => match RedisAddress::parse_nodes(text).as_deref() {
+            Ok([address]) => address.label(),
+            _ => {
+                let problem = "one node is not a valid Redis URL of a single node; give each node as \
+                     `redlockd nodes` shows it";
+                return Err(invalid_field(field, problem.to_owned()).into());
+            }
+        },
         false => text.to_owned(),
     };
     let index = group.nodes().iter().position(|node| *node.address == *address);

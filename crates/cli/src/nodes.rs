@@ -160,7 +160,8 @@ fn rows(node: &NodeStatus) -> String {
     let uptime = format_proto_duration(node.uptime);
     let row =
         TABLE.row(&[&node.node, word(node.state()), &round_trip, &clock, &uptime, &node.version]);
-    let seen = [(node.restarts, "restarted", "times"), (node.votes_lost, "lost", "votes")];
+    let restarted = if node.primary.is_empty() { "restarted" } else { "restarted or moved" };
+    let seen = [(node.restarts, restarted, "times"), (node.votes_lost, "lost", "votes")];
     let seen = seen
         .into_iter()
         .filter(|(count, ..)| *count > 0)

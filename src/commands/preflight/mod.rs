@@ -317,10 +317,7 @@ pub(super) async fn must_be_safe_to_bootstrap(
     config: &Config,
     extra: ExtraConfig,
 ) -> Result<Vec<String>, Box<dyn std::error::Error + Send + Sync>> {
-    let Report { mut findings, stored, .. } = Report::with_extra(config, extra).await?;
-    for finding in findings.iter_mut().filter(|finding| finding.name == "same-shard") {
-        finding.severity = FindingSeverity::Unsafe;
-    }
+    let Report { findings, stored, .. } = Report::with_extra(config, extra).await?;
     refuse_unsafe(config, &findings, false)?;
     Ok(stored.into_iter().filter(|line| line.starts_with(SINGLE_NODE)).collect())
 }

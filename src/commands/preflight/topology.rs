@@ -9,7 +9,9 @@ use std::time::Duration;
 use redlockd_cluster::node::address::RedisAddress;
 use redlockd_cluster::node::address::topology::Topology;
 use redlockd_cluster::node::{Placement, PlacementProblem};
-use redlockd_engine::preflight::{self, FindingSeverity, PreflightFinding, ServerProbe};
+use redlockd_engine::preflight::{
+    self, FindingSeverity, MembershipStatus, PreflightFinding, ServerProbe,
+};
 use redlockd_engine::quorum::Quorum;
 
 /// The number of keys on a Redis server above which a full `SCAN` is considered slow.
@@ -26,6 +28,10 @@ pub(super) struct InspectedNode<'a> {
 impl InspectedNode<'_> {
     fn problem(&self) -> Option<PlacementProblem> {
         self.placement?.problem
+    }
+
+    fn shares_primary(&self) -> bool {
+        matches!(self.problem(), Some(PlacementProblem::SharedPrimary { .. }))
     }
 }
 
@@ -98,13 +104,19 @@ fn explain(
     let (warning, unsafe_) = (FindingSeverity::Warning, FindingSeverity::Unsafe);
     match problem {
         PlacementProblem::SharedPrimary { .. } => {
-            let shares = |node: &&InspectedNode<'_>| {
-                matches!(node.problem(), Some(PlacementProblem::SharedPrimary { .. }))
-            };
-            let distinct = all.len() - all.iter().filter(shares).count();
-            let has_quorum = Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct));
+            let distinct: Vec<_> = all.iter().filter(|node| !node.shares_primary()).collect();
+            let has_quorum =
+                Quorum::of(all.len()).is_some_and(|quorum| quorum.reached(distinct.len()));
+            let is_new = distinct.iter().all(|node| {
+                node.probe
+                    .server
+                    .as_ref()
+                    .is_ok_and(|server| server.marker == MembershipStatus::None)
+            });
             let slots = node.placement.map_or(&[][..], |placement| &placement.one_slot_per_primary);
-            ("same-shard", if has_quorum { warning } else { unsafe_ }, same_shard_advice(slots))
+            // A start would store these slots on a new cluster, which could then not choose others.
+            let severity = if has_quorum && !is_new { warning } else { unsafe_ };
+            ("same-shard", severity, same_shard_advice(is_new.then_some(slots)))
         }
         PlacementProblem::Migrating => {
             ("migrating", warning, "Finish the migration: the node cannot vote until then".into())
@@ -123,18 +135,25 @@ fn explain(
     }
 }
 
-/// Returns the advice for two lock nodes whose hash slots are on the same Redis Cluster primary.
-/// `slots` contains one hash slot of each primary, to suggest as alternatives.
-fn same_shard_advice(slots: &[u16]) -> String {
+/// Returns the remedy for two slots on one primary.
+///
+/// `slots` has one slot of each primary, or is `None` if the nodes are in use. Other slots would then
+/// be a second lock service, which grants the same names.
+fn same_shard_advice(slots: Option<&[u16]>) -> String {
     match slots {
-        [first, second, third, ..] => format!(
-            "Move the slot to a primary that has no other node, or one more failure stops locking. \
-             Before the first bootstrap, you can instead end the URL with \
-             ?slots={first},{second},{third}"
-        ),
-        _ => "Three nodes need three shards. Add shards and move the slot. Before the first \
-              bootstrap, you can instead end the URL with ?slots=5000 to use a single node"
+        None => "Move the slot to a primary that has no other node, or one more failure stops \
+                 locking. Do not change ?slots= in the URL"
             .to_owned(),
+        Some([first, second, third, ..]) => {
+            format!(
+                "End the URL with ?slots={first},{second},{third}, which are on three primaries"
+            )
+        }
+        Some(_) => {
+            "Three nodes need three shards. Add shards, or end the URL with ?slots=5000 to use \
+                    a single node"
+                .to_owned()
+        }
     }
 }
 

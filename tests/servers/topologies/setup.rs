@@ -46,8 +46,8 @@ async fn one_url_is_the_whole_setup() {
 }
 
 #[test]
-fn a_cluster_with_one_shard_needs_one_slot() {
-    let cluster = start_cluster(1, 0);
+fn a_cluster_with_two_shards_needs_one_slot() {
+    let cluster = start_cluster(2, 0);
     let refused = with_url("bootstrap", &cluster.url(), &[]);
     assert_contains(&refused.stderr, &["unsafe same-shard", "?slots=5000", "refusing to start"]);
     let flags = ["--nodes-timeout", "1s", "--wait", "60s"];

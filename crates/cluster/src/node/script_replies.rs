@@ -284,13 +284,13 @@ fn decode_tokens(list: &[RespValue]) -> Reply {
                     Reply::Tokens { last, block_end, run_id: text(run_id) }
                 }
                 _ => server_error(format!(
-                    "the fencing token server returned a negative number (last token: {last}, end of the \
+                    "the counter server returned a negative number (last token: {last}, end of the \
                          reserved token block: {end})"
                 )),
             }
         }
         [RespValue::Bytes(run_id)] => Reply::NoBlock { run_id: text(run_id) },
-        _ => server_error("the fencing token server returned a malformed reply".to_owned()),
+        _ => server_error("the counter server returned a malformed reply".to_owned()),
     }
 }
 

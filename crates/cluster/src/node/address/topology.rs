@@ -281,6 +281,10 @@ fn host_list(text: &str, default_port: u16) -> Result<Vec<HostPort>, String> {
         let url = Url::parse(&format!("redis://{}", entry.trim()))
             .map_err(|error| invalid(&error.to_string()))?;
         let host = host(&url).map_err(|_| invalid("it is empty"))?;
+        // Other clients' connection strings list options such as `password=..` beside the hosts.
+        if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:".contains(c)) {
+            return Err(invalid("it is neither a hostname nor an IP address"));
+        }
         Ok(HostPort { host, port: url.port().unwrap_or(default_port) })
     };
     text.split(',').zip(1..).map(one).collect()
@@ -356,6 +360,7 @@ mod tests {
             ("cluster://:pa55@a,,b", "host 2"),
             ("cluster://:pa55@a:x", "port"),
             ("cluster://u:pa55", "port"),
+            ("cluster://a:1,password=pa55", "host 2"),
             ("cluster://:pa55@a/0", "database"),
             ("cluster://:pa55@a?db=1", "query"),
             ("cluster://:pa55@a?slots=1&x=1", "query"),

@@ -154,8 +154,7 @@ impl ClusterMembers {
     ) -> Result<ServerEndpoint, ConnectionError> {
         let ask = |member: ServerEndpoint| async move {
             let answer = self.ask(&member, slot, dialer, login);
-            // Leave time to connect to the primary.
-            let answer = timeout(dialer.connect_timeout.mul_f32(0.7), answer).await;
+            let answer = timeout(dialer.discovery_timeout(), answer).await;
             let answer = answer.unwrap_or_else(|_| Err("no response".to_owned()));
             answer.map_err(|why| format!("{}: {why}", member.address))
         };

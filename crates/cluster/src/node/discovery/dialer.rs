@@ -62,6 +62,11 @@ pub(in crate::node) struct Dialer {
 }
 
 impl Dialer {
+    /// Returns how long finding a server may take. The rest of the timeout is for connecting to it.
+    pub(super) fn discovery_timeout(&self) -> Duration {
+        self.connect_timeout.mul_f32(0.7)
+    }
+
     /// Connects to `server` and logs in. `login` is the node's configured address, which supplies
     /// the credentials, the database and whether to use TLS.
     pub(super) async fn open(

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::address::RedisAddress;
@@ -100,14 +101,13 @@ impl Discovery {
     /// ends with that connection, because a former primary receives no further events.
     pub(super) async fn listen(&self) -> Result<Box<dyn PubSubConnection>, ConnectionError> {
         let mut current = self.current.subscribe();
-        let (server, ended) = loop {
-            let latest = current.borrow_and_update().clone();
-            if let Some(open) = latest.filter(|(_, ended)| !ended.is_cancelled()) {
-                break open;
-            }
-            // This fails only without a sender, and `self` has one.
-            let _ = current.changed().await;
-        };
+        let open = current
+            .wait_for(|current| current.as_ref().is_some_and(|(_, ended)| !ended.is_cancelled()));
+        let open = timeout(self.dialer.discovery_timeout(), open).await;
+        let (server, ended) = open
+            .ok()
+            .and_then(|open| open.ok()?.clone())
+            .ok_or_else(|| ConnectionError::Closed("the node has no usable primary".into()))?;
         let stream = self.dialer.open(&server, &self.login).await?.into_stream();
         let slot_prefix = match &*self.kind {
             NodeKind::Slot(slot) => slot.channel_prefix(),

@@ -89,8 +89,8 @@ impl SentinelNode {
             poll.confirmed(states).is_some()
                 || states.iter().all(|state| state.answer.is_some() || state.error.is_some())
         };
-        // Leave time to connect to the primary. The answers at that time decide.
-        let limit = poll.dialer.connect_timeout.mul_f32(0.7);
+        // After a timeout, the answers so far decide.
+        let limit = poll.dialer.discovery_timeout();
         let _ = timeout(limit, poll.states.subscribe().wait_for(is_decided)).await.is_ok();
         let states = poll.states.borrow();
         let primary = poll.confirmed(&states).ok_or_else(|| poll.no_majority(&states))?;

@@ -107,7 +107,7 @@ impl NodeLink {
                 () = &mut next_probe, if may_send => next_probe = self.queue_probe(),
                 () = self.probe_requested(), if may_send => {
                     if self.membership.is_none() {
-                        return Err("the fencing token server may have been replaced; reconnecting to resolve its hostname again".into());
+                        return Err("the counter server may have been replaced; reconnecting to resolve its hostname again".into());
                     }
                     next_probe = self.queue_probe();
                 }
