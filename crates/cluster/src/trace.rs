@@ -59,7 +59,8 @@ pub enum TraceSpan<'a> {
 }
 
 impl TraceSpan<'_> {
-    /// An internal alias for `Line`, which is public API and cannot be renamed.
+    /// An internal alias for `Line`, the span for time spent in the wait queue. `Line` is public
+    /// API and cannot be renamed.
     #[doc(hidden)]
     #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
     pub const WaitQueue: Self = Self::Line;
@@ -97,7 +98,8 @@ impl Trace {
         self.0.is_some()
     }
 
-    /// Runs `work` with this trace as the current one. Tasks that `work` spawns do not inherit it.
+    /// Runs `work` with this trace as the current one. Tasks that `work` spawns do not inherit the
+    /// trace.
     pub async fn scope<T>(&self, work: impl Future<Output = T>) -> T {
         match &self.0 {
             Some(recorder) => CURRENT_RECORDER.scope(Arc::clone(recorder), work).await,

@@ -29,7 +29,8 @@ const IDLE_FACTOR: u32 = 19;
 /// These batches take at most a second of the node's time, and cover up to a million other keys.
 const MAX_URGENT_STEPS: usize = 1_000;
 
-/// The receiver of a background scan's results. The scan queries its options again for each batch.
+/// The receiver of a background scan's results. It also supplies the scan's options, which the scan
+/// reads again before each batch.
 pub trait ScanConsumer {
     /// Receives locks from one node. `asked_ms` is when they were requested, in milliseconds after
     /// the scan began.
@@ -50,7 +51,7 @@ impl Coordinator {
     /// Scans the locks on a quorum of the nodes concurrently, and passes them to `consumer`.
     ///
     /// `rotation` selects the voting node to start with. Returns whether the scanned nodes were a
-    /// quorum of voters; if not, held locks may be missing. The error explains why a node's scan
+    /// quorum of voters; if not, held locks might be missing. The error explains why a node's scan
     /// failed.
     pub(crate) async fn scan_in_background(
         &self,
@@ -82,8 +83,8 @@ impl Coordinator {
         Ok(tally.has_quorum(|()| true))
     }
 
-    /// Scans one node until the scan ends or `consumer` no longer needs that node. Returns the
-    /// node's membership proof, or `None` unless the node could vote during the whole scan.
+    /// Scans one node until the scan ends or `consumer` no longer needs that node. Returns proof
+    /// that the node was allowed to vote throughout the scan, or `None` if it was not.
     async fn scan_node_slowly(
         &self,
         node: NodeIndex,

@@ -16,19 +16,18 @@ use crate::node::time_and_random::Env;
 /// How long a client counts as active after its last message.
 const ACTIVITY_WINDOW: Duration = Duration::from_secs(1);
 
-/// The number of idle client connections that may become active again between two yields to the
-/// async runtime.
+/// The number of idle client connections that can resume before the proxy yields to the async
+/// runtime.
 const MAX_RESUMES_PER_YIELD: usize = 16;
 
-/// The maximum delay that each queued client connection adds for the connections behind it.
-///
-/// Connections are queued when many idle ones become active at once.
+/// The maximum delay that one client connection adds for the connections queued behind it, when
+/// many idle connections become active at once.
 const RESUME_DELAY_PER_CONNECTION: Duration = Duration::from_micros(200);
 
 /// The maximum time for which an idle connection that becomes active again is throttled.
 ///
-/// The delay is also limited to half the idle time, because the pending data may be a ping reply or
-/// a keep-alive.
+/// The delay is also limited to half the idle time, because the pending data might be a ping reply
+/// or a keep-alive.
 const MAX_RESUME_DELAY: Duration = Duration::from_secs(2);
 
 /// A tracker of recent client activity that detects whether more than one client is active.

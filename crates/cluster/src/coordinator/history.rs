@@ -30,7 +30,7 @@ use super::lease_cache::EndedLease;
 use super::lock_id::LockId;
 use redlockd_engine::lease_identity::lease_id;
 
-/// The number of partitions of the lock history. Each has its own mutex, so a query does not stall
+/// The number of shards of the lock history. Each has its own mutex, so a query does not stall
 /// callers.
 const SHARD_COUNT: usize = 32;
 
@@ -78,7 +78,7 @@ type HistoryCache = LruCache<LockName, RecentLockEvents, FxBuildHasher>;
 struct HistoryShard {
     notable: HistoryCache,
     routine: HistoryCache,
-    /// The time of the newest event that was evicted from this partition of the history.
+    /// The time of the newest event that was evicted from this shard of the history.
     evicted_until: CompactInstant,
 }
 
@@ -116,7 +116,8 @@ impl HistoryShard {
         }
     }
 
-    /// Sets the detail text of a lease's latest event, and moves the lock to the `notable` cache.
+    /// Sets the detail text of a lease's latest event, and moves the lock's events to the cache for
+    /// notable events, where routine locks cannot evict them.
     fn describe_last(&mut self, name: &LockName, lease: &LockValue, detail: Arc<str>) {
         let Some(mut past) = self.notable.pop(name).or_else(|| self.routine.pop(name)) else {
             return;
@@ -193,7 +194,7 @@ pub struct HistoryEntry {
 pub struct HistoryQueryResult {
     /// The most recent matching events, oldest first.
     pub events: Vec<HistoryEntry>,
-    /// How far back the returned events are complete.
+    /// The length of the period, ending now, for which no matching event is missing.
     pub reaches_back: Duration,
 }
 
@@ -243,7 +244,8 @@ impl Coordinator {
         self.history.shard(name).describe_last(name, lease, detail.into());
     }
 
-    /// Records a change to a long hold in the history, as a `Granted` event with the text `detail`.
+    /// Records in the history that a long hold (a lock key that outlives its lease) was changed.
+    /// The entry is a `Granted` event with the text `detail`.
     pub(crate) fn record_hold_change(&self, name: &LockName, lease: &LockValue, detail: String) {
         let (at, who) =
             (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
@@ -277,8 +279,8 @@ impl Coordinator {
 
     /// Records in the lock history that a lease was revoked.
     ///
-    /// `why` states who revoked the lease and why. `left` is how long the holder may still rely on
-    /// it.
+    /// `why` states who revoked the lease and why. `left` is how long the holder might still rely
+    /// on it.
     pub fn record_revocation(&self, name: &LockName, lease: &LockValue, left: Duration, why: &str) {
         let (at, who) =
             (self.history.moment(self.env.now()), LockEventSubject::Lease(lease.clone()));
@@ -402,7 +404,7 @@ fn history_entry(
     HistoryEntry { kind, name, ago: ago(at), owner, lease, token, lasted, detail, count }
 }
 
-/// Returns the public lease ID for the lock `name` within the secret lock ID `id`.
+/// Returns the public lease ID of the lock `name`, derived from the secret lock ID `id`.
 fn previous_lease_id(id: &LockId, name: &LockName) -> Option<Arc<str>> {
     let (_, value) = id.requested_keys().find(|(known, _)| *known == name)?;
     Some(lease_id(value.as_str().as_bytes()).to_string().into())

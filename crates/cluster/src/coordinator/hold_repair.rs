@@ -29,10 +29,10 @@ use crate::node::{Key, Op};
 /// than 1 ms.
 pub(crate) const HOLD_BATCH_SIZE: usize = 50;
 
-/// One page of a node's index of long holds: each member with its remaining time in milliseconds.
+/// One page of a node's index of long holds: each entry with its remaining time in milliseconds.
 pub(crate) type IndexPage = Vec<(Arc<str>, u64)>;
 
-/// Splits the reply to [`Op::read_hold_index`] into its members and the next cursor, which is
+/// Splits the reply to [`Op::read_hold_index`] into the index entries and the next cursor, which is
 /// `None` after the last page.
 pub(crate) fn index_page(reply: Reply) -> Result<(IndexPage, Option<Arc<str>>), NodeErrorKind> {
     let Reply::Notes(mut page) = reply else { return Err(error_of(reply)) };
@@ -65,38 +65,38 @@ pub(crate) fn is_denied(error: &NodeErrorKind) -> bool {
 /// repaired.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HoldRepairRole {
-    /// Only this group serves the name, so its nodes determine which long holds have ended.
+    /// Only this group serves the lock name, so its nodes determine which long holds have ended.
     Serves,
-    /// Another group may also serve the name. Long holds are copied, but this group's nodes do not
-    /// determine which have ended.
+    /// Another group might also serve the lock name. Long holds are copied, but this group's nodes
+    /// do not determine which have ended.
     Undecided,
-    /// The name may be migrating to this group. A repair writes nothing, because it could restore
-    /// an ended long hold that the migration has just deleted on a quorum.
+    /// The lock name might be migrating to this group. A repair then writes nothing, because it
+    /// could restore an ended long hold that the migration has just deleted.
     Receives,
     /// The name belongs to another group, so its long holds are deleted here. The field is the
     /// routing table version.
     Left(u64),
 }
 
-/// The outcome of the writes for one key.
+/// The result of copying one lock's long hold to several nodes.
 #[derive(Default)]
 pub(crate) struct CopyOutcome {
     pub(crate) writes: usize,
-    /// The number of nodes that still lack the intended state after the writes.
+    /// The number of nodes whose copy of the long hold is still missing or outdated.
     pub(crate) failures: usize,
     /// The error of a node that did not execute its write.
     pub(crate) error: Option<NodeErrorKind>,
 }
 
-/// The numbers of writes that succeeded and failed for several keys.
+/// The numbers of writes that succeeded and failed while copying the long holds of several locks.
 #[derive(Default, PartialEq, Eq)]
 pub(crate) struct CopyTotals {
     pub(crate) writes: usize,
     pub(crate) failures: usize,
 }
 
-/// A reader and writer of the long holds on some nodes of one group. It keeps the nodes' merged
-/// hold indexes.
+/// A reader and writer of the long holds on some nodes of one group. It caches the merged index of
+/// the long holds that those nodes list.
 pub(crate) struct HoldStore<'a> {
     links: &'a [Arc<NodeLink>],
     env: &'a dyn Env,
@@ -107,7 +107,7 @@ pub(crate) struct HoldStore<'a> {
 }
 
 impl<'a> HoldStore<'a> {
-    /// Reads the hold indexes of `nodes`. Fails if any of them does not reply.
+    /// Reads the index of long holds from each of `nodes`. Fails if any node does not reply.
     pub(crate) async fn open(
         links: &'a [Arc<NodeLink>],
         env: &'a dyn Env,
@@ -118,8 +118,8 @@ impl<'a> HoldStore<'a> {
         error.map_or(Ok(store), Err)
     }
 
-    /// Reads the hold indexes of `nodes`, skipping nodes that fail. Also returns the last error, if
-    /// any.
+    /// Reads the index of long holds from each of `nodes`, skipping nodes that fail. Also returns
+    /// the last error, if any.
     pub(crate) async fn open_available(
         links: &'a [Arc<NodeLink>],
         env: &'a dyn Env,
@@ -149,7 +149,7 @@ impl<'a> HoldStore<'a> {
         (store, error)
     }
 
-    /// Returns the lock names in the nodes' hold indexes, in sorted order.
+    /// Returns the names of the locks that the nodes list as having a long hold, in sorted order.
     pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.index.keys().filter_map(|key| key.strip_prefix(self.key_prefix))
     }
@@ -158,7 +158,7 @@ impl<'a> HoldStore<'a> {
         self.nodes
     }
 
-    /// Returns the Redis keys of lock names in this group.
+    /// Converts lock names to Redis keys by adding this group's key prefix.
     pub(crate) fn keys(&self, names: &[&str]) -> Vec<Key> {
         names.iter().map(|name| format!("{}{name}", self.key_prefix).into()).collect()
     }
@@ -195,8 +195,8 @@ impl<'a> HoldStore<'a> {
         Ok(readings)
     }
 
-    /// Builds the state that every node must reach for one key. [`CopyGoal`] describes `hold` and
-    /// `witness`.
+    /// Builds the target state for copying one lock's long hold to the nodes. See [`CopyGoal`] for
+    /// the meaning of `hold` and `witness`.
     pub(crate) fn goal<'r>(
         &self,
         hold: Option<Hold>,
@@ -213,7 +213,7 @@ impl<'a> HoldStore<'a> {
     /// Repairs missing and outdated copies of long holds on this store's nodes.
     ///
     /// `part_of` returns the group's role for a lock name, and is called after the nodes were read.
-    /// Fails unless a quorum then stores every long hold that may still be active.
+    /// Fails unless a quorum then stores every long hold that might still be active.
     pub(crate) async fn repair(
         &self,
         part_of: impl Fn(&str) -> HoldRepairRole,
@@ -284,8 +284,8 @@ impl<'a> HoldStore<'a> {
         Ok(CopyTotals { writes: replies.len(), failures: 0 })
     }
 
-    /// Runs [`Self::copy`] for every node of this store. Fails unless each key then has its
-    /// intended state on a quorum.
+    /// Copies long holds to every node of this store, using [`Self::copy`]. Fails unless a quorum
+    /// then stores the target state of each lock.
     pub(crate) async fn copy_to_quorum(
         &self,
         source: &HoldStore<'_>,
@@ -310,8 +310,8 @@ impl<'a> HoldStore<'a> {
         }
     }
 
-    /// Writes each key's intended state, given in `goals`, to the `targets` nodes. Also copies the
-    /// long holds' metadata from `source`.
+    /// Brings each lock's long hold on the `targets` nodes to the state given in `goals`. Also
+    /// copies the long holds' metadata from `source`.
     pub(crate) async fn copy(
         &self,
         source: &HoldStore<'_>,
@@ -366,8 +366,8 @@ impl<'a> HoldStore<'a> {
         outcome
     }
 
-    /// Copies the metadata of `holds` from `source` to those of `targets` that lack it, and renews
-    /// it. Metadata is best effort, so failures are ignored.
+    /// Copies the metadata of `holds` from `source` to the `targets` nodes that lack it, and renews
+    /// its TTL. Metadata is best effort, so failures are ignored.
     async fn copy_metadata(&self, source: &HoldStore<'_>, targets: NodeSet, holds: Vec<&Hold>) {
         let keys: Vec<Key> = holds
             .iter()

@@ -55,9 +55,9 @@ pub(crate) type StoredLease = (HolderInfo, Arc<[u8]>);
 /// The state of a lock on a single node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeLockState {
-    /// The node stores the lease that has a quorum.
+    /// The node stores the same lease as a quorum of the nodes.
     Holder(StoredLock),
-    /// The node stores a value that has no quorum.
+    /// The node stores a value that fewer than a quorum of the nodes store.
     Other(StoredLock),
     /// The node stores nothing for the lock.
     Free,
@@ -159,8 +159,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the possible holders of a shared lock, latest expiry first, and whether a quorum
-    /// stores any one of them.
+    /// Returns the leases that might hold a shared lock, latest expiry first. Also returns whether
+    /// a quorum stores at least one of them.
     async fn shared_holders(&self, name: &LockName) -> Result<(Vec<StoredLease>, bool), NoQuorum> {
         let (started, fan_out) =
             (self.env.now(), Arc::new(FanOut::new(SharedHolderQuery::new(self.quorum()))));

@@ -25,8 +25,8 @@ use super::lock_id::LockId;
 /// A small cache is enough, because handover counts and cached refusals need only recent leases.
 const MAX_ENTRIES: NonZeroUsize = NonZeroUsize::new(4_096).expect("the capacity is non-zero");
 
-/// How long after the nodes confirm a lease the proxy may refuse other acquires from its cache
-/// alone.
+/// How long the proxy can refuse acquires from this cache, without contacting the nodes, after they
+/// last confirmed that the lock is held.
 const HINT_MAX_AGE: Duration = Duration::from_millis(20);
 
 /// The age at which a lease's metadata is written to the nodes. Most locks are released sooner.
@@ -47,8 +47,8 @@ struct CachedLease {
     ends: Instant,
     /// The last time the nodes were known to hold the lease.
     seen: Instant,
-    /// The number of consecutive direct holder-to-waiter transfers of the lock that led to this
-    /// lease.
+    /// The number of times in a row that the lock was passed directly from a holder to a waiter, up
+    /// to this lease.
     handovers: u32,
     granted_at: SystemTime,
     /// Caller details that have not been written to the nodes yet. Set only for leases that this
@@ -153,8 +153,8 @@ impl LeaseCache {
         old.filter_map(take_pending).collect()
     }
 
-    /// Returns the number of consecutive direct holder-to-waiter transfers of the lock that led to
-    /// this lease.
+    /// Returns how many times in a row the lock was passed directly from a holder to a waiter, up
+    /// to the lease `id`.
     ///
     /// Returns `None` if the lease is not cached.
     pub(super) fn handovers(&self, id: &LockId) -> Option<u32> {
@@ -198,7 +198,7 @@ impl LeaseCache {
 
     /// Removes the lease `id`. Leaves a different lease on the same name in place.
     ///
-    /// Returns the removed lease's number of consecutive handovers.
+    /// Returns how many times in a row the lock was passed directly to a waiter, up to that lease.
     pub(super) fn remove(&self, id: &LockId) -> Option<u32> {
         let mut entries = self.entries();
         entries.peek(&id.name).filter(|entry| entry.value == id.value)?;

@@ -34,7 +34,7 @@ pub(super) fn delete_metadata(lease: LeaseId) -> Op {
 }
 
 impl Coordinator {
-    /// Posts the deletion of a lease's metadata.
+    /// Queues the deletion of a lease's metadata on the nodes, without waiting for replies.
     pub(crate) fn delete_metadata(&self, lease: LeaseId) {
         post_to_all(
             &self.links,
@@ -114,8 +114,8 @@ impl Coordinator {
         }
     }
 
-    /// Posts a lease's metadata. `before` is the lock value before a renewal, or `None` for a
-    /// grant.
+    /// Queues a write of a lease's metadata on the nodes. `before` is the lock value before a
+    /// renewal, or `None` for a grant.
     pub(super) fn write_metadata(
         &self,
         id: &LockId,

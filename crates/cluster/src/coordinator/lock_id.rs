@@ -103,7 +103,7 @@ impl LockId {
         id
     }
 
-    /// Returns a copy of this ID whose keys are replaced by `parts`.
+    /// Returns a copy of this ID whose keys come from `parts`, which has one single-key ID per key.
     pub fn with_parts(&self, parts: Vec<Self>) -> Self {
         let main = parts.iter().find(|part| part.name == self.name);
         let (mode, value) =

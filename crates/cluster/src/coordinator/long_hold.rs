@@ -30,11 +30,12 @@ use super::{Coordinator, NoQuorum};
 use crate::node::Op;
 use crate::node::operation_queue::DiscardReplyHandler;
 
-/// A granted lease whose key's TTL has been extended to a long hold, and which the client has not
-/// received yet.
+/// A newly granted lease that the client has not received yet, and whose key will outlive the lease
+/// (a long hold).
 struct HoldGrant {
     lease: Grant,
-    /// The group that serves the lock, followed by the destination group of a migration.
+    /// The node groups that store the lock: the one that serves it, then the destination group if
+    /// the lock is migrating.
     groups: Vec<Arc<Coordinator>>,
     hold_for: Duration,
     caller_info: Arc<CallerInfo>,
@@ -42,9 +43,9 @@ struct HoldGrant {
 }
 
 impl Drop for HoldGrant {
-    /// Stores a tombstone if the client never received the lease. Otherwise a node that misses the
-    /// release would keep the key until the long hold expires. No client has the lease, so the
-    /// tombstone need not wait for a quorum.
+    /// Stores a tombstone (a record that the lease has ended) if the client never received the
+    /// lease. Without it, a node that misses the release would keep the key until the long hold
+    /// expires. Nothing waits for the replies, because no client relies on the lease.
     fn drop(&mut self) {
         let LockId { name, value, .. } = self.lease.lock_id();
         for group in self.groups.iter().filter(|_| !self.is_delivered.load(Ordering::Relaxed)) {
@@ -125,8 +126,8 @@ pub(crate) async fn extend(
     }
 }
 
-/// A lossy cache of the lock names recently seen to stay taken after their lease, because of a long
-/// hold or a release with `keep_for`.
+/// A lossy cache of the locks that were recently seen to stay taken after their lease ended. That
+/// happens with a long hold, or after a release with `keep_for`.
 ///
 /// A node's refusal contains only the holder's label. Reading the holder's reason costs two more
 /// round trips, so the proxy does that only if such a hold is likely. Names can collide in the
@@ -193,13 +194,14 @@ impl Coordinator {
         !self.settings.key_prefix.is_empty()
     }
 
-    /// Returns whether an acquire of `name` that was refused with `retry_after` may have been
-    /// blocked by a long hold or a release with `keep_for`.
+    /// Returns whether a refused acquire of `name` might have been blocked by a lock key that
+    /// outlives its lease (a long hold, or a release with `keep_for`). `retry_after` comes from the
+    /// refusal.
     pub(crate) fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
         self.hold_hints.contains(name) || retry_after > self.longest_lease()
     }
 
-    /// Returns whether this coordinator has granted or seen a long hold that may still be active.
+    /// Returns whether this coordinator has granted or seen a long hold that might still be active.
     pub(crate) fn has_seen_holds(&self) -> bool {
         self.hold_hints.0.iter().any(|slot| slot.load(Ordering::Relaxed) != 0)
     }
@@ -211,8 +213,8 @@ impl Coordinator {
         let _ = slot.compare_exchange(hash, 0, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Deletes the guards (placeholder values written by a resync) that block `name` for longer
-    /// than any lease can last. Returns whether any node had one.
+    /// Deletes the placeholder values (guards) that node recovery wrote for the lock `name`, if
+    /// they block it for longer than any lease can last. Returns whether any node had one.
     pub(crate) async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let op = Op::drop_hold(self.key(name), "".into(), ceil_millis(self.longest_lease()));
         join_all(self.links.iter().map(|link| ask(link, op.clone(), &*self.env)))
@@ -221,14 +223,14 @@ impl Coordinator {
             .any(|(reply, _)| *reply == Reply::Yes)
     }
 
-    /// Cleans up after an operator has deleted a long hold. Deletes its metadata, and triggers the
-    /// background repair that removes it from the nodes' hold indexes.
+    /// Cleans up after an operator has deleted a long hold. Deletes its metadata, and triggers a
+    /// background repair, which removes the hold from each node's index of long holds.
     pub(crate) fn on_hold_deleted(&self, lease: LeaseId) {
         self.delete_metadata(lease);
         self.hold_changes.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Returns a counter that changes when a long hold is granted or deleted, or when a node may
+    /// Returns a counter that changes when a long hold is granted or deleted, or when a node might
     /// have missed a write.
     pub(crate) fn hold_activity(&self) -> u32 {
         self.links
@@ -237,12 +239,12 @@ impl Coordinator {
             .fold(self.hold_changes.load(Ordering::Relaxed), u32::wrapping_add)
     }
 
-    /// Returns the interval between probes of an idle node.
+    /// Returns the interval between health checks of an idle node.
     pub(crate) fn probe_interval(&self) -> Duration {
         self.links.first().map_or(Duration::ZERO, |link| link.probe_interval())
     }
 
-    /// Returns the nodes in the stored node list that can vote now.
+    /// Returns the cluster's nodes that can currently vote.
     pub(crate) fn voters(&self) -> NodeSet {
         self.quorum()
             .members()

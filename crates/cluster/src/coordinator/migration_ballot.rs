@@ -18,15 +18,17 @@ pub(crate) enum BallotAction<'a> {
     Read,
     Create,
     Merge,
-    /// Replaces the ballot on a recovering node. The field is the ID of that node's recovery.
+    /// Replaces the ballot (the record of whether a migration commits or aborts) on a recovering
+    /// node. The field is the ID of that node's recovery.
     Resync(&'a str),
-    /// Stops the ballot's timer on a node whose clock has jumped. The field is the ID of that
+    /// Stops the migration's timer on a node whose clock has jumped. The field is the ID of that
     /// node's recovery.
     ClockStep(&'a str),
 }
 
 impl BallotAction<'_> {
-    /// Builds the Redis operation that applies this action to the ballot of migration `number`.
+    /// Builds the Redis operation that applies this action to the commit-or-abort record (ballot)
+    /// of the migration identified by `number`.
     pub(super) fn to_op(self, number: u64, Ballot { commit, abort }: Ballot) -> Op {
         let (action, recovery_id) = match self {
             Self::Read => ("read", "-"),
@@ -40,8 +42,8 @@ impl BallotAction<'_> {
 }
 
 impl Coordinator {
-    /// Sends a ballot request to every node. A read returns as soon as a quorum has replied,
-    /// because a client is waiting for it.
+    /// Reads or updates a migration's commit-or-abort record (ballot) on every node. A read returns
+    /// as soon as a quorum has replied, because a client is waiting for the result.
     pub(crate) async fn exchange_ballot(
         &self,
         action: BallotAction<'_>,

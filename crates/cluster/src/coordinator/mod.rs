@@ -109,7 +109,8 @@ pub struct Coordinator {
     draining: CancellationToken,
     lease_cache: LeaseCache,
     hold_hints: long_hold::RecentlyHeldNames,
-    /// The number of long holds that this coordinator has granted or deleted.
+    /// The number of long holds (lock keys that outlive their lease) that this coordinator has
+    /// granted or deleted.
     hold_changes: AtomicU32,
     wait_queues: LocalWaitQueues,
     channels: PubSubSubscriptions,
@@ -151,8 +152,8 @@ pub struct NoQuorum {
 }
 
 impl NoQuorum {
-    /// The prefix of each node's message after a split vote. It replaces a flag, because adding a
-    /// field to this struct would break the public API.
+    /// The prefix of each node's message in a `NoQuorum` error that was caused by a split vote. A
+    /// flag would be simpler, but adding a field to the struct would break the public API.
     const SPLIT_VOTE: &str = "split vote: ";
 
     fn into_split_vote(mut self) -> Self {
@@ -212,7 +213,7 @@ impl Coordinator {
 
     /// Makes this coordinator use the proxy-wide tracker of active clients.
     ///
-    /// Has no effect once the coordinator has used a tracker.
+    /// Has no effect if the coordinator already has a tracker, which it creates on first use.
     pub fn with_client_activity(self: Arc<Self>, activity: &Arc<ClientActivity>) -> Arc<Self> {
         let _ = self.client_activity.set(activity.clone());
         self
@@ -228,7 +229,7 @@ impl Coordinator {
     /// Returns whether this group serves `name` according to the latest known routing table.
     ///
     /// Check this after the last vote and the token have arrived, because they can carry a newer
-    /// table. Tokens issued after a prefix has migrated may be lower than those of the new group.
+    /// table. Tokens issued after a prefix has migrated might be lower than those of the new group.
     fn serves_name(&self, name: &LockName, is_dual_write: bool) -> bool {
         let Some(GroupRouting { group, routing }) =
             self.group_routing.get().filter(|share| share.routing.changes() > 0)
@@ -340,8 +341,8 @@ impl Coordinator {
         self.links[0].quorum().unwrap_or(self.settings.quorum)
     }
 
-    /// Returns the quorum of the node list before its last change, or `None` once that list can no
-    /// longer form a quorum.
+    /// Returns the quorum of the previous node list, after a node was added or removed. Returns
+    /// `None` once that list can no longer form a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.links[0].previous_quorum()
     }
@@ -471,7 +472,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns the number of times the proxy's host was detected to have been suspended.
+    /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
+    /// machine.
     pub fn suspend_count(&self) -> u32 {
         self.links.first().map_or(0, |link| link.suspend_count())
     }

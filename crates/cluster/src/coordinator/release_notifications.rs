@@ -26,8 +26,8 @@ const IDLE_SUBSCRIPTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pub/sub channels that this proxy subscribes to, and the proxy's ID in published messages.
 pub(super) struct PubSubSubscriptions {
     interests: Mutex<BTreeMap<PubSubChannel, PubSubChannelSubscribers>>,
-    /// The semaphores that have waiters, each with the number of slots for which the proxy
-    /// subscribes to releases.
+    /// The semaphores that have waiters. The value is the number of the semaphore's slots whose
+    /// releases this proxy subscribes to.
     semaphores: Mutex<BTreeMap<LockName, u32>>,
     /// A random ID of this process.
     proxy_id: Arc<str>,
@@ -64,7 +64,8 @@ impl PubSubSubscriptions {
         self.semaphores.lock()
     }
 
-    /// Adds a waiter or watcher to a pub/sub channel by applying `update`.
+    /// Adds a waiter or watcher to a pub/sub channel. `update` makes the change to the channel's
+    /// subscribers.
     ///
     /// Calls `listen` if the channel is new.
     fn add(
@@ -82,7 +83,8 @@ impl PubSubSubscriptions {
         entry.idle_since = None;
     }
 
-    /// Removes a waiter or watcher from a pub/sub channel by applying `update`.
+    /// Removes a waiter or watcher from a pub/sub channel. `update` makes the change to the
+    /// channel's subscribers.
     ///
     /// Marks the channel idle if it has no waiters or watchers left.
     fn remove(
@@ -217,8 +219,8 @@ impl Coordinator {
         quorum.listed() - quorum.size() + 1
     }
 
-    /// Returns the node to try first for a contended lock. Proxies that see the same voting nodes
-    /// choose the same one.
+    /// Returns the node at which waiters for the lock `name` compete first, to avoid splitting the
+    /// votes. Proxies that see the same voting nodes choose the same node.
     pub(super) fn first_node(&self, name: &LockName) -> NodeIndex {
         let nodes = self.links.len();
         let start = crc32fast::hash(name.as_str().as_bytes()) as usize % nodes;

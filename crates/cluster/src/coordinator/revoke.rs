@@ -21,7 +21,7 @@ use super::{Coordinator, NoQuorum, NodeDiagnostic};
 pub enum RevokeOutcome {
     /// The lease can no longer be renewed and ends at its current expiry.
     Ending(RevokedLease),
-    /// The lease was deleted immediately, although its holder may still rely on it.
+    /// The lease was deleted immediately, although its holder might still rely on it.
     Deleted(RevokedLease),
     /// The lock was not held.
     Free,
@@ -40,7 +40,7 @@ pub struct RevokedLease {
     pub value: LockValue,
     /// The holder's owner label.
     pub owner: Option<OwnerLabel>,
-    /// The remaining validity, during which the holder may still rely on the lease.
+    /// The remaining validity, during which the holder might still rely on the lease.
     pub left: Duration,
 }
 
@@ -49,7 +49,7 @@ pub struct RevokedLease {
 pub enum RevokeMode {
     /// Block renewals and let the lease expire.
     RunsOut,
-    /// Delete the lease immediately, although its holder may still rely on it.
+    /// Delete the lease immediately, although its holder might still rely on it.
     Now,
 }
 
@@ -93,7 +93,7 @@ impl Coordinator {
     }
 }
 
-/// Implements [`Coordinator::revoke`] for any store.
+/// Revokes a lease like [`Coordinator::revoke`], through any [`LeaseStore`].
 pub(crate) async fn revoke(
     store: &impl LeaseStore,
     name: &LockName,

@@ -23,8 +23,8 @@ use crate::node::time_and_random::Env;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Polls one group of nodes for stored settings that no running proxy is configured with, and
-/// reports them to `membership`. Never returns.
+/// Polls one group of nodes to detect when no running proxy uses the stored node list or `max_ttl`
+/// any more. Reports this to `membership`, which can then replace the setting. Never returns.
 pub(super) async fn run(
     membership: &SharedMembershipState,
     links: &[Arc<NodeLink>],
@@ -53,8 +53,10 @@ pub(super) async fn run(
     }
 }
 
-/// Returns whether `key`, which proxies write while they use a stored setting, is absent on a
-/// quorum of voting nodes.
+/// Returns whether no running proxy uses a stored setting.
+///
+/// Proxies keep the Redis key `key` alive while they use the setting, so this checks that a quorum
+/// of voting nodes lacks the key.
 async fn is_unused(
     key: &str,
     membership: &SharedMembershipState,
@@ -70,7 +72,8 @@ async fn is_unused(
     replies.has_quorum(|is_absent| *is_absent)
 }
 
-/// Logs each stored setting that has changed. The preflight checks log the differences at startup.
+/// Logs each change to the settings that the nodes store. Differences at startup are logged by the
+/// preflight checks instead.
 fn log_changes(before: &StoredSettings, now: &StoredSettings) {
     if before.nodes != now.nodes {
         let (stored, configured) = (now.nodes.join(","), now.configured_nodes.join(","));

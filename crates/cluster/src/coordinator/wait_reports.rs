@@ -2,7 +2,7 @@
 //! (protocol section 9).
 //!
 //! A proxy stores a wait report on the nodes while it has long-waiting callers. It reads the other
-//! proxies' reports on request, or when one of its callers may be deadlocked.
+//! proxies' reports on request, or when one of its callers might be deadlocked.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -161,8 +161,8 @@ impl Coordinator {
 
     /// Detects deadlocks and breaks each by aborting one waiter's request.
     ///
-    /// The waiter is chosen among those that opted in. Only the proxy of the chosen waiter aborts
-    /// it.
+    /// The waiter is chosen among those that allow this. Only the proxy at which it waits aborts
+    /// the request.
     async fn break_deadlocks(&self) {
         let here = WaitReport {
             proxy: self.name().to_owned(),

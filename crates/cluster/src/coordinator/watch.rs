@@ -33,7 +33,7 @@ const TALLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a new watch waits for its pub/sub subscriptions on all nodes.
 ///
-/// After this time it warns the watcher that events may be lost.
+/// After this time it warns the watcher that events might be lost.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The delay before an expiry check is repeated if the nodes could not be queried.
@@ -42,22 +42,20 @@ const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of expiry checks started per maintenance run.
 const MAX_EXPIRY_CHECKS: usize = 64;
 
-/// The maximum remaining TTL at which a lease that disappears is reported as expired instead of
-/// released.
-///
-/// Applies when another lease replaces it.
+/// The tolerance for reporting a lease as expired when another lease replaces it. If the old lease
+/// had more time left than this, it is reported as released.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The page size and the maximum page count of the scan for existing leases when a watch starts.
 const INITIAL_SCAN_LIMITS: (usize, usize) = (1_000, 10);
 
-/// An item in a watch stream: a lock event, or a marker that shows whether events may have been
+/// An item in a watch stream: a lock event, or a marker that shows whether events might have been
 /// lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchEvent {
     /// A marker that no events are lost from this point on.
     Complete,
-    /// A marker that events may be lost until the next `Complete`, with the reason.
+    /// A marker that events might be lost until the next `Complete`, with the reason.
     Gap(String),
     /// A quorum granted a lease. The fields are the lock name, mode, owner label and TTL.
     Granted(LockName, HoldMode, Option<OwnerLabel>, Duration),
@@ -125,7 +123,7 @@ struct TrackedLease {
     /// The time at which to query the nodes for whether the lease has expired.
     check_at: Instant,
     /// Whether one check has found the lease missing. Expiry is reported only after a second check,
-    /// because a release event may still be in flight.
+    /// because a release event might still be in flight.
     is_gone: bool,
 }
 
@@ -171,8 +169,8 @@ impl WatchState {
         }
     }
 
-    /// Reports the end of a lock's exclusive lease after a shared grant, or of its shared leases
-    /// after an exclusive grant.
+    /// Reports that a lock's earlier leases have ended, because the lock was granted in the other
+    /// mode (exclusive or shared).
     ///
     /// `mode` is the mode of the tracked leases to end. Reports each as expired if it was due to
     /// expire, and as released otherwise.
@@ -196,7 +194,8 @@ impl WatchState {
         }
     }
 
-    /// Updates the tracked leases and notifies watchers of an event that a quorum has published.
+    /// Processes a lock event that a quorum has published: updates the tracked leases and notifies
+    /// the watchers.
     fn on_quorum_event(&mut self, notification: &LockEvent<'_>, name: LockName, now: Instant) {
         if self.is_scanning && self.touched.len() < MAX_ENTRIES {
             self.touched.insert(name.clone());
@@ -366,7 +365,7 @@ impl Coordinator {
         }
     }
 
-    /// Notifies each watcher of whether it may currently be missing lock events.
+    /// Notifies each watcher of whether it might currently be missing lock events.
     ///
     /// Sends a `Complete` or `Gap` marker to each watcher whose subscription state has changed.
     /// Called periodically and whenever a node's subscription starts or fails.

@@ -24,9 +24,10 @@ use crate::node::lua_scripts::CopyCondition;
 pub enum HoldChange {
     /// A quorum stores the new expiry time. The field is the value in the lock's key.
     Changed(LockValue),
-    /// The lock is free, or has a lease without a long hold.
+    /// The lock is free, or is held by an ordinary lease that the key does not outlive.
     NoHold,
-    /// The hold's lease has not been released, so a job may still rely on it.
+    /// The lease that created the long hold has not been released, so its holder might still be
+    /// working.
     NotReleased,
 }
 

@@ -25,8 +25,8 @@ use crate::coordinator::{Coordinator, NoQuorum};
 /// on one of the nodes that replied.
 const MAX_CHECK_REPEATS: u32 = 4;
 
-/// The maximum pause before a lease check is repeated. The pause lets the lease expire on a node
-/// where it was about to.
+/// The maximum pause before a lease check is repeated. If the lease was about to expire on a node,
+/// the pause lets it do so.
 const MAX_CHECK_PAUSE: Duration = Duration::from_millis(10);
 
 impl NodeGroupRouter {
@@ -127,7 +127,7 @@ impl NodeGroupRouter {
     /// Runs a lease check or renewal on the current nodes. If the result is undecided and the node
     /// list has recently changed, repeats it on the previous list.
     ///
-    /// A lease from before the change may have a quorum only in the previous list. Renewing it
+    /// A lease from before the change might have a quorum only in the previous list. Renewing it
     /// there also copies it to the nodes that lack it, which gives it a quorum in the current list.
     async fn run_in_either_list(
         &self,
@@ -183,7 +183,7 @@ impl NodeGroupRouter {
 
     /// Runs a request, and repeats it if the replies show that it used an outdated routing table.
     ///
-    /// `outdated` is an earlier run of the request under such a table.
+    /// `outdated` is an earlier run of the request that used an outdated table, if there was one.
     async fn run_with_rerouting(
         &self,
         id: &LockId,
@@ -267,7 +267,7 @@ impl NodeGroupRouter {
         Ok(groups)
     }
 
-    /// Returns whether `key` may have just migrated: its prefix is in the routing table, and some
+    /// Returns whether `key` might have just migrated: its prefix is in the routing table, and some
     /// node of its group does not store the current table yet.
     fn has_lagging_nodes(&self, key: &LockName) -> bool {
         let routes = self.routing.current();

@@ -42,7 +42,8 @@ impl LockLocation<'_> {
         }
     }
 
-    /// Acquires the lock in this location's group or groups. Fails while a migration pauses grants.
+    /// Acquires the lock in the node group that serves it, or in both groups during a migration.
+    /// Fails while a migration has paused grants.
     async fn acquire(self, spec: &KeyRequest) -> Result<Grant, AcquireFailure> {
         match self {
             Self::In(coordinator) => coordinator.acquire_key(spec.clone()).await,

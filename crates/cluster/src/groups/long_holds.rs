@@ -30,9 +30,11 @@ use crate::node::lua_scripts::CopyCondition;
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The delay between a change of the voting nodes and the next repair of long holds, in health
-/// check intervals. It applies only if this proxy knows of no hold, and keeps the repair's reads
-/// from adding to the load just after a failure.
+/// How long to wait before repairing long holds after the set of voting nodes has changed, in
+/// health check intervals.
+///
+/// The delay keeps the repair from adding load just after a failure. It applies only if this proxy
+/// knows of no long hold.
 const SETTLE_PROBES: u32 = 5;
 
 /// The minimum delay before a repair of long holds is repeated because it failed or wrote to a
@@ -42,12 +44,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The interval between repairs of long holds while every node votes and no call fails.
 const REPAIR_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The shortest pause between two repairs of long holds, as a multiple of the first one's duration.
+/// The minimum pause after a repair of long holds, as a multiple of the time that the repair took.
 const PAUSE_FACTOR: u32 = 20;
 
 impl NodeGroupRouter {
-    /// Copies each group's long holds to the nodes that lack them, whenever a node may have missed
-    /// a write. Never returns.
+    /// Copies each group's long holds to the nodes that lack them, whenever a node might have
+    /// missed a write. Never returns.
     pub(super) async fn run_hold_repairs(&self) {
         join_all(self.all.iter().map(|group| self.repair_holds_of(group))).await;
     }
@@ -129,11 +131,11 @@ impl NodeGroupRouter {
         }
     }
 
-    /// Copies the long holds under the prefix that `routes` is migrating to a quorum of the
-    /// destination group.
+    /// Copies the long holds of a migrating prefix to a quorum of the destination group. `routes`
+    /// is the routing table that describes the migration.
     ///
-    /// In the `Copying` phase, the source group is still authoritative, so this also deletes holds
-    /// that an earlier migration left in the destination and that have since ended.
+    /// In the `Copying` phase, the source group is still authoritative, so this also deletes from
+    /// the destination any ended holds that an earlier migration left there.
     pub(super) async fn migrate_holds(&self, routes: &RoutingTable) -> Result<(), NodeErrorKind> {
         let Some((_, place)) = routes.moving().filter(|_| !mutant!("holds-stay-behind")) else {
             return Ok(());
@@ -208,8 +210,8 @@ impl NodeGroupRouter {
         self.coordinator_for(name).is_ok_and(|coordinator| coordinator.supports_holds())
     }
 
-    /// Returns how long a lock stays unavailable because of a long hold or a minimum hold time.
-    /// Returns `None` if the lock is free or has only an ordinary lease.
+    /// Returns how long a lock stays unavailable after its lease, because of a long hold or a
+    /// release with `keep_for`. Returns `None` if the lock is free or has only an ordinary lease.
     pub fn hold_left(&self, name: &LockName, status: &LockStatus) -> Option<Duration> {
         let (left, longest_lease) =
             (status.held.as_ref()?.left, self.coordinator_for(name).ok()?.longest_lease());
@@ -231,8 +233,8 @@ impl NodeGroupRouter {
         left + margin(left + margin(left))
     }
 
-    /// Records a release like [`Self::record_event`]. If the lock stays unavailable for `keep_for`,
-    /// also records until when.
+    /// Records a release in the history, like [`Self::record_event`]. If the lock stays unavailable
+    /// for `keep_for`, the entry includes the time at which it becomes free.
     #[doc(hidden)]
     pub fn record_release(
         &self,
@@ -277,8 +279,9 @@ impl NodeGroupRouter {
         self.coordinator_for(name).map_or(left, |coordinator| left.min(coordinator.longest_lease()))
     }
 
-    /// Returns whether a long hold may be the reason why an acquire of `name` was refused with
-    /// `retry_after`. This does not contact the nodes; [`Self::blocking_hold`] does.
+    /// Returns whether a refused acquire of `name` might have been blocked by a long hold.
+    /// `retry_after` comes from the refusal. Unlike [`Self::blocking_hold`], this does not contact
+    /// the nodes.
     pub fn may_be_hold(&self, name: &LockName, retry_after: Duration) -> bool {
         self.coordinator_for(name)
             .is_ok_and(|coordinator| coordinator.may_be_hold(name, retry_after))
@@ -295,8 +298,8 @@ impl NodeGroupRouter {
         Some((status.held?.lease, left))
     }
 
-    /// Deletes the guards (placeholder values) that block the lock `name` on recovered nodes in
-    /// place of a long hold. Returns whether any node had one.
+    /// Deletes the placeholder values (guards) that block the lock `name` on recovered nodes
+    /// because it might have a long hold. Returns whether any node had one.
     pub async fn delete_hold_guards(&self, name: &LockName) -> bool {
         let Ok(coordinator) = self.coordinator_for(name) else { return false };
         coordinator.delete_hold_guards(name).await

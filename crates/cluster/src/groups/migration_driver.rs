@@ -23,13 +23,15 @@ use crate::coordinator::migration_ballot::BallotAction;
 /// The interval between checks of a migration's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The interval between checks in a phase that should take only a few round trips.
+/// The interval between checks of a migration's progress in a phase that should take only a few
+/// round trips.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The timers for the current phase of a migration. They restart when the routing table changes.
 struct PhaseTimers {
     table: Arc<RoutingTable>,
-    /// The time at which this proxy first saw that every group needed in this phase stores `table`.
+    /// The time at which this proxy first saw the routing table `table` stored in every node group
+    /// that the current phase needs.
     ready_since: Option<Instant>,
     /// How long the migration has been stalled although the source group was ready. At
     /// `ABORT_TIMEOUT`, the proxy votes to abort.
@@ -101,8 +103,8 @@ impl NodeGroupRouter {
         interval
     }
 
-    /// Returns the prefix that `routes` is migrating, its groups, and the migration's state as this
-    /// proxy sees it. Returns `None` if no migration is running.
+    /// Returns the migrating prefix in `routes`, its source and destination groups, and the
+    /// migration's state as this proxy sees it. Returns `None` if no migration is running.
     fn observe_migration<'a>(
         &self,
         routes: &'a RoutingTable,
@@ -130,7 +132,7 @@ impl NodeGroupRouter {
         Some((prefix, place, state))
     }
 
-    /// Performs every step of the migration in `routes` that is possible now.
+    /// Advances the migration in `routes` as far as is currently possible.
     pub(super) async fn advance_migration(
         &self,
         routes: &RoutingTable,

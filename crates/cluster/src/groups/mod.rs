@@ -53,8 +53,8 @@ pub struct NodeGroupRouter {
     routing: Arc<SharedRoutingTable>,
     /// The prefix routes from this proxy's configuration file.
     configured: RoutingTable,
-    /// The routing table's last observed change count, and the time at which that count was first
-    /// seen.
+    /// The number of routing table changes that this proxy last observed, and the time at which it
+    /// first saw that number.
     ///
     /// Used to estimate the table's age.
     table_observed: Mutex<(u64, Instant)>,
@@ -132,7 +132,7 @@ impl NodeGroupRouter {
 
     /// Returns an error message if a configured prefix is missing from the nodes' routing table.
     ///
-    /// No lock is granted under such a prefix, because the nodes may have lost a table that other
+    /// No lock is granted under such a prefix, because the nodes might have lost a table that other
     /// proxies still use.
     fn routing_mismatch(&self, (prefix, place): (&Arc<str>, &PrefixPlacement)) -> Option<String> {
         (!self.routing.current().has_prefix(prefix)).then(|| {
@@ -184,8 +184,8 @@ impl NodeGroupRouter {
         self.coordinators().for_each(|coordinator| coordinator.set_name(name.to_owned()));
     }
 
-    /// Returns the number of times the proxy's host was detected to have been suspended, summed
-    /// over all coordinators.
+    /// Returns how many system suspends (such as a paused VM) the proxy has detected on its own
+    /// machine, summed over all coordinators.
     pub fn suspend_count(&self) -> u32 {
         self.coordinators().map(|coordinator| coordinator.suspend_count()).sum()
     }
@@ -294,8 +294,8 @@ impl NodeGroupRouter {
     }
 }
 
-/// Returns the error for a name that the routing table assigns to a group missing from this proxy's
-/// configuration.
+/// Returns the error for a lock that the routing table assigns to a group which this proxy does not
+/// have in its configuration.
 fn unknown_group_error(group: &str) -> NoQuorum {
     let message = "the routing table assigns the lock to a group that is not configured on this \
         proxy; add that group to the proxy's configuration";

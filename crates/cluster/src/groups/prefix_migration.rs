@@ -1,5 +1,6 @@
-//! Starts, aborts and forces the migration of a lock name prefix for an operator (protocol section
-//! 12). `migration_driver` then takes a migration through its phases.
+//! Starts, aborts or forces the migration of a lock name prefix to another group of nodes, at an
+//! operator's request (protocol section 12). `migration_driver` then takes the migration through
+//! its phases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use crate::node::membership::SharedMembershipState;
 /// How long to wait for lagging nodes to store the current routing table.
 const TABLE_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason why moving the locks under a name prefix to another group of nodes could not start.
+/// The reason why a migration of locks to another group of nodes could not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationStartError {
     /// The named group is not configured on this proxy.
@@ -27,7 +28,7 @@ pub enum MigrationStartError {
     Not(PrefixMigrationError),
     /// Required nodes or fencing counters are unavailable or not ready.
     Missing(NoQuorum),
-    /// The prefix's previous migration may have ended too recently to start another. The field is
+    /// The prefix's previous migration might have ended too recently to start another. The field is
     /// how long to wait.
     ///
     /// Until then, keys left in the prefix's previous group could block renewals.
@@ -182,7 +183,7 @@ impl NodeGroupRouter {
         Ok(next)
     }
 
-    /// Returns the group that has lost its quorum and that [`Self::force_migration`] would bypass.
+    /// Returns the name of the group without a quorum that [`Self::force_migration`] would bypass.
     /// Returns `None` if forcing the migration is unnecessary or would fail too.
     pub fn group_bypassed_by_force(&self, prefix: &str, to: &str) -> Option<Arc<str>> {
         let target = self.group_named(to).ok()?;
@@ -221,7 +222,7 @@ impl NodeGroup {
         self.membership().map_or(0, |membership| membership.count_with_routes(routes))
     }
 
-    /// Returns the maximum duration of a lease that any proxy may have granted in this group.
+    /// Returns the maximum duration of a lease that any proxy might have granted in this group.
     pub(super) fn longest_lease(&self) -> Duration {
         self.membership().map(SharedMembershipState::longest_lease).unwrap_or_default()
     }

@@ -58,7 +58,7 @@ impl NodeGroupRouter {
         names.iter().map(|name| self.group_named(name)).collect()
     }
 
-    /// Returns one page of held locks, merged over all groups that may serve the prefix.
+    /// Returns one page of held locks, merged over all groups that might serve the prefix.
     pub async fn list(&self, spec: &LockPageQuery) -> Result<LockListPage, NoQuorum> {
         self.list_on_host(spec, None).await
     }

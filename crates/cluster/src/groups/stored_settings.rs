@@ -30,25 +30,26 @@ impl NodeGroup {
         self.shards[0].membership.as_deref().ok_or(SettingsError::NoQuorum)
     }
 
-    /// Validates a change to the node list `target`, and returns the list after each step.
+    /// Validates a change of the node list to `target`. Nodes are added or removed one at a time,
+    /// and the result has the node list after each of those steps.
     pub fn plan_nodes(&self, target: &[Arc<str>]) -> Result<Vec<Vec<Arc<str>>>, SettingsError> {
         self.settings_state()?.update(|view| view.plan_nodes(target))
     }
 
     /// Starts changing this group's node list to `target`, one node at a time.
     ///
-    /// After [`SettingsError::NoQuorum`], the change may still take effect.
+    /// After [`SettingsError::NoQuorum`], the change might still take effect.
     pub async fn set_nodes(&self, target: &[Arc<str>]) -> Result<(), SettingsError> {
         self.settings_state()?
             .update(|view| view.plan_nodes(target).map(|_| view.pin_nodes(target.to_vec())))?;
         self.wait_until_pins_are_stored().await
     }
 
-    /// Records an operator's confirmation that the server which `node` used before is stopped. The
-    /// node's quarantine, a waiting period before it votes again, can then start.
+    /// Records an operator's confirmation that the previous server of `node` is stopped. The node's
+    /// quarantine, a waiting period before it votes again, can then start.
     ///
     /// Returns whether the node was waiting for this confirmation. After
-    /// [`SettingsError::Unreachable`], the change may still take effect.
+    /// [`SettingsError::Unreachable`], the change might still take effect.
     #[doc(hidden)]
     pub async fn confirm_old_server_stopped(&self, node: NodeIndex) -> Result<bool, SettingsError> {
         let (state, server) = (self.settings_state()?, self.nodes().swap_remove(node));
@@ -83,7 +84,7 @@ impl NodeGroup {
     }
 
     /// Returns whether this group's node list is changing, or changed so recently that leases
-    /// granted under the previous list may still be valid.
+    /// granted under the previous list might still be valid.
     pub(super) fn is_reconfiguring(&self) -> bool {
         let is_pending = |settings: StoredSettings| {
             settings.pinned_nodes.is_some() && settings.list_change.is_some()
@@ -102,7 +103,7 @@ impl NodeGroupRouter {
 
     /// Starts changing the stored `max_ttl` of every group.
     ///
-    /// After [`SettingsError::NoQuorum`], the change may still take effect.
+    /// After [`SettingsError::NoQuorum`], the change might still take effect.
     pub async fn set_max_ttl(&self, max_ttl: Ttl) -> Result<(), SettingsError> {
         self.check_can_change_settings()?;
         for group in &self.all {
@@ -114,7 +115,7 @@ impl NodeGroupRouter {
         Ok(())
     }
 
-    /// Returns the `max_ttl` that an operator has set, or `None` if the configuration decides.
+    /// Returns the `max_ttl` that an operator has set, or `None` if the configured value applies.
     fn ttl_limit(&self) -> Option<Ttl> {
         let limits = self
             .all

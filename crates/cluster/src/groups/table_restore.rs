@@ -3,8 +3,9 @@
 use super::{NodeGroup, NodeGroupRouter};
 
 impl NodeGroupRouter {
-    /// Decides whether the default group, having lost all its data, may restore the routing table
-    /// from the configuration when it recovers. That requires that no other group stores a table.
+    /// Decides whether the default group is allowed to restore the routing table from the
+    /// configuration after losing all its data. This is allowed only if no other group stores a
+    /// table.
     ///
     /// Returns the decision and passes it to the group's membership state. `was_allowed` is the
     /// result of the previous call.

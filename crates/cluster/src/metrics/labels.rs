@@ -79,7 +79,8 @@ label_enum!(
 );
 
 impl WakeCause {
-    /// A release at another proxy. An alias for `Told`, which is public API and cannot be renamed.
+    /// The waiter was woken by a release at another proxy. This is an alias for `Told`, which is
+    /// public API and cannot be renamed.
     #[allow(non_upper_case_globals, reason = "stands for an enum variant")]
     pub(crate) const RemoteRelease: Self = Self::Told;
 }

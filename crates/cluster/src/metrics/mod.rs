@@ -29,7 +29,7 @@ const SECONDS: [f64; 16] = [
 const LONG_SECONDS: [f64; 12] =
     [0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 3600.0];
 
-/// The longest hold time that is recorded.
+/// The longest time that the histogram of lock hold times records.
 ///
 /// The grant time comes from the client's lock ID and cannot be verified. An edited ID or an unset
 /// clock would otherwise add decades to the histogram's sum.

@@ -17,10 +17,11 @@ use super::Op;
 pub(crate) const NODES_IN_USE_KEY: &str = "redlockd:in-use:nodes";
 pub(crate) const MAX_TTL_IN_USE_KEY: &str = "redlockd:in-use:max-ttl";
 
-/// The TTL of the key that marks a setting as in use. A long probe interval extends it.
+/// The minimum TTL of the key that marks a setting as in use. The TTL is longer if health checks
+/// are infrequent.
 pub(crate) const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(10);
 
-/// The number of times per TTL that an announcement is refreshed, at most.
+/// The maximum number of times per TTL that the key which marks a setting as in use is refreshed.
 const INTERVAL_DIVISOR: u32 = 4;
 
 /// The time at which this proxy last marked its settings as in use on one node.
@@ -28,8 +29,9 @@ const INTERVAL_DIVISOR: u32 = 4;
 pub(super) struct Announcer(Mutex<Option<Instant>>);
 
 impl Announcer {
-    /// Returns the operations that refresh this proxy's announcements, or none if no refresh is due
-    /// at `now`. `in_use` returns the settings to announce, and is called only if one is due.
+    /// Returns the operations that mark this proxy's settings as still in use, or none if no
+    /// refresh is due at `now`. `in_use` returns those settings, and is called only if a refresh is
+    /// due.
     pub(super) fn due(
         &self,
         now: Instant,

@@ -26,7 +26,7 @@ use super::lua_scripts::{COUNTERS_KEY, RespValue};
 use super::resp::{self, RespReply};
 use super::{ConnectionError, Op};
 
-/// Whether the Redis user of a connection may run transactions.
+/// Whether the Redis ACL allows this connection to run `MULTI` transactions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum TransactionSupport {
     /// Unknown, because no transaction has run yet or the latest one failed. The next transaction
@@ -42,21 +42,22 @@ pub(super) enum TransactionSupport {
 #[derive(Debug, Default)]
 pub(super) struct NativeCounting {
     pub support: TransactionSupport,
-    /// One bit per fencing token counter (bucket), set if its last known value was above the base.
-    /// Empty until the first bit is set.
+    /// One bit per fencing token counter, set if the counter was last seen above the starting value
+    /// for unused counters. Empty until the first bit is set.
     initialized: Vec<u64>,
 }
 
 impl NativeCounting {
-    /// Returns whether an acquire that increments `bucket` may be sent in a transaction.
+    /// Returns whether an acquire that increments the fencing token counter `bucket` can be sent in
+    /// a transaction.
     pub(super) fn can_count(&self, bucket: u16) -> bool {
         let word = self.initialized.get(usize::from(bucket / 64));
         self.support == TransactionSupport::Allowed
             && word.is_some_and(|word| word >> (bucket % 64) & 1 == 1)
     }
 
-    /// Records that the counter `bucket` is above the base value, so that `HINCRBY` alone yields a
-    /// valid token.
+    /// Records that the fencing token counter `bucket` is above the starting value for unused
+    /// counters, so that `HINCRBY` alone yields a valid token.
     pub(super) fn mark_initialized(&mut self, bucket: u16) {
         self.initialized.resize(usize::from(BUCKETS / 64), 0);
         if let Some(word) = self.initialized.get_mut(usize::from(bucket / 64)) {
@@ -76,7 +77,7 @@ pub(super) fn command_count(acquires: &[&Op]) -> usize {
     3 + acquires.len() + acquires.iter().filter_map(|op| bucket_of(op)).count()
 }
 
-/// Encodes the command that increments `bucket`.
+/// Encodes the command that increments the fencing token counter `bucket`.
 pub(super) fn write_increment(out: &mut Vec<u8>, bucket: u16) {
     out.extend_from_slice(b"*4\r\n$7\r\nHINCRBY\r\n");
     resp::write_bulk_string(out, COUNTERS_KEY.as_bytes());
@@ -102,13 +103,14 @@ pub(super) enum AcquireResult {
     BelowBase(u64),
     /// The key was not set, so the acquire can be retried in the Lua script.
     NotSet,
-    /// The acquire failed with this error, and the key may have been set.
+    /// The acquire failed with this error, and the key might have been set.
     Failed(String),
 }
 
 /// Decodes the replies to the transaction for `acquires`, and updates `state` from them.
 ///
-/// `replies` yields one reply per command. Fails if the connection may still be in the transaction.
+/// `replies` yields one reply per command. Fails if the connection might still be in the
+/// transaction.
 pub(super) fn decode(
     state: &Mutex<NativeCounting>,
     acquires: &[&Op],

@@ -82,7 +82,7 @@ struct EvictedKeyCounts {
     /// Whether the Lua script that checks for evicted keys has run on this connection since the
     /// statistics were last reset.
     has_baseline: bool,
-    /// Whether Redis may evict the key in which the proxy saves the server's eviction count.
+    /// Whether Redis might evict the key in which the proxy saves the server's eviction count.
     ///
     /// This is possible under an `allkeys` eviction policy.
     may_lose_baseline: bool,
@@ -223,9 +223,9 @@ impl DataLossDetector {
             && (!evictions.has_baseline || evictions.latest != evictions.accounted)
     }
 
-    /// Returns how many eviction checks on this connection may have invalidated the membership
-    /// record. If the number changes during a call, the record that the call has read is
-    /// unreliable.
+    /// Returns the number of eviction checks on this connection that might have invalidated the
+    /// node's membership record. If the number changes during a call, the record that the call has
+    /// read is unreliable.
     pub(super) fn invalidations(&self) -> u64 {
         self.invalidations.load(Ordering::Relaxed)
     }

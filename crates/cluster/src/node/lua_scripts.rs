@@ -87,7 +87,7 @@ const BATCH: &str = concat!(
     include_str!("../../../../lua/batch_end.lua"),
 );
 
-/// One operation to pass to the Lua batch script, which either runs it or only announces it.
+/// One operation for the Lua batch script, which either runs it or only publishes its lock event.
 #[derive(Clone, Copy, Debug)]
 pub enum LuaScriptOperation<'a> {
     /// Runs the operation on the node.
@@ -111,8 +111,8 @@ impl<'a> LuaScriptOperation<'a> {
     }
 }
 
-/// The two Redis keys that every batch reads: the node's cluster membership data and the highest
-/// reserved fencing token.
+/// The two Redis keys that every batch reads. They store the node's cluster membership data and the
+/// highest reserved fencing token.
 pub const HEAD_KEYS: [&str; 2] = [RECORD_KEY, BLOCK_KEY];
 
 /// Returns the `KEYS` for the Lua script that runs a batch of operations.
@@ -397,7 +397,7 @@ impl<'a> LockEvent<'a> {
     }
 }
 
-/// A wake-up message from `events.lua`, which announces that a lock may be free.
+/// A wake-up message from `events.lua`, which announces that a lock might be free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WaiterWakeupMessage<'a> {
     /// The ID of the releasing proxy, followed by a dot and the public lease ID.

@@ -36,7 +36,8 @@ pub struct SharedMembershipState {
     ///
     /// It is cached outside the mutex because every acquire attempt reads it.
     suspend_count: AtomicU32,
-    /// The result of [`MembershipView::quorum`] as bits, cached because every operation reads it.
+    /// The result of [`MembershipView::quorum`] packed into an integer, cached because every
+    /// operation reads it.
     quorum: AtomicU64,
     /// The `max_ttl` that an operator has set, in milliseconds, or zero if none is set. Cached
     /// because every request reads it.
@@ -122,7 +123,7 @@ impl SharedMembershipState {
         self.members().set_failover_margin(margin);
     }
 
-    /// Returns the lock key prefixes that the nodes' membership records list.
+    /// Returns the lock key prefixes that proxies have registered on the nodes.
     pub(crate) fn stored_key_prefixes(&self) -> Vec<Arc<str>> {
         self.members().stored_key_prefixes()
     }
@@ -143,19 +144,19 @@ impl SharedMembershipState {
         Some(self.pinned_max_ttl_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0)
     }
 
-    /// Returns the settings that the nodes store, or `None` if no node has a membership record of
+    /// Returns the settings that the nodes store, or `None` if no node stores membership data for
     /// this group.
     pub(crate) fn stored_settings(&self) -> Option<StoredSettings> {
         self.members().stored_settings()
     }
 
-    /// Returns which stored settings this proxy would overwrite with its configured values if no
-    /// other proxy were using them.
+    /// Returns which of the settings stored on the nodes this proxy wants to replace with its
+    /// configured values. It replaces one only when no other proxy uses it.
     pub(crate) fn wanted_changes(&self) -> SettingFlags {
         self.members().wanted_changes()
     }
 
-    /// Records which stored settings no running proxy has marked as in use.
+    /// Records which of the settings stored on the nodes are no longer used by any running proxy.
     pub(crate) fn on_unused_settings(&self, unused: SettingFlags) {
         self.update(|members| members.on_unused_settings(unused));
     }
@@ -172,8 +173,8 @@ impl SharedMembershipState {
 
     /// Applies `update` to the membership state.
     ///
-    /// If the update ends the check of whether the cluster is new, requests an immediate health
-    /// check of all nodes.
+    /// If the update settles whether the cluster is new, requests an immediate health check of all
+    /// nodes.
     fn update_bootstrap_state(&self, update: impl FnOnce(&mut MembershipView)) {
         let mut members = self.members();
         let waited = members.may_be_new();
@@ -189,13 +190,13 @@ impl SharedMembershipState {
         self.members().recovering_nodes(self.since_epoch(now))
     }
 
-    /// Returns the nodes that this proxy is recovering and that must wait out a quarantine, because
-    /// too few voting nodes are left to copy the data from.
+    /// Returns the recovering nodes that must wait until the leases they lost have expired (a
+    /// quarantine), because too few voting nodes are left to copy the data from.
     pub(crate) fn quarantined_nodes(&self) -> Vec<RecoveringNode> {
         self.members().quarantined_nodes()
     }
 
-    /// Returns whether a recovering node may be missing valid leases. See
+    /// Returns whether a recovering node might be missing valid leases. See
     /// [`MembershipView::may_lack_leases`].
     pub(crate) fn may_lack_leases(&self, recovering: &RecoveringNode, now: Instant) -> bool {
         self.members().may_lack_leases(recovering.node, &recovering.mark, self.since_epoch(now))
@@ -227,7 +228,8 @@ impl SharedMembershipState {
 
     /// Returns the membership update that lets a recovered node vote again.
     ///
-    /// Returns `None` if the node's recovery ID is no longer `mark`.
+    /// `mark` is the ID of the recovery. Returns `None` if that is no longer the node's current
+    /// recovery.
     pub fn admission(
         &self,
         node: NodeIndex,
@@ -313,8 +315,8 @@ impl SharedMembershipState {
         self.members().has_lost_everything()
     }
 
-    /// Records whether the other groups store no routing table, so that this group may restore the
-    /// configured one. See [`MembershipView::on_other_groups`].
+    /// Records whether no other group stores a routing table. Only then is this group allowed to
+    /// restore the table from the configuration. See [`MembershipView::on_other_groups`].
     pub(crate) fn on_other_groups(&self, have_no_table: bool) {
         self.members().on_other_groups(have_no_table);
     }
@@ -345,7 +347,7 @@ pub struct VoteEligibility {
     /// The longest lease TTL that may be granted, in milliseconds. The node's vote is discarded for
     /// a request with a longer TTL.
     longest_ms: u64,
-    /// Whether the cluster membership data stored on the node may need to be updated.
+    /// Whether the cluster membership data stored on the node might need to be updated.
     pub is_unsettled: bool,
     /// Whether the proxy must resolve the node's hostname again and reconnect.
     pub must_reconnect: bool,

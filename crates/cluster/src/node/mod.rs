@@ -102,8 +102,8 @@ pub trait Connection: Send + Sync {
         None
     }
 
-    /// Makes the next call check for a failover and for evictions, even if the server has shown no
-    /// sign that it is capable of either.
+    /// Makes the next call check for a failover and for evicted keys, even if the server has no
+    /// replica and no eviction policy.
     #[doc(hidden)]
     fn request_data_loss_check(&self) {}
 
@@ -147,7 +147,7 @@ pub trait PubSubConnection: Send + Sync {
 
     /// Receives the next message. Cancel safe.
     ///
-    /// An error means that messages may have been lost, and the connection must be discarded.
+    /// An error means that messages might have been lost, and the connection must be discarded.
     fn next(&mut self) -> BoxFuture<'_, Result<Arc<str>, ConnectionError>>;
 }
 

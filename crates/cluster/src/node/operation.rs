@@ -135,7 +135,8 @@ pub enum Op {
         mode: HoldMode,
     },
     /// Revokes a lease by replacing its secret value, so that the holder cannot renew it. The TTL
-    /// is unchanged. Also matches the values that the lease had in other sessions.
+    /// is unchanged. The operation also applies if the key has another session's value for the same
+    /// lease.
     Revoke {
         /// The lock's Redis key.
         key: Key,
@@ -144,8 +145,8 @@ pub enum Op {
         /// The placeholder value that marks the lease as revoked until it expires.
         new: LockValue,
     },
-    /// Releases a lease in any mode, even if it was revoked. An active exclusive lease keeps the
-    /// lock unavailable for another `ms` milliseconds.
+    /// Releases a lease, whether it is exclusive, shared or revoked. If the lease is exclusive and
+    /// not revoked, the lock stays unavailable for another `ms` milliseconds.
     Keep {
         /// The lock's Redis key.
         key: Key,
@@ -237,9 +238,9 @@ pub enum Op {
         /// The TTL of the waiting writer's marker, in milliseconds. Zero removes the marker.
         ms: u64,
     },
-    /// Checks whether a lease is still held, exclusively or shared. If not, returns any value that
-    /// has replaced it for the same lease, for example after a revocation or a move to another
-    /// session.
+    /// Checks whether a lease is still held, exclusively or shared. If the lease's value has
+    /// changed, for example through a revocation or a move to another session, returns the new
+    /// value.
     Check {
         /// The lock's Redis key.
         key: Key,
@@ -301,8 +302,8 @@ pub enum Op {
         key: Key,
         /// The lease's diagnostic metadata, as lines of text.
         ///
-        /// If it has only one line, the later lines that are already stored (the reason for holding
-        /// the lock) are kept.
+        /// A single line replaces only the first stored line. This keeps the reason for holding the
+        /// lock, which follows it.
         line: Arc<str>,
         /// The metadata's TTL in milliseconds.
         ms: u64,
@@ -512,8 +513,8 @@ impl Op {
         matches!(self, Self::Release { .. } | Self::Leave { .. })
     }
 
-    /// Returns an operation that performs only the lock release in this one, or `None` if it
-    /// releases no lock.
+    /// Returns the part of this operation that releases a lock, as an operation of its own. Returns
+    /// `None` if this operation releases no lock.
     ///
     /// Only the release is resent after a lost connection.
     pub fn release_of(&self) -> Option<Self> {

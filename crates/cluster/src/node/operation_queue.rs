@@ -1,7 +1,7 @@
 //! The bounded, ordered queue of operations for one node. Operations fail immediately while the
 //! node is unreachable.
 //!
-//! Every operation holds a permit, and every `SET` also reserves one for the release that it may
+//! Every operation holds a permit, and every `SET` also reserves one for the release that it might
 //! need. A full queue can therefore reject a `SET`, but never loses its release.
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ const MAX_RELEASES_WHILE_DOWN: usize = 1_024;
 
 /// The maximum number of lease releases queued for a node that is connected but has timed out.
 ///
-/// The limit is higher than for a disconnected node, because the reply may arrive at any moment.
+/// The limit is higher than for a disconnected node, because the reply might arrive at any moment.
 const MAX_RELEASES_WHILE_SILENT: usize = 16_384;
 
 /// The smallest number of operations that is efficient to send to Redis as one batch.
@@ -44,8 +44,8 @@ pub trait ReplyHandler: Send + Sync {
         true
     }
 
-    /// Returns a larger fencing token request to send instead of the queued one, if more tokens are
-    /// now needed.
+    /// Returns a request for more fencing tokens that replaces the queued request, or `None` if no
+    /// more tokens are needed.
     ///
     /// Called just before sending.
     fn more_tokens(&self) -> Option<Op> {
@@ -460,12 +460,12 @@ impl OperationQueue {
 
 /// Reorders a batch into releases, then plain `SET`s, then everything else.
 ///
-/// Releases go first, because they free keys that later operations may want and memory that a full
-/// server needs. A release stays behind any operation on the same value. Otherwise a `SET` would
-/// outlive its release, or a renewal would find the key missing and restore it.
+/// Releases go first, because they free keys that later operations might want and memory that a
+/// full server needs. A release stays behind any operation on the same value. Otherwise a `SET`
+/// would outlive its release, or a renewal would find the key missing and restore it.
 ///
-/// Plain `SET`s are sent as native commands (see [`super::pipeline`]). One stays in place if an
-/// operation in the last group uses its key.
+/// Plain `SET`s are sent as native commands (see [`super::pipeline`]). A `SET` is not moved forward
+/// if an operation in the last group uses its key.
 fn reorder_batch(batch: Vec<QueuedOp>) -> Vec<QueuedOp> {
     let releases = batch.iter().filter(|entry| entry.op.is_release()).count();
     let sets = batch.iter().filter(|entry| is_plain_set(&entry.op)).count();

@@ -27,8 +27,8 @@ const BALLOT_KEY: &str = "redlockd:migration";
 /// `redlockd_engine::long_hold`).
 const HOLD_INDEX_KEY: &str = "redlockd:holds";
 
-/// The prefix in the `mark` field that makes an [`Op::Teach`] run an action of `holds.lua`. Without
-/// it, the field is a recovery ID.
+/// The prefix in the `mark` field that makes an [`Op::Teach`] write a long hold through
+/// `holds.lua`. Without the prefix, the field is a recovery ID.
 const HOLD_ACTION: &str = "hold:";
 
 /// The value of the `list` field that makes an [`Op::Note`] run `permissions.lua`.
@@ -46,7 +46,7 @@ pub(crate) enum CopyCondition {
     Recovering(Arc<str>),
 }
 
-/// The first character of a cursor that pages through the holders of one shared lock.
+/// The character that marks a scan cursor as paging through the holders of one shared lock.
 const HOLDER_CURSOR: char = '@';
 
 /// An [`Op`] decoded into the operation that it stands for. Each variant is documented on the `Op`
@@ -129,20 +129,22 @@ impl Op {
     /// Builds the operation that stores tombstones (records of ended leases) for `ms` milliseconds.
     /// `members` lists them, separated by spaces.
     ///
-    /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). If the key has
-    /// a long hold, its tombstone lasts as long as that hold.
+    /// `packed_keys` is empty, or has the lock key of each tombstone (see [`pack`]). If a key
+    /// outlives its lease (a long hold), its tombstone lasts as long as the key.
     pub(crate) fn add_tombstones(members: Arc<str>, ms: u64, packed_keys: Arc<str>) -> Self {
         Self::Note { key: TOMBSTONE_KEY.into(), text: members, ms, list: packed_keys }
     }
 
-    /// Runs the commands of `permissions.lua` on the scratch key `key`, and deletes that key.
+    /// Builds the operation that tests the Redis user's permissions. It runs `permissions.lua` on
+    /// the scratch key `key`, and deletes that key.
     #[doc(hidden)]
     pub fn test_permissions(key: Arc<str>, has_quorum_counter: bool) -> Self {
         let text = if has_quorum_counter { "1" } else { "0" };
         Self::Note { key, text: text.into(), ms: 0, list: PERMISSION_TEST.into() }
     }
 
-    /// Runs the commands of `write_probe.lua` on the unused key `key_prefix` + `key`.
+    /// Builds the operation that tests whether the server accepts writes. It runs `write_probe.lua`
+    /// on the unused key `key_prefix` + `key`.
     pub(super) fn probe_writes(key_prefix: &str, key: &str, has_quorum_counter: bool) -> Self {
         let text = [key_prefix, key].concat().into();
         Self::Note {
@@ -153,7 +155,8 @@ impl Op {
         }
     }
 
-    /// Runs an action of `holds.lua` on the lock `key`.
+    /// Builds the operation that changes the long hold on the lock `key`. `action` selects the
+    /// change in `holds.lua`.
     fn write_hold(key: Arc<str>, action: &str, value: Arc<str>, ms: u64) -> Self {
         Self::Teach {
             key,
@@ -186,7 +189,7 @@ impl Op {
     }
 
     /// Builds the operation that deletes `key` if it contains `value`. An empty `value` matches any
-    /// guard (a recovery placeholder) with more than `ms` milliseconds left.
+    /// placeholder that node recovery wrote and that has more than `ms` milliseconds left.
     pub(crate) fn drop_hold(key: Arc<str>, value: Arc<str>, ms: u64) -> Self {
         Self::write_hold(key, "drop", value, ms)
     }
@@ -219,14 +222,16 @@ impl Op {
         Self::Scan { key: RECORD_KEY.into(), from: format!("={}", pack(keys)).into(), all: false }
     }
 
-    /// Reads one page of the locks under `prefix`, with all their holders.
+    /// Builds the operation that reads one page of the locks under `prefix`, with all their
+    /// holders.
     ///
     /// The prefix is not passed as a key, because an ACL that denies it would fail the whole batch.
     pub(crate) fn scan_prefix(prefix: &str, cursor: &str) -> Self {
         Self::Scan { key: RECORD_KEY.into(), from: format!("{cursor} {prefix}").into(), all: true }
     }
 
-    /// Reads one page of tombstones, after skipping the `skip` that expire last.
+    /// Builds the operation that reads one page of tombstones (records of ended leases), latest
+    /// expiry first. The page starts at offset `skip`.
     pub(crate) fn read_tombstones(skip: usize) -> Self {
         Self::ReadNotes { key: TOMBSTONE_KEY.into(), keys: skip.to_string().into() }
     }
@@ -237,7 +242,8 @@ impl Op {
         Self::ReadNotes { key: BALLOT_KEY.into(), keys: request.into() }
     }
 
-    /// Reads one page of the holders of the shared lock `key`. `None` is the first page.
+    /// Builds the operation that reads one page of the holders of the shared lock `key`. `from` is
+    /// the cursor, or `None` for the first page.
     pub(crate) fn scan_holders(key: Arc<str>, from: Option<Arc<str>>) -> Self {
         Self::Scan {
             key,

@@ -20,8 +20,8 @@ pub struct Placement {
     pub requires_full_coverage: bool,
     /// The value of `cluster-node-timeout`, or `None` if the server does not report it.
     pub node_timeout: Option<Duration>,
-    /// The number of keys on the server if `SCAN` must visit them all to scan one hash slot. Zero
-    /// if the server can scan a single slot.
+    /// The number of keys that `SCAN` must visit to scan one hash slot, which is all keys on the
+    /// server. Zero if the server can restrict a scan to one slot.
     pub keys_per_scan: u64,
     /// The number of Sentinels that monitor the service but are missing from the configured URL.
     pub unlisted_sentinels: usize,
@@ -36,7 +36,7 @@ impl Placement {
     }
 }
 
-/// The reason why a node that is a Redis Cluster hash slot cannot vote on the server that owns the
+/// The reason why a Redis Cluster hash slot cannot act as a voting node on the server that owns the
 /// slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -47,7 +47,8 @@ pub enum PlacementProblem {
     /// The server refuses commands with `CLUSTERDOWN`.
     #[error("the Redis Cluster is down and refuses commands")]
     ClusterDown,
-    /// The server also owns the hash slot of another node, and may vote only once.
+    /// The server also owns a hash slot that acts as another node, and a server must not vote
+    /// twice.
     #[error("the slot has the same primary as slot {voting_slot}, and a server votes only once")]
     SharedPrimary {
         /// The hash slot of the node that casts this server's vote.

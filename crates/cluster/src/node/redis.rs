@@ -1,7 +1,7 @@
 //! The [`Node`] implementation for real Redis servers. Commands use a [`RedisConnection`]. Pub/sub
 //! uses the `fred` client, except on Redis Cluster and Sentinel nodes (see [`super::discovery`]).
 //!
-//! Reconnects and retries in `fred` are disabled, because a subscriber must know when it may have
+//! Reconnects and retries in `fred` are disabled, because a subscriber must know when it might have
 //! missed messages. Each client therefore lives only as long as its one connection.
 
 use std::sync::Arc;

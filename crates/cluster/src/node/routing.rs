@@ -22,7 +22,8 @@ pub struct SharedRoutingTable {
     /// The number of times that the routing table has changed. It stays 0 while all lock names map
     /// to one node group.
     changes: AtomicU64,
-    /// The number of requests that a node has rejected because of its own routing table.
+    /// The number of requests that nodes have rejected because their routing table differs from the
+    /// proxy's.
     mismatches: AtomicU64,
     changed: Notify,
     groups: Mutex<Vec<Weak<dyn RoutingTableListener>>>,
@@ -43,7 +44,8 @@ impl SharedRoutingTable {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// Records that a node has rejected a request because of its own routing table.
+    /// Records that a node has rejected a request because its routing table differs from the
+    /// proxy's.
     pub(crate) fn on_mismatch(&self) {
         self.mismatches.fetch_add(1, Ordering::Release);
     }

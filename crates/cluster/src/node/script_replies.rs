@@ -306,7 +306,7 @@ fn time_left(pttl: i64) -> Option<u64> {
     pttl.try_into().ok()
 }
 
-/// Builds the reply for an operation that failed on the server and may still have taken effect.
+/// Builds the reply for an operation that failed on the server and might still have taken effect.
 pub fn server_error(what: String) -> Reply {
     Reply::Unknown(NodeError {
         kind: NodeErrorKind::ServerError(text::visible(&what).into()),

@@ -65,9 +65,9 @@ impl Subscription {
 
     /// Adds `channel` to the set of channels to subscribe to, or removes it if `wanted` is false.
     ///
-    /// Any wake channel also requests [`PubSubChannel::Waiters`], without which nodes publish no
-    /// wake-ups. Both are subscribed in one command, so that the wake channel is never active
-    /// first.
+    /// Adding a channel for lock releases also adds [`PubSubChannel::Waiters`], without which nodes
+    /// announce no releases. One command subscribes to both, so that no release is missed in
+    /// between.
     pub fn set_wanted(&self, channel: PubSubChannel, wanted: bool) {
         let changed = {
             let wants = &mut self.state().wanted;

@@ -22,8 +22,8 @@ const HEALTHY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval between test writes while a server is known or suspected to reject writes.
 ///
-/// Any server error raises the suspicion, although it may have another cause, such as a forbidden
-/// key.
+/// A server is suspected after any error reply, although the error might have another cause, such
+/// as a forbidden key.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The schedule and the latest result of the test writes to one server.

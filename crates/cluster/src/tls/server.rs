@@ -26,7 +26,8 @@ pub struct ServerTlsFiles {
     pub cert: PathBuf,
     /// The private key of the proxy's certificate.
     pub key: PathBuf,
-    /// The CA certificates that verify client certificates. Clients may still connect without one.
+    /// The CA certificates that verify client certificates. Clients can still connect without
+    /// one.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -92,7 +93,8 @@ impl ServerTls {
         self.state().expiry
     }
 
-    /// Returns whether the last reload rejected the files, so that earlier ones are in use.
+    /// Returns whether the last reload rejected the TLS files, so that the previous configuration
+    /// is still in use.
     pub fn is_rejected(&self) -> bool {
         self.state().invalid.is_some()
     }
@@ -101,8 +103,8 @@ impl ServerTls {
     ///
     /// Returns `Some(Ok(()))` after a reload, and `None` if there is nothing to report.
     ///
-    /// Invalid files may be a rotation in progress. Their error is therefore returned only once, on
-    /// the second consecutive check that finds the same contents.
+    /// Invalid files might be a rotation in progress. Their error is therefore returned only once,
+    /// on the second consecutive check that finds the same contents.
     pub fn reload(&self) -> Option<Result<(), String>> {
         let (contents, mut state) = (self.files.contents(), self.state());
         if contents == state.contents {

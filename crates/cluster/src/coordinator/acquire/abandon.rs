@@ -11,8 +11,9 @@ use super::request::{AcquireFailure, KeyRequest, QueuePosition};
 use super::semaphore::query_slots;
 use crate::coordinator::Coordinator;
 
-/// Removes the earlier attempts from this proxy's wait queues. Returns whether one of them may hold
-/// the lock, in which case an ordinary retry takes the lease over.
+/// Removes the earlier attempts of a cancelled request from this proxy's wait queues. Returns
+/// whether one of them might hold the lock. If so, the request continues as an ordinary retry,
+/// which takes over that lease.
 pub(super) async fn run(coordinator: &Coordinator, spec: &KeyRequest) -> bool {
     let keys = spec.keys.as_deref().unwrap_or_default();
     let request =

@@ -29,7 +29,8 @@ use crate::node::link::STALL_GRACE;
 pub(crate) enum FanOutOrder {
     /// Contact all nodes in parallel.
     AllAtOnce,
-    /// Ask one node for the lock first, and ask the other nodes unless it refuses.
+    /// Ask one node for the lock first, and ask the others only if it does not refuse. This keeps
+    /// competing callers from splitting the votes.
     OneFirst,
 }
 
@@ -193,8 +194,8 @@ enum VoteStage {
     /// The voting timeout fired late because the proxy stalled. The attempt waits briefly so that
     /// unread replies can still be counted.
     Stalled,
-    /// Voting has ended. The attempt may still be waiting for its fencing token, which has its own
-    /// timeout.
+    /// Voting has ended. The attempt might still be waiting for its fencing token, which has its
+    /// own timeout.
     Closed,
 }
 

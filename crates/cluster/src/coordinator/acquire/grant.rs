@@ -40,7 +40,8 @@ pub(crate) trait GrantedLocks: Send + Sync {
 
     /// Marks the lease as received by the client, so that it is no longer released on drop.
     ///
-    /// `observer` is `None` if these locks are only part of a lease. No event is then recorded.
+    /// `observer` is `None` if these locks are only part of a larger lease, in which case no event
+    /// is recorded.
     fn delivered(&self, token: Option<Token>, observer: Option<&dyn LeaseObserver>);
 
     /// Releases the undelivered lease and wakes the next waiter.

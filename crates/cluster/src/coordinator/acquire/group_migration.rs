@@ -28,12 +28,12 @@ use crate::node::Op;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 
 impl Coordinator {
-    /// Copies a new lease into this group, the destination of a migration, once this group issues
-    /// the fencing tokens.
+    /// Copies a new lease into this group, which is the destination of a migration. Used in the
+    /// phase in which this group issues the fencing tokens.
     ///
     /// Returns a fencing token above all tokens that this group granted earlier. The copy replaces
     /// the lease's previous value, `before`. A failed write is not cleaned up, because the holder
-    /// may still rely on an earlier copy.
+    /// might still rely on an earlier copy.
     pub async fn store_migrating_lease(
         self: &Arc<Self>,
         id: &LockId,
@@ -148,8 +148,9 @@ impl Coordinator {
         fence.above_all().await.map_err(counter_error)
     }
 
-    /// Raises the fencing counters above the nodes' current Unix time in microseconds. Used when
-    /// another group's counters cannot be read, because that time exceeds all of its tokens.
+    /// Raises the fencing counters above the nodes' current Unix time in microseconds. Used when a
+    /// migration cannot read the source group's counters, because that time exceeds every token
+    /// issued so far.
     pub(crate) async fn raise_tokens_above_clock(&self) -> Result<(), NoQuorum> {
         let now_us = latest_time(&self.links, &*self.env).await;
         if now_us == 0 {

@@ -70,7 +70,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Acquires the lock without queueing if the queued waiters are blocked by this same caller.
+/// Tries to acquire the lock without queueing, if the caller itself might be what blocks the queued
+/// waiters.
 ///
 /// That is the case if an earlier attempt of the request holds the lock, or if the caller is
 /// already a shared holder. Returns `None` if the request must queue.

@@ -35,7 +35,7 @@ use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
 /// The maximum number of retries for a non-waiting request that acquired only some of its keys.
 const MAX_SPLIT_RETRIES: u32 = 2;
 
-/// The retries that a request has left for attempts in which competing callers split the votes.
+/// The remaining retries of a multi-key request, for use when competing callers split the votes.
 struct SplitRetries {
     /// The remaining retries that request only the first missing key.
     keys: usize,
@@ -154,9 +154,9 @@ impl MultiKeyGrant {
 /// Returns the caller details to store with one key of a multi-key lease.
 ///
 /// The caller's reason is omitted for keys that only lock an ancestor of the requested name. A key
-/// whose `mode` differs from the request's is such an ancestor. Other callers may be allowed to see
-/// the ancestor but not the requested name. Without a reason, a shared key stores no caller address
-/// either.
+/// whose `mode` differs from the request's is such an ancestor. Other callers might be allowed to
+/// see the ancestor but not the requested name. Without a reason, a shared key stores no caller
+/// address either.
 fn caller_info_for_key(spec: &KeyRequest, mode: HoldMode) -> Arc<CallerInfo> {
     if mode == spec.mode || spec.caller.reason.is_empty() {
         return spec.caller.clone();
@@ -208,8 +208,9 @@ struct MultiKeyAcquisition<'a> {
     spec: &'a KeyRequest,
     /// The keys in acquisition order.
     keys: &'a [KeyToLock],
-    /// The secret part of the lock value for each of `keys`. The keys of one hierarchical name such
-    /// as `//a/b` share a secret. `None` for other keys, and for keys that several names need.
+    /// The secret part of the lock value for each of `keys`. All keys of one hierarchical name such
+    /// as `//a/b` share a secret. The entry is `None` for a non-hierarchical key, or a key that
+    /// several names have in common.
     lease_keys: Vec<Option<LeaseKey>>,
     /// The idempotency key and the client's attempt number. The key is a hash of all lock names and
     /// the client's request ID.
@@ -284,9 +285,9 @@ impl MultiKeyAcquisition<'_> {
         }
     }
 
-    /// Prepares a retry for a request that cannot wait any longer, if `failure` may have been
-    /// caused by a competing request that also failed (protocol section 3). Otherwise returns the
-    /// failure as `Err`.
+    /// Prepares to retry a request whose wait is over, if it might have failed only because a
+    /// competing request took some of the votes (protocol section 3). Otherwise returns `failure`
+    /// as `Err`.
     async fn prepare_retry(
         &self,
         mut failure: AcquireFailure,
@@ -346,7 +347,7 @@ impl MultiKeyAcquisition<'_> {
     /// Makes one attempt to hold all keys: renews the keys in `kept` and acquires the rest.
     ///
     /// On failure, `kept` retains the keys before the first missing one. Every key must succeed in
-    /// this one attempt, because a key from an earlier attempt may have expired.
+    /// this one attempt, because a key from an earlier attempt might have expired.
     async fn try_all(&self, kept: &mut Vec<AcquiredKey>) -> Result<(), AcquireFailure> {
         let missing = &self.keys[kept.len()..];
         // A retry of one key would keep the later ones from their competitors for too long.

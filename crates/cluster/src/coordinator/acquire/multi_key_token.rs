@@ -51,7 +51,7 @@ impl Coordinator {
     ///
     /// The nodes store `token` as the end of the latest token block. Returns whether a quorum
     /// stores at least that value and still holds the lock. The next grant needs a vote from one of
-    /// those nodes, which rules out tokens from an earlier block.
+    /// those nodes, so it cannot get a token from an earlier block.
     async fn raise_ceiling_to(&self, id: &LockId, token: Token, owner: &Arc<str>) -> bool {
         let raise_and_check = |node: usize| async move {
             let (link, env) = (&self.links[node], &*self.env);

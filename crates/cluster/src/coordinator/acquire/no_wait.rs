@@ -47,8 +47,8 @@ pub(super) async fn acquire(
     Box::pin(retry(coordinator, spec, collector, result, answer)).await.outcome()
 }
 
-/// Returns whether `result` is a refusal in which no quorum reported the same holder, as after a
-/// split vote.
+/// Returns whether an acquire was refused although no quorum reported the same holder, as happens
+/// after a split vote.
 ///
 /// A semaphore can appear full while the votes for its slots are split, so the votes in `collector`
 /// for the attempted slot are checked too.

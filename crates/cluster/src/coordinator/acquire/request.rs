@@ -127,8 +127,8 @@ pub(crate) struct KeyRequest {
     /// The secret part of the lock value, shared by all keys of one hierarchical lock name. `None`
     /// generates a random secret for each attempt.
     pub lease_key: Option<LeaseKey>,
-    /// Whether to retry when competing callers split the votes. If `false`, the request fails as
-    /// `Contended` with `settled: false`.
+    /// Whether to retry when competing callers split the votes. If `false`, a split vote fails the
+    /// request as `Contended` with `settled: false`.
     pub retries_split_vote: bool,
 }
 
@@ -189,7 +189,8 @@ impl KeyRequest {
         self.mode == HoldMode::Shared && is_held() && !mutant!("holder-waits-for-writer")
     }
 
-    /// Returns whether this is a retry, in which case an earlier attempt may already hold the lock.
+    /// Returns whether this is a retry, in which case an earlier attempt might already hold the
+    /// lock.
     pub(crate) fn is_retry(&self) -> bool {
         self.request_id.as_ref().is_some_and(|(_, attempt)| *attempt > 1)
     }
@@ -214,7 +215,7 @@ impl AcquireSpec {
 }
 
 /// Returns `name` for a single key. For a multi-key request, returns the names of `keys` without
-/// the ancestor and subtree keys that a path lock adds.
+/// the ancestor and subtree keys that are added for a hierarchical name.
 fn requested_names<'a>(
     name: &'a LockName,
     keys: Option<&'a [KeyToLock]>,
@@ -232,7 +233,7 @@ pub enum AcquireFailure {
     Contended {
         /// The holder's owner label.
         owner: Option<OwnerLabel>,
-        /// The estimated time until the lock may be free.
+        /// The estimated time until the lock might be free.
         retry_after: Duration,
         /// Whether a quorum reported the same holder. If so, the lock stays held until it is
         /// released or expires.

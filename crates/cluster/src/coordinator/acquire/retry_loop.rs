@@ -38,10 +38,10 @@ const YIELD_DELAY: Backoff = Backoff::new(Duration::from_millis(20), Duration::f
 const RELEASE_PROPAGATION_DELAY: Backoff =
     Backoff::new(Duration::from_millis(3), Duration::from_millis(3));
 
-/// The maximum number of consecutive acquire attempts that contact one node before the other nodes.
+/// The maximum number of consecutive acquire attempts that ask a single node before the others.
 ///
-/// The next attempt asks all nodes at once, so that a leftover key on that node cannot block the
-/// lock.
+/// Waiters do that to avoid splitting the votes. At this limit, an attempt asks all nodes at once,
+/// so that a leftover key on the single node cannot block the lock.
 const MAX_ONE_FIRST_ATTEMPTS: u32 = 2;
 
 /// Joins the wait queue and waits for the lock. Returns `None` if the caller cancelled.
@@ -92,7 +92,7 @@ pub(crate) async fn wait(
     outcome
 }
 
-/// Returns a short description of a failed wait for the lock history.
+/// Summarizes why a caller did not get the lock. The text is recorded in the lock history.
 fn failure_summary(failure: &AcquireFailure) -> String {
     match failure {
         AcquireFailure::Contended { owner: Some(owner), .. } => {
@@ -113,10 +113,11 @@ fn failure_summary(failure: &AcquireFailure) -> String {
     .to_owned()
 }
 
-/// Waits for a permit from the limiter of concurrent acquire attempts, then waits for the lock.
+/// Waits until the limit on concurrent acquire attempts admits the caller, and then waits for the
+/// lock.
 ///
-/// The permit is needed only if the waiter's first attempt can start immediately. Later attempts
-/// need no permit, because releases limit their rate.
+/// A permit from the limiter is needed only if the waiter's first attempt can start immediately.
+/// Later attempts need no permit, because releases limit their rate.
 async fn admit_and_wait(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,
@@ -139,7 +140,7 @@ async fn admit_and_wait(
     }
 }
 
-/// Waits to reach the head of the wait queue, then tries to acquire the lock whenever it may be
+/// Waits to reach the head of the wait queue, then tries to acquire the lock whenever it might be
 /// free.
 async fn wait_in_queue(
     coordinator: &Arc<Coordinator>,
@@ -218,7 +219,8 @@ struct RetrySchedule {
     wait_ends: Instant,
     /// The number of consecutive failed attempts.
     failures: u32,
-    /// The number of consecutive attempts that asked a single node before asking the others.
+    /// The number of consecutive attempts that asked a single node before the others, to avoid a
+    /// split vote.
     one_first: u32,
     /// The time of the next attempt. `None` until the waiter reaches the head of the queue and a
     /// delay is scheduled.
@@ -324,7 +326,7 @@ enum WaiterAction {
     Wait(Option<Instant>),
     /// Wait for the result of this in-flight acquire attempt.
     ///
-    /// The previous holder's release may have started the attempt.
+    /// The previous holder's release might have started the attempt.
     Try(Arc<VoteCollector>),
     /// Stop waiting and return the failure.
     Over(AcquireFailure),
@@ -383,8 +385,9 @@ fn next(
     WaiterAction::Try(attempt::start_attempt(coordinator, spec, slot, order))
 }
 
-/// Adjusts `schedule` according to why the waiter was woken. Returns the cause to record in the
-/// metrics, and the order in which to contact the nodes if that reason requires one.
+/// Adjusts `schedule` according to why the waiter was woken. Returns the wake-up cause for the
+/// metrics. If that cause determines the order in which to contact the nodes, returns the order
+/// too.
 fn apply_wake_reason(
     coordinator: &Arc<Coordinator>,
     spec: &KeyRequest,

@@ -72,8 +72,8 @@ pub(super) async fn finish(
     try_other_slots(coordinator, spec, collector, result, answer).await
 }
 
-/// Clears `settled` in a refusal for one semaphore slot, because one taken slot does not mean that
-/// the semaphore is full.
+/// Marks the refusal of one semaphore slot as inconclusive (`settled: false`), because one taken
+/// slot does not mean that the semaphore is full.
 pub(super) fn as_one_slot(mut result: AttemptResult) -> AttemptResult {
     if let AttemptResult::Failed(AcquireFailure::Contended { settled, .. }) = &mut result {
         *settled = false;

@@ -112,8 +112,9 @@ impl VoteCollector {
         self.store_release_permits(nodes.into_iter().map(post).collect());
     }
 
-    /// Returns how long this shared request has waited, in milliseconds. The nodes refuse it if a
-    /// writer has waited longer. Returns `u32::MAX` for a request that may skip waiting writers.
+    /// Returns how long this request for a shared lock has waited, in milliseconds. The nodes
+    /// refuse the request if a writer has waited longer. Returns `u32::MAX` if the request is
+    /// allowed to skip waiting writers.
     fn waited_ms(&self) -> u64 {
         if self.passes_writers {
             u32::MAX.into()
@@ -153,8 +154,8 @@ impl VoteCollector {
         }
     }
 
-    /// Keeps reserved space in the nodes' send queues, so that a failed attempt can release its
-    /// lock.
+    /// Stores the queue capacity that was reserved on each node for releasing the lock if this
+    /// attempt fails.
     ///
     /// Does nothing if the attempt is already rolled back.
     pub(super) fn store_release_permits(&self, places: Vec<(NodeIndex, Option<QueuePermit>)>) {
@@ -282,7 +283,7 @@ impl VoteCollector {
         (left.as_millis() >= self.min_validity_ms).then_some(left)
     }
 
-    /// Undoes the attempt: releases the lock on every node that may have stored it, and cancels
+    /// Undoes the attempt: releases the lock on every node that might have stored it, and cancels
     /// operations not yet sent.
     pub(crate) fn roll_back(self: &Arc<Self>) {
         let coordinator = &self.coordinator;
@@ -315,7 +316,8 @@ impl VoteCollector {
     }
 }
 
-/// Lets a successful attempt act as the granted lease on a single lock.
+/// Makes the collector of a successful attempt the owner of the granted lease until the client
+/// receives it.
 impl GrantedLocks for VoteCollector {
     fn answer(&self) -> Option<(Validity, Duration)> {
         let now = self.coordinator.env.now();
@@ -455,7 +457,8 @@ impl TokenReceiver for VoteCollector {
 struct TokenBlockAckCollector {
     collector: Arc<VoteCollector>,
     minted: IssuedToken,
-    /// The number of replies to wait for. Zero once the token has been validated again.
+    /// The number of nodes that have yet to reply. Set to zero once the fencing token is rechecked,
+    /// so that later replies are ignored.
     missing: Mutex<usize>,
 }
 
@@ -489,7 +492,7 @@ impl ReplyHandler for TokenBlockAckCollector {
 
 /// The reply handler for the release that undoes a failed attempt.
 ///
-/// Skips the release on a node whose refusal arrives before the release is sent.
+/// If a node refuses the acquire while the release is still queued, the release is not sent to it.
 struct RollbackReplyHandler(Arc<VoteCollector>);
 
 impl ReplyHandler for RollbackReplyHandler {

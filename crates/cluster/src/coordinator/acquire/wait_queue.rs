@@ -28,10 +28,10 @@ use crate::coordinator::Coordinator;
 pub(crate) struct LastAcquireFailure {
     /// The failure that a new attempt would be expected to get.
     pub failure: AcquireFailure,
-    /// The number of semaphore slots in the refused request. A request with more slots may still
+    /// The number of semaphore slots in the refused request. A request with more slots might still
     /// succeed.
     pub slots: u32,
-    /// Whether the refused request was exclusive or shared. A request in the other mode may still
+    /// Whether the refused request was exclusive or shared. A request in the other mode might still
     /// succeed.
     pub mode: HoldMode,
     /// The time of the refusal.
@@ -118,19 +118,18 @@ impl RemoteReleaseTracker {
 
 /// The reason why the first waiter in a queue was woken.
 ///
-/// If several reasons apply, the one declared last wins.
+/// If several reasons apply, the variant that is declared last takes precedence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WakeReason {
     /// No event is pending.
     #[default]
     None,
-    /// The proxy has just subscribed to the lock's release notifications, so it may have missed an
-    /// earlier release.
+    /// The proxy has just subscribed to the lock's release notifications, so it might have missed
+    /// an earlier release.
     Subscribed,
     /// Another proxy released the lock.
     RemoteRelease {
-        /// Whether the release notification came from the node that retries contact before the
-        /// others.
+        /// Whether the notification came from the node that waiters ask first when they retry.
         from_first_node: bool,
         /// Whether waiters at other proxies should get the lock first, because this proxy had it
         /// recently.
@@ -174,7 +173,7 @@ impl Waiter {
     /// if the waiter has left the queue.
     ///
     /// Every node announces the same release. A duplicate wakes the waiter only if it comes from
-    /// the node that retries contact before the others.
+    /// the node that waiters ask first when they retry.
     fn on_remote_release(&self, release: &str, from_first_node: bool) -> bool {
         let (is_new, after_others) = {
             let heard = &mut self.wake_state().remote_releases;
@@ -232,7 +231,7 @@ impl LocalWaitQueues {
         next
     }
 
-    /// Takes a semaphore slot that was released while no caller at this proxy was waiting for it.
+    /// Claims a semaphore slot that was released while no caller at this proxy was waiting for it.
     /// Only slot indexes below `slots` qualify.
     pub(crate) fn take_spare(&self, semaphore: &LockName, slots: u32) -> Option<u32> {
         self.queues().take_spare(semaphore, slots)
@@ -243,7 +242,7 @@ impl LocalWaitQueues {
         self.queues().len(name) > 0
     }
 
-    /// Ends the waits for `name` that belong to earlier attempts of a request.
+    /// Cancels the earlier attempts of a request that are still waiting for the lock `name`.
     pub(super) fn abandon(&self, name: &LockName, (id, attempt): &(Vec<u8>, u32)) {
         let is_earlier = |waiter: &&Arc<Waiter>| {
             waiter
@@ -438,8 +437,7 @@ impl WaitQueueGuard {
         }
     }
 
-    /// Takes the detected deadlock, if this waiter's request was chosen to fail in order to break
-    /// one.
+    /// Takes the deadlock, if any, that must be broken by failing this waiter's request.
     pub(crate) fn take_deadlock(&self) -> Option<Arc<DeadlockCycle>> {
         self.waiter.wake_state().deadlock.take()
     }
@@ -493,8 +491,8 @@ impl WaitQueueGuard {
 
     /// Records that this waiter was granted the lock.
     ///
-    /// For an exclusive lock, also stores a refusal so that the next waiter skips a futile attempt.
-    /// Semaphores and shared locks may still admit others.
+    /// For an exclusive lock, also caches a "lock is held" failure, so that the next waiter skips
+    /// an attempt that would fail. Semaphores and shared locks might still admit others.
     pub(crate) fn granted(&self, grant: &Grant) {
         let (waiting, at) = (&self.coordinator.wait_queues, self.coordinator.now());
         let KeyRequest { slots, mode, .. } = self.waiter.spec;

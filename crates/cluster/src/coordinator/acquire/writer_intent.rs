@@ -60,8 +60,8 @@ impl<'a> WaitingWriterMarker<'a> {
         }
     }
 
-    /// Returns when the marker that blocks new readers must be rewritten, or `None` if no marker is
-    /// stored.
+    /// Returns the time at which to refresh the marker that blocks new readers, or `None` if no
+    /// marker is stored.
     pub(super) fn due(&self) -> Option<Instant> {
         self.marker.as_ref().map(|(_, due)| *due)
     }

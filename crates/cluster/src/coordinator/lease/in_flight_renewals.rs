@@ -9,8 +9,8 @@ use redlockd_engine::lease::LockValue;
 /// the key of a released lease.
 ///
 /// A slow node can report a missing key after the renewal has succeeded and the client has released
-/// the lease. Releases also run first within a batch. A repair sent then would leave the key in
-/// place until its TTL ends.
+/// the lease. A release can also overtake a renewal within a batch. Restoring the missing key at
+/// that point would block the lock until the TTL ends.
 #[derive(Default)]
 pub(in crate::coordinator) struct InFlightRenewals(
     Mutex<BTreeMap<LockValue, InFlightRenewalCount>>,

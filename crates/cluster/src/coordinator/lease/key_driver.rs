@@ -1,7 +1,8 @@
-//! Performs the I/O for one [`KeyMachine`]: sends its requests and passes it the replies.
+//! Performs the I/O of a lease operation on one key: sends the requests of a [`KeyMachine`] to the
+//! nodes and passes their replies back to it.
 //!
 //! Replies are processed where they arrive, so an operation continues if its caller goes away. Only
-//! the reply that completes the verdict wakes the caller.
+//! the reply that decides the result wakes the caller.
 
 use std::sync::{Arc, Weak};
 
@@ -31,21 +32,22 @@ pub(crate) struct KeyGroups<'a> {
     pub serving: &'a Arc<Coordinator>,
     /// The destination group of a migration, if the operation must also be sent there.
     pub destination: Option<&'a Arc<Coordinator>>,
-    /// Whether the key is migrating. Requests must then be marked as such, or the nodes reject
-    /// them.
+    /// Whether the key is migrating between groups. If so, the nodes reject requests that are not
+    /// marked as part of a migration.
     pub is_migrating: bool,
-    /// Whether a migration may still copy the key to some node. See
+    /// Whether a migration might still copy the key to some node. See
     /// [`LeaseEntry::may_receive_copies`].
     pub may_receive_copies: bool,
-    /// Whether the serving group has already applied the operation. See [`KeyMachine::resume`].
+    /// Whether the group that serves the key has already applied the operation in an earlier run.
+    /// See [`KeyMachine::resume`].
     pub is_applied: bool,
-    /// Whether to count votes against the serving group's previous node list, if that list can
-    /// still form a quorum.
+    /// Whether to count votes against the node list from before a node was added or removed,
+    /// provided that this list can still form a quorum.
     pub uses_previous_list: bool,
 }
 
 impl<'a> KeyGroups<'a> {
-    /// Describes a key that is stored in one group.
+    /// Returns the `KeyGroups` of a key that only the group `serving` stores.
     pub(crate) fn only(serving: &'a Arc<Coordinator>) -> Self {
         Self {
             serving,
@@ -65,12 +67,12 @@ pub(super) struct KeyDriver {
     pub(super) serving: Arc<Coordinator>,
     destination: Option<Arc<Coordinator>>,
     is_migrating: bool,
-    /// The Redis key in the serving group.
+    /// The lock's Redis key in the group that serves it.
     key: Key,
     trace: Trace,
     state: Mutex<DriverState>,
-    /// Signals that a quorum of the serving group has applied the operation, or that its result is
-    /// final.
+    /// Notified when a quorum of the key's own group has applied the operation, or when the
+    /// operation's result is final.
     applied: Notify,
     finished: Notify,
     this: Weak<Self>,
@@ -78,11 +80,12 @@ pub(super) struct KeyDriver {
 
 struct DriverState {
     machine: KeyMachine,
-    /// The first local waiter, if it was held back so that waiters at other proxies can go first.
+    /// The first waiter at this proxy, if the release did not pass the lock to it so that waiters
+    /// at other proxies can go first.
     yielding: Option<Arc<Waiter>>,
-    /// Whether the release notification may have reached another proxy.
+    /// Whether the release notification might have reached another proxy.
     others_wait: bool,
-    /// Whether a node of the destination group has deleted the lease.
+    /// Whether the key is migrating and a node of its destination group has deleted the lease.
     is_deleted_in_destination: bool,
 }
 
@@ -215,7 +218,7 @@ impl KeyDriver {
         read(&self.state.lock().machine)
     }
 
-    /// Returns the group that has applied the operation, if one has.
+    /// Returns the node group that has applied the operation, or `None` if no group has.
     ///
     /// A lease that was granted after a migration committed is only in the destination group. A
     /// release with an outdated routing table deletes it there, although the source group lacks it.
@@ -289,7 +292,7 @@ impl KeyDriver {
         }
     }
 
-    /// Returns whether the release notification on `node` may have reached another proxy.
+    /// Returns whether the release notification on `node` might have reached another proxy.
     fn notified_other_proxies(&self, node: NodeIndex, reply: &Reply) -> bool {
         let is_subscribed = || {
             self.serving.links[node]

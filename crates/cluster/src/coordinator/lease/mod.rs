@@ -30,8 +30,8 @@ pub(super) use in_flight_renewals::InFlightRenewals;
 pub(crate) use key_driver::KeyGroups;
 pub(crate) use run::{LeaseRequest, LeaseRun};
 
-/// The exclusive upper bound of the random `try_number` in the lock value of an adopted lease. The
-/// number may have at most 16 digits.
+/// The exclusive upper bound of the random number that goes into a lease's new lock value when the
+/// lease moves to a new lock ID. The value has room for 16 digits.
 const ADOPTION_TRY_LIMIT: u128 = 10_u128.pow(16);
 
 /// The result of releasing a lease.
@@ -186,8 +186,8 @@ impl Coordinator {
 
     /// Releases a lease when its session ends, but lets a revoked lease expire.
     ///
-    /// The client may have moved to another session. If the lease was revoked before it could be
-    /// adopted there, the client may still rely on it.
+    /// The client might have moved to another session. If the lease was revoked before it could be
+    /// adopted there, the client might still rely on it.
     pub async fn release_unless_revoked(
         self: &Arc<Self>,
         id: &LockId,
@@ -202,7 +202,7 @@ impl Coordinator {
         self.start(id, LeaseRequest::Release(ReleasedBy::Proxy, Duration::ZERO), false);
     }
 
-    /// Starts a request whose keys are all in this group.
+    /// Starts a request on a lease whose keys are all stored in this group of nodes.
     pub(crate) fn start(
         self: &Arc<Self>,
         id: &LockId,
@@ -222,9 +222,11 @@ impl Coordinator {
         run.status(run.verdict().await, context.received)
     }
 
-    /// Returns the number of consecutive handovers to assume for a lease that is not cached.
-    /// Returns `handover_limit` once in `handover_limit + 1` calls on average, and otherwise 0, so
-    /// that other proxies get the lock as often as with an exact count.
+    /// Guesses how many times in a row a lock was passed directly to a waiter, for a lease that is
+    /// not cached.
+    ///
+    /// Returns `handover_limit` once in `handover_limit + 1` calls on average, and otherwise 0.
+    /// Other proxies then get the lock as often as they would with an exact count.
     fn random_handover_count(&self) -> u32 {
         let limit = self.settings.handover_limit;
         if self.env.random().is_multiple_of(u64::from(limit) + 1) { limit } else { 0 }
@@ -238,7 +240,8 @@ impl Coordinator {
             .map_or(Ttl::LONGEST.as_millis(), ceil_millis)
     }
 
-    /// Builds the operation that stores a tombstone for `value` under the Redis key `key`.
+    /// Builds the operation that stores a tombstone, which records that the lease `value` on the
+    /// Redis key `key` has ended.
     ///
     /// The tombstone lasts twice as long as the longest lease, because an in-flight renewal can
     /// extend a leftover copy of the lease once.

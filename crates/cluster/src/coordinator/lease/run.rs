@@ -20,8 +20,10 @@ use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
 use crate::metrics::{LossReason, RenewalOutcome};
 
-/// The lower bound on a release's measured time to reach a quorum. The release waits up to twice
-/// that time for the slower nodes, because it needs no tombstone if it reaches every node.
+/// The minimum time that a release is assumed to need to reach a quorum.
+///
+/// A release waits for slow nodes until twice that time has passed, because it needs no tombstone
+/// if it reaches every node.
 const MIN_QUORUM_TIME: Duration = Duration::from_millis(5);
 
 /// A request that applies to every key of a lease.
@@ -42,7 +44,8 @@ impl LeaseRequest<'_> {
         matches!(self, Self::Revoke | Self::Delete | Self::Release(..))
     }
 
-    /// Returns the operation for `key`, which is key number `index` of `lease`.
+    /// Converts this request to the operation on a single key of `lease`. `key` is that key's lock
+    /// ID, and `index` is its position in the lease.
     fn operation(
         self,
         lease: &LockId,
@@ -115,7 +118,8 @@ impl LeaseRun {
         }
     }
 
-    /// Stops waiting for slow nodes after twice the time that all keys took to reach a quorum.
+    /// Waits until every key has reached a quorum, waits as long again, and then stops waiting for
+    /// the remaining nodes.
     async fn skip_slow_nodes(&self) -> Infallible {
         let env = &self.first.serving.env;
         env.sleep_until(self.started + MIN_QUORUM_TIME).await;
@@ -136,7 +140,8 @@ impl LeaseRun {
         verdict
     }
 
-    /// Returns, for each key, the group that has applied the request, if one has.
+    /// Returns the node group that has applied the request to each key, or `None` for a key if no
+    /// group has.
     pub(crate) fn applied_in(&self) -> impl Iterator<Item = Option<Arc<Coordinator>>> {
         self.keys().map(|key| key.applied_in())
     }
@@ -219,15 +224,16 @@ impl LeaseRun {
         Ok(status(true, validity))
     }
 
-    /// Returns the error for a check that found the lease, but could confirm no remaining time.
+    /// Returns the error for a lease check that found the lease but could not confirm that it has
+    /// any time left.
     pub(crate) fn no_time_confirmed(&self) -> NoQuorum {
         self.first.serving.no_quorum_for(
             "a quorum stores the lease, but for less time than the check took; retry",
         )
     }
 
-    /// Returns whether the nodes reported a shared lease for any key that is exclusive in the lock
-    /// ID.
+    /// Returns whether the lease was downgraded: the nodes reported a key as shared that the lock
+    /// ID lists as exclusive.
     pub(crate) fn is_downgraded(&self) -> bool {
         self.keys().any(|key| key.id.mode == HoldMode::Exclusive && is_shared(key))
     }

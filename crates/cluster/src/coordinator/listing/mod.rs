@@ -62,7 +62,7 @@ pub struct ListedLock {
     pub revoked: bool,
     /// The holder's owner label.
     pub owner: Option<OwnerLabel>,
-    /// The time for which a quorum still holds the lease. Zero means that the lease may have
+    /// The time for which a quorum still holds the lease. Zero means that the lease might have
     /// expired.
     ///
     /// If fewer nodes than a quorum are known to hold the lease, this is the remaining validity on
@@ -123,13 +123,13 @@ impl NodeLockScan<'_> {
         Self { key, cursor: Some("@0".into()), run_id: self.run_id.clone(), ..*self }
     }
 
-    /// Makes the scan read the given keys in a single step.
+    /// Restricts the scan to the given keys, which it reads in a single step.
     fn only(self, keys: &[Key]) -> Self {
         Self { cursor: Some(format!("={}", lua_scripts::pack(keys)).into()), ..self }
     }
 
-    /// Runs the scan to its end and adds the locks to `page`. Returns the node's membership proof,
-    /// or `None` unless the node could vote during the whole scan.
+    /// Runs the scan to its end and adds the locks to `page`. Returns proof that the node was
+    /// allowed to vote throughout the scan, or `None` if it was not.
     async fn fill(
         mut self,
         page: &mut NodeLockPage,
@@ -187,7 +187,8 @@ impl Coordinator {
         self.list_for(spec, |_| self).await
     }
 
-    /// Returns one page of held locks, with details from several coordinators.
+    /// Returns one page of held locks, and looks up each lock's details in the coordinator that
+    /// handles it.
     ///
     /// `shard_for` maps a lock name to the coordinator that knows the lock's fencing token and
     /// waiter count.
@@ -222,8 +223,9 @@ impl Coordinator {
         Ok(LockListPage { held, next_after: page.next_after })
     }
 
-    /// Fills a copy of `empty` from each node, using the scan that `scan_of` starts. Fails unless a
-    /// quorum of voting nodes completes its scan.
+    /// Scans every node and returns one page of locks per node. Each page starts as a copy of
+    /// `empty`, and `scan_of` starts the node's scan. Fails unless a quorum of voting nodes
+    /// completes its scan.
     async fn scan_all_nodes<'a>(
         &'a self,
         empty: &NodeLockPage,

@@ -92,7 +92,8 @@ impl Coordinator {
         }
     }
 
-    /// Reads the keys of one node's scan step on all nodes, and returns the locks that may be held.
+    /// Reads from all nodes the keys that a scan step found on one node. Returns the locks that
+    /// might be held.
     async fn resolve_batch(
         &self,
         step: ScanBatch,

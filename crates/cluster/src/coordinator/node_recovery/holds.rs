@@ -17,12 +17,13 @@ use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
 use crate::node::lua_scripts::CopyCondition;
 
-/// The stage of a node's quarantine at which long holds are copied to it.
+/// The stage that a node's quarantine (its waiting period after data loss) has reached when long
+/// holds are copied to the node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum QuarantineStage {
-    /// The quarantine is in progress, so leases from before it may still be valid.
+    /// The quarantine is in progress, so leases that the node lost might still be valid.
     Running,
-    /// The quarantine has ended, so every lease from before it has expired.
+    /// The quarantine has ended, so every lease that the node lost has expired.
     Over,
 }
 
@@ -35,8 +36,9 @@ impl NodeRecovery {
             .fold(NodeSet::default(), NodeSet::with)
     }
 
-    /// Starts copying the long holds to each newly quarantined node. Copies again when the set of
-    /// reachable nodes changes, because those nodes may restart and lose their data next.
+    /// Starts copying the long holds to each newly quarantined node. Repeats the copy whenever the
+    /// set of reachable nodes changes, because the nodes that still have the holds might lose their
+    /// data next.
     pub(super) fn save_holds(self: &Arc<Self>) {
         if [mutant!("quarantine-copies-holds-late"), mutant!("quarantine-drops-holds")]
             .contains(&true)

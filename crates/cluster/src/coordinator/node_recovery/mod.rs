@@ -85,7 +85,7 @@ impl From<NodeErrorKind> for RecoveryError {
     }
 }
 
-/// Converts a node's reply to a recovery operation into a `Result`.
+/// Converts a node's reply to a `Result`, for an operation that is part of the node's recovery.
 ///
 /// The reply `Absent` means that this recovery has finished or was replaced.
 fn check_recovery_reply(reply: Reply) -> Result<(), RecoveryError> {
@@ -309,8 +309,9 @@ impl NodeRecovery {
         Ok(())
     }
 
-    /// Handles an ACL error from restoring the locks under another proxy's key `prefix`, by waiting
-    /// until those leases have expired. Returns any other `outcome` unchanged.
+    /// Handles a Redis ACL error that prevents restoring the locks under another proxy's key
+    /// `prefix`. Recovery then waits until those locks have expired instead. Returns any other
+    /// `outcome` unchanged.
     async fn outlast_if_denied<T: Default>(
         &self,
         recovering: &RecoveringNode,
@@ -331,9 +332,9 @@ impl NodeRecovery {
         Ok(T::default())
     }
 
-    /// Copies a migration's ballot (its commit and abort rounds) to the recovering node. Copies
-    /// none unless every source node has that ballot, because the source nodes may otherwise lack
-    /// rounds that the recovering node had stored.
+    /// Copies a migration's ballot (the record of whether it commits or aborts) to the recovering
+    /// node. Copies nothing unless every source node has the ballot, because the copy might
+    /// otherwise be older than the ballot that the node lost.
     async fn copy_ballot(
         &self,
         recovering: &RecoveringNode,
@@ -397,8 +398,8 @@ impl NodeRecovery {
     /// Raises the recovering node's fencing token counters to at least the current time in
     /// microseconds.
     ///
-    /// If a majority of the nodes lost data, the highest counters may be gone from every node. The
-    /// current time exceeds every token issued so far.
+    /// If a majority of the nodes lost data, the highest counters might be gone from every node.
+    /// The current time exceeds every token issued so far.
     async fn reseed_counters(&self, recovering: &RecoveringNode) -> Result<(), RecoveryError> {
         if self.counter != FencingCounterKind::Quorum {
             return Ok(());
@@ -428,10 +429,11 @@ impl NodeRecovery {
     }
 }
 
-/// Checks that a source node's reply lists the recovering node's new incarnation ID.
+/// Checks that a source node has recorded the recovering node's new incarnation ID, which changes
+/// with each data loss.
 ///
 /// Otherwise the source node's vote could still form a quorum with a vote that the recovering node
-/// lost.
+/// cast before it lost its data.
 fn verify_source(
     recovering: &RecoveringNode,
     metadata: Option<ReplyMetadata>,

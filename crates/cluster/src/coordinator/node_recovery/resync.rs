@@ -48,8 +48,8 @@ const CONFLICT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between reads of a key for which the source nodes store different values.
 const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a request is retried after its first failure. The resync then fails, so that the next
-/// resync can use other source nodes.
+/// How long to keep retrying a failed request while copying locks to a recovering node. The copy
+/// then fails, so that the next attempt can use other source nodes.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The delay before a failed request is repeated.
@@ -61,14 +61,15 @@ const TOMBSTONE_PAGE_SIZE: usize = 500;
 /// The number of shared holders per page in `lua/scan.lua`.
 const HOLDER_PAGE_SIZE: usize = 500;
 
-/// The maximum number of lock values in a batch whose writes are computed on the async thread.
-/// Larger batches use a blocking thread, so that a large shared lock does not delay requests.
+/// The maximum number of lock values in a batch for which the writes to the recovering node are
+/// computed on the async thread. Larger batches use a blocking thread, so that a large shared lock
+/// does not delay requests.
 const MAX_INLINE_VALUES: usize = 2_000;
 
 /// The result of one scan step: the next cursor and the locks found.
 type ScanReply = (Arc<str>, Vec<(Key, StoredLock)>);
 
-/// One attempt to resync one node.
+/// One attempt to copy the locks from the healthy nodes to a recovering node.
 pub(super) struct Resync<'a> {
     recovery: &'a NodeRecovery,
     recovering: &'a RecoveringNode,
@@ -83,7 +84,7 @@ pub(super) struct Resync<'a> {
     large_keys: Mutex<BTreeSet<Key>>,
 }
 
-/// A function that receives the locks in one reply of a node.
+/// A callback that receives each page of locks that a node returns.
 trait PageHandler: FnMut(Vec<(Key, StoredLock)>) {}
 
 impl<F: FnMut(Vec<(Key, StoredLock)>)> PageHandler for F {}
@@ -167,8 +168,8 @@ impl<'a> Resync<'a> {
         Ok(tombstones)
     }
 
-    /// Copies a source node's index of long holds to the recovering node. Adds the index's
-    /// tombstones to `tombstones` and its other entries to `holds`.
+    /// Copies a source node's index of long holds to the recovering node. Adds the index entries
+    /// for ended holds to `tombstones`, and the other entries to `holds`.
     async fn copy_hold_index(
         &self,
         source: NodeIndex,
@@ -198,7 +199,8 @@ impl<'a> Resync<'a> {
     /// Runs `step`, and repeats it for up to `RESUME_TIMEOUT` while it fails with a node error.
     /// `step` must be safe to repeat.
     ///
-    /// Stops if the recovering node has lost data again, which may include the copied locks.
+    /// Stops if the recovering node has lost data again, because the locks copied so far might be
+    /// gone.
     async fn retry<T, F>(&self, step: impl Fn() -> F) -> Result<T, RecoveryError>
     where
         F: Future<Output = Result<T, RecoveryError>>,
@@ -336,8 +338,8 @@ impl<'a> Resync<'a> {
 
     /// Scans the locks that the recovering node already stores.
     ///
-    /// This runs before the source nodes are read, so that a lock which they also hold at that time
-    /// is not deleted.
+    /// Locks that the source nodes lack are deleted later. This scan runs before those nodes are
+    /// read, so that a newly granted lock is not mistaken for one of them.
     async fn scan_existing_locks(
         &self,
         prefix: &str,

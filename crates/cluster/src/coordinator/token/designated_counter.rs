@@ -98,8 +98,8 @@ pub struct DesignatedCounter {
 #[derive(Default)]
 struct TokenRequestQueue {
     waiting: VecDeque<Arc<dyn TokenReceiver>>,
-    /// Whether a pending token request will also take care of `waiting`, so that a new grant need
-    /// not send its own request.
+    /// Whether a pending token request will also serve the grants in `waiting`, so that a new grant
+    /// need not send its own request.
     in_flight: bool,
     /// Whether token requests must be sent one at a time, because one of them has to be retried.
     ///
@@ -163,8 +163,8 @@ impl DesignatedCounter {
     /// Checks the counter server periodically and reserves a new token block whenever it needs one.
     /// Never returns.
     ///
-    /// If `bootstrap` is set, first records in the membership state whether the counter has ever
-    /// been used.
+    /// If `bootstrap` is set, first reports whether the counter has ever been used, which shows
+    /// whether the cluster is new.
     pub async fn run(self: Arc<Self>, bootstrap: bool) {
         if bootstrap {
             self.membership.on_counter(self.is_untouched().await);
@@ -409,7 +409,8 @@ impl DesignatedCounter {
         }
     }
 
-    /// Sends the next token request, after the request that blocked the queue has finished.
+    /// Sends the next token request once the previous one, which was blocking the queue, has
+    /// finished.
     fn finish_request(self: &Arc<Self>) {
         self.queue().needs_retry = false;
         self.send_request();

@@ -79,7 +79,7 @@ impl RedisAddress {
     /// The accepted forms are `redis://[user[:password]@]host[:port][/database]`, the same with
     /// `rediss://`, and `redis+unix://[user[:password]@]/path/to/socket[?db=database]`.
     ///
-    /// Errors never quote the input, because any part of a malformed URL may belong to the
+    /// Errors never quote the input, because any part of a malformed URL might belong to the
     /// password.
     pub fn parse(text: &str) -> Result<Self, String> {
         if topology::is_topology_url(text) {

@@ -12,7 +12,8 @@ use url::Url;
 
 use super::{RedisAddress, Transport, database, host, password, percent_decode, user};
 
-/// The hash slots that act as nodes if a Redis Cluster URL has no `?slots=`.
+/// The default hash slots for a Redis Cluster URL without `?slots=`. Each slot acts as one lock
+/// node.
 ///
 /// They are more than a third of the slot range apart, so every even split into three or more
 /// shards puts them on different shards. Each is near the top of its shard's range, because
@@ -165,8 +166,8 @@ impl RedisAddress {
     }
 }
 
-/// Repairs a list of URLs that was split at every comma, although Redis Cluster and Sentinel URLs
-/// contain commas themselves. After such a URL, only an entry with a scheme starts a new one.
+/// Rejoins the URLs in a list that was split at every comma. Redis Cluster and Sentinel URLs
+/// contain commas themselves, so after such a URL only an entry with a scheme starts a new one.
 pub fn join_url_entries<'a>(entries: impl IntoIterator<Item = &'a str>) -> Vec<String> {
     let mut urls: Vec<String> = Vec::new();
     for entry in entries {

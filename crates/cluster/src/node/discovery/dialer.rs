@@ -13,7 +13,7 @@ use crate::node::socket::RedisConnection;
 use crate::node::stream;
 use crate::tls::nodes::{NodeTls, describe_io_error};
 
-/// The address of a server, with the names that its TLS certificate may have.
+/// The address of a server, with the names that its TLS certificate might have.
 #[derive(Clone, Debug)]
 pub(super) struct ServerEndpoint {
     pub address: HostPort,
@@ -62,7 +62,8 @@ pub(in crate::node) struct Dialer {
 }
 
 impl Dialer {
-    /// Returns how long finding a server may take. The rest of the timeout is for connecting to it.
+    /// Returns the part of the connect timeout that is allowed for finding the server. The rest is
+    /// for connecting to it.
     pub(super) fn discovery_timeout(&self) -> Duration {
         self.connect_timeout.mul_f32(0.7)
     }

@@ -27,7 +27,7 @@ const QUESTION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a Sentinel may take to accept a connection and answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the credentials for the Sentinels of `node`, with the node's choice of TLS.
+/// Returns the credentials for the Sentinels of `node`. They use TLS if the node does.
 pub(super) fn login(
     node: &RedisAddress,
     username: Option<String>,
@@ -227,7 +227,7 @@ fn strings(reply: RespReply) -> Result<Vec<String>, String> {
     Ok(values.into_iter().filter_map(string).collect())
 }
 
-/// Appends advice on how to fix it to an error message from a Sentinel.
+/// Appends a suggested fix to an error message from a Sentinel.
 fn explain(error: &str) -> String {
     if error.starts_with("auth:") {
         "it refused the login, so set nodes.sentinel_username and nodes.sentinel_password_file"

@@ -26,7 +26,8 @@ const MIGRATION_SCRIPT: &str = include_str!("../../../../../lua/slot_migration.l
 /// The first major version of Redis with sharded pub/sub.
 const MIN_MAJOR_VERSION: u32 = 7;
 
-/// The first major version of Redis and Valkey whose `SCAN` visits only the slot of its pattern.
+/// The first major version of Redis and Valkey in which `SCAN` visits only one hash slot if the
+/// pattern contains a hash tag.
 const SLOT_SCAN_MAJOR_VERSION: u32 = 8;
 
 /// An error with which a cluster member refuses to serve a slot.
@@ -101,7 +102,7 @@ impl SlotNode {
     }
 
     /// Sends a pipeline to the slot. Fails if the server refuses any of its commands for that slot,
-    /// because the other commands may have seen only a part of the data.
+    /// because the other commands might have seen only a part of the data.
     pub(super) async fn exchange(
         &self,
         socket: &RedisConnection,
@@ -187,7 +188,8 @@ impl SlotNode {
     }
 
     /// Returns why this node cannot vote on the server `run_id`, or `None` if it can. `records` has
-    /// that server's reply to a read of each configured slot's membership record.
+    /// one reply per configured hash slot, from reading that slot's membership record on the
+    /// server.
     fn ownership_problem(
         &self,
         records: impl Iterator<Item = RespReply>,
@@ -219,7 +221,7 @@ impl SlotNode {
     /// Invalidates the node's membership record if its hash slot was seen migrating, because a
     /// migration counts as data loss.
     ///
-    /// If the server refuses, this fails only if the node `would_vote`. Otherwise the next
+    /// If the server refuses the write, this fails only if `would_vote` is set. Otherwise the next
     /// connection tries again.
     async fn invalidate_after_migration(
         &self,

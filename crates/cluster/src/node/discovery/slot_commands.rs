@@ -56,7 +56,8 @@ impl SlotCommands {
     ///
     /// # Panics
     ///
-    /// Panics on a command whose keys are unknown here. The proxy itself has encoded the pipeline.
+    /// Panics if this function does not know which arguments of a command are keys. That is a bug,
+    /// because the proxy itself has encoded the pipeline.
     pub(super) fn rewrite(&self, mut pipeline: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let (mut words, mut exec) = (Vec::new(), None);
         for position in 0.. {

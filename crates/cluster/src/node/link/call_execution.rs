@@ -34,8 +34,8 @@ const MAX_ROUND_TRIPS: u32 = 3;
 /// The interval between checks for data loss (a failover or evicted keys). Once it has passed, the
 /// next call that grants or extends a lease, or takes fencing tokens, includes a check.
 ///
-/// A server that had no replica and no eviction policy at one check cannot plausibly gain one and
-/// lose data before the next. Other servers are checked in every call.
+/// The interval applies to a server without a replica or an eviction policy, which cannot plausibly
+/// gain one and lose data between two checks. Other servers are checked in every call.
 const DATA_LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 impl NodeLink {
@@ -65,7 +65,7 @@ impl NodeLink {
         }
     }
 
-    /// Reports an unknown result for a batch that the server rejected as a whole. The script may
+    /// Reports an unknown result for a batch that the server rejected as a whole. The script might
     /// have failed halfway and kept its earlier writes.
     pub(super) fn fail_rejected_batch(&self, batch: &[QueuedOp], error: Arc<str>) {
         if mutant!("error-is-refusal") {
@@ -302,8 +302,8 @@ impl NodeLink {
     /// Returns how many network round trips this batch may use, based on the node's latest response
     /// time.
     ///
-    /// Several are allowed only if the maximum number of them fits within both the call timeout and
-    /// the vote deadline of every acquire.
+    /// More than one is allowed only if `MAX_ROUND_TRIPS` round trips fit within both the call
+    /// timeout and the vote deadline of every acquire.
     fn round_trip_limit(&self, ops: &[&Op]) -> BatchRoundTripLimit {
         let votes_within = ops.iter().filter_map(|op| match op {
             Op::Acquire { ttl, .. } | Op::Join { ttl, .. } => Some(vote_timeout(*ttl)),

@@ -1,7 +1,8 @@
 //! The send loop of one connection: starts calls, delivers their results and schedules probes.
 //!
-//! A server with low latency has only one batch in flight, because one more call costs it more than
-//! 30 more operations in a call do. The operations that arrive meanwhile form the next batch.
+//! A server with low latency has only one batch in flight, because an extra call costs the server
+//! more time than 30 extra operations within a call. The operations that arrive meanwhile form the
+//! next batch.
 
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
@@ -24,7 +25,7 @@ type CallResult = Result<BatchReplies, ConnectionError>;
 
 /// A batch that has been sent and is awaiting its replies.
 struct SentBatch {
-    /// The operations. The call's future holds the only other reference.
+    /// The batch's operations. The call's future holds the only other reference to them.
     entries: Arc<Vec<QueuedOp>>,
     sent_at: Instant,
 }
@@ -153,8 +154,8 @@ impl NodeLink {
     /// Returns the next batch to send to a high-latency server while the batches in `sent` are
     /// still in flight. Never returns if the batch conflicts with one of them. Cancel safe.
     ///
-    /// If any of its operations conflicts, the whole batch waits. Sending only the operations
-    /// before that one would make the batches ever smaller while clients reuse their keys.
+    /// If any operation conflicts, the whole batch waits. Sending only the operations before the
+    /// conflict would make the batches ever smaller while clients reuse their keys.
     async fn next_overlapping_batch(
         &self,
         sent: &[SentBatch],

@@ -38,7 +38,7 @@ const MAILBOX_CAPACITY: usize = 32_768;
 /// The grace period added to a node's reply timeout after the proxy process itself has stalled.
 ///
 /// A timer that fires late reveals the stall. After a stall, timers and sockets become ready
-/// together, and the node may not be at fault.
+/// together, and the node might not be at fault.
 pub const STALL_GRACE: Duration = Duration::from_millis(10);
 
 /// The backoff between connection attempts. The maximum is low enough that a recovered node is used
@@ -360,14 +360,14 @@ impl NodeLink {
         self.mailbox.reach() == Reachability::Up
     }
 
-    /// Returns whether the server is so far away that a batch is sent without waiting for the
-    /// replies to earlier ones.
+    /// Returns whether the server's latency is so high that batches are sent without waiting for
+    /// the replies to earlier ones.
     pub(crate) fn is_distant(&self) -> bool {
         self.is_distant.load(Ordering::Relaxed)
     }
 
-    /// Requests a reconnect to the counter server, because its hostname may now resolve to another
-    /// server. Has no effect on a lock node.
+    /// Requests a reconnect to the counter server, because its hostname might now resolve to
+    /// another server. Has no effect on a lock node.
     pub fn request_reconnect(&self) {
         self.reconnect_request.notify_one();
     }
@@ -418,8 +418,8 @@ impl NodeLink {
         self.membership.as_ref().map(MembershipHandle::quorum)
     }
 
-    /// Returns the quorum of the group's previous node list after a change, or `None` once that
-    /// list can no longer reach a quorum.
+    /// Returns the quorum of the group's previous node list, after a node was added or removed.
+    /// Returns `None` once that list can no longer reach a quorum.
     pub(crate) fn previous_quorum(&self) -> Option<Quorum> {
         self.membership.as_ref()?.previous_quorum()
     }
@@ -588,8 +588,8 @@ impl NodeLink {
 enum CallTimeoutState {
     /// The call has not timed out.
     Fresh,
-    /// The timeout has passed, but the proxy process was stalled. The reply may already be waiting
-    /// in the socket.
+    /// The timeout has passed, but the proxy process was stalled. The reply might already be
+    /// waiting in the socket.
     Stalled,
     /// The call has timed out. New operations for the node fail immediately until it responds.
     Overdue,

@@ -17,20 +17,23 @@ use crate::node::Op;
 use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::operation_view::Operation;
 
-/// The round-trip time from which a server counts as distant, and is sent several batches at once.
+/// The round-trip time at or above which a server counts as distant, so that several batches can be
+/// in flight to it.
 const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(2);
 
-/// The minimum duration and number of calls over which the lowest round-trip time is measured.
+/// The size of the window in which the lowest round-trip time is measured: its minimum duration and
+/// its minimum number of calls.
 ///
-/// A busy machine delays many calls, but rarely all of them.
+/// The lowest time is used because a busy machine delays many calls, but rarely all of them.
 const WINDOW: (Duration, u32) = (Duration::from_secs(1), 16);
 
 /// The maximum number of calls in flight to one server.
 const MAX_CALLS: usize = 16;
 
-/// The maximum number of calls in flight that start without a pause between them.
+/// The maximum number of concurrent calls to a server that can start without a pause between them.
 ///
-/// The remaining calls are spread over one round trip, so that a burst cannot use up all of them.
+/// Further calls are spread over one round trip, so that a burst does not reach `MAX_CALLS` at
+/// once.
 const MAX_IMMEDIATE_CALLS: u32 = 8;
 
 /// An estimate of the network's round-trip time to a server, excluding delays from load.
@@ -66,8 +69,8 @@ impl NetworkLatency {
         self.round_trip() >= DISTANT_ROUND_TRIP
     }
 
-    /// Returns the minimum time between the latest call and the next one, or `None` if a call must
-    /// finish first. `calls` and `operations` are the numbers in flight.
+    /// Returns how long to pause after the latest call before starting another, or `None` if a call
+    /// must finish first. `calls` and `operations` count those that are in flight.
     ///
     /// The limit on operations keeps a call from timing out behind the work of earlier calls.
     pub(super) fn pause(&self, calls: usize, operations: usize) -> Option<Duration> {
@@ -112,7 +115,7 @@ impl<'a> KeysInFlight<'a> {
     }
 }
 
-/// The operations that a given operation must stay in order with.
+/// The set of other operations that an operation must not be reordered with.
 enum RequiredOrder {
     /// None: the operation can run in any order.
     Any,

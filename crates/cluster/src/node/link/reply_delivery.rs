@@ -65,7 +65,7 @@ impl NodeLink {
     /// Replaces a successful reply with an unknown result, because the node is excluded from the
     /// quorum.
     ///
-    /// The operation may still have taken effect.
+    /// The operation might still have taken effect.
     fn discard_vote(&self, op: &Op, reply: Reply, status: &VoteStatus) -> Reply {
         let kind = NodeErrorKind::NoVote(status.clone());
         // A downgraded lease is confirmed with its value, so that the reply shows its mode.

@@ -57,8 +57,8 @@ impl<'a> BatchProgress<'a> {
         }
     }
 
-    /// Numbers the next round trip and returns how many commands it has. Zero means that the batch
-    /// is finished.
+    /// Assigns a sequence number to the next round trip, and returns its number of commands. Zero
+    /// means that the batch is finished.
     pub(super) fn start_round_trip(&mut self) -> usize {
         self.sequence = self.planner.round_trips.fetch_add(1, Ordering::Relaxed);
         self.round_trip.commands(self.batch)

@@ -52,8 +52,9 @@ struct Tombstone<'a> {
     packed_keys: &'a str,
 }
 
-/// Returns the arguments of `op` if it stores tombstones and has their lock keys. The script pairs
-/// members with keys by position, so an operation without keys cannot be merged.
+/// Returns the arguments of `op` if it stores tombstones and lists the lock key of each. An
+/// operation without keys cannot be merged, because the script pairs tombstones with keys by
+/// position.
 fn tombstone(op: &Op) -> Option<Tombstone<'_>> {
     match op.view() {
         Operation::AddTombstones { members, ms, packed_keys } if !packed_keys.is_empty() => {

@@ -73,7 +73,7 @@ pub struct PipelinePlanner {
     scripts: Arc<Scripts>,
     /// Whether the server stores locks, as opposed to being the counter server.
     ///
-    /// The counter server has no membership record, and its ACL may forbid `MGET`.
+    /// The counter server has no membership record, and its ACL might forbid `MGET`.
     is_lock_node: bool,
     pub(super) monitor: DataLossDetector,
     /// Whether any proxy subscribes to this node's lock events, according to the latest
@@ -127,7 +127,8 @@ impl PipelinePlanner {
         self.monitor.on_probe(probe);
     }
 
-    /// See [`Connection::request_data_loss_check`](super::Connection::request_data_loss_check).
+    /// Makes the next call check for a failover and for evicted keys. See
+    /// [`Connection::request_data_loss_check`](super::Connection::request_data_loss_check).
     #[doc(hidden)]
     pub fn request_data_loss_check(&self) {
         self.monitor.request_check();
@@ -207,9 +208,11 @@ impl PipelinePlanner {
         Ok(replies)
     }
 
-    /// Checks that a finished call does not report an outdated state of the node.
+    /// Fails if another call has already returned a newer reading of the node's membership record
+    /// or token block that differs from `snapshot`.
     ///
-    /// A call with several round trips can finish after a later call that has read a newer state.
+    /// That can happen because a call with several round trips can finish after a call that started
+    /// later.
     fn check_order(&self, snapshot: &NodeSnapshot) -> Result<(), ConnectionError> {
         let mut newest = self.newest_snapshot.lock();
         match newest.as_ref().filter(|newest| newest.round_trip > snapshot.round_trip) {
@@ -224,9 +227,9 @@ impl PipelinePlanner {
 
     /// Plans the first round trip of a batch.
     ///
-    /// `has_reading` is false for a lock node whose membership record is unread on this connection
-    /// or shows a recovery. Only the batch script is then used, because it reads the record
-    /// atomically with its operations.
+    /// `has_reading` is false if this connection has not read the lock node's membership record
+    /// yet, or if the record shows a recovery. Only the batch script is then used, because it reads
+    /// the record atomically with its operations.
     fn first_round_trip(
         &self,
         batch: &[&Op],
@@ -321,7 +324,8 @@ fn has_other_identity(earlier: &str, later: &str) -> bool {
     earlier != later && identity(earlier) != identity(later)
 }
 
-/// Returns whether the node has completed a recovery between two reads of its membership record.
+/// Returns whether the node completed a recovery between the `earlier` and the `later` read of its
+/// membership record.
 fn has_rejoined(earlier: &str, later: &str) -> bool {
     let is_member =
         |record: MembershipRecord| record.joining.is_none() && *record.run_id != *EVICTED;
@@ -353,8 +357,8 @@ enum LuaOperationIndex {
     Raise(usize),
 }
 
-/// The Redis commands to send in one round trip, each with the position of its lock operation in
-/// the batch.
+/// The Redis commands to send in one round trip. Each lock operation is identified by its position
+/// in the batch.
 #[derive(Debug, Default)]
 struct RoundTripCommands {
     free: Vec<(Vec<usize>, ScriptEvalMode)>,
