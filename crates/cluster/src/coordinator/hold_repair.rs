@@ -21,7 +21,7 @@ use redlockd_engine::validity::ceil_millis;
 use super::fanout::{ReplyWithMetadata, ask};
 use super::lease_metadata::{delete_metadata, metadata_key};
 use crate::node::link::NodeLink;
-use crate::node::lua_scripts::{CopyCondition, pack};
+use crate::node::lua_scripts::{HoldCopyCondition, pack};
 use crate::node::time_and_random::Env;
 use crate::node::{Key, Op};
 
@@ -30,17 +30,17 @@ use crate::node::{Key, Op};
 pub(crate) const HOLD_BATCH_SIZE: usize = 50;
 
 /// One page of a node's index of long holds: each entry with its remaining time in milliseconds.
-pub(crate) type IndexPage = Vec<(Arc<str>, u64)>;
+pub(crate) type HoldIndexPage = Vec<(Arc<str>, u64)>;
 
 /// Splits the reply to [`Op::read_hold_index`] into the index entries and the next cursor, which is
 /// `None` after the last page.
-pub(crate) fn index_page(reply: Reply) -> Result<(IndexPage, Option<Arc<str>>), NodeErrorKind> {
+pub(crate) fn index_page(reply: Reply) -> Result<(HoldIndexPage, Option<Arc<str>>), NodeErrorKind> {
     let Reply::Notes(mut page) = reply else { return Err(error_of(reply)) };
     let next = page.pop().map(|(cursor, _)| cursor).filter(|cursor| &**cursor != "0");
     Ok((page, next))
 }
 
-async fn read_index(link: &NodeLink, env: &dyn Env) -> Result<IndexPage, NodeErrorKind> {
+async fn read_index(link: &NodeLink, env: &dyn Env) -> Result<HoldIndexPage, NodeErrorKind> {
     let (mut members, mut cursor) = (Vec::new(), Some(Arc::from("0")));
     while let Some(from) = cursor {
         let page;
@@ -80,7 +80,7 @@ pub(crate) enum HoldRepairRole {
 
 /// The result of copying one lock's long hold to several nodes.
 #[derive(Default)]
-pub(crate) struct CopyOutcome {
+pub(crate) struct HoldCopyOutcome {
     pub(crate) writes: usize,
     /// The number of nodes whose copy of the long hold is still missing or outdated.
     pub(crate) failures: usize,
@@ -90,7 +90,7 @@ pub(crate) struct CopyOutcome {
 
 /// The numbers of writes that succeeded and failed while copying the long holds of several locks.
 #[derive(Default, PartialEq, Eq)]
-pub(crate) struct CopyTotals {
+pub(crate) struct HoldCopyTotals {
     pub(crate) writes: usize,
     pub(crate) failures: usize,
 }
@@ -217,8 +217,8 @@ impl<'a> HoldStore<'a> {
     pub(crate) async fn repair(
         &self,
         part_of: impl Fn(&str) -> HoldRepairRole,
-    ) -> Result<CopyTotals, NodeErrorKind> {
-        let (mut totals, mut outcome) = (CopyTotals::default(), Ok(()));
+    ) -> Result<HoldCopyTotals, NodeErrorKind> {
+        let (mut totals, mut outcome) = (HoldCopyTotals::default(), Ok(()));
         for names in self.names().collect::<Vec<_>>().chunks(HOLD_BATCH_SIZE) {
             let keys = self.keys(names);
             let readings = self.read(&keys).await?;
@@ -240,8 +240,9 @@ impl<'a> HoldStore<'a> {
             if !index_updates.is_empty() {
                 self.ask_all(Op::update_hold_index(&index_updates)).await;
             }
-            let copied =
-                self.copy_to_quorum(self, &keys, &readings, &goals, &CopyCondition::Always).await;
+            let copied = self
+                .copy_to_quorum(self, &keys, &readings, &goals, &HoldCopyCondition::Always)
+                .await;
             // One blocked hold must not keep the later ones from being repaired.
             for result in join_all(left).await.into_iter().chain([copied]) {
                 match result {
@@ -263,7 +264,7 @@ impl<'a> HoldStore<'a> {
         key: &Key,
         hold: Option<Hold>,
         table: u64,
-    ) -> Result<CopyTotals, NodeErrorKind> {
+    ) -> Result<HoldCopyTotals, NodeErrorKind> {
         let entries = self
             .index
             .entry_texts(key)
@@ -281,7 +282,7 @@ impl<'a> HoldStore<'a> {
         if let Some(hold) = hold {
             self.ask_all(delete_metadata(lease_id(hold.value.as_str().as_bytes()))).await;
         }
-        Ok(CopyTotals { writes: replies.len(), failures: 0 })
+        Ok(HoldCopyTotals { writes: replies.len(), failures: 0 })
     }
 
     /// Copies long holds to every node of this store, using [`Self::copy`]. Fails unless a quorum
@@ -292,18 +293,18 @@ impl<'a> HoldStore<'a> {
         keys: &[Key],
         readings: &[KeyReading<'_>],
         goals: &[CopyGoal<'_>],
-        condition: &CopyCondition,
-    ) -> Result<CopyTotals, NodeErrorKind> {
+        condition: &HoldCopyCondition,
+    ) -> Result<HoldCopyTotals, NodeErrorKind> {
         let outcomes = self.copy(source, self.nodes, keys, readings, goals, condition).await;
         match outcomes
             .iter()
             .find(|outcome| !self.quorum.reached(self.nodes.count() - outcome.failures))
         {
-            Some(CopyOutcome { error: Some(error), .. }) => Err(error.clone()),
+            Some(HoldCopyOutcome { error: Some(error), .. }) => Err(error.clone()),
             Some(_) => Err(NodeErrorKind::ServerError(
                 "too few nodes accepted a copy of a long hold".into(),
             )),
-            None => Ok(CopyTotals {
+            None => Ok(HoldCopyTotals {
                 writes: outcomes.iter().map(|outcome| outcome.writes).sum(),
                 failures: outcomes.iter().map(|outcome| outcome.failures).sum(),
             }),
@@ -319,8 +320,8 @@ impl<'a> HoldStore<'a> {
         keys: &[Key],
         readings: &[KeyReading<'_>],
         goals: &[CopyGoal<'_>],
-        condition: &CopyCondition,
-    ) -> Vec<CopyOutcome> {
+        condition: &HoldCopyCondition,
+    ) -> Vec<HoldCopyOutcome> {
         let copies = keys.iter().zip(readings).zip(goals);
         let outcomes =
             join_all(copies.map(|((key, reading), goal)| {
@@ -342,8 +343,8 @@ impl<'a> HoldStore<'a> {
         key: &Key,
         reading: &KeyReading<'_>,
         goal: &CopyGoal<'_>,
-        condition: &CopyCondition,
-    ) -> CopyOutcome {
+        condition: &HoldCopyCondition,
+    ) -> HoldCopyOutcome {
         let write = |node| match reading.step(node, goal) {
             CopyStep::Keep => None,
             CopyStep::Store(write) => {
@@ -351,7 +352,7 @@ impl<'a> HoldStore<'a> {
             }
             CopyStep::Delete(value) => Some(self.ask(node, Op::drop_hold(key.clone(), value, 0))),
         };
-        let mut outcome = CopyOutcome::default();
+        let mut outcome = HoldCopyOutcome::default();
         for (reply, _) in join_all(targets.iter().filter_map(write)).await {
             match reply {
                 Reply::Yes | Reply::Released { .. } => outcome.writes += 1,
@@ -378,7 +379,7 @@ impl<'a> HoldStore<'a> {
         let notes = |(node, (reply, _))| {
             if let Reply::Notes(notes) = reply { Some((node, notes)) } else { None }
         };
-        let known: BTreeMap<NodeIndex, IndexPage> =
+        let known: BTreeMap<NodeIndex, HoldIndexPage> =
             source.ask_all(read).await.into_iter().filter_map(notes).collect();
         let mut writes = Vec::new();
         for (at, (key, hold)) in keys.iter().zip(holds).enumerate() {

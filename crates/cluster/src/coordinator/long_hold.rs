@@ -32,7 +32,7 @@ use crate::node::operation_queue::DiscardReplyHandler;
 
 /// A newly granted lease that the client has not received yet, and whose key will outlive the lease
 /// (a long hold).
-struct HoldGrant {
+struct UndeliveredLongHold {
     lease: Grant,
     /// The node groups that store the lock: the one that serves it, then the destination group if
     /// the lock is migrating.
@@ -42,7 +42,7 @@ struct HoldGrant {
     is_delivered: AtomicBool,
 }
 
-impl Drop for HoldGrant {
+impl Drop for UndeliveredLongHold {
     /// Stores a tombstone (a record that the lease has ended) if the client never received the
     /// lease. Without it, a node that misses the release would keep the key until the long hold
     /// expires. Nothing waits for the replies, because no client relies on the lease.
@@ -55,7 +55,7 @@ impl Drop for HoldGrant {
     }
 }
 
-impl GrantedLocks for HoldGrant {
+impl GrantedLocks for UndeliveredLongHold {
     fn answer(&self) -> Option<(Validity, Duration)> {
         self.lease.answer()
     }
@@ -106,7 +106,7 @@ pub(crate) async fn extend(
     spec: &KeyRequest,
 ) -> Result<Grant, AcquireFailure> {
     let (id, token) = (lease.lock_id(), lease.token.clone());
-    let hold = HoldGrant {
+    let hold = UndeliveredLongHold {
         lease,
         groups,
         hold_for,

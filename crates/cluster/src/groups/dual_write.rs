@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::coordinator::acquire::grant::{Grant, GrantedLocks};
 use crate::coordinator::acquire::request::{AcquireFailure, GroupMigrationRole, KeyRequest};
 use crate::coordinator::history::LeaseObserver;
-use crate::coordinator::lease::{KeyGroups, LeaseRequest, LeaseRun};
+use crate::coordinator::lease::{KeyNodeGroups, LeaseRequest, RunningLeaseRequest};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NodeDiagnostic};
 
@@ -88,13 +88,13 @@ pub(super) async fn acquire(
             .await
             .map_err(map_destination_failure)?
     } else {
-        let groups = KeyGroups {
+        let groups = KeyNodeGroups {
             destination: Some(to),
             is_migrating: true,
             is_applied: true,
-            ..KeyGroups::only(from)
+            ..KeyNodeGroups::only(from)
         };
-        let copy = LeaseRun::start(&id, LeaseRequest::Renew(spec.ttl), |_| groups);
+        let copy = RunningLeaseRequest::start(&id, LeaseRequest::Renew(spec.ttl), |_| groups);
         copy.is_held(copy.verdict().await).map_err(AcquireFailure::NoQuorum)?;
         source_token
     };

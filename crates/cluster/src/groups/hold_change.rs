@@ -15,7 +15,7 @@ use redlockd_engine::validity::ceil_millis;
 use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, routing_error};
 use crate::coordinator::{Coordinator, NoQuorum};
-use crate::node::lua_scripts::CopyCondition;
+use crate::node::lua_scripts::HoldCopyCondition;
 
 /// The result of [`NodeGroupRouter::change_hold`].
 #[doc(hidden)]
@@ -94,8 +94,9 @@ async fn write_next_version(
     // No holder relies on a released lease, so the key may become shorter than any lease.
     let (value, goals) =
         (hold.value.clone(), [CopyGoal { hold: Some(hold), witness: None, longest_lease_ms: 0 }]);
-    let outcomes =
-        store.copy(&store, store.nodes(), &keys, &readings, &goals, &CopyCondition::Always).await;
+    let outcomes = store
+        .copy(&store, store.nodes(), &keys, &readings, &goals, &HoldCopyCondition::Always)
+        .await;
     match outcomes.into_iter().next() {
         Some(outcome) if group.quorum().reached(outcome.writes) => Ok(HoldChange::Changed(value)),
         outcome => Err(outcome.and_then(|outcome| outcome.error).unwrap_or_else(too_few)),

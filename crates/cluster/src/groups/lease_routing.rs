@@ -15,7 +15,7 @@ use super::lock_routing::LockLocation;
 use super::{NodeGroupRouter, REROUTE_TIMEOUT};
 use crate::coordinator::holder_queries::StoredLease;
 use crate::coordinator::lease::{
-    KeyGroups, LeaseAdoption, LeaseRequest, LeaseRun, LeaseStatus, ReleaseOutcome,
+    KeyNodeGroups, LeaseAdoption, LeaseRequest, LeaseStatus, ReleaseOutcome, RunningLeaseRequest,
 };
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::revoke::{self, LeaseStore, RevokeMode, RevokeOutcome};
@@ -133,7 +133,7 @@ impl NodeGroupRouter {
         &self,
         id: &LockId,
         request: LeaseRequest<'_>,
-    ) -> Result<(LeaseRun, Verdict), NoQuorum> {
+    ) -> Result<(RunningLeaseRequest, Verdict), NoQuorum> {
         let (run, verdict) = self.run(id, request).await?;
         if verdict.outcome != Outcome::Undecided(GroupRole::Serving)
             || mutant!("renewal-ignores-the-previous-list")
@@ -145,13 +145,13 @@ impl NodeGroupRouter {
             id.key_names().map(|key| self.groups_of(id, key, request, None)),
         );
         let groups = groups.collect::<Result<Vec<_>, _>>()?;
-        let has_other_list = |key: &KeyGroups<'_>| {
+        let has_other_list = |key: &KeyNodeGroups<'_>| {
             key.serving.previous_quorum().is_some_and(|previous| previous != key.serving.quorum())
         };
         if !groups.iter().any(has_other_list) || groups.iter().any(|key| key.is_migrating) {
             return Ok((run, verdict));
         }
-        let again = LeaseRun::start(id, request, |index| KeyGroups {
+        let again = RunningLeaseRequest::start(id, request, |index| KeyNodeGroups {
             uses_previous_list: true,
             ..groups[index]
         });
@@ -167,7 +167,7 @@ impl NodeGroupRouter {
         &self,
         id: &LockId,
         request: LeaseRequest<'_>,
-    ) -> Result<(LeaseRun, Verdict), NoQuorum> {
+    ) -> Result<(RunningLeaseRequest, Verdict), NoQuorum> {
         let mut first = None;
         if self.routing.changes() == 0 {
             let run = self.all[0].shard_for(&id.name).start(id, request, false);
@@ -188,8 +188,8 @@ impl NodeGroupRouter {
         &self,
         id: &LockId,
         request: LeaseRequest<'_>,
-        mut outdated: Option<(LeaseRun, Verdict)>,
-    ) -> Result<(LeaseRun, Verdict), NoQuorum> {
+        mut outdated: Option<(RunningLeaseRequest, Verdict)>,
+    ) -> Result<(RunningLeaseRequest, Verdict), NoQuorum> {
         let until = self.now() + REROUTE_TIMEOUT;
         // For a request that ends the lease: where each key has been ended so far, and the first
         // run that may have ended the lease without finding out.
@@ -209,7 +209,7 @@ impl NodeGroupRouter {
                 .zip(&ended_in)
                 .map(|(key, ended_in)| self.groups_of(id, key, request, ended_in.as_ref()));
             let groups = groups.collect::<Result<Vec<_>, _>>()?;
-            let run = LeaseRun::start(id, request, |index| groups[index]);
+            let run = RunningLeaseRequest::start(id, request, |index| groups[index]);
             let mut verdict = run.verdict().await;
             // The nodes themselves reject an extension that their table does not allow.
             let is_extended = verdict.outcome == Outcome::Held
@@ -252,16 +252,18 @@ impl NodeGroupRouter {
         key: &LockName,
         request: LeaseRequest<'_>,
         ended_in: Option<&Arc<Coordinator>>,
-    ) -> Result<KeyGroups<'_>, NoQuorum> {
+    ) -> Result<KeyNodeGroups<'_>, NoQuorum> {
         // All keys use the connections that acquired them, which keeps their requests in order.
         let mut groups = match self.locate(key, &id.name)? {
-            LockLocation::In(serving) => KeyGroups {
+            LockLocation::In(serving) => KeyNodeGroups {
                 may_receive_copies: request.ends_lease() && self.has_lagging_nodes(key),
-                ..KeyGroups::only(serving)
+                ..KeyNodeGroups::only(serving)
             },
-            LockLocation::Moving { from, to, .. } => {
-                KeyGroups { destination: Some(to), is_migrating: true, ..KeyGroups::only(from) }
-            }
+            LockLocation::Moving { from, to, .. } => KeyNodeGroups {
+                destination: Some(to),
+                is_migrating: true,
+                ..KeyNodeGroups::only(from)
+            },
         };
         groups.is_applied = ended_in.is_some_and(|group| Arc::ptr_eq(group, groups.serving));
         Ok(groups)

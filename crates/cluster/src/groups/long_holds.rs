@@ -21,11 +21,11 @@ use tracing::{debug, info, warn};
 
 use super::{NodeGroup, NodeGroupRouter};
 use crate::coordinator::history::LeaseObserver;
-use crate::coordinator::hold_repair::{CopyTotals, HOLD_BATCH_SIZE, HoldRepairRole, is_denied};
+use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldCopyTotals, HoldRepairRole, is_denied};
 use crate::coordinator::holder_queries::LockStatus;
 use crate::coordinator::lease::ReleaseOutcome;
 use crate::coordinator::lock_id::LockId;
-use crate::node::lua_scripts::CopyCondition;
+use crate::node::lua_scripts::HoldCopyCondition;
 
 /// The interval between checks of which nodes vote.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -92,8 +92,8 @@ impl NodeGroupRouter {
                 };
                 let outcome = repair.await;
                 match &outcome {
-                    Ok(CopyTotals { writes: 0, .. }) => {}
-                    Ok(CopyTotals { writes, .. }) => {
+                    Ok(HoldCopyTotals { writes: 0, .. }) => {}
+                    Ok(HoldCopyTotals { writes, .. }) => {
                         info!(group = %group.name, writes, "repaired the copies of long holds")
                     }
                     Err(why) => {
@@ -103,7 +103,7 @@ impl NodeGroupRouter {
                 }
                 // A hold that ends while a node is missing needs its tombstone before that node
                 // returns.
-                let is_done = outcome == Ok(CopyTotals::default())
+                let is_done = outcome == Ok(HoldCopyTotals::default())
                     && (!has_holds || nodes_read == quorum.listed());
                 pause = RETRY_DELAY.max(if outcome.is_ok() {
                     PAUSE_FACTOR * (self.now() - started)
@@ -198,7 +198,7 @@ impl NodeGroupRouter {
                     destination.goal(best.best_copy(), source_decides.then_some(best))
                 }));
             destination
-                .copy_to_quorum(&source, &keys, &readings, &goals, &CopyCondition::Migrating)
+                .copy_to_quorum(&source, &keys, &readings, &goals, &HoldCopyCondition::Migrating)
                 .await?;
         }
         // A node that lost data meanwhile may have been resynced before the copies arrived.

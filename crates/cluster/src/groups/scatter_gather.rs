@@ -20,13 +20,13 @@ use crate::coordinator::history::HistoryQueryResult;
 use crate::coordinator::listing::{ListedLock, LockListPage};
 
 /// A wrapper around a scan consumer that filters out locks which have moved to another group.
-struct GroupRows<'a, C> {
+struct MovedLockFilter<'a, C> {
     router: &'a NodeGroupRouter,
     group: &'a str,
     consumer: &'a C,
 }
 
-impl<C: ScanConsumer> ScanConsumer for GroupRows<'_, C> {
+impl<C: ScanConsumer> ScanConsumer for MovedLockFilter<'_, C> {
     fn add_rows(&self, mut rows: Vec<ScannedLock>, asked_ms: u64, is_first_node: bool) {
         rows.retain(|row| {
             self.router.all.len() == 1 || self.router.group_serves(self.group, &row.name)
@@ -150,7 +150,7 @@ impl NodeGroupRouter {
     ) -> Result<bool, String> {
         let mut has_quorum = true;
         for group in &self.all {
-            let rows = GroupRows { router: self, group: &group.name, consumer };
+            let rows = MovedLockFilter { router: self, group: &group.name, consumer };
             has_quorum &= match group.first().scan_in_background(rotation, started, &rows).await {
                 Ok(has_quorum) => has_quorum,
                 // Skip a group that is already reported as not ready. Failing the scan would leave

@@ -26,9 +26,9 @@ const INTERVAL_DIVISOR: u32 = 4;
 
 /// The time at which this proxy last marked its settings as in use on one node.
 #[derive(Default)]
-pub(super) struct Announcer(Mutex<Option<Instant>>);
+pub(super) struct SettingsInUseAnnouncer(Mutex<Option<Instant>>);
 
-impl Announcer {
+impl SettingsInUseAnnouncer {
     /// Returns the operations that mark this proxy's settings as still in use, or none if no
     /// refresh is due at `now`. `in_use` returns those settings, and is called only if a refresh is
     /// due.

@@ -34,7 +34,7 @@ const STATISTICS_KEY: &str = "redlockd:evictions:statistics";
 /// The failover and eviction detection state of one Redis address. All connections to that address
 /// share it.
 #[derive(Debug, Default)]
-pub(super) struct SharedDetectionState {
+pub(super) struct SharedDataLossState {
     /// The address, for logs.
     label: String,
     checks_eviction: bool,
@@ -44,7 +44,7 @@ pub(super) struct SharedDetectionState {
     may_fail_over: AtomicBool,
 }
 
-impl SharedDetectionState {
+impl SharedDataLossState {
     pub(super) fn new(label: String, checks_eviction: bool) -> Arc<Self> {
         Arc::new(Self { label, checks_eviction, may_fail_over: AtomicBool::new(false) })
     }
@@ -58,7 +58,7 @@ impl SharedDetectionState {
 /// The failover and eviction detector of one connection.
 #[derive(Debug, Default)]
 pub(super) struct DataLossDetector {
-    endpoint: Arc<SharedDetectionState>,
+    endpoint: Arc<SharedDataLossState>,
     pub run_id: OnceLock<Arc<str>>,
     /// The Redis replication ID (`master_replid`) first seen on this connection. Empty if the
     /// server reports none.
@@ -89,7 +89,7 @@ struct EvictedKeyCounts {
 }
 
 impl DataLossDetector {
-    pub(super) fn new(endpoint: Arc<SharedDetectionState>) -> Self {
+    pub(super) fn new(endpoint: Arc<SharedDataLossState>) -> Self {
         Self { endpoint, ..Self::default() }
     }
 

@@ -12,7 +12,7 @@ use redlockd_engine::resync_writes::ResyncOp;
 use super::operation_view::{Operation, WRITE_PROBE};
 use super::{Op, channel_number};
 
-pub(crate) use super::operation_view::CopyCondition;
+pub(crate) use super::operation_view::HoldCopyCondition;
 pub use super::operation_view::pack;
 pub use super::reserved_keys::{BLOCK_KEY, COUNTERS_KEY, RECORD_KEY};
 

@@ -17,10 +17,11 @@ use redlockd_engine::membership::{MembershipProof, ReplicationInfo};
 use redlockd_engine::reply::Reply;
 use tokio::time::Instant;
 
+mod acquire_transaction;
 pub mod address;
 pub(crate) mod announcements;
-mod counted_acquire;
 mod data_loss_detection;
+mod discovered_primary;
 #[doc(hidden)]
 pub mod discovery;
 pub mod link;
@@ -30,7 +31,6 @@ pub mod operation;
 pub mod operation_queue;
 mod operation_view;
 pub mod pipeline;
-mod placement;
 pub mod redis;
 mod reserved_keys;
 pub mod resp;
@@ -44,9 +44,9 @@ pub mod tcp_connect;
 pub mod time_and_random;
 pub mod write_probe;
 
-pub use operation::{Key, Op, ReleaseNotification};
 #[doc(hidden)]
-pub use placement::{Placement, PlacementProblem};
+pub use discovered_primary::{Placement, PlacementProblem};
+pub use operation::{Key, Op, ReleaseNotification};
 
 /// The number of network round trips to a Redis node that one batch of operations may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -38,7 +38,7 @@ const PERMISSION_TEST: &str = "redlockd:check";
 pub(super) const WRITE_PROBE: &str = "redlockd:probe";
 
 /// The condition that a node must meet for a long hold to be copied to it.
-pub(crate) enum CopyCondition {
+pub(crate) enum HoldCopyCondition {
     Always,
     /// The node's routing table shows a migration in progress.
     Migrating,
@@ -172,13 +172,17 @@ impl Op {
     }
 
     /// Builds the operation that copies a long hold to a node, if the node meets `condition`.
-    pub(crate) fn copy_hold(key: Arc<str>, write: &HoldWrite, condition: &CopyCondition) -> Self {
+    pub(crate) fn copy_hold(
+        key: Arc<str>,
+        write: &HoldWrite,
+        condition: &HoldCopyCondition,
+    ) -> Self {
         let condition = match condition {
-            CopyCondition::Always => {
+            HoldCopyCondition::Always => {
                 if write.may_be_released { "copy" } else { "restore" }.to_owned()
             }
-            CopyCondition::Migrating => "migrate".to_owned(),
-            CopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
+            HoldCopyCondition::Migrating => "migrate".to_owned(),
+            HoldCopyCondition::Recovering(recovery_id) => format!("joining={recovery_id}"),
         };
         let action = format!(
             "{condition} {} {}",

@@ -24,7 +24,7 @@ use tokio::task::{AbortHandle, JoinError};
 use crate::tls::nodes::NodeTls;
 
 use super::address::{Password, RedisAddress, Transport};
-use super::data_loss_detection::SharedDetectionState;
+use super::data_loss_detection::SharedDataLossState;
 use super::discovery::{Dialer, Discovery};
 use super::lua_scripts::Scripts;
 use super::socket::RedisConnection;
@@ -55,7 +55,7 @@ pub struct RedisNode {
     scripts: Arc<Scripts>,
     is_lock_node: bool,
     message_buffer: usize,
-    endpoint: Arc<SharedDetectionState>,
+    endpoint: Arc<SharedDataLossState>,
     /// The factory that is used instead if the node has no fixed address.
     discovery: Option<Discovery>,
 }
@@ -73,7 +73,7 @@ impl RedisNode {
     ) -> Self {
         let scripts = Arc::new(Scripts::with_hasher(sha1));
         // An evicted counter only costs a block of tokens.
-        let endpoint = SharedDetectionState::new(address.label().to_string(), is_lock_node);
+        let endpoint = SharedDataLossState::new(address.label().to_string(), is_lock_node);
         let discovery = address.topology().map(|topology| {
             let tcp_user_timeout = MIN_TCP_USER_TIMEOUT.max(connect_timeout);
             let (tls, scripts) = (tls.clone(), scripts.clone());
@@ -97,10 +97,7 @@ impl RedisNode {
 
     /// Disables the detection of evicted keys, for callers that must not write to the Redis server.
     pub fn ignoring_eviction(self) -> Self {
-        Self {
-            endpoint: SharedDetectionState::new(self.address.label().to_string(), false),
-            ..self
-        }
+        Self { endpoint: SharedDataLossState::new(self.address.label().to_string(), false), ..self }
     }
 
     /// Uses a smaller pub/sub message buffer, which is enough for a short-lived subscriber.

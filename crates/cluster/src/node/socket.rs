@@ -22,7 +22,7 @@ use tokio::io::AsyncWrite;
 use tokio_util::io::poll_read_buf;
 
 use super::address::{Password, RedisAddress};
-use super::data_loss_detection::{DataLossDetector, SharedDetectionState};
+use super::data_loss_detection::{DataLossDetector, SharedDataLossState};
 use super::lua_scripts::{RespValue, Scripts};
 use super::pipeline::{CommandTransport, PipelinePlanner};
 use super::resp::{self, RespReply, format_error};
@@ -112,7 +112,7 @@ impl RedisConnection {
 
     /// Sets the state for detecting failovers and evictions, which all connections to this Redis
     /// address share.
-    pub(super) fn with_endpoint(mut self, endpoint: Arc<SharedDetectionState>) -> Self {
+    pub(super) fn with_endpoint(mut self, endpoint: Arc<SharedDataLossState>) -> Self {
         self.planner.monitor = DataLossDetector::new(endpoint);
         self
     }

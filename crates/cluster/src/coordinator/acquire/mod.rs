@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 
 use crate::coordinator::Coordinator;
 
-mod abandon;
 pub mod attempt;
 pub(super) mod attempt_limiter;
 pub(super) mod cancel_safe;
+mod cancelled_request;
 pub mod grant;
 mod group_migration;
 pub(crate) mod handover;
@@ -38,8 +38,8 @@ pub(crate) async fn run(
     spec: KeyRequest,
     mut answer: oneshot::Sender<Result<Grant, AcquireFailure>>,
 ) {
-    if spec.abandon && !Box::pin(abandon::run(&coordinator, &spec)).await {
-        return drop(answer.send(Err(abandon::not_granted())));
+    if spec.abandon && !Box::pin(cancelled_request::run(&coordinator, &spec)).await {
+        return drop(answer.send(Err(cancelled_request::not_granted())));
     }
     let may_skip_queue = spec.keys.is_none() && (spec.is_retry() || !spec.caller.holds.is_empty());
     let early = if may_skip_queue {

@@ -36,7 +36,7 @@ use crate::coordinator::{Coordinator, FencingCounter, NodeDiagnostic};
 const MAX_SPLIT_RETRIES: u32 = 2;
 
 /// The remaining retries of a multi-key request, for use when competing callers split the votes.
-struct SplitRetries {
+struct MultiKeyRetryBudget {
     /// The remaining retries that request only the first missing key.
     keys: usize,
     /// The remaining retries that release all keys and start again.
@@ -223,7 +223,7 @@ impl MultiKeyAcquisition<'_> {
         let (mut kept, mut failures, mut retries) = (
             Vec::new(),
             0,
-            SplitRetries {
+            MultiKeyRetryBudget {
                 keys: (1 + MAX_SPLIT_RETRIES as usize) * self.keys.len(),
                 all: MAX_SPLIT_RETRIES,
             },
@@ -292,7 +292,7 @@ impl MultiKeyAcquisition<'_> {
         &self,
         mut failure: AcquireFailure,
         kept: &mut Vec<AcquiredKey>,
-        retries: &mut SplitRetries,
+        retries: &mut MultiKeyRetryBudget,
         round_trip: Duration,
     ) -> Result<(), AcquireFailure> {
         if matches!(failure, AcquireFailure::Contended { settled: false, .. }) && retries.keys > 0 {

@@ -27,7 +27,7 @@ use crate::trace::Trace;
 
 /// The groups of nodes that store one key of a lease.
 #[derive(Clone, Copy)]
-pub(crate) struct KeyGroups<'a> {
+pub(crate) struct KeyNodeGroups<'a> {
     /// The group that serves the key. During a migration, this is the source group.
     pub serving: &'a Arc<Coordinator>,
     /// The destination group of a migration, if the operation must also be sent there.
@@ -46,8 +46,8 @@ pub(crate) struct KeyGroups<'a> {
     pub uses_previous_list: bool,
 }
 
-impl<'a> KeyGroups<'a> {
-    /// Returns the `KeyGroups` of a key that only the group `serving` stores.
+impl<'a> KeyNodeGroups<'a> {
+    /// Returns the `KeyNodeGroups` of a key that only the group `serving` stores.
     pub(crate) fn only(serving: &'a Arc<Coordinator>) -> Self {
         Self {
             serving,
@@ -90,9 +90,9 @@ struct DriverState {
 }
 
 /// The reply handler for an operation's additional requests, such as storing a tombstone.
-struct StepHandler(Arc<KeyDriver>, Step);
+struct StepReplyHandler(Arc<KeyDriver>, Step);
 
-impl ReplyHandler for StepHandler {
+impl ReplyHandler for StepReplyHandler {
     fn is_half(&self) -> bool {
         self.0.is_migrating
     }
@@ -127,8 +127,12 @@ fn has_quorum_or_verdict(machine: &KeyMachine) -> bool {
 
 impl KeyDriver {
     /// Sends the first requests of `operation` for the single-key lock ID `id`.
-    pub(super) fn start(id: LockId, operation: LeaseOperation, groups: KeyGroups<'_>) -> Arc<Self> {
-        let KeyGroups {
+    pub(super) fn start(
+        id: LockId,
+        operation: LeaseOperation,
+        groups: KeyNodeGroups<'_>,
+    ) -> Arc<Self> {
+        let KeyNodeGroups {
             serving,
             destination,
             is_migrating,
@@ -312,7 +316,7 @@ impl KeyDriver {
             Action::Send(step, request) => {
                 // The upgrade succeeds because the caller holds a reference to the driver.
                 let Some(this) = self.this.upgrade() else { return };
-                self.send(step.group(), &Arc::new(StepHandler(this, step)), request);
+                self.send(step.group(), &Arc::new(StepReplyHandler(this, step)), request);
             }
             Action::Notify(role, request) => {
                 self.send(role, &Arc::new(DiscardReplyHandler), request)

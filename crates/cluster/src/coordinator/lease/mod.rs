@@ -27,8 +27,8 @@ mod key_driver;
 mod run;
 
 pub(super) use in_flight_renewals::InFlightRenewals;
-pub(crate) use key_driver::KeyGroups;
-pub(crate) use run::{LeaseRequest, LeaseRun};
+pub(crate) use key_driver::KeyNodeGroups;
+pub(crate) use run::{LeaseRequest, RunningLeaseRequest};
 
 /// The exclusive upper bound of the random number that goes into a lease's new lock value when the
 /// lease moves to a new lock ID. The value has room for 16 digits.
@@ -90,7 +90,7 @@ pub struct LeaseAdoption {
 impl LeaseAdoption {
     /// Changes both lock IDs to shared mode if the nodes have reported that the lease was
     /// downgraded.
-    pub(crate) fn update_mode(&mut self, run: &LeaseRun) {
+    pub(crate) fn update_mode(&mut self, run: &RunningLeaseRequest) {
         if run.is_downgraded() {
             (self.old, self.new) = (self.old.shared(), self.new.shared());
         }
@@ -208,8 +208,11 @@ impl Coordinator {
         id: &LockId,
         request: LeaseRequest<'_>,
         is_migrating: bool,
-    ) -> LeaseRun {
-        LeaseRun::start(id, request, |_| KeyGroups { is_migrating, ..KeyGroups::only(self) })
+    ) -> RunningLeaseRequest {
+        RunningLeaseRequest::start(id, request, |_| KeyNodeGroups {
+            is_migrating,
+            ..KeyNodeGroups::only(self)
+        })
     }
 
     async fn extend_or_check(

@@ -14,7 +14,7 @@ use redlockd_engine::reply::Reply;
 use redlockd_engine::validity::{self, RequestTimeSpent, ceil_millis};
 use tokio::time::Instant;
 
-use super::key_driver::{KeyDriver, KeyGroups};
+use super::key_driver::{KeyDriver, KeyNodeGroups};
 use super::{LeaseAdoption, LeaseStatus, ReleaseOutcome, adoption_request_hash};
 use crate::coordinator::lock_id::LockId;
 use crate::coordinator::{Coordinator, NoQuorum};
@@ -78,7 +78,7 @@ impl LeaseRequest<'_> {
 }
 
 /// A request that is running on all keys of a lease. Dropping it does not cancel the request.
-pub(crate) struct LeaseRun {
+pub(crate) struct RunningLeaseRequest {
     first: Arc<KeyDriver>,
     /// The other keys. Most leases have none, and then need no allocation.
     rest: Vec<Arc<KeyDriver>>,
@@ -86,12 +86,12 @@ pub(crate) struct LeaseRun {
     suspend_count: u32,
 }
 
-impl LeaseRun {
+impl RunningLeaseRequest {
     /// Starts `request`. `groups_of` returns the groups that store the key with a given index.
     pub(crate) fn start<'a>(
         lease: &LockId,
         request: LeaseRequest<'_>,
-        groups_of: impl Fn(usize) -> KeyGroups<'a>,
+        groups_of: impl Fn(usize) -> KeyNodeGroups<'a>,
     ) -> Self {
         let serving = groups_of(0).serving;
         let (started, suspend_count) = (serving.now(), serving.suspend_count());

@@ -15,7 +15,7 @@ use tracing::{debug, warn};
 
 use super::{NodeRecovery, RETRY_DELAY, RecoveryError};
 use crate::coordinator::hold_repair::{HOLD_BATCH_SIZE, HoldStore, is_denied};
-use crate::node::lua_scripts::CopyCondition;
+use crate::node::lua_scripts::HoldCopyCondition;
 
 /// The stage that a node's quarantine (its waiting period after data loss) has reached when long
 /// holds are copied to the node.
@@ -110,7 +110,7 @@ impl NodeRecovery {
     ) -> Result<u64, NodeErrorKind> {
         let (target, condition) = (
             NodeSet::default().with(recovering.node),
-            CopyCondition::Recovering(recovering.mark.clone()),
+            HoldCopyCondition::Recovering(recovering.mark.clone()),
         );
         let nodes = (self.membership.quorum(), self.reachable_nodes().with(recovering.node));
         let store = HoldStore::open(&self.links, &*self.env, prefix, nodes).await?;

@@ -85,9 +85,9 @@ pub(super) struct Resync<'a> {
 }
 
 /// A callback that receives each page of locks that a node returns.
-trait PageHandler: FnMut(Vec<(Key, StoredLock)>) {}
+trait LockPageHandler: FnMut(Vec<(Key, StoredLock)>) {}
 
-impl<F: FnMut(Vec<(Key, StoredLock)>)> PageHandler for F {}
+impl<F: FnMut(Vec<(Key, StoredLock)>)> LockPageHandler for F {}
 
 fn add_locks(held: &mut SourceNodeLocks, source: NodeIndex, locks: Vec<(Key, StoredLock)>) {
     locks
@@ -383,7 +383,7 @@ impl<'a> Resync<'a> {
         &self,
         node: NodeIndex,
         prefix: &str,
-        mut on_page: impl PageHandler,
+        mut on_page: impl LockPageHandler,
     ) -> Result<(), RecoveryError> {
         let mut from = Arc::from("0");
         loop {
@@ -411,7 +411,7 @@ impl<'a> Resync<'a> {
         &self,
         node: NodeIndex,
         key: &Key,
-        on_page: &mut impl PageHandler,
+        on_page: &mut impl LockPageHandler,
     ) -> Result<(), RecoveryError> {
         let mut from = None;
         loop {

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::address::RedisAddress;
 use super::address::topology::Topology;
-use super::data_loss_detection::SharedDetectionState;
+use super::data_loss_detection::SharedDataLossState;
 use super::pipeline::CommandTransport;
 use super::resp::RespReply;
 use super::socket::RedisConnection;
@@ -77,7 +77,7 @@ impl Discovery {
     /// Finds the node's current server and opens a command connection to it.
     pub(super) async fn connect(
         &self,
-        detection: Arc<SharedDetectionState>,
+        detection: Arc<SharedDataLossState>,
     ) -> Result<Box<dyn Connection>, ConnectionError> {
         let server = match &*self.kind {
             NodeKind::Slot(slot) => slot.find_primary(&self.dialer, &self.login).await?,

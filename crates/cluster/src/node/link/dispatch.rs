@@ -16,7 +16,7 @@ use redlockd_engine::reply::NodeErrorKind;
 use tokio::time::Instant;
 
 use super::NodeLink;
-use super::overlap::{KeysInFlight, NetworkLatency};
+use super::concurrent_batches::{KeysInFlight, NetworkLatency};
 use crate::node::lua_scripts::MAX_BATCH;
 use crate::node::operation_queue::{QueuedOp, Reachability};
 use crate::node::{BatchReplies, Connection, ConnectionError};
@@ -38,7 +38,7 @@ impl SentBatch {
 
 /// The batches of one connection that are not finished yet, in the order in which they were sent.
 #[derive(Default)]
-struct OpenBatches<'a> {
+struct UnfinishedBatches<'a> {
     sent: Vec<SentBatch>,
     /// The pending call of each batch in `sent`, in the same order.
     calls: Vec<BoxFuture<'a, CallResult>>,
@@ -50,7 +50,7 @@ struct OpenBatches<'a> {
 impl NodeLink {
     /// Sends batches until the connection closes or must be replaced, and returns the reason.
     pub(super) async fn serve(&self, connection: &dyn Connection) -> Arc<str> {
-        let mut open = OpenBatches::default();
+        let mut open = UnfinishedBatches::default();
         let Err(why) = self.send_batches(connection, &mut open).await;
         self.is_distant.store(false, Ordering::Relaxed);
         self.state().in_flight = 0;
@@ -67,7 +67,7 @@ impl NodeLink {
     async fn send_batches<'a>(
         &'a self,
         connection: &'a dyn Connection,
-        open: &mut OpenBatches<'a>,
+        open: &mut UnfinishedBatches<'a>,
     ) -> Result<Infallible, Arc<str>> {
         let mut closed = connection.closed();
         if self.is_suspended() {
@@ -127,7 +127,7 @@ impl NodeLink {
     /// Fails if the connection is no longer usable. The batch then stays in `open`.
     fn finish_call(
         &self,
-        open: &mut OpenBatches<'_>,
+        open: &mut UnfinishedBatches<'_>,
         index: usize,
         result: CallResult,
         now: Instant,

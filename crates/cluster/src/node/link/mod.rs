@@ -14,7 +14,7 @@ use redlockd_engine::reply::Reply;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::node::announcements::Announcer;
+use crate::node::announcements::SettingsInUseAnnouncer;
 use crate::node::lua_scripts::{COUNTERS_KEY, RECORD_KEY};
 use crate::node::membership::{ClockEstimate, MembershipHandle};
 use crate::node::operation_queue::{
@@ -26,8 +26,8 @@ use crate::node::write_probe::WriteProbe;
 use crate::node::{Connection, Node, Op, Placement, ReplyMetadata, ServerInfo};
 
 mod call_execution;
+mod concurrent_batches;
 mod dispatch;
-mod overlap;
 mod reply_delivery;
 
 /// The default maximum number of operations queued for one node.
@@ -168,7 +168,7 @@ pub struct NodeLink {
     failed_calls: AtomicU32,
     change: Arc<MembershipUpdateHandler>,
     writes: Arc<WriteProbe>,
-    announcer: Announcer,
+    announcer: SettingsInUseAnnouncer,
     /// A signal that requests a new DNS lookup and a reconnect. Only the connection to the counter
     /// server uses it.
     ///
@@ -246,7 +246,7 @@ impl NodeLink {
             failed_calls: AtomicU32::new(0),
             change,
             writes: Arc::default(),
-            announcer: Announcer::default(),
+            announcer: SettingsInUseAnnouncer::default(),
             reconnect_request: Notify::new(),
             must_reconnect: AtomicBool::new(false),
             is_distant: AtomicBool::new(false),

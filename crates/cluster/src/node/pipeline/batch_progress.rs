@@ -10,7 +10,7 @@ use super::{
     LOOK, LuaOperationIndex, MEMBERSHIP_CHANGED, NodeSnapshot, PipelinePlanner, RoundTripCommands,
     ScriptEvalMode, has_other_identity, is_plain_set,
 };
-use crate::node::counted_acquire::{self, AcquireResult, bucket_of};
+use crate::node::acquire_transaction::{self, AcquireResult, bucket_of};
 use crate::node::lua_scripts::{
     self, HEAD_KEYS, LuaScriptOperation, RECORD_KEY, RespValue, Script, ScriptArg,
 };
@@ -84,7 +84,7 @@ impl<'a> BatchProgress<'a> {
         }
         write_sets(out, &self.batch[self.round_trip.sets.clone()]);
         if self.round_trip.is_transaction {
-            counted_acquire::write_end(out);
+            acquire_transaction::write_end(out);
         }
         if let Some((steps, by)) = &self.round_trip.script {
             let asked = self.asked(steps);
@@ -146,9 +146,9 @@ impl<'a> BatchProgress<'a> {
         }
         if round_trip.is_transaction {
             let acquires = &self.batch[round_trip.sets.clone()];
-            let answers =
-                std::iter::repeat_with(&mut next).take(counted_acquire::command_count(acquires));
-            let results = counted_acquire::decode(&self.planner.counting, acquires, answers)?;
+            let answers = std::iter::repeat_with(&mut next)
+                .take(acquire_transaction::command_count(acquires));
+            let results = acquire_transaction::decode(&self.planner.counting, acquires, answers)?;
             retries.extend(
                 round_trip
                     .sets
@@ -455,7 +455,7 @@ fn write_sets(out: &mut Vec<u8>, sets: &[&Op]) {
         resp::write_bulk_string(out, value.as_str().as_bytes());
         out.extend_from_slice(&tail);
         if let Some(bucket) = bucket {
-            counted_acquire::write_increment(out, *bucket);
+            acquire_transaction::write_increment(out, *bucket);
         }
     }
 }

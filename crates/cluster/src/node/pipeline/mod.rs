@@ -7,7 +7,7 @@
 //!
 //! 1. the leading releases, as one call of `fast_release.lua`;
 //! 2. the acquires that follow, each as `SET key value NX PX ttl`, in a transaction if they also
-//!    increment a fencing token counter (see `counted_acquire.rs`);
+//!    increment a fencing token counter (see `acquire_transaction.rs`);
 //! 3. the rest, as one call of `batch.lua`.
 //!
 //! After the `SET`s, the pipeline reads the membership record and `TIME`, which every vote needs
@@ -40,7 +40,7 @@ use redlockd_engine::mutant;
 use redlockd_engine::reply::{NodeError, NodeErrorKind, Reply};
 use rustc_hash::FxHashSet;
 
-use super::counted_acquire::{self, NativeCounting, TransactionSupport, bucket_of};
+use super::acquire_transaction::{self, AcquireTransactionState, TransactionSupport, bucket_of};
 use super::data_loss_detection::DataLossDetector;
 use super::lua_scripts::{self, RespValue, Scripts};
 use super::resp::{self, RespReply};
@@ -89,7 +89,7 @@ pub struct PipelinePlanner {
     /// Until then its source is sent, so that `NOSCRIPT` cannot leave keys locked for later
     /// operations in the pipeline.
     release_script_cached: AtomicBool,
-    counting: Mutex<NativeCounting>,
+    counting: Mutex<AcquireTransactionState>,
     /// The number of round trips started so far.
     round_trips: AtomicU64,
     /// The newest reading of the node's state that a call has returned.
@@ -381,7 +381,7 @@ const LOOK: usize = 3;
 impl RoundTripCommands {
     fn commands(&self, batch: &[&Op]) -> usize {
         let sets = if self.is_transaction {
-            counted_acquire::command_count(&batch[self.sets.clone()])
+            acquire_transaction::command_count(&batch[self.sets.clone()])
         } else {
             self.sets.len()
         };

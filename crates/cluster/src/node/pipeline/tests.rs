@@ -438,7 +438,7 @@ fn an_eviction_voids_the_votes_of_all_overlapping_calls() {
     let record = "redlockd/1 run_id=r max_ttl_ms=1 counter=quorum listed_ms=0 nodes=a";
     let (mut planner, server) = (planner_after(Some(record)), ManualServer(Mutex::default()));
     planner.monitor = DataLossDetector::new(
-        crate::node::data_loss_detection::SharedDetectionState::new("node".into(), true),
+        crate::node::data_loss_detection::SharedDataLossState::new("node".into(), true),
     );
     planner
         .monitor

@@ -40,14 +40,14 @@ pub(super) enum TransactionSupport {
 /// The per-connection state that decides which acquires may increment their fencing token counter
 /// in a `MULTI` transaction instead of a Lua script.
 #[derive(Debug, Default)]
-pub(super) struct NativeCounting {
+pub(super) struct AcquireTransactionState {
     pub support: TransactionSupport,
     /// One bit per fencing token counter, set if the counter was last seen above the starting value
     /// for unused counters. Empty until the first bit is set.
     initialized: Vec<u64>,
 }
 
-impl NativeCounting {
+impl AcquireTransactionState {
     /// Returns whether an acquire that increments the fencing token counter `bucket` can be sent in
     /// a transaction.
     pub(super) fn can_count(&self, bucket: u16) -> bool {
@@ -112,7 +112,7 @@ pub(super) enum AcquireResult {
 /// `replies` yields one reply per command. Fails if the connection might still be in the
 /// transaction.
 pub(super) fn decode(
-    state: &Mutex<NativeCounting>,
+    state: &Mutex<AcquireTransactionState>,
     acquires: &[&Op],
     mut replies: impl Iterator<Item = RespReply>,
 ) -> Result<Vec<AcquireResult>, ConnectionError> {
@@ -151,7 +151,7 @@ pub(super) fn decode(
 }
 
 fn decode_results(
-    state: &mut NativeCounting,
+    state: &mut AcquireTransactionState,
     acquires: &[&Op],
     mut results: Vec<RespValue>,
 ) -> Vec<AcquireResult> {
