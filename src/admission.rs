@@ -1,7 +1,7 @@
 //! Limits how many requests, streams and connections a proxy accepts, and records request metrics.
 //!
-//! Each resource has a proxy-wide limit. Above that limit, a reserve admits only callers that use
-//! little of the resource, so that one caller cannot lock out all others.
+//! Each resource has a proxy-wide limit. Some extra capacity above that limit is reserved for
+//! callers that use little of the resource, so that one caller cannot starve all others.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,7 +28,8 @@ pub const MAX_WATCHES: usize = 1_000;
 
 /// Maximum number of concurrent `List` requests per proxy.
 ///
-/// Each one adds a scan step to every batch sent to every node.
+/// The limit is low because each `List` request adds a key scan to every command batch that the
+/// proxy sends to the Redis nodes.
 pub const MAX_LISTS: usize = 4;
 
 /// Maximum number of concurrent calls to the operator, health and reflection gRPC services.
@@ -179,7 +180,8 @@ pub struct AdmissionControl {
     callers: Mutex<HashMap<Peer, Weak<PoolCounters>>>,
     /// Number of admitted requests in flight, including waiting acquires.
     in_flight: AtomicUsize,
-    /// Number of callers that have at least one non-waiting request in flight.
+    /// Number of callers with at least one request in flight, not counting acquires that can wait
+    /// for a lock.
     active_callers: AtomicUsize,
     started: Instant,
     env: Arc<dyn Env>,
@@ -202,7 +204,7 @@ fn max_connections() -> usize {
 ///
 /// The limit is `bound` units. All callers together use `in_use` units, and this caller uses `own`.
 ///
-/// Above `bound`, a reserve of one third more is open to callers that hold less than 1/64 of
+/// Total usage may exceed `bound` by a third, but only for callers that use less than 1/64 of
 /// `bound`.
 fn has_capacity(bound: usize, in_use: usize, own: usize) -> bool {
     in_use < bound || (in_use < bound + bound / 3 && own < (bound / 64).max(1))

@@ -28,8 +28,8 @@ const fn latest_commit() -> [u8; 12] {
 
 /// Returns the `--version` text: the package version, then the commit on a second line.
 ///
-/// Scripts parse the first line. The second is indented and has a single word, so that scripts that
-/// cut the second field from every line still get only the version number.
+/// Some scripts extract the second field of every line to get the version number. The second line
+/// is therefore indented and has only one word, so that it adds nothing to their result.
 pub fn version() -> String {
     let commit = str::from_utf8(&COMMIT).unwrap_or_default().trim();
     format!(

@@ -75,7 +75,7 @@ pub struct CallerAuthorizer(Option<Arc<CallerAuthorizerState>>);
 struct CallerAuthorizerState {
     rules: AccessRules,
     credentials: Option<Credentials>,
-    /// The caller's identity, cached with the version of the access file that produced it.
+    /// The caller's cached identity, with the version of the access file in which it was looked up.
     cached_identity: Mutex<Option<(Arc<AccessPolicy>, Arc<Identity>)>>,
     /// The JSON fields that identify this caller in audit entries about leases.
     ///
@@ -83,7 +83,8 @@ struct CallerAuthorizerState {
     cached_audit_fields: Mutex<Option<(Option<Arc<AccessPolicy>>, JsonEncodedFields)>>,
 }
 
-/// The error returned when an audit entry that must precede an operation cannot be written.
+/// The error returned when an operation is refused because its audit log entry could not be written
+/// first.
 #[derive(Clone, Debug)]
 pub struct AuditWriteError(pub String);
 
@@ -210,9 +211,10 @@ impl CallerAuthorizer {
         }
     }
 
-    /// Returns the resource usage counters that this caller's requests count against.
+    /// Returns the counters in which this caller's resource usage is recorded.
     ///
-    /// An authenticated caller uses the counters of its identity. Any other caller uses `peer`.
+    /// An authenticated caller uses the counters of its identity. Any other caller uses `peer`, the
+    /// counters of its IP address or Unix user.
     pub fn caller(&self, peer: &CallerResourceUsage) -> CallerResourceUsage {
         self.identity()
             .ok()
@@ -228,8 +230,8 @@ impl CallerAuthorizer {
         TtlBounds { default: within(bounds.default), longest: within(bounds.longest) }
     }
 
-    /// Returns this caller's limit on the length of a long hold (`hold_for`), if its identity has
-    /// one.
+    /// Returns the maximum time for which this caller may reserve a lock with `hold_for`, or `None`
+    /// if the access file sets no such limit.
     pub(crate) fn max_hold(&self) -> Option<Duration> {
         let identity = self.identity().ok().flatten()?;
         identity.max_hold.or(identity.max_ttl.map(Ttl::as_duration))

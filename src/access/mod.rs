@@ -39,7 +39,7 @@ pub struct Identity {
     /// The longest TTL that the identity may request. `None` means that only the proxy's limit
     /// applies.
     pub max_ttl: Option<Ttl>,
-    /// The maximum length of a long hold (`hold_for`) that the identity may request. `None` means
+    /// The maximum time for which the identity may reserve a lock with `hold_for`. `None` means
     /// that `max_ttl` applies.
     max_hold: Option<Duration>,
     limits: IdentityLimits,

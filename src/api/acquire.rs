@@ -15,8 +15,8 @@ use crate::proto;
 impl Api {
     /// Handles `Acquire`: takes a lock, waiting for it if the request allows that.
     ///
-    /// The front end must keep the returned grant with the response. Dropping the grant before it
-    /// is marked as delivered releases the lock.
+    /// The transport layer must keep the returned grant alive until the response is sent, and then
+    /// mark it as delivered. Dropping an undelivered grant releases the lock.
     pub async fn acquire(
         &self,
         message: proto::AcquireRequest,

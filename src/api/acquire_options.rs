@@ -1,8 +1,8 @@
 //! Validates the optional fields of an acquire request: those that describe the caller, request a
 //! long hold or continue an earlier attempt.
 //!
-//! A *long hold* keeps a lock unavailable for the duration `hold_for`, without renewals. This
-//! module also adds its details to the responses of the acquires that it blocks.
+//! A *long hold* keeps a lock unavailable for the duration `hold_for`, without renewals. If a long
+//! hold blocks an acquire, this module also adds the hold's details to the response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,8 +31,8 @@ const MAX_HOLDING: usize = 64;
 /// Validates the fields of an acquire request that describe the caller: `reason`, `while_holding`,
 /// `deadlock` and `take_over`.
 ///
-/// Returns the connection's shared metadata if the request has no reason, held leases, takeover or
-/// long hold.
+/// Returns `default`, the connection's metadata, if the request sets none of `reason`,
+/// `while_holding`, `take_over` and `hold_for`.
 pub(super) fn caller_info(
     message: &proto::AcquireRequest,
     default: &Arc<CallerInfo>,
@@ -122,7 +122,8 @@ fn holds(id: &LockId) -> Vec<HeldLease> {
     id.parts().map_or_else(|| vec![one(id)], |parts| parts.iter().map(one).collect())
 }
 
-/// Validates `hold_for`, `waited` and `abandon`. `max_hold` is the proxy's `limits.max_hold`.
+/// Validates the `hold_for`, `waited` and `abandon` fields of an acquire request. `max_hold` is the
+/// proxy's upper limit for `hold_for`.
 pub(super) fn parse(
     message: &proto::AcquireRequest,
     max_hold: Duration,
@@ -191,8 +192,8 @@ fn hold_for(
     Ok(hold_for)
 }
 
-/// Returns the requested length of a long hold if the proxy's `max_hold` and the caller's own limit
-/// allow it.
+/// Checks the time for which a request asks to reserve a lock (`hold_for`) against the proxy's and
+/// the caller's limits, and returns that time.
 pub(super) fn check_hold_length(
     hold_for: Duration,
     max_hold: Duration,
@@ -220,7 +221,8 @@ pub(super) fn check_hold_length(
     Ok(hold_for)
 }
 
-/// Returns the record of who requested a long hold (the caller's identity) and for how long.
+/// Builds the metadata of a lock reservation (`hold_for`): the caller's identity and the requested
+/// duration.
 pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> HoldOrigin {
     HoldOrigin {
         length,
@@ -233,8 +235,8 @@ pub(super) fn hold_origin(length: Duration, authorizer: &CallerAuthorizer) -> Ho
     }
 }
 
-/// Adds the remaining time and the reason of the long hold on the lock `name` to a `Contended`
-/// response. Does nothing if the lock has no long hold.
+/// If the lock `name` is reserved until a set time, adds the reservation's remaining time and
+/// reason to a `Contended` response.
 pub(super) async fn describe_hold(
     groups: &NodeGroupRouter,
     name: &LockName,

@@ -1,7 +1,8 @@
 //! Handles `ConfirmStopped`, with which an operator confirms that a node's old Redis server has
 //! stopped after a failover.
 //!
-//! Otherwise the node cannot vote until a majority of the other nodes has recorded its new server.
+//! Without this confirmation, the node is excluded from quorums until a majority of the other nodes
+//! has recorded the failover.
 
 use redlockd_engine::membership::SettingsError;
 use redlockd_engine::permissions::Permission;
@@ -14,8 +15,8 @@ use super::settings::{check_reason, node_name};
 use crate::proto::{self, proto_duration};
 
 impl Api {
-    /// Handles `ConfirmStopped`: records that a node's old Redis server has stopped. The node votes
-    /// again after its quarantine, the wait in which the old server's leases expire.
+    /// Handles `ConfirmStopped`: records that a node's old Redis server has stopped. The node
+    /// counts towards quorums again once all leases that the old server granted have expired.
     pub(crate) async fn confirm_stopped(
         &self,
         proto::ConfirmStoppedRequest { node, group, reason }: proto::ConfirmStoppedRequest,

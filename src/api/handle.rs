@@ -77,8 +77,8 @@ impl Api {
         }
     }
 
-    /// Sets `limits.max_hold`, the maximum time for which a request may keep a lock unavailable
-    /// with a long hold.
+    /// Sets `limits.max_hold`, the maximum time for which a request may reserve a lock with
+    /// `hold_for`.
     pub(crate) fn with_max_hold(self, max_hold: Duration) -> Self {
         Self { max_hold, ..self }
     }
@@ -95,9 +95,10 @@ impl Api {
         Self { caller: self.admission.caller(peer), caller_info, ..self.clone() }
     }
 
-    /// Returns this caller's ID and the proxy's tracker of which clients are active.
+    /// Returns this caller's ID and the proxy's tracker of active clients.
     ///
-    /// The server uses both to read from client connections fairly.
+    /// The server uses them to prioritize reads from busy connections over reads from connections
+    /// that were idle.
     pub fn client_activity(&self) -> (usize, Arc<ClientActivity>) {
         (self.caller.id(), self.coordinator.client_activity().clone())
     }

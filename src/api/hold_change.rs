@@ -18,8 +18,8 @@ use super::settings::check_reason;
 use crate::proto;
 
 impl Api {
-    /// Handles `ChangeHold`: changes when a lock's long hold expires. Requires the `force`
-    /// permission.
+    /// Handles `ChangeHold`: changes the time until which a reserved lock stays unavailable.
+    /// Requires the `force` permission.
     pub(crate) async fn change_hold(
         &self,
         proto::ChangeHoldRequest { name, hold_for, reason }: proto::ChangeHoldRequest,

@@ -86,10 +86,10 @@ impl Api {
     }
 }
 
-/// Splits the stored peer field of a lease into the client's address and the identity that
-/// requested a long hold on the lock.
+/// Splits a lease's stored `peer` field into the client's address and the identity that reserved
+/// the lock with `hold_for`.
 ///
-/// The identity is `None` if no long hold was requested, or if it has expired.
+/// The identity is `None` if the lock was not reserved, or if the reservation has ended.
 fn split_peer(stored: &str, held_for: Duration) -> (String, Option<String>) {
     let (peer, origin) = HoldOrigin::split(stored);
     (

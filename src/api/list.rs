@@ -53,7 +53,8 @@ impl Api {
 /// Decodes the page token of an unordered `List` request into a scan position, and clears the token
 /// in the request. Returns `None` if the listing is sorted.
 ///
-/// An older proxy ignores `unordered`, so a listing whose first page came from one stays sorted.
+/// Older proxies ignore `unordered`. If such a proxy served the first page, the remaining pages are
+/// sorted too.
 fn take_unordered_position(
     message: &mut proto::ListRequest,
 ) -> Result<Option<ListingPosition>, ApiError> {

@@ -44,8 +44,8 @@ pub(super) fn keys(
 
 /// Checks that `mode` and `slots` are compatible with `subtree` and `more_names`.
 ///
-/// Exclusive requests must use `LOCK_MODE_ALL`. Proxies of the first version ignore unknown fields
-/// and would lock only `name`, but they reject an unknown mode.
+/// An exclusive request with these fields must use `LOCK_MODE_ALL`, so that old proxies reject it.
+/// They would otherwise ignore the unknown fields and lock only `name`.
 fn check_mode(
     message: &proto::AcquireRequest,
     mode: HoldMode,

@@ -165,8 +165,8 @@ impl Api {
     }
 }
 
-/// Error text that suggests `--force` for a migration, and states when that is safe and what it
-/// costs.
+/// Error text that suggests `--force` for a lock migration, and explains when the flag is safe and
+/// what its drawbacks are.
 const FORCE_ADVICE: &str = "if its servers are off and will stay off, use `--force`, which ends \
     the prefix's running leases and makes it unavailable for limits.max_ttl";
 

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 /// Maximum number of cached summaries of the held locks. Each distinct request filter has its own
 /// summary.
 ///
-/// Each filter processes every scanned lock.
+/// The limit bounds CPU use, because every scanned lock is checked against every filter.
 pub(super) const MAX_VIEWS: usize = 16;
 
 /// How long a cached lock summary must be unused before it can be evicted from a full cache.
@@ -91,7 +91,8 @@ pub(super) struct OverviewSnapshot {
     pub digest: LockSummary,
     pub since: Instant,
     pub is_complete: bool,
-    /// Whether the scan finished without a quorum of voters, so that held locks may be missing.
+    /// Whether too few Redis nodes for a quorum took part in the scan, so that some held locks
+    /// might be missing.
     pub is_partial: bool,
 }
 
@@ -156,7 +157,8 @@ impl OverviewCache {
 
     /// Publishes the lock summaries built by the scan that started at `began`.
     ///
-    /// Filters added during the scan missed some locks and stay incomplete.
+    /// A summary that was first requested during the scan is not published, because it missed the
+    /// locks scanned earlier.
     fn finish_scan(&self, began: Instant, has_quorum: bool) {
         for known in self.state().views.iter_mut().filter(|known| known.in_progress.0 == began) {
             let digest =

@@ -169,7 +169,7 @@ impl From<SettingsError> for ApiError {
 }
 
 /// Converts a failed settings change to an API error. If too few nodes replied, the message warns
-/// that the change may still take effect.
+/// that the change might still take effect.
 fn unconfirmed(error: SettingsError) -> ApiError {
     match error {
         SettingsError::NoQuorum => ApiError::new(

@@ -1,4 +1,5 @@
-//! The `redlockd bootstrap` command, which lets the nodes of a new cluster vote immediately.
+//! The `redlockd bootstrap` command, which declares a cluster new, so that its empty Redis nodes
+//! can grant locks immediately.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -15,7 +16,8 @@ use crate::commands::preflight;
 use crate::config::{Config, ExtraConfig};
 use crate::proxy;
 
-/// Runs `redlockd bootstrap`: initialises a new cluster and waits until every node can vote.
+/// Runs `redlockd bootstrap`: initialises a new cluster and waits until every Redis node can take
+/// part in quorums.
 ///
 /// Starts a proxy without listeners, and gives up when `--wait` has elapsed.
 pub fn run(args: &BootstrapArgs) -> ExitCode {
@@ -59,8 +61,8 @@ async fn until_all_vote(
     }
 }
 
-/// Returns the reasons why a node cannot vote or a group is not ready. Empty when bootstrap is
-/// complete.
+/// Returns a message for each Redis node that cannot take part in quorums yet, and for each node
+/// group that is not ready. Empty when bootstrap is complete.
 fn missing(groups: &NodeGroupRouter) -> Vec<String> {
     let nodes =
         groups.iter().flat_map(NodeGroup::nodes).map(|node| (node.condition().1, node.address));

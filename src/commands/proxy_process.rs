@@ -25,8 +25,8 @@ use crate::proxy;
 
 /// The highest value to which the proxy raises its open file limit.
 ///
-/// Each client and node connection uses one descriptor. Without a cap, an unlimited hard limit
-/// could make the descriptor table very large.
+/// Each client and node connection uses one file descriptor. The cap keeps the descriptor table
+/// small if the system's hard limit is unlimited.
 const MAX_OPEN_FILES: u64 = 1 << 20;
 
 /// A callback that rereads the configuration sources on SIGHUP.

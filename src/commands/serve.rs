@@ -39,8 +39,8 @@ pub fn run(args: ServeArgs) -> ExitCode {
 /// Disables transparent huge pages for this process.
 ///
 /// The allocator requests huge pages, which grow a 10 MB proxy to 40 MB without making it faster.
-/// Child processes inherit the setting, so `run` and `dev` do not use it. If the kernel refuses,
-/// the only cost is memory.
+/// `redlockd run` and `redlockd dev` do not call this, because their child processes would inherit
+/// the setting. A failure only increases memory use.
 fn disable_huge_pages() {
     let _ = nix::sys::prctl::set_thp_disable(true);
 }

@@ -258,8 +258,8 @@ impl ConfigValidator<'_> {
     }
 }
 
-/// Returns the names by which to detect a server that is in two groups: each node's label and, for
-/// a Redis Cluster, its seed addresses.
+/// Returns the identifiers of a group's Redis servers: each node's label and, for a Redis Cluster,
+/// its seed addresses. Used to detect a server that is configured in two groups.
 fn server_names(nodes: &Nodes) -> BTreeSet<String> {
     let mut names: BTreeSet<String> =
         nodes.addresses.iter().map(|address| address.label()).collect();

@@ -31,18 +31,17 @@ pub(super) enum ConfigValueKind {
     Urls,
     /// The URL of a trace collector.
     ///
-    /// Credentials are not allowed in it, but must be masked if present.
+    /// The URL must not contain credentials. If it does, they are masked when it is printed.
     Collector,
     /// A secret, which has no command-line flag and is never printed.
     Secret,
 }
 
 impl ConfigValueKind {
-    /// Trims the whitespace around a configuration value.
+    /// Trims the whitespace that editors, shells and platforms often add around a configuration
+    /// value.
     ///
-    /// Secrets and verbatim values keep their spaces and lose only the line ending.
-    ///
-    /// Editors, shells and platforms often add such whitespace.
+    /// For secrets and verbatim values, only the line ending is removed.
     pub(super) fn clean(self, text: &str) -> &str {
         match self {
             Self::Verbatim | Self::Secret => text::without_line_end(text),
@@ -50,7 +49,7 @@ impl ConfigValueKind {
         }
     }
 
-    /// Returns whether the raw value may contain a secret and must be left out of error messages.
+    /// Returns whether the raw value might contain a secret and must be left out of error messages.
     pub(super) fn is_secret(self) -> bool {
         matches!(self, Self::Url | Self::Urls | Self::Collector | Self::Secret)
     }
@@ -412,12 +411,11 @@ impl Key {
         format!("REDLOCKD_{}", self.path.replace('.', "_").to_uppercase())
     }
 
-    /// Returns whether `text` should set this configuration key or be ignored.
+    /// Returns `false` if `text` is empty and this configuration key cannot be empty. Such a value
+    /// is ignored.
     ///
-    /// Only an empty string is ignored, and only for a key that cannot be empty.
-    ///
-    /// Platforms often set unused variables to the empty string, which must not override earlier
-    /// layers.
+    /// Platforms often set unused environment variables to the empty string, which must not
+    /// override a value from the configuration file.
     pub(super) fn accepts(&self, text: &str) -> bool {
         !text.is_empty() || self.default.is_empty() || self.shape == ConfigValueKind::Verbatim
     }

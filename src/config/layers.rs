@@ -303,8 +303,8 @@ impl Layers {
         out + &self.print_groups()
     }
 
-    /// Returns the configured `limits.max_ttl` if it also serves as the default TTL. That is the
-    /// case if `limits.default_ttl` is unset and its built-in value is longer.
+    /// Returns the configured `limits.max_ttl` if it is shorter than the built-in default TTL and
+    /// `limits.default_ttl` is unset. The maximum TTL is then used as the default TTL too.
     fn default_ttl_cap(&self) -> Option<&RawConfigValue> {
         let key = KEYS
             .iter()
@@ -416,8 +416,8 @@ fn as_toml(shape: ConfigValueKind, written: &RawConfigValue) -> String {
     }
 }
 
-/// Masks the password in a URL. An unparsable URL is masked entirely, because any part of it may be
-/// a password.
+/// Masks the password in a URL. An unparsable URL is masked entirely, because any part of it might
+/// be a password.
 fn without_password(url: &str) -> String {
     let Ok(nodes) = RedisAddress::parse_nodes(url) else { return "***".to_owned() };
     let formatted = nodes[0].to_string();

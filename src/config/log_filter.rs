@@ -1,7 +1,7 @@
 //! Parses the `log.level` setting into a filter that selects log messages by module and level.
 //!
-//! A log target is the module path of the code that logs. Filters that name a module of an earlier
-//! release keep matching after the module has moved.
+//! A filter that uses a module path from an earlier release still works after that module has been
+//! renamed.
 
 use redlock_types::text;
 use tracing_subscriber::filter::{LevelFilter, Targets};

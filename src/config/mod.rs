@@ -55,7 +55,8 @@ pub struct Config {
     pub audit: AuditRules,
     /// Number of serving threads.
     pub threads: usize,
-    /// How long the proxy keeps serving at shutdown after it starts reporting itself as not ready.
+    /// How long the proxy keeps serving requests during shutdown, after its readiness check has
+    /// started to fail.
     pub drain_delay: Duration,
     /// How long a shutdown waits for in-flight requests.
     pub drain_timeout: Duration,
@@ -81,9 +82,10 @@ pub struct Config {
 /// Settings that cannot be added to [`Config`], because new fields would break its public API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExtraConfig {
-    /// The maximum time for which a long hold keeps a lock unavailable (`limits.max_hold`).
+    /// The maximum time for which a request may reserve a lock with `hold_for` (`limits.max_hold`).
     pub max_hold: Duration,
-    /// How long an old Redis primary may stay writable after a failover (`nodes.failover_margin`).
+    /// Upper bound on how long an old Redis primary keeps accepting writes after a failover
+    /// (`nodes.failover_margin`).
     pub failover_margin: Duration,
 }
 
@@ -151,16 +153,17 @@ pub struct Nodes {
     pub timeout: Duration,
     /// Prefix added to each lock name to form its Redis key.
     pub key_prefix: String,
-    /// Maximum clock drift rate allowed for when computing lease validity.
+    /// Maximum assumed clock drift rate, by which each lease's validity is reduced.
     pub drift: DriftFactor,
     /// The name of each Redis node, which identifies it as a cluster member. Defaults to the node's
     /// address.
     pub names: Vec<Arc<str>>,
-    /// Whether the operator has declared the cluster new, so that empty nodes may vote immediately.
+    /// Whether the operator has declared the cluster new. Empty Redis nodes can then grant locks
+    /// immediately, instead of being treated as having lost their data.
     pub bootstrap: bool,
     /// A warning to log at startup if the proxy ignored the setting `nodes.bootstrap = now`.
     ///
-    /// With `fencing.counter = quorum`, the setting is ignored if it comes from a file or variable.
+    /// With `fencing.counter = quorum`, that setting is accepted only as a command-line flag.
     pub stale_bootstrap: Option<String>,
     /// How often an idle Redis node is checked for data loss and clock jumps.
     pub probe_interval: Duration,

@@ -5,8 +5,8 @@ use humantime::format_duration;
 use redlockd_engine::membership::StoredSettings;
 use redlockd_engine::routing_table::DEFAULT_GROUP;
 
-/// Returns a description and a remedy for each setting whose value on the nodes of `group` differs
-/// from this proxy's configuration.
+/// Compares the cluster settings stored on the Redis nodes of `group` with this proxy's
+/// configuration. Returns a description and a remedy for each difference.
 ///
 /// If an operator set the stored value with a command, the remedy is always to update the
 /// configuration.

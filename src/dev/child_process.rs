@@ -82,8 +82,8 @@ impl Drop for ChildGuard {
 
 /// A temporary directory that is removed on drop, or shortly after this process is killed.
 ///
-/// In the second case a helper shell removes the directory. The shell waits until a pipe that only
-/// this process holds is closed.
+/// To cover a kill, a helper shell waits on a pipe from this process, and removes the directory
+/// when the pipe closes.
 #[derive(Debug)]
 pub struct TempDirectory(PathBuf);
 

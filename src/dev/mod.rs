@@ -199,8 +199,8 @@ fn wait_until_ready(server: &mut Server) -> Result<bool, DevError> {
     }
 }
 
-/// Returns whether the Redis server at `address` is the one that logs to `home`. Another Redis
-/// server may have taken the port first.
+/// Returns whether the Redis server at `address` is the one started in the directory `home`, and
+/// not another server that took the port first.
 fn is_served_from(address: SocketAddr, home: &Path) -> bool {
     let reply = redis_command::send(address, &["CONFIG", "GET", "logfile"], Duration::from_secs(1));
     reply.is_ok_and(|words| {

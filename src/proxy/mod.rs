@@ -187,7 +187,8 @@ fn open_tls(front_ends: &FrontEndConfig) -> Result<[Option<Arc<ServerTls>>; 2], 
     Ok([api_tls, admin_tls])
 }
 
-/// Creates the status pages, which are served under the configured host names and under `host`.
+/// Creates the status page service, which accepts requests for the configured host names and for
+/// `host`.
 fn status_pages(
     config: &Config,
     api: &Api,

@@ -16,7 +16,8 @@ const MAX_TRACKED: usize = 100;
 
 /// A bounded list of the leases that recently came close to expiring without a renewal.
 ///
-/// A lease is added when its client is warned. Some may have been renewed since.
+/// A lease is added when the proxy warns its client. Some of the leases might have been renewed
+/// since.
 #[derive(Default)]
 pub(super) struct AtRiskLeaseTracker(
     Mutex<VecDeque<(Weak<SharedSessionState>, LeaseNumber, String)>>,

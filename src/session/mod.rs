@@ -2,9 +2,9 @@
 //! `docs/protocol.md`).
 //!
 //! Each session runs as one task. It executes the client's requests without spawning further tasks,
-//! renews any number of leases, and reports their state. A clean close releases all leases. A
-//! broken stream lets them expire, because the client may still rely on them, unless the client set
-//! `release_on_disconnect`.
+//! renews any number of leases, and reports their state. A clean close releases all leases. If the
+//! stream breaks, the leases are left to expire, because the client might still rely on them. A
+//! client can set `release_on_disconnect` to have them released instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -55,7 +55,8 @@ use throttle::RenewalAndReleaseLimiter;
 #[doc(hidden)]
 pub use crate::compat::aliases::session::*;
 
-/// The error message for a release request that uses `keep_for` with an unsupported lock type.
+/// The error message for a release that asks to keep the lock unavailable afterwards (`keep_for`)
+/// when the lock type does not support that.
 ///
 /// Only exclusive, single-name locks support `keep_for`.
 pub const KEEP_FOR_UNSUPPORTED: &str = "`keep_for` requires an exclusive lock on one name; omit it \
@@ -64,10 +65,10 @@ pub const KEEP_FOR_UNSUPPORTED: &str = "`keep_for` requires an exclusive lock on
 /// Maximum number of leases that one session can hold or be acquiring.
 pub const MAX_LEASES: usize = 100_000;
 
-/// Maximum number of leases listed in one `Opened` message, which answers a client that opens or
-/// resumes a session.
+/// Maximum number of leases listed in one `Opened` message, the response to opening or resuming a
+/// session.
 ///
-/// With the longest names that is about 1 MB, and gRPC clients accept 4 MB.
+/// With the longest lock names, such a message is about 1 MB. gRPC clients accept up to 4 MB.
 pub const MAX_LEASES_PER_MESSAGE: usize = 1_000;
 
 /// Maximum number of client requests in flight in one session.
@@ -342,10 +343,11 @@ struct PendingLeaseMove {
 struct PendingRenewal {
     lease: LeaseNumber,
     asked: Option<(PendingRequest, RequestGuard)>,
-    /// The latest client message at the time this renewal was scheduled, as (sequence number,
-    /// receipt time).
+    /// The sequence number and receipt time of the last client message received before this renewal
+    /// was scheduled.
     ///
-    /// The client measures the renewed validity from that message.
+    /// The client measures the renewed lease's validity from the time at which it sent that
+    /// message.
     ack_basis: (Seq, Instant),
     started: Instant,
     ttl: Ttl,
@@ -356,10 +358,10 @@ struct PendingRenewal {
 struct ResumeRequest {
     /// Sequence number of the `Open` message on the new stream.
     seq: Seq,
-    /// The channel on which the session being resumed sends its leases to the new session.
+    /// The channel on which the old session sends its leases to the new session.
     ///
-    /// If `seq` is not higher than the old session's last sequence number, that number is sent as
-    /// the error.
+    /// If `seq` is not higher than the old session's last sequence number, the old session refuses
+    /// and sends `Err` with its last sequence number.
     answer: oneshot::Sender<Result<ResumedSessionLeases, Seq>>,
 }
 
@@ -455,10 +457,10 @@ struct Session {
     release_on_end: bool,
     /// Leases of an ending session whose release has not started yet.
     pending_releases: LeaseMap,
-    /// The end of a grace period after a process stall, during which lease renewal and expiry
-    /// timers do not run.
+    /// The time until which lease renewal and expiry timers are paused after this process was
+    /// stalled.
     ///
-    /// Node replies that arrived during the stall are read first.
+    /// The pause lets the session first read the Redis replies that arrived during the stall.
     stall_grace_until: Option<Instant>,
 }
 

@@ -71,8 +71,8 @@ impl Session {
 
     /// Returns when the client last sent a message.
     ///
-    /// A disconnected client counts as present until its time to resume the session (`reattach`)
-    /// ends.
+    /// A disconnected client is treated as still active for as long as it is allowed to resume the
+    /// session.
     pub(super) fn client_last_seen(&self) -> Instant {
         match self.phase {
             _ if mutant!("silent-client-is-renewed") => self.coordinator.now(),
@@ -81,11 +81,11 @@ impl Session {
         }
     }
 
-    /// Processes every lease whose timer has elapsed: renews it, or notifies the client that it is
-    /// lost or at risk of expiring.
+    /// Processes every lease whose timer has elapsed: renews the lease, or notifies the client that
+    /// the lease is lost or at risk of expiring.
     ///
-    /// If the timer fired late, the proxy was stalled and node replies may be waiting unread.
-    /// Processing is then deferred for a grace period, so that those replies count first.
+    /// If the timer fired late, the proxy was stalled, and Redis replies might still be unread.
+    /// Processing is then deferred briefly, so that those replies are read first.
     pub(super) fn process_due_leases(&mut self) {
         let now = self.coordinator.now();
         let is_late = self.first_due().is_some_and(|at| now > at + STALL_GRACE);
@@ -108,8 +108,8 @@ impl Session {
         }
     }
 
-    /// Renews the leases that are due within `window` early, so that they share Redis calls with
-    /// the renewals that have just started. Renews at most `MAX_BATCH` leases.
+    /// Starts renewals ahead of schedule for up to `MAX_BATCH` leases that are due within `window`.
+    /// They can then share Redis calls with the renewals that have just started.
     fn renew_leases_due_within(&mut self, window: Duration, now: Instant) {
         let (since_epoch, heard) =
             (self.sessions.since_epoch(now), self.sessions.since_epoch(self.client_last_seen()));
@@ -136,8 +136,8 @@ impl Session {
         }
     }
 
-    /// Takes the actions that are due for a lease. Returns the TTL of the renewal that it started,
-    /// if any.
+    /// Renews one lease if its renewal is due, or reports it as lost or at risk of expiring.
+    /// Returns the TTL of the renewal, if one was started.
     pub(super) fn process_lease(&mut self, lease: LeaseNumber, now: Instant) -> Option<Ttl> {
         let mut renewal = None;
         let sessions = &self.sessions;

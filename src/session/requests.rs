@@ -171,7 +171,8 @@ impl Session {
         }));
     }
 
-    /// Handles a release request. Releases free capacity, so they bypass admission control.
+    /// Handles a release request. A release bypasses admission control, because it reduces the
+    /// proxy's load.
     pub(super) fn release(
         &mut self,
         lease: LeaseNumber,

@@ -68,7 +68,8 @@ impl SessionManager {
     ///
     /// Does nothing if the audit entry cannot be written.
     ///
-    /// A holder that the caller may not revoke is returned as [`RevokeOutcome::Other`].
+    /// If the caller lacks permission to revoke the current holder's lease, returns
+    /// [`RevokeOutcome::Other`] with that holder.
     pub async fn revoke(
         &self,
         revocation: &Revocation,
@@ -126,9 +127,10 @@ impl SessionManager {
     /// Revokes a hierarchical lock only if it is held exclusively, and denies the request if it is
     /// shared.
     ///
-    /// This is for callers who may not revoke all locks below the lock's path. A subtree lease also
-    /// holds a shared lock on every ancestor path, which the nodes cannot distinguish from other
-    /// shared holders. Revoking a shared holder can therefore end a lease on any path below.
+    /// This is for callers that lack permission to revoke all locks below the lock's path. Revoking
+    /// a shared holder could end one of those locks, because a subtree lease holds a shared lock on
+    /// each of its ancestor paths. The Redis nodes cannot distinguish such a lease from other
+    /// shared holders.
     async fn revoke_exclusive(
         &self,
         revocation: &Revocation,
@@ -156,8 +158,8 @@ impl SessionManager {
     /// Acquires a lock. If another caller holds it, revokes that lease and waits for the lock to
     /// become free.
     ///
-    /// The first attempt precedes the revocation, so that a retried request does not revoke its own
-    /// grant.
+    /// An ordinary acquire is attempted before revoking, so that a retried request does not revoke
+    /// the lease that it already obtained.
     pub async fn take_over(
         &self,
         spec: AcquireSpec,
@@ -166,7 +168,8 @@ impl SessionManager {
         self.take_over_with_options(spec, AcquireOptions::default(), by).await
     }
 
-    /// Acquires a lock like [`Self::take_over`], optionally with a long hold.
+    /// Acquires a lock like [`Self::take_over`], with additional options such as the time for which
+    /// to reserve the lock (`hold_for`).
     pub(crate) async fn take_over_with_options(
         &self,
         spec: AcquireSpec,

@@ -1,8 +1,8 @@
 //! State shared by a session's task and its response stream: the leases and the queue of unsent
 //! events.
 //!
-//! Lease events are rendered when the stream reads them, so a queued event never carries a stale
-//! validity. A lease has at most one renewal event queued, however often it is renewed.
+//! A lease event is converted to a response only when the stream reads it, so the reported validity
+//! is always current. A lease has at most one renewal event queued, however often it is renewed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -25,14 +25,15 @@ use super::{LeaseNumber, MAX_LEASES_PER_MESSAGE, RequestError, Seq, SessionManag
 
 /// A message from a session to its client, which reports one event.
 ///
-/// It also acknowledges a client message, from which any lease validity in the event is measured.
+/// Each response also acknowledges one client message. The client measures any lease validity in
+/// the response from the time at which it sent that message.
 #[derive(Debug)]
 pub struct Response {
     /// Sequence number of the client message that this response acknowledges.
     ///
-    /// The client measures lease validity from the time at which it sent that message. For a lease
-    /// event, that message arrived before the operation that granted or renewed the lease began.
-    /// For other events it is the newest message.
+    /// The client measures lease validity from the time at which it sent that message. A grant or
+    /// renewal acknowledges the last message that arrived before the operation began. Other events
+    /// acknowledge the newest message.
     pub acked: Seq,
     /// Time elapsed since the proxy received the client message with the sequence number `acked`.
     pub since: Duration,
@@ -73,7 +74,7 @@ pub enum SessionEvent {
     },
     /// The lease was renewed.
     Renewed(LeaseNumber, Validity),
-    /// The lease has not been renewed and may expire.
+    /// The lease has not been renewed and might expire.
     AtRisk(LeaseNumber, Option<Validity>, String),
     /// The lease is lost.
     Lost(LeaseNumber, Option<Validity>, RenewalBlocker, String),
@@ -124,17 +125,16 @@ pub(super) struct SessionLease {
     pub id: LockId,
     pub no_token: Option<Box<NodeErrorKind>>,
     pub schedule: RenewalSchedule,
-    /// The sequence number and receipt time of the client message that marks the start of this
-    /// lease's validity period.
+    /// The sequence number and receipt time of the last client message received before this lease's
+    /// latest successful grant or renewal began.
     ///
-    /// This was the newest message at the start of the last successful grant or renewal.
-    ///
-    /// The client counts validity from that message. A later message would be unsafe, because the
-    /// host may have been suspended in between.
+    /// The client measures the lease's validity from that message. Using a later message could
+    /// overstate the validity, because the proxy's host might have been suspended in between.
     pub ack_basis: (Seq, Instant),
-    /// The host's count of system suspends (sleeps) at the lease's last grant or renewal.
+    /// The number of times that this host had been suspended (put to sleep) when the lease was last
+    /// granted or renewed.
     ///
-    /// A later suspension makes the remaining validity unknown.
+    /// If the number has grown since, the lease's remaining validity is unknown.
     pub suspend_count: u32,
     /// The acquired lock, stored here until the client is notified of the grant.
     ///

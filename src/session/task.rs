@@ -102,7 +102,8 @@ impl Session {
 
     /// Waits for the next event of the session's task.
     ///
-    /// Completed operations come first, so received replies count before any timer.
+    /// Completed operations take priority over timers, so that a lease whose renewal has already
+    /// succeeded is not treated as expired.
     pub(super) async fn next(&mut self) -> SessionTaskEvent {
         // Only unread responses cause backpressure. Pending acquires must not, or a waiting client
         // could neither renew nor cancel.
@@ -312,7 +313,7 @@ impl Session {
 
     /// Handles the loss of the client's stream.
     ///
-    /// The client may still rely on its leases, so they are released only with
+    /// The client might still rely on its leases, so they are released only with
     /// `release_on_disconnect`.
     pub(super) fn on_broken(&mut self) {
         if self.phase != SessionPhase::Open {
@@ -344,7 +345,7 @@ impl Session {
     }
 }
 
-/// Compares identities by name, because a reload of the access file may have changed their
+/// Compares identities by name only, because a reload of the access file might have changed their
 /// permissions.
 fn is_same_identity(one: Option<&Identity>, other: Option<&Identity>) -> bool {
     one.map(|identity| &identity.name) == other.map(|identity| &identity.name)

@@ -14,22 +14,22 @@ use redlockd_engine::lease::Ttl;
 use redlockd_engine::validity::ceil_millis;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Maximum number of lock releases that ending sessions may start concurrently.
+/// Maximum number of recently started lock releases that can be in flight for closing sessions.
 ///
-/// New acquires queue behind them in each batch sent to a node.
+/// The limit is low because these releases delay new acquires in each batch sent to a Redis node.
 const MAX_STARTING_RELEASES: usize = 8;
 
 /// Maximum time that one slow background lock release can delay the start of another.
 ///
-/// An unfinished release counts against `MAX_STARTING_RELEASES` for this long. After that, the
-/// delay is network latency and not node load, so another release can start.
+/// After this time, an unfinished release no longer counts against `MAX_STARTING_RELEASES`, because
+/// it is assumed to be waiting on the network and not on a busy Redis node.
 const RELEASE_START_PERIOD: Duration = Duration::from_millis(2);
 
 /// Concurrency limits for background renewals and releases, shared by all sessions of a proxy.
 pub(super) struct RenewalAndReleaseLimiter {
     /// The semaphore that limits concurrent background renewals.
     ///
-    /// Releases have their own, because only releases can afford to wait.
+    /// Releases use a separate semaphore, so that they cannot delay renewals.
     renewals: Semaphore,
     releases: Semaphore,
     starting_releases: Semaphore,
@@ -67,8 +67,8 @@ impl RenewalAndReleaseLimiter {
 
     /// Waits until the concurrency limit allows another background lease renewal.
     ///
-    /// Returns the semaphore permit, and `ttl` reduced by the time waited. The reduction makes the
-    /// lease expire at the planned instant.
+    /// Returns the semaphore permit, and `ttl` minus the time waited, so that the wait does not
+    /// postpone the lease's new expiry time.
     pub(super) async fn renewal(
         &self,
         coordinator: &NodeGroupRouter,

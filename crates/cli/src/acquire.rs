@@ -24,8 +24,8 @@ const WAIT_SLICE: Duration = Duration::from_secs(20);
 
 /// Maximum time that the first acquire request waits if several proxies are configured.
 ///
-/// It is short because a proxy reports a missing quorum only when the wait ends, and only then is
-/// the next proxy tried.
+/// A proxy reports that it has no quorum only when the wait ends. A short first wait therefore lets
+/// the command move on to the next proxy sooner.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
 /// Arguments of `redlockd acquire`.
@@ -112,8 +112,8 @@ pub async fn run(args: AcquireArgs) -> Result<ExitCode, CliError> {
 
 /// Sends an acquire request, and waits up to `wait` for the lock.
 ///
-/// A long wait is a series of requests, so that a load balancer does not end it and a proxy without
-/// a quorum is skipped.
+/// A long wait is split into several requests. This avoids the idle timeouts of load balancers, and
+/// lets the command switch away from a proxy that has no quorum.
 pub(crate) async fn send_acquire(
     client: &ClientArgs,
     request: proto::AcquireRequest,
@@ -193,10 +193,10 @@ pub(crate) async fn print_contended(
     ExitCode::CONFLICT
 }
 
-/// Converts the response for a lock that another client holds to JSON.
+/// Builds the JSON output for an acquire that failed because another client holds the lock.
 ///
-/// `first_name` is the first requested lock name. It is reported if the proxy did not say which
-/// lock is held.
+/// If the proxy's response does not name the held lock, the output uses `first_name`, the first
+/// requested lock name.
 fn contended_json(first_name: &str, contended: &proto::Contended) -> JsonObject {
     JsonObject::new()
         .text("outcome", "contended")

@@ -1,5 +1,5 @@
-//! The `redlockd nodes confirm-stopped` command, which confirms that a node's old Redis server has
-//! stopped after a failover, so that the node can return to voting.
+//! The `redlockd nodes confirm-stopped` command. After a Redis failover, an operator runs it to
+//! confirm that the old primary has stopped, so that the new one can start granting locks.
 
 use std::time::Duration;
 

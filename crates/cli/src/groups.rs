@@ -149,8 +149,7 @@ async fn move_names(args: MoveArgs) -> Result<ExitCode, CliError> {
     output::lines(&message).map(|_| ExitCode::DONE).map_err(CliError::output)
 }
 
-/// Returns the retry delay from a proxy's error that says a lock migration cannot start yet.
-///
+/// Extracts the suggested retry delay if `status` reports that a lock migration cannot start yet.
 /// Returns `None` for any other error.
 fn retry_delay(status: &Status) -> Option<Duration> {
     status

@@ -180,8 +180,8 @@ impl ProxyHistory {
 
 /// Merges the lock events of all proxies in chronological order.
 ///
-/// A proxy only infers that a lease expired, so expiry events that other events call into question
-/// are dropped.
+/// Omits "lease expired" events that other events contradict, because a proxy does not observe an
+/// expiry and only infers it.
 fn merge_events(all: &[ProxyHistory]) -> Vec<TimedEvent<'_>> {
     let events: Vec<TimedEvent<'_>> = all.iter().flat_map(ProxyHistory::events).collect();
     let mut merged: Vec<TimedEvent<'_>> =
@@ -190,10 +190,10 @@ fn merge_events(all: &[ProxyHistory]) -> Vec<TimedEvent<'_>> {
     merged
 }
 
-/// Returns whether to hide a "lease expired" event because other events cast doubt on it.
+/// Returns whether to hide a "lease expired" event because other events suggest that it is wrong.
 ///
-/// A proxy assumes that a lease expired when it sees no further activity, but the lease may have
-/// been moved to a session on another proxy, or released through one.
+/// A proxy assumes that a lease has expired when it sees no further activity. However, the client
+/// might have moved the lease to another proxy, or released it there.
 fn is_unconfirmed_expiry(expired: &TimedEvent<'_>, all: &[TimedEvent<'_>]) -> bool {
     use HistoryEventKind::{Adopted, Expired, Granted, HandedOver, Released};
     let lease = &expired.event.lease;

@@ -94,7 +94,8 @@ pub async fn run(args: HoldArgs) -> Result<ExitCode, CliError> {
     Ok(print_held(&args).await)
 }
 
-/// Changes when the lock's existing hold expires. Returns `false` if the lock has no hold.
+/// Changes the time until which an already reserved lock stays unavailable. Returns `false` if the
+/// lock has no such reservation (hold).
 async fn change(args: &HoldArgs) -> Result<bool, CliError> {
     let (name, reason) = (args.name.clone(), args.reason.clone());
     let request =

@@ -1,9 +1,9 @@
 //! Looks up when a lock's hold expires. A *hold* keeps a lock unavailable until a set time, without
 //! a running process.
 //!
-//! The `hold_left` that a proxy returns is a lower bound, which allows for fast clocks on the Redis
-//! nodes. The nodes keep the key longer by that allowance, which is minutes for a hold of a day.
-//! The commands therefore show the expiry time that the nodes report.
+//! The commands show the expiry time that the Redis nodes report, not the proxy's `hold_left`
+//! field. That field is reduced by an allowance for clock drift, so it is minutes too short for a
+//! hold of a day.
 
 use std::time::Duration;
 
@@ -17,8 +17,8 @@ use crate::{ClientArgs, OutputFormat, ServerOptions};
 /// Timeout for the request that looks up a lock's holder.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The details of a hold, which keeps a lock unavailable until a set time. This covers both long
-/// holds and minimum holds (`docs/lock-types.md`).
+/// The details of a hold, which keeps a lock unavailable until a set time. `docs/lock-types.md`
+/// describes the two kinds of hold, and this type covers both.
 pub(crate) struct StoredHold {
     pub(crate) owner: String,
     pub(crate) reason: String,
@@ -26,7 +26,8 @@ pub(crate) struct StoredHold {
     pub(crate) left: Duration,
 }
 
-/// Returns the hold on the lock `name`. Returns `None` if it has none, or if the lookup fails.
+/// Looks up the reservation (hold) that keeps the lock `name` unavailable until a set time. Returns
+/// `None` if there is none, or if the lookup fails.
 pub(crate) async fn find(servers: &ServerOptions, name: &str) -> Option<StoredHold> {
     let (holder, votes) = find_holder(servers, name).await?;
     Some(StoredHold {
@@ -36,8 +37,8 @@ pub(crate) async fn find(servers: &ServerOptions, name: &str) -> Option<StoredHo
     })
 }
 
-/// Returns the holder of the lock `name` and the nodes' votes. Returns `None` if the lock is free,
-/// or if the lookup fails.
+/// Returns the holder of the lock `name`, and the lock's state on each Redis node. Returns `None`
+/// if the lock is free, or if the lookup fails.
 pub(crate) async fn find_holder(
     servers: &ServerOptions,
     name: &str,
@@ -50,10 +51,11 @@ pub(crate) async fn find_holder(
     Some((holder, response.votes))
 }
 
-/// Returns the time until a lock's hold expires on the Redis nodes, or `None` if `holder` has no
-/// hold.
+/// Returns the time until a lock's reservation (hold) expires on the Redis nodes, or `None` if the
+/// lock is not reserved.
 ///
-/// This is the median of the nodes' times, so that a clock jump on one node does not change it.
+/// The result is the median of the times that the nodes report, so that a clock jump on one node
+/// does not change it.
 pub(crate) fn time_left(holder: &Holder, votes: &[NodeVote]) -> Option<Duration> {
     let guaranteed = from_proto(holder.hold_left)?;
     let copies = votes.iter().filter(|vote| vote.state() == NodeVoteState::Holder);

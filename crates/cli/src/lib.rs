@@ -269,8 +269,8 @@ impl ClientArgs {
         }
     }
 
-    /// Makes a unary call at the first proxy that can serve it. A proxy that has no quorum or
-    /// closes the connection is skipped.
+    /// Sends a unary gRPC call to the first proxy that can serve it. Skips any proxy that has no
+    /// quorum or closes the connection.
     async fn call<T>(
         &self,
         call: impl AsyncFnMut(Calls) -> Result<Response<T>, Status>,

@@ -117,7 +117,8 @@ fn micros(duration: Option<prost_types::Duration>) -> Option<u128> {
 
 /// Returns the explanation of a Redis node's state.
 ///
-/// If the node temporarily may not vote, the text starts with the time at which it may vote again.
+/// If the node is temporarily excluded from quorums, the text starts with the time at which the
+/// exclusion ends.
 fn detail(node: &NodeStatus) -> String {
     let Some(left) = from_proto(node.quarantine_left) else {
         return node.detail.clone();

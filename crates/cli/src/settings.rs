@@ -161,17 +161,18 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
 
 /// The progress of a settings change in one node group.
 enum Progress {
-    /// The change is in progress. Contains a key that identifies its stage, and a description.
+    /// The change is in progress. Contains an identifier of the current stage, used to print each
+    /// stage only once, and the text to print.
     Pending(String, String),
     /// The change is complete. Contains a description of the new setting.
     Done(String),
-    /// Another command has set a different value.
+    /// Another operator's command has overwritten the requested value.
     Replaced,
 }
 
 impl ChangeArgs {
-    /// Prints `plan`. Unless `--dry-run` or `--no-wait` is set, then waits for the settings change
-    /// to complete in the node groups that `is_affected` selects.
+    /// Prints the planned settings change, and waits until it is complete in the node groups for
+    /// which `is_affected` is true. Does not wait with `--dry-run` or `--no-wait`.
     async fn follow(
         &self,
         plan: &str,

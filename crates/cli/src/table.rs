@@ -1,4 +1,4 @@
-//! Plain-text tables that fit in 80 terminal columns, unless their columns are wider.
+//! Plain-text tables that wrap or truncate their rows to fit an 80-column terminal where possible.
 
 use redlock_types::text;
 

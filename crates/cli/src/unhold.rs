@@ -35,8 +35,8 @@ pub struct UnholdArgs {
     client: ClientArgs,
 }
 
-/// Frees a lock that is unavailable because of a hold. Returns exit code 1 if the holder has not
-/// released the lock, because its job may still be running.
+/// Frees a lock that is reserved until a set time, before that time. Returns exit code 1 if the
+/// holder has not yet released its lease, because the holder's job might still be running.
 pub async fn run(args: UnholdArgs) -> Result<ExitCode, CliError> {
     let (name, get) =
         (text::name(&args.name), GetRequest { name: args.name.clone(), ..Default::default() });

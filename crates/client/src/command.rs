@@ -25,7 +25,8 @@ pub(super) enum Command {
     },
     /// Releases a held lease, or cancels its acquire if that is still pending.
     ///
-    /// `skip_min_hold` frees the lock immediately, even within its `at_most_every` period.
+    /// `skip_min_hold` frees the lock immediately, even if it was requested to stay unavailable for
+    /// a minimum period (`at_most_every`).
     Release {
         id: u64,
         skip_min_hold: bool,
@@ -67,10 +68,8 @@ pub(super) struct LockOptions {
     pub(super) ttl: Duration,
     pub(super) max_hold: Option<Duration>,
     pub(super) best_effort_token: bool,
-    /// Minimum time for which other callers are kept out of the lock, even if it is released
-    /// sooner.
-    ///
-    /// Counted from the arrival of the grant.
+    /// Minimum time for which the lock stays unavailable to other callers, even if it is released
+    /// sooner. The time starts when this client receives the grant.
     pub(super) min_hold: Option<Duration>,
     /// Number of semaphore slots, or 1 for a plain lock.
     pub(super) slots: u32,
@@ -112,7 +111,8 @@ pub(super) struct AcquireOptions {
     pub(super) lock: LockOptions,
     /// TTL that the lease has until its first renewal.
     ///
-    /// Longer than `lock.ttl` if needed to cover `lock.min_hold`.
+    /// This exceeds `lock.ttl` if the lock must stay unavailable for a longer minimum time
+    /// (`lock.min_hold`).
     pub(super) first_ttl: Duration,
     /// Deadline for waiting for the lock. `None` waits forever.
     pub(super) wait_deadline: Option<Instant>,

@@ -35,7 +35,8 @@ impl LeaseStatus {
 /// State of one lease, written by the client's background task and read by the application's
 /// `Lease` values.
 ///
-/// Each reader detects expiry on its own, so a stalled background task cannot delay it.
+/// Each reader checks the expiry time itself, so it notices an expiry even if the background task
+/// is stalled.
 #[derive(Debug)]
 pub(super) struct LeaseState {
     name: String,
@@ -96,8 +97,8 @@ impl LeaseState {
         self.status.borrow().lost_at()
     }
 
-    /// Sets how long before its expiry the lease is reported as lost. Used when the proxy changes
-    /// the length of renewals.
+    /// Sets how long before its expiry the lease is reported as lost. Called when the proxy starts
+    /// renewing the lease for a different duration.
     pub(super) fn set_notice(&self, notice: Duration) {
         self.status
             .send_if_modified(|state| std::mem::replace(&mut state.notice, notice) != notice);
@@ -164,8 +165,8 @@ impl LeaseState {
 
     /// Extends the lease's expiry to `end`, but not beyond its maximum hold time (`max_hold`).
     ///
-    /// Also clears the at-risk state. Never shortens the lease, and does nothing if it is already
-    /// lost at `now`.
+    /// Also clears the warning that the lease is about to expire. Never shortens the lease, and
+    /// does nothing if the lease is already lost at `now`.
     pub(super) fn extend(&self, now: Instant, end: Instant) {
         self.is_lost(now);
         self.status.send_modify(|state| {

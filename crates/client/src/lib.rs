@@ -397,8 +397,8 @@ impl Client {
     /// Shuts the client down: waits for pending releases and closes the session.
     ///
     /// Pending acquires fail with [`AcquireError::Closed`]. Leases that are still held become lost
-    /// with [`LossReason::Closed`]. They may still be in use, so they are not released and instead
-    /// expire after their TTL.
+    /// with [`LossReason::Closed`]. They might still be in use, so they are not released and
+    /// instead expire after their TTL.
     pub async fn shutdown(self) {
         let (done, is_done) = oneshot::channel();
         if self.0.commands.send(Command::Close { done }).is_ok() {

@@ -77,11 +77,11 @@ impl std::error::Error for Lost {}
 pub enum Released {
     /// A quorum of nodes held the lease and deleted it.
     ///
-    /// Also returned if the lease was valid when the release began but was gone when a proxy
-    /// processed it, because an earlier, unconfirmed attempt may have deleted it or because it
-    /// expired in the meantime.
+    /// Also returned if the lease was valid when the release began, but was gone when a proxy
+    /// processed the release. In that case, either an earlier release attempt deleted the lease, or
+    /// it expired in the meantime.
     Freed,
-    /// The lease had already ended. Another caller may have held the lock during the protected
+    /// The lease had already ended. Another caller might have held the lock during the protected
     /// work.
     NotHeld,
     /// The lock was not released, because a [reentrant](super::LockRequest::reentrant) acquire in
@@ -132,8 +132,8 @@ impl From<proto::Contended> for Contended {
 
 /// Error returned when a lock could not be acquired.
 ///
-/// The caller holds no lease. If a grant was lost because its proxy failed, the lock stays taken
-/// for at most its TTL.
+/// The caller holds no lease. If a proxy acquired the lock but failed before responding, the lock
+/// stays unavailable until its TTL expires, at the latest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AcquireError {
@@ -210,8 +210,8 @@ impl std::error::Error for AcquireError {}
 pub enum DetachError {
     /// The lease was lost before it could be detached.
     Lost(Lost),
-    /// The lease has an `at_most_every` period, which the other process could not honor. The lease
-    /// is returned and is still held.
+    /// The lock was acquired with `at_most_every`, and another process could not enforce that
+    /// minimum period. The lease is returned and is still held.
     MinimumHold(crate::Lease),
     /// The lease is shared with a [reentrant](crate::LockRequest::reentrant) acquire. The lease is
     /// returned and is still held.

@@ -16,7 +16,7 @@ use crate::{Client, PROXY_RETRY_INTERVAL, clock, session};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hold {
-    /// Remaining time of the hold.
+    /// Time for which the lock will remain unavailable.
     pub left: Duration,
     /// Reason that the holder gave, or an empty string.
     pub reason: String,

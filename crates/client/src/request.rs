@@ -11,8 +11,8 @@ use super::{Client, MIN_TTL};
 
 /// Time added to a lock's initial TTL to tolerate small clock adjustments on the Redis nodes.
 ///
-/// Applies only with `at_most_every`, where an adjustment could otherwise free the lock before the
-/// period ends.
+/// Applies only if the lock must stay unavailable for a minimum period (`at_most_every`), which a
+/// clock adjustment could otherwise cut short.
 const CLOCK_CORRECTION_MARGIN: Duration = Duration::from_millis(20);
 
 /// Builder for a lock acquisition. Create it with [`Client::lock`], then call
@@ -67,8 +67,8 @@ impl LockRequest {
         self
     }
 
-    /// Accepts a grant without a fencing token if none can be issued. By default, the acquire fails
-    /// in that case.
+    /// Allows the lock to be acquired without a fencing token if no token can be issued. By
+    /// default, the acquire fails in that case.
     pub fn best_effort_token(mut self) -> Self {
         self.lock.best_effort_token = true;
         self
@@ -200,8 +200,8 @@ impl LockRequest {
         self
     }
 
-    /// Makes [`Client::lead`] compete for the lock again after its work has completed, instead of
-    /// returning.
+    /// Makes [`Client::lead`] rejoin the leader election after the leader's work has completed,
+    /// instead of returning.
     pub fn repeat(mut self) -> Self {
         self.repeats = true;
         self

@@ -1,8 +1,8 @@
 //! Records when the client sent each session message, so that it can compute when its leases
 //! expire.
 //!
-//! Invariant: a lookup never returns a time later than the actual send time, so that an error can
-//! only shorten a lease.
+//! Invariant: a lookup never returns a time later than the actual send time. An imprecise result
+//! can therefore only make the client consider a lease expired too early.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,14 +11,15 @@ use tokio::time::Instant;
 
 /// Maximum number of message send times stored per session.
 ///
-/// A response can refer to a message as old as the longest wait, so old entries are thinned out
-/// rather than dropped.
+/// At this limit, every second entry is discarded. The oldest entries cannot simply be dropped,
+/// because the response to a long wait can refer to a very old message.
 const MAX_ENTRIES: usize = 4_096;
 
 /// Send times of a session's messages, by sequence number.
 ///
-/// Acknowledged entries cannot be discarded: a renewal refers to a message received before it
-/// began, which may be older than one that an earlier response acknowledged.
+/// An entry is kept even after the proxy has acknowledged its message. Each renewal refers to the
+/// last message received before the renewal began, so responses can acknowledge messages out of
+/// order.
 #[derive(Debug, Default)]
 pub(super) struct MessageSendTimes {
     entries: VecDeque<(u64, Instant)>,
@@ -46,10 +47,10 @@ impl MessageSendTimes {
         });
     }
 
-    /// Returns the local instant at which a granted or renewed lease starts counting down.
+    /// Returns the local instant from which the validity of a granted or renewed lease is measured.
     ///
-    /// That is the send time of message `acked` plus `since_ack`, capped at `now`. Returns `None`
-    /// if `acked` is outside the range of sent messages.
+    /// This is the send time of the message with sequence number `acked`, plus `since_ack`, but no
+    /// later than `now`. Returns `None` if no such message was sent.
     pub(super) fn validity_start(
         &self,
         acked: u64,
@@ -65,7 +66,8 @@ impl MessageSendTimes {
     }
 }
 
-/// Returns a safe estimate, on the client's clock, of when the proxy wrote a response.
+/// Returns the earliest time, on the client's clock, at which the proxy can have written a
+/// response.
 ///
 /// `sent` is when the client sent a message, and `since_ack` is how long after receiving that
 /// message the proxy responded. The result is capped at `now`, in case `since_ack` is impossibly

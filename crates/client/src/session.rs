@@ -162,8 +162,8 @@ impl Session {
 
     /// Returns the channel for sending messages to the proxy.
     ///
-    /// Reserve capacity before building a message, because lease validity is counted from the time
-    /// it is built.
+    /// Reserve channel capacity before building a message. Lease validity is measured from the time
+    /// at which the message is built, so waiting afterwards would shorten the lease.
     pub(super) fn outbound(&self) -> mpsc::Sender<SessionRequest> {
         self.outbound.clone()
     }
@@ -187,8 +187,8 @@ impl Session {
     }
 }
 
-/// Formats a failed call's status, or only its cause if it is a transport error. The status would
-/// repeat that cause in `Debug` format.
+/// Formats the status of a failed gRPC call for an error message. For a transport error, returns
+/// only the underlying cause, which would otherwise appear twice.
 fn status_reason(status: &Status) -> ErrorMessage {
     reason(std::error::Error::source(status).unwrap_or(status))
 }

@@ -21,9 +21,9 @@ impl Client {
     ///
     /// `options` supplies the `ttl`, `notice` and `max_hold` settings. Its lock name is ignored.
     ///
-    /// A [reentrant](LockRequest::reentrant) request for the lease's name reuses it. Proxies before
-    /// 0.1.3 do not report whether a lease is shared, so with them, call
-    /// [`shared`](LockRequest::shared) on `options` for a shared lease.
+    /// Later [reentrant](LockRequest::reentrant) requests for the same lock reuse the lease.
+    /// Proxies older than 0.1.3 do not report the lock mode. To attach a shared lease through such
+    /// a proxy, call [`shared`](LockRequest::shared) on `options`.
     pub async fn attach(
         &self,
         lock_id: &str,

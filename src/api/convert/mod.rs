@@ -218,7 +218,7 @@ pub fn ttl(field: Option<ProtoDuration>, bounds: &TtlBounds) -> Result<Ttl, Inva
 /// Validates the TTL of a request that renews a lease or moves it into a session. Returns the
 /// default TTL if the field is unset.
 ///
-/// The result may exceed `bounds`, because the limit may have been lowered since the lease was
+/// A TTL above `bounds` is accepted, because the limit might have been lowered since the lease was
 /// granted. The caller must then shorten the TTL.
 pub(crate) fn renewal_ttl(
     field: Option<ProtoDuration>,
@@ -241,10 +241,11 @@ pub fn keep_for(
     keep_for_within(field, bounds.longest.as_duration())
 }
 
-/// Validates `keep_for` like [`keep_for`], but allows up to the maximum length of a long hold.
+/// Validates the `keep_for` field like [`keep_for`], but accepts any duration for which a lock
+/// could have been reserved with `hold_for`.
 ///
-/// The configured limits do not apply, because `keep_for` never extends a key's expiry, and a proxy
-/// with higher limits may have granted the long hold.
+/// This proxy's configured limits do not apply, because a proxy with higher limits might have
+/// granted the lock. That is safe because `keep_for` never extends a key's expiry.
 pub(super) fn keep_for_any_hold(field: Option<ProtoDuration>) -> Result<Duration, InvalidField> {
     keep_for_within(field, redlockd_engine::long_hold::MAX_HOLD_LIMIT)
 }

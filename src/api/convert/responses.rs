@@ -135,7 +135,7 @@ pub fn granted_without_token() -> proto::NoToken {
     proto::NoToken { reason: "the lock was granted without a fencing token".to_owned() }
 }
 
-/// Builds the `Get` response for a lock: its holders, waiters and per-node votes.
+/// Builds the `Get` response for a lock: its holders, its waiters and its state on each Redis node.
 pub fn holding(
     holding: LockStatus,
     around: &RelatedPathLocks,
@@ -168,8 +168,8 @@ pub fn holding(
 
 /// Builds the `Get` response for a semaphore.
 ///
-/// The state is `Held` only if all slots are taken. It then shows the holder whose lease expires
-/// first.
+/// The state is `Held` only if all slots are taken. In that case, the response shows the holder
+/// whose lease expires first.
 pub fn holders(
     holders: &[(u32, HolderInfo)],
     slots: u32,

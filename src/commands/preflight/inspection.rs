@@ -19,7 +19,8 @@ use tokio::time::timeout;
 
 use crate::config::Config;
 
-/// Timeout for connecting to one server and checking its commands, and again for its pub/sub check.
+/// Timeout for connecting to one Redis server and testing its commands. The server's pub/sub test
+/// has a separate timeout of the same length.
 pub(super) const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long to wait for a test notification when checking that Redis pub/sub works.
@@ -138,8 +139,9 @@ async fn inspect_connection(
     Ok((server, observed))
 }
 
-/// Checks that the Redis user may read keys under the key prefixes of other proxies, which the
-/// node's membership record `record` lists. Returns one error per unreadable prefix.
+/// Checks that this proxy's Redis user has permission to read keys under the key prefixes that
+/// other proxies use. `record` is the node's membership record, which lists those prefixes. Returns
+/// one error per unreadable prefix.
 async fn check_other_prefixes(
     connection: &dyn Connection,
     config: &Config,
@@ -168,12 +170,12 @@ async fn call(connection: &dyn Connection, batch: &[Op]) -> Result<BatchReplies,
 
 /// A semaphore that limits the checks to one pub/sub connection at a time.
 ///
-/// Each connection takes almost 1 MB, and an idle proxy would keep the peak allocation for a long
-/// time.
+/// Each connection allocates almost 1 MB, and an idle proxy is slow to return freed memory to the
+/// operating system.
 static SUBSCRIBER_PERMIT: Semaphore = Semaphore::const_new(1);
 
-/// How long one pub/sub check may delay the next. A check that takes longer is probably waiting for
-/// a timeout.
+/// Maximum time that one pub/sub check blocks the next from starting. A check that takes longer is
+/// probably stuck waiting for an unresponsive server.
 const SUBSCRIBER_PERMIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Runs a pub/sub check after the earlier ones have finished or stalled.

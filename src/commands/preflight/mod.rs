@@ -43,8 +43,8 @@ pub struct Report {
     /// Report lines that describe the cluster settings and key prefixes stored on each group's
     /// nodes.
     stored: Vec<String>,
-    /// The addresses of the configured nodes that do not vote, because the node list stored on
-    /// their group's nodes omits them.
+    /// The addresses of the standby Redis nodes. These are in the proxy's configuration but not in
+    /// the cluster's stored node list, so they take no part in quorums.
     standby: Vec<Arc<str>>,
     /// The Redis key prefixes that proxies have registered on each lock node, by node address.
     prefixes: BTreeMap<Arc<str>, Vec<Arc<str>>>,
@@ -311,8 +311,8 @@ pub(super) async fn must_be_safe_to_serve(
     Ok(refuse_unsafe(config, &findings, has_spare_servers)?)
 }
 
-/// Runs the checks of [`must_be_safe`] for a bootstrap, which needs every configured server.
-/// Returns the notes for the operator.
+/// Runs the checks of [`must_be_safe`] before bootstrapping a cluster, and also requires every
+/// configured server to be reachable. Returns informational notes to print.
 pub(super) async fn must_be_safe_to_bootstrap(
     config: &Config,
     extra: ExtraConfig,
@@ -365,9 +365,10 @@ fn undetectable_failover(
         .or_else(|| preflight::short_backlog_ttl(address, backlog_ttl.filter(|_| *votes)?))
 }
 
-/// Logs the findings, and fails with the unsafe ones that the configuration does not allow.
+/// Logs the problems that the preflight checks found, and fails if any is unsafe and not listed in
+/// `allow_unsafe`.
 ///
-/// The error suggests `--allow-unsafe` only if locks can be granted with it.
+/// The error suggests `--allow-unsafe` only if that flag would let the proxy grant locks.
 fn refuse_unsafe(
     config: &Config,
     findings: &[PreflightFinding],
@@ -409,8 +410,8 @@ fn refuse_unsafe(
     ))
 }
 
-/// Determines whether each node is a member of the cluster, using the same rules as a running proxy
-/// with this configuration. Also returns the membership state built from the nodes' replies.
+/// Determines the cluster membership status of each inspected Redis node, as a running proxy with
+/// this configuration would. Also returns the membership view from which the statuses were derived.
 fn marker_states<'a>(
     cluster: &ClusterConfig,
     quorum: Quorum,

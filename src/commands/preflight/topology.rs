@@ -35,8 +35,8 @@ impl InspectedNode<'_> {
     }
 }
 
-/// Adjusts `findings`, which assume standalone Redis servers, for Redis Cluster and Sentinel nodes.
-/// Also adds the findings that apply only to such nodes.
+/// Adapts the problems found by the standalone Redis checks (`findings`) to nodes that use Redis
+/// Cluster or Sentinel. Also adds the problems that only such nodes can have.
 pub(super) fn adapt_findings(
     findings: &mut Vec<PreflightFinding>,
     nodes: &[InspectedNode<'_>],
@@ -135,10 +135,12 @@ fn explain(
     }
 }
 
-/// Returns the remedy for two slots on one primary.
+/// Returns the advice to print when the hash slots of two lock nodes are on the same Redis Cluster
+/// primary.
 ///
-/// `slots` has one slot of each primary, or is `None` if the nodes are in use. Other slots would then
-/// be a second lock service, which grants the same names.
+/// `slots` lists alternative hash slots, one per primary. It is `None` if the lock nodes are
+/// already in use. Changing slots is then unsafe, because the old and new slots could grant the
+/// same lock at once.
 fn same_shard_advice(slots: Option<&[u16]>) -> String {
     match slots {
         None => "Move the slot to a primary that has no other node, or one more failure stops \

@@ -38,7 +38,7 @@ impl Layers {
     }
 
     /// Returns a warning if `limits.max_hold` uses the unit `M`, which means months and not
-    /// minutes. The other keys reject a duration that long.
+    /// minutes. Other keys need no such warning, because they reject durations of a month or more.
     pub(crate) fn max_hold_warning(&self) -> Option<String> {
         let value = ConfigValidator { layers: self, errors: Vec::new() }.text("limits.max_hold");
         redlock_types::text::month_unit_warning(&value)
@@ -303,8 +303,8 @@ impl ConfigValidator<'_> {
 
     /// Records an error for the configuration key `path` and returns `None`.
     ///
-    /// The message starts with the key, its value and its source. An unset key has no such prefix,
-    /// so `what` must then name the key.
+    /// If the key is set, the message `what` is prefixed with the key's name, value and source. For
+    /// an unset key, `what` must name the key itself.
     fn invalid<T>(&mut self, path: &str, what: &str) -> Option<T> {
         let (written, origin) = self.raw_value(path);
         let text = written.text();

@@ -128,11 +128,9 @@ impl ConfigValidator<'_> {
 
     /// Returns a warning if the setting `nodes.bootstrap = now` has to be ignored.
     ///
-    /// With `fencing.counter = quorum`, the setting counts only as a flag, not in a file or
-    /// environment variable.
-    ///
-    /// Without a counter server, only the operator can distinguish a new cluster from one that lost
-    /// all its data, so a persistent setting must not count.
+    /// With `fencing.counter = quorum`, the setting is accepted only as a command-line flag. In
+    /// that mode, the proxy cannot distinguish a new cluster from one that lost all its data. A
+    /// setting left in a file or environment variable would wrongly declare such a cluster new.
     pub(super) fn stale_bootstrap(&mut self) -> Option<String> {
         let (_, origin) = self.raw_value("nodes.bootstrap");
         let stays = matches!(origin, Origin::File(_) | Origin::Variable(_));
@@ -274,10 +272,11 @@ fn is_slot_node(address: &RedisAddress) -> bool {
     matches!(address.topology(), Some(Topology::Slot { .. }))
 }
 
-/// Checks the `nodes` parsed from one URL against the `earlier` ones, and returns them. `urls` is
-/// the total number of URLs.
+/// Checks that the Redis `nodes` parsed from one URL do not duplicate any in `earlier`, and returns
+/// `nodes`.
 ///
-/// Fails for a duplicate node, and for a Redis Cluster URL that is not the only URL.
+/// Also fails if a Redis Cluster URL is combined with other URLs. `urls` is the total number of
+/// configured URLs.
 fn check_new_nodes(
     nodes: Vec<RedisAddress>,
     earlier: &[RedisAddress],

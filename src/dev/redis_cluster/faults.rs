@@ -7,8 +7,8 @@ use crate::dev::{DevError, spawn, wait_until_ready};
 const KEYS_PER_MIGRATE: &str = "100";
 
 impl RedisCluster {
-    /// Promotes a replica of the primary of `slot` with `CLUSTER FAILOVER`, which loses no write.
-    /// Returns the new primary.
+    /// Runs a lossless `CLUSTER FAILOVER` on the shard that serves the hash slot `slot`. Returns
+    /// the index of the new primary.
     pub fn fail_over(&self, slot: u16) -> Result<usize, DevError> {
         let replica = self.replica_of(self.primary_of(slot)?)?;
         self.promote(replica, &[])?;
@@ -36,7 +36,8 @@ impl RedisCluster {
         self.servers.nodes[member].child.terminate();
     }
 
-    /// Starts a killed member again, on the same ports and with the same cluster node ID.
+    /// Restarts the killed Redis server with the index `member`, on the same ports and with the
+    /// same cluster node ID.
     ///
     /// The server is killed when the calling *thread* exits.
     pub fn restart(&mut self, member: usize) -> Result<(), DevError> {
@@ -64,7 +65,8 @@ impl RedisCluster {
         Ok(source)
     }
 
-    /// Moves `keys` of a migrating slot from the member `source` to `target`.
+    /// Moves `keys` of a migrating hash slot from the Redis server with the index `source` to the
+    /// one with the index `target`.
     pub fn migrate_keys(
         &self,
         source: usize,
@@ -103,7 +105,7 @@ impl RedisCluster {
             .try_for_each(|primary| self.set_slot(primary, slot, &["NODE", &id]))
     }
 
-    /// Runs `CLUSTER SETSLOT` on one member.
+    /// Runs `CLUSTER SETSLOT` on the Redis server with the index `member`.
     pub fn set_slot(&self, member: usize, slot: u16, state: &[&str]) -> Result<(), DevError> {
         self.command(member, &[&["CLUSTER", "SETSLOT", &slot.to_string()], state].concat())
             .map(drop)

@@ -14,7 +14,7 @@ use super::{
 
 mod faults;
 
-/// How long the cluster may take to reach a state that a function waits for.
+/// Timeout for the Redis Cluster to reach an expected state, for example after a failover.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a server may take to answer one command.
@@ -22,8 +22,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SLOT_COUNT: usize = 16_384;
 
-/// The `redis-server` options of every server in the cluster. A replica never changes its primary
-/// by itself.
+/// The `redis-server` options of every server in the cluster. They disable automatic replica
+/// migration between primaries.
 const MEMBER_OPTIONS: [[&str; 2]; 9] = [
     ["--save", ""],
     ["--appendonly", "no"],
@@ -127,7 +127,7 @@ impl RedisCluster {
         self.wait_until_stable()
     }
 
-    /// Returns the members' processes.
+    /// Returns the cluster's Redis server processes.
     pub fn members(&self) -> &[Server] {
         &self.servers.nodes
     }
@@ -156,8 +156,8 @@ impl RedisCluster {
         Ok(self.command(member, &["CLUSTER", "MYID"])?.concat())
     }
 
-    /// Returns the index of each running server, with the `CLUSTER NODES` line in which it
-    /// describes itself.
+    /// Returns the index of each running Redis server, with the `myself` line of its
+    /// `CLUSTER NODES` output.
     fn own_lines(&self) -> impl Iterator<Item = (usize, MemberLine)> {
         (0..self.members().len()).filter_map(|member| {
             let lines = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();
@@ -165,7 +165,8 @@ impl RedisCluster {
         })
     }
 
-    /// Returns the first running member that considers itself the primary of `slot`. Waits for one.
+    /// Returns the index of the first running Redis server that reports itself as the primary of
+    /// `slot`. Waits if there is none yet.
     pub fn primary_of(&self, slot: u16) -> Result<usize, DevError> {
         wait_for(&format!("a primary of slot {slot}"), || {
             self.own_lines().find(|(_, line)| line.owns(slot)).map(|(member, _)| member)

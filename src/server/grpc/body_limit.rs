@@ -29,8 +29,8 @@ const STREAMING_BODY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The `content-length` in bytes above which a request is rejected without reading its body.
 ///
-/// A slightly oversized body is read up to the size limit, because many clients miss a response
-/// that arrives while they are sending. A larger one is rejected without waiting for any data.
+/// A body that is only slightly over the message size limit is read before it is rejected, because
+/// many clients miss a response that arrives while they are still sending.
 const MAX_DECLARED_LENGTH: u64 = 2 * MAX_MESSAGE_SIZE as u64;
 
 /// Applies the time and size limits to the body of a unary gRPC request.
@@ -85,8 +85,8 @@ pub struct LimitedBody<B> {
     received: usize,
     /// The timeout timer and the memory reservation for a body that has not fully arrived yet.
     ///
-    /// Both are created only if the body has to be awaited. Most messages arrive with their
-    /// headers.
+    /// `None` until a read has to wait for data. Most bodies arrive together with their headers and
+    /// need neither.
     waiting: Option<(Pin<Box<Sleep>>, MemoryReservation)>,
 }
 

@@ -194,9 +194,10 @@ pub async fn encode_response(
     encode_response_as(Codec::Json, method, response).await
 }
 
-/// Converts a unary gRPC response to a Connect response. Errors are JSON with either codec.
+/// Converts a unary gRPC response to a Connect response. Errors are always encoded as JSON, even
+/// for a protobuf call.
 ///
-/// Keeps the response's extensions, which may carry a granted lock.
+/// Keeps the response's extensions, because dropping them would release a newly granted lock.
 pub(super) async fn encode_response_as(
     codec: Codec,
     method: &MethodDescriptor,

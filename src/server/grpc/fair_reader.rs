@@ -1,7 +1,7 @@
 //! Reads from a client connection, and delays connections that become active after an idle period.
 //!
-//! Thousands of idle connections can wake at once, for example when their host shuts down. Without
-//! the delay, they would hold up every step of the requests that are already in flight.
+//! Thousands of idle connections can wake at once, for example when their host shuts down. Serving
+//! all of them immediately would stall the requests that are already in flight.
 
 use std::io;
 use std::pin::Pin;
@@ -36,10 +36,9 @@ pub struct FairReader<S> {
     /// Time of the last completed read, used to detect idle connections. See
     /// [`ClientActivity::throttle_resume`].
     last_read: Instant,
-    /// A throttled read. Reads are throttled after an idle period, because many connections can
-    /// become active at once.
+    /// A completed read whose delivery is being delayed because the connection was idle.
     ///
-    /// Holds the throttling task and the result of the read. The data is in `buffered`.
+    /// Holds the task that ends the delay, and the result of the read. The data is in `buffered`.
     deferred_read: Option<(JoinHandle<()>, io::Result<()>)>,
 }
 

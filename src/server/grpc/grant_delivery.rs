@@ -48,8 +48,8 @@ pub fn track_delivery<B>(
     response.map(|body| GrantTrackingBody { body, grant, _resources: (reservation, permit) })
 }
 
-/// The body of a response that may grant a lock. If the body is dropped before it is fully sent,
-/// the lock is released.
+/// A response body that can carry a newly granted lock. If the body is dropped before it is fully
+/// sent, the lock is released.
 pub struct GrantTrackingBody<B> {
     body: B,
     grant: Option<Grant>,

@@ -1,7 +1,7 @@
 //! Distinguishes a clean half-close of a request stream from a reset.
 //!
 //! tonic reports both in the same way, but sessions must treat them differently. A half-close
-//! releases all leases, while after a reset the client may still be using them.
+//! releases all leases. A reset must not, because the client might still be using them.
 
 use std::pin::Pin;
 use std::sync::Arc;

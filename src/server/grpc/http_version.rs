@@ -24,8 +24,9 @@ pub(super) enum HttpVersion {
 
 /// Reads enough bytes to detect the HTTP version, then pushes them back onto the stream.
 ///
-/// For HTTP/1.1 this reads the whole first request head. A timeout around this function therefore
-/// catches clients that never complete one, while established clients can stay idle for hours.
+/// For HTTP/1.1, this reads all headers of the first request. A timeout around this function can
+/// therefore close connections that never send a request, without limiting how long established
+/// connections stay idle.
 pub(super) async fn detect_version<S: AsyncRead + Unpin>(
     stream: &mut FairReader<S>,
 ) -> io::Result<HttpVersion> {

@@ -40,7 +40,7 @@ pub fn value(name: &str, message: &[u8]) -> Option<Value> {
     serde_json::to_value(&message).ok()
 }
 
-/// Explains why a body failed to parse. Field values may be secrets, so the error never includes
+/// Explains why a body failed to parse. Field values might be secrets, so the error never includes
 /// them.
 fn parse_error(descriptor: &MessageDescriptor, text: &[u8]) -> Status {
     let fields = match serde_json::from_slice(text) {

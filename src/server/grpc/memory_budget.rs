@@ -12,9 +12,10 @@ use crate::api::error::ApiError;
 /// Memory use of one client connection, in bytes, at which its new requests are rejected.
 const SOFT_LIMIT: usize = 8 * 1024 * 1024;
 
-/// Memory use of one client connection, in bytes, above which it is closed.
+/// Memory use of one client connection, in bytes, above which the connection is closed.
 ///
-/// Rejections also use memory if the client never reads them.
+/// Rejecting requests is not enough, because the error responses also use memory if the client
+/// never reads them.
 const HARD_LIMIT: usize = 2 * SOFT_LIMIT;
 
 /// Estimated memory use of one pending gRPC call, in bytes, excluding its payload.

@@ -30,10 +30,11 @@ pub(super) struct DecodedBody<B> {
     body: B,
     encoding: MessageEncoding,
     input: FrameBuffer,
-    /// The number of bytes that the body may still yield, or `None` if only each message is
-    /// limited.
+    /// The number of bytes that the body may still yield, or `None` if the size limit applies to
+    /// each message separately.
     remaining: Option<usize>,
-    /// The peak size of the buffers in bytes. tonic keeps its buffer at the largest message's size.
+    /// The peak size of the decoding buffers in bytes. The peak counts as the memory in use,
+    /// because tonic never shrinks its buffer.
     peak: usize,
     reservation: MemoryReservation,
 }
@@ -87,8 +88,8 @@ impl<B> DecodedBody<B> {
         Ok(Some(output))
     }
 
-    /// Grows the memory reservation to `bytes`. Fails if it grows beyond `CALL_OVERHEAD` while the
-    /// connection's memory budget is used up.
+    /// Grows this request's memory reservation to `bytes`. Fails if the connection's memory budget
+    /// is used up, unless `bytes` is at most `CALL_OVERHEAD`.
     fn reserve(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes <= self.peak {
             return Ok(());

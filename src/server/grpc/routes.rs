@@ -1,7 +1,7 @@
 //! Dispatches HTTP requests to the gRPC services.
 //!
-//! Lock service calls bypass tonic's router, which would take as long as their own handling here.
-//! All other services go through it.
+//! Calls to the lock service bypass tonic's router to avoid its overhead. All other services use
+//! tonic's router.
 
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};

@@ -30,23 +30,22 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit on HTTP/2 streams that a client cancels before the server has accepted them, per
 /// connection.
 ///
-/// Lock clients often cancel waits, and hyper's default of 20 would close their connections.
+/// Lock clients often cancel waiting requests, so hyper's default limit of 20 would close their
+/// connections.
 const MAX_PENDING_RESETS: usize = 4_096;
 
 /// Maximum number of concurrent calls per connection, including those that wait for a lock.
 ///
-/// Admission control is the main limit. This one covers calls that arrive faster than they can be
-/// rejected, each of which uses 4 KB until then.
+/// Admission control normally rejects excess calls first. This limit bounds memory use (4 KB per
+/// call) when calls arrive faster than they can be rejected.
 const MAX_CONCURRENT_STREAMS: u32 = 7_000;
 
-/// HTTP/2 flow-control window of one stream, in bytes.
+/// HTTP/2 flow-control window of one stream, in bytes. It must be much smaller than the connection
+/// window.
 ///
-/// It must be much smaller than the connection window.
-///
-/// h2 closes a connection that has too many small unread frames: as many as fit in half of the
-/// connection window at 256 bytes each. With equal windows, a briefly unread session or a burst of
-/// a few thousand calls would close the client's whole connection. With these sizes, one stream
-/// cannot reach that limit.
+/// h2 closes a connection whose number of small unread frames exceeds half of the connection window
+/// divided by 256. If both windows were equal, a briefly unread session or a burst of a few
+/// thousand calls would reach that limit. With this window, one stream cannot reach it.
 const STREAM_WINDOW: u32 = 64 * 1024 - 1;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 

@@ -23,10 +23,10 @@ pub fn too_long() -> ApiError {
     )
 }
 
-/// Maximum total length of the Redis node errors reported in one gRPC status, in characters.
+/// Maximum total length of the Redis node names and errors in one gRPC status, in characters.
 ///
-/// The node names count too. A status contains the errors three times and is sent as headers, which
-/// many clients limit to 8 KB.
+/// A status contains three copies of the errors and is sent as headers, which many clients limit to
+/// 8 KB.
 const MAX_DIAGNOSTIC_CHARS: usize = 1_800;
 
 impl From<ApiError> for Status {

@@ -3,8 +3,9 @@
 //! Any other request falls back to tonic, which receives the bytes already read. Framing errors are
 //! therefore reported in one place.
 //!
-//! tonic treats a unary call as a stream of one message, with state at every layer. Together with
-//! its server, that took a tenth of the proxy's instructions for an acquire/release cycle.
+//! The fast path exists because tonic handles a unary call as a stream of one message. That
+//! handling and tonic's server used a tenth of the proxy's CPU instructions per acquire and
+//! release.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,7 +1,7 @@
 //! Batches cross-thread wakeups of request tasks.
 //!
-//! One node reply completes dozens of requests. Waking them one by one would cost a system call
-//! each, and their thread would send each response in its own packet.
+//! One reply from a Redis node completes dozens of requests. Waking their tasks one by one would
+//! cost a system call each, and each response would be sent in a separate packet.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -54,9 +54,9 @@ impl Wake for BatchingWaker {
     }
 }
 
-/// Tasks on other threads that are woken together when this value is dropped.
+/// A batch of tasks on other threads, which are woken together when the batch is dropped.
 ///
-/// A runtime shutdown also drops it.
+/// The tasks are also woken if the runtime shuts down, because that drops the batch.
 #[derive(Default)]
 struct WakeBatch(Mutex<Vec<Arc<BatchingWaker>>>);
 

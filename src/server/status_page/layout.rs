@@ -26,7 +26,7 @@ pub(super) static CONTENT_SECURITY_POLICY: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// The origin of a status page's data: the cluster, and the proxy that served the page.
+/// The cluster that a status page describes, and the proxy that served the page.
 pub(super) struct ClusterAndProxy {
     /// The addresses of the cluster's lock nodes, or `None` if the client may not list the nodes.
     pub cluster: Option<Vec<String>>,

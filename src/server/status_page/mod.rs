@@ -337,8 +337,8 @@ impl PageRequest {
     /// Returns the client's identity name, or `None` if the client may not revoke the lock `name`
     /// from the status page.
     ///
-    /// Anonymous clients may not, because their requests are indistinguishable from those of
-    /// another site using a visitor's browser.
+    /// Anonymous clients are never allowed to revoke, because their requests cannot be
+    /// distinguished from cross-site request forgery.
     fn revoker_identity(&self, name: &str) -> Option<String> {
         self.api.identity_allowed_to_revoke(name, self.credentials.clone())
     }

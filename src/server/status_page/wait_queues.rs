@@ -18,8 +18,8 @@ const ALWAYS_REPORTED_WAIT: Duration = Duration::from_secs(60);
 
 /// Waiting time below which the status page never reports a lock's wait queue as slow.
 ///
-/// Below `ALWAYS_REPORTED_WAIT`, the lock must also have been held for `SLOW_HOLD_FACTOR` times its
-/// typical hold time.
+/// A wait between this value and `ALWAYS_REPORTED_WAIT` is reported only if the lock has been held
+/// for `SLOW_HOLD_FACTOR` times as long as usual.
 const MIN_REPORTED_WAIT: Duration = Duration::from_secs(10);
 const SLOW_HOLD_FACTOR: u32 = 5;
 
@@ -61,7 +61,7 @@ pub(super) fn long(waits: &ListWaitsResponse) -> Vec<&WaitingLine> {
 }
 
 /// Replaces the waiter counts in `overview`, which cover only this proxy, with the totals of all
-/// proxies from `waits`. They then match the wait queue tables.
+/// proxies from `waits`. This keeps the counts consistent with the page's wait queue tables.
 pub(super) fn with_total_waiters(
     mut overview: OverviewResponse,
     waits: &ListWaitsResponse,
@@ -178,7 +178,8 @@ pub(super) fn queue_table(section: &mut HtmlBuilder, waits: &ListWaitsResponse) 
     });
 }
 
-/// Renders the waiters of one lock in queue order. `waiters` is their number at all proxies.
+/// Renders the waiters of one lock in queue order. `waiters` is the total number of waiters across
+/// all proxies.
 pub(super) fn waiter_table(page: &mut HtmlBuilder, queue: &[Waiter], waiters: u32) {
     if queue.is_empty() {
         return;

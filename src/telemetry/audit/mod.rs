@@ -57,7 +57,7 @@ pub struct AuditLog {
     commands: SyncSender<WriterCommand>,
     /// Number of dropped audit entries that have not yet been reported in the audit log.
     ///
-    /// The writer reports them in a `gap` entry.
+    /// The writer thread logs this number in an entry of the type `gap`.
     dropped: Arc<AtomicU64>,
     leases: bool,
     env: Arc<dyn Env>,

@@ -38,10 +38,9 @@ const FLUSH_THRESHOLD: usize = 64 * 1024;
 pub(super) struct AuditWriter {
     target: AuditOutput,
     proxy: Value,
-    /// The cached start of the last JSON line, with the timestamp in milliseconds that it was built
-    /// for.
+    /// The cached start of the last JSON line, and the timestamp in milliseconds that it contains.
     ///
-    /// Consecutive entries often have the same timestamp, and then reuse the text.
+    /// Consecutive entries with the same timestamp reuse this text instead of formatting it again.
     cached_prefix: (Option<u128>, String),
     /// Recently written entries by deduplication key, with their repeat counts.
     repeats: HashMap<String, RepeatedEntry>,

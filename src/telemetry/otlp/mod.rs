@@ -50,7 +50,7 @@ pub struct Tracer {
 impl Tracer {
     /// Starts exporting spans to the collector at `endpoint`.
     ///
-    /// `sample_ratio` is the fraction to trace of the requests without a `traceparent` header.
+    /// Requests without a `traceparent` header are traced with the probability `sample_ratio`.
     /// `proxy` becomes the `service.instance.id`.
     pub fn start(
         endpoint: String,
@@ -187,11 +187,11 @@ impl RequestSpanRecorder {
         }
     }
 
-    /// Returns the ID of the span that covers one round of voting by the Redis nodes. `number`
+    /// Returns the ID of the span that covers one round of requests to the Redis nodes. `number`
     /// identifies the round.
     ///
-    /// The ID is derived rather than stored, because the span of a late vote can end after its
-    /// parent.
+    /// The ID is computed rather than stored, because the span of a slow node's reply can end after
+    /// this parent span.
     fn votes_span_id(&self, number: u32) -> SpanId {
         let own = u64::from_be_bytes(self.span_id.to_bytes());
         SpanId::from(own.wrapping_add(1 + u64::from(number)))

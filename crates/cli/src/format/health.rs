@@ -8,9 +8,10 @@ use super::duration::{format_duration, from_proto};
 /// Overall health of the cluster as one proxy sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HealthLevel {
-    /// Locks can be granted and all nodes can vote.
+    /// Locks can be granted, and all Redis nodes can take part in quorums.
     Good,
-    /// Locks can be granted, but a node cannot vote or one group of nodes is not ready.
+    /// Locks can be granted, but a Redis node cannot take part in quorums or a group of nodes is
+    /// not ready.
     Fair,
     /// No locks can be granted.
     Bad,

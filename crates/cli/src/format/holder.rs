@@ -29,8 +29,8 @@ pub(crate) fn holders_cell(lock: &HeldLock) -> String {
     }
 }
 
-/// Describes the long hold of a listed lock, such as `hold until 2026-12-22T14:07:00Z by oncall`.
-/// Returns `None` for a plain lease.
+/// Describes until when a listed lock is reserved and by whom, such as
+/// `hold until 2026-12-22T14:07:00Z by oncall`. Returns `None` for an ordinary lease.
 pub fn listed_hold(lock: &HeldLock) -> Option<String> {
     let by = if lock.identity.is_empty() {
         String::new()
@@ -40,7 +40,8 @@ pub fn listed_hold(lock: &HeldLock) -> Option<String> {
     Some(format!("hold until {}{by}", end_time(from_proto(lock.hold_ends_in)?)))
 }
 
-/// Describes the long hold of a listed lock, followed by its reason if it has one.
+/// Describes until when a listed lock is reserved and by whom, followed by the reason if one was
+/// given.
 pub(crate) fn listed_hold_terms(lock: &HeldLock) -> Option<String> {
     listed_hold(lock).map(|hold| hold + &reason_suffix(&lock.reason))
 }
@@ -50,8 +51,8 @@ pub(crate) fn reason_suffix(reason: &str) -> String {
     if reason.is_empty() { String::new() } else { format!(": {}", text::visible(reason)) }
 }
 
-/// Returns a phrase that states whether the holder has released a lock that stays unavailable
-/// because of a hold.
+/// Returns a phrase that states whether the holder has already released its lease. Used for a lock
+/// that is reserved until a set time, even after its release.
 pub fn lease_state(holder: &Holder) -> &'static str {
     match holder.released {
         true => "released: no job is running under the hold",
@@ -79,21 +80,21 @@ pub fn end_time(left: Duration) -> String {
     humantime::format_rfc3339_seconds(crate::wall_clock() + left).to_string()
 }
 
-/// Formats when a hold on a lock expires, such as `until 2026-12-22T14:07:00Z (4h)`.
+/// Formats the end of a lock's reservation, such as `until 2026-12-22T14:07:00Z (4h)`.
 pub(crate) fn hold_period(left: Duration) -> String {
     format!("until {} ({})", end_time(left), format_duration(left))
 }
 
-/// Formats when a hold on a lock expires, followed by its reason if it has one.
+/// Formats the end of a lock's reservation, followed by the reason if one was given.
 pub(crate) fn hold_terms(left: Duration, reason: &str) -> String {
     hold_period(left) + &reason_suffix(reason)
 }
 
-/// Returns the lock path if a deadlocked client is reported as holding and waiting for the same
-/// path.
+/// Returns the lock's path if a deadlock report shows a client waiting for a lock that it also
+/// holds.
 ///
-/// This happens because a subtree lock consists of several Redis keys, all reported under its path.
-/// The client holds one of them and waits for another.
+/// This can happen with a subtree lock, which consists of several Redis keys that are all reported
+/// under one path. The client holds one of these keys and waits for another.
 pub fn contested_subtree(member: &DeadlockMember) -> Option<&str> {
     (member.holds == member.wants && member.holds.starts_with("//")).then_some(&member.holds)
 }

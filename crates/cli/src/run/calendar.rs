@@ -22,14 +22,16 @@ pub(super) enum CalendarUnit {
 pub(super) struct Period {
     /// The name of the period, such as `2026-12-27`.
     ///
-    /// Labels are stored in lock names. If their format changed, two versions would both run a job.
+    /// The format must not change, because the label is part of a lock name. Two redlockd versions
+    /// with different formats would each run the job in the same period.
     pub(super) label: String,
     /// The start of the next period.
     end: Timestamp,
 }
 
 impl Period {
-    /// Returns the period that contains `now`. Fails only at the ends of the years -9999 to 9999.
+    /// Returns the period that contains `now`. Fails only if that period extends beyond the
+    /// supported years, -9999 to 9999.
     pub(super) fn containing(
         now: Timestamp,
         unit: CalendarUnit,
@@ -58,7 +60,8 @@ impl Period {
 
     /// Returns the minute or hour of local time that contains `now`. `length` is in seconds.
     ///
-    /// The label is the start in UTC, because local times repeat when daylight saving time ends.
+    /// The period is named after its start time in UTC, because local times repeat when daylight
+    /// saving time ends.
     fn of_seconds(length: i64, now: Timestamp, zone: &TimeZone) -> Result<Self, Error> {
         let elapsed =
             (now.as_second() + i64::from(zone.to_offset(now).seconds())).rem_euclid(length);
@@ -81,7 +84,7 @@ pub(super) fn parse_time_zone(name: &str) -> Result<TimeZone, String> {
     })
 }
 
-/// Returns this machine's time zone. `Err` describes a setting that is present but invalid.
+/// Returns this machine's time zone. Fails if a time zone is configured but invalid.
 pub(super) fn local_time_zone() -> Result<TimeZone, String> {
     match TimeZone::try_system() {
         Ok(zone) => Ok(zone),

@@ -425,8 +425,8 @@ fn killed_by(signal: Signal) -> ExitCode {
 
 type SignalReceiver = mpsc::Receiver<Signal>;
 
-/// Starts listening for the signals to forward to the command. Signals that the parent set to be
-/// ignored stay ignored, as `nohup` expects.
+/// Starts listening for the signals to forward to the command. Signals that were ignored when this
+/// process started stay ignored, so that `nohup` works.
 fn listen_for_signals() -> io::Result<SignalReceiver> {
     let (sender, signals) = mpsc::channel(16);
     let ignored = ignored_signals();

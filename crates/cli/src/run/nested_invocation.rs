@@ -1,8 +1,8 @@
 //! Support for a `redlockd run` command that is started by another `redlockd run`.
 //!
-//! If the outer `run` already holds the requested lock, the inner one needs no lease, because the
-//! outer one terminates all its descendants before its lease expires. Requesting a lease would
-//! deadlock on its own ancestor.
+//! If the outer `run` already holds the requested lock, the inner `run` does not acquire it,
+//! because waiting for its own ancestor would deadlock. This is safe because the outer `run`
+//! terminates all its descendants before its lease expires.
 
 use nix::unistd::{Pid, getpid};
 

@@ -4,8 +4,9 @@
 //! keeping a second lock, `NAME@PERIOD`, unavailable until after the period ends. That lock is
 //! called the *marker*. The marker is checked and stored only under the job's lock.
 //!
-//! Each period has its own marker, so no clock decides when the job may run again. A clock only
-//! selects the marker, and the marker outlasts its period on every machine.
+//! Each period has its own marker, so the next run does not depend on when a marker expires. A
+//! machine uses its clock only to compute the marker's name. The marker outlasts its period by a
+//! margin for clock differences.
 
 use std::time::Duration;
 
@@ -28,8 +29,9 @@ const MAX_NAME_LENGTH: usize = 512;
 /// whose clock is behind by less than this does not run the job again.
 const CLOCK_MARGIN: Duration = Duration::from_secs(3_600);
 
-/// The replacement for [`CLOCK_MARGIN`] with `--once-per minute`. It is shorter, so that the
-/// marker's lifetime fits in the default `limits.max_ttl`.
+/// How long the record of a successful run is kept after its period ends, with `--once-per minute`.
+/// This is shorter than [`CLOCK_MARGIN`], so that the record's TTL stays within the default
+/// `limits.max_ttl`.
 const MINUTE_CLOCK_MARGIN: Duration = Duration::from_secs(180);
 
 /// How long to retry recording a successful run, for example during a failover.
@@ -79,15 +81,15 @@ impl<'a> PeriodicJob<'a> {
     /// Returns whether the job is known to have succeeded in the current period, and prints a
     /// message if so.
     ///
-    /// This takes no lock, so it neither waits for a running job nor delays one that is about to
-    /// start. `false` is not final: [`Self::due_period`] decides.
+    /// This check takes no lock, so it never waits for or delays another run of the job. A result
+    /// of `false` must be confirmed under the lock with [`Self::due_period`].
     pub(super) async fn is_done(&self) -> bool {
         let Ok(period) = self.current_period() else { return false };
         self.report_if_done(&period).await
     }
 
-    /// Returns the current period if the command has to run. Otherwise prints why it does not, and
-    /// returns `None`. `lease` is the job's lock.
+    /// Returns the current calendar period if the job has not yet succeeded in it. Otherwise prints
+    /// why the job is skipped, and returns `None`. `lease` is the job's lock.
     pub(super) async fn due_period(
         &self,
         client: &Client,
@@ -106,8 +108,8 @@ impl<'a> PeriodicJob<'a> {
         }
     }
 
-    /// Returns whether the job has yet to succeed in `period`, which is so if the period has no
-    /// marker. Fails if the proxy would reject this client's request to store the marker.
+    /// Returns `true` if no successful run of the job is recorded for `period`. Fails if the proxy
+    /// would not allow this client to record one.
     async fn is_due(
         &self,
         client: &Client,
@@ -143,8 +145,8 @@ impl<'a> PeriodicJob<'a> {
         Ok(true)
     }
 
-    /// Records that the command has run in `period`, by storing the period's marker. `code` is the
-    /// command's exit code. Prints a message if storing fails.
+    /// Records that the job has run in `period`, so that it is not run again. `code` is the
+    /// command's exit code. Prints a message if the record cannot be stored.
     pub(super) async fn mark_done(
         &self,
         client: &Client,
@@ -183,7 +185,7 @@ impl<'a> PeriodicJob<'a> {
         }
     }
 
-    /// Builds the request that acquires the marker lock of `period`.
+    /// Builds the acquire request for the lock that marks `period` as done.
     fn request(&self, client: &Client, lease: &Lease, period: &Period) -> LockRequest {
         // Nothing is written under a marker, so it needs no fencing token.
         let request = client
@@ -198,14 +200,16 @@ impl<'a> PeriodicJob<'a> {
         held.take(MAX_ENCLOSING_LOCKS).fold(request, LockRequest::while_holding)
     }
 
-    /// Returns the name of the lock that marks `period` as done. The period is a suffix, so that
-    /// this lock is in the same node group and subtree as the job's lock.
+    /// Returns the name of the lock that marks `period` as done.
+    ///
+    /// The name starts with the job's lock name, so both locks are stored on the same Redis nodes
+    /// and belong to the same subtree.
     fn marker(&self, period: &Period) -> String {
         format!("{}@{}", self.args.name, period.label)
     }
 
-    /// Returns the time until `period` ends plus the margin for clock differences, in whole
-    /// seconds. A marker that is stored now must last this long.
+    /// Returns how long a record of a successful run must be kept from now: until `period` ends,
+    /// plus a margin for clock differences. The result is in whole seconds.
     fn marker_length(&self, period: &Period) -> Duration {
         let margin =
             if self.unit == CalendarUnit::Minute { MINUTE_CLOCK_MARGIN } else { CLOCK_MARGIN };

@@ -41,8 +41,8 @@ pub(super) struct SupervisedCommand {
     name: String,
     /// PID of the command, which leads its own process group.
     leader: Pid,
-    /// Descendants of this process that are older than the user's command. They are left running
-    /// when the command is terminated.
+    /// Descendants of this process that already existed when the user's command started. They are
+    /// left running when the command is terminated.
     preexisting: Vec<Pid>,
     /// Exit code of the command, or `None` while it is running.
     code: Option<ExitCode>,
@@ -120,8 +120,8 @@ impl SupervisedCommand {
         }
     }
 
-    /// Forwards a signal that this process has received, and reports the processes that it cannot
-    /// reach.
+    /// Forwards a received signal to the user's command, and warns about any processes that cannot
+    /// be signalled.
     fn forward_received_signal(&self, signal: Signal) {
         self.forward_signal(signal);
         // `killpg` succeeds if it reaches any process of the group, so check each one.
@@ -341,9 +341,10 @@ impl SupervisedCommand {
     /// Handles a command that the kernel stopped for using the terminal from the background
     /// (SIGTTIN or SIGTTOU).
     ///
-    /// If `run` is in the foreground, it hands the terminal over. If it is a background job, it
-    /// stops together with the command until the shell resumes it. Without job control the command
-    /// could never get the terminal and would hold the lock forever, so it is killed.
+    /// If `redlockd run` is in the foreground, it gives the terminal to the command. In the
+    /// background, `redlockd run` suspends itself too, until the shell resumes the job. Without job
+    /// control, the command is killed, because it would otherwise hold the lock forever while
+    /// waiting for the terminal.
     fn wait_for_terminal(&mut self, lease: &Lease, why: Signal) {
         if !ForegroundTerminal::is_foreground() {
             if !has_job_control() {

@@ -11,8 +11,8 @@ use nix::unistd::{Pid, getpgid, getpgrp, getppid, getsid, tcgetpgrp, tcsetpgrp};
 /// The command has its own process group, so it can read from the terminal only while that group is
 /// in the foreground.
 ///
-/// Both stdin and stdout must be the terminal. Otherwise `run` is part of a pipeline, whose other
-/// commands need it.
+/// The handle is used only if both stdin and stdout are the terminal. Otherwise `redlockd run`
+/// might be in a pipeline, whose other commands also need the terminal.
 pub(super) struct ForegroundTerminal;
 
 impl ForegroundTerminal {

@@ -27,7 +27,7 @@ const NARROW_COLUMN: usize = 12;
 /// The narrowest layout. On a narrower terminal, lines are cut off.
 const MIN_LAYOUT_WIDTH: usize = 40;
 
-/// The responses of a proxy from which one screen is drawn.
+/// The API responses that provide the data for one refresh of the `top` screen.
 pub(super) struct Snapshot {
     pub overview: OverviewResponse,
     pub waits: ListWaitsResponse,
@@ -199,8 +199,8 @@ fn long_held(lock: &HeldLock) -> [String; 3] {
     [text::name(&lock.name).to_string(), holders_cell(lock), format_proto_duration(lock.held_for)]
 }
 
-/// Formats the table row of a lock with a long hold: the lock name, who placed the hold and why,
-/// and the time until it expires.
+/// Formats the table row of a lock that is reserved until a set time: the lock name, who reserved
+/// it and why, and the time remaining.
 fn hold(lock: &HeldLock) -> [String; 3] {
     let by = if lock.identity.is_empty() { &lock.owner } else { &lock.identity };
     [

@@ -63,8 +63,8 @@ impl Drop for LeaseHandle {
 #[derive(Debug)]
 #[must_use = "the lock is released when its lease is dropped"]
 pub struct Lease {
-    /// The lease. The outer `Arc` counts the guards of one acquire, and the inner `Arc` counts the
-    /// reentrant acquires that share the lease.
+    /// The shared lease. The outer `Arc` is shared by the guards that come from one acquire call.
+    /// The inner `Arc` is shared by all reentrant acquire calls that reuse the lease.
     #[expect(clippy::redundant_allocation, reason = "both reference counts are used")]
     handle: Arc<Arc<LeaseHandle>>,
 }
@@ -74,14 +74,14 @@ impl Lease {
         Self { handle: Arc::new(handle) }
     }
 
-    /// Returns another guard for the same acquire. The lock is released when the last guard is
-    /// dropped.
+    /// Returns another guard for this lease, without counting as a reentrant acquire. The lock is
+    /// released when the last guard is dropped.
     pub(super) fn clone_guard(&self) -> Self {
         Self { handle: self.handle.clone() }
     }
 
-    /// Runs `work` until it completes or the lease is lost. Work that completes after the loss does
-    /// not count, because the loss may be what ended it.
+    /// Runs `work` until it completes or the lease is lost. If both have happened, returns the
+    /// loss, because losing the lease might have caused the work to end early.
     pub(super) async fn run_until_lost<T>(&self, work: impl Future<Output = T>) -> Result<T, Lost> {
         tokio::select! {
             biased;
@@ -201,8 +201,8 @@ impl Lease {
         self.downgrade().await
     }
 
-    /// Stops renewing the lease without releasing it, and returns the secret ID with which another
-    /// process can [attach](super::Client::attach) it. That must happen before the lease expires.
+    /// Stops renewing the lease without releasing it, and returns its secret ID. Another process
+    /// can use the ID to [attach](super::Client::attach) the lease before it expires.
     ///
     /// The client opens a new session for its remaining leases, which changes their lock IDs.
     pub async fn detach(self) -> Result<LockId, DetachError> {

@@ -8,7 +8,8 @@ use tokio::time::Instant;
 use super::LeaseHandle;
 use crate::command::LockOptions;
 
-/// The leases of one client, by their [`key`].
+/// The leases that one client holds, indexed by their lock names (see [`key`]), so that reentrant
+/// requests can reuse them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LeaseRegistry(Arc<Mutex<HashMap<String, Entry>>>);
 
@@ -20,7 +21,8 @@ struct Entry {
     slots: u32,
 }
 
-/// Returns a key that is equal for requests with the same names and the same `subtree` option.
+/// Returns the lookup key for a lock request. Two requests have the same key if they have the same
+/// lock names and the same `subtree` option.
 pub(crate) fn key(lock: &LockOptions) -> String {
     // Names cannot contain a newline, so it is a safe separator.
     let more = lock.more_names.iter().map(|name| format!("\n{name}"));
@@ -32,9 +34,10 @@ impl LeaseRegistry {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns a valid lease on the same names that `request` can reuse. The lease must be at least
-    /// as restrictive as the request: exclusive unless the request is shared, and with no more
-    /// semaphore slots.
+    /// Returns a valid lease that the reentrant `request` can reuse.
+    ///
+    /// The lease must be on the same lock names. A shared lease matches only a shared request, and
+    /// a semaphore lease matches only a request with at least as many slots.
     pub(crate) fn find(&self, request: &LockOptions, now: Instant) -> Option<Arc<LeaseHandle>> {
         let covers = |entry: &&Entry| {
             (request.is_shared || !entry.is_shared) && entry.slots <= request.slots.max(1)
@@ -58,8 +61,8 @@ impl LeaseRegistry {
         remove(&mut self.map(), handle);
     }
 
-    /// Keeps exclusive requests from reusing the lease. Returns `false`, and changes nothing, if
-    /// another acquire shares the lease.
+    /// Prevents exclusive reentrant requests from reusing a lease that is about to become shared.
+    /// Returns `false`, and changes nothing, if a reentrant acquire already uses the lease.
     pub(crate) fn begin_downgrade(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();
         let is_only_acquire = Arc::strong_count(handle) == 1;
@@ -69,8 +72,8 @@ impl LeaseRegistry {
         is_only_acquire
     }
 
-    /// Keeps all requests from reusing the lease. Returns `false`, and changes nothing, if another
-    /// acquire shares the lease.
+    /// Prevents reentrant requests from reusing a lease that is about to pass to another process.
+    /// Returns `false`, and changes nothing, if a reentrant acquire already uses the lease.
     pub(crate) fn begin_detach(&self, handle: &Arc<LeaseHandle>) -> bool {
         let mut map = self.map();
         let is_only_acquire = Arc::strong_count(handle) == 1;

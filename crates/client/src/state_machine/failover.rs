@@ -10,8 +10,8 @@ use crate::send_times::MessageSendTimes;
 use super::{LockPhase, LockStateMachine, QueuedMessage, SessionState};
 
 impl LockStateMachine {
-    /// Starts using a newly opened session. Queues requests that move held leases to it and retry
-    /// pending acquires.
+    /// Starts using a newly opened session. Queues requests to move the held leases to that session
+    /// and to retry the pending acquires.
     ///
     /// Leases that expire first are moved first.
     pub(crate) fn on_session(&mut self, now: Instant, sends: MessageSendTimes, keeps_place: bool) {
@@ -63,9 +63,9 @@ impl LockStateMachine {
     /// Returns whether the client can now drop its current session and switch to the newly opened
     /// one.
     ///
-    /// If the proxy is draining and still responsive, the client first waits for its outstanding
-    /// responses. Without the response to a release, it could not determine whether the lease was
-    /// held until the end.
+    /// If the old proxy is shutting down but still responsive, the client first waits for its
+    /// outstanding responses. Only the response to a release shows whether the lease was held until
+    /// the end.
     pub(crate) fn can_switch(&self) -> bool {
         let Some(session) =
             self.session.as_ref().filter(|session| session.is_draining && self.overdue.is_empty())
@@ -123,8 +123,10 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Records the result of an attempt to open a session. If it failed, fails each acquire that
-    /// was waiting to be retried at another proxy and now has none left to try.
+    /// Records the result of an attempt to open a session with a proxy.
+    ///
+    /// A failure counts as one more failed proxy for each acquire that is waiting for a failover.
+    /// Once all proxies have failed for an acquire, its caller receives an error.
     pub(crate) fn on_open_attempt(&mut self, has_succeeded: bool) {
         for id in self.overdue.iter().copied().filter(|_| !has_succeeded).collect::<Vec<_>>() {
             let Some(progress) = self.entries.get_mut(&id).map(|entry| &mut entry.progress) else {

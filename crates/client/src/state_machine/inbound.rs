@@ -27,10 +27,10 @@ const ABORTED: u32 = 10;
 pub(super) const UNAVAILABLE: u32 = 14;
 const UNAUTHENTICATED: u32 = 16;
 
-/// The client stops retrying at an overloaded proxy when a lease has less than its TTL divided by
-/// this number left.
+/// Threshold for giving up on an overloaded proxy, as a divisor of a lease's TTL.
 ///
-/// This applies while moving the lease to a session. The client then fails over to another proxy.
+/// If a proxy is too busy to accept a lease into its session, the client retries there until only
+/// `ttl / BUSY_FAILOVER_TTL_DIVISOR` is left. It then fails over to another proxy.
 const BUSY_FAILOVER_TTL_DIVISOR: u32 = 4;
 
 impl LockStateMachine {
@@ -199,11 +199,11 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Scales down a lease's notice period (how long before its expiry it is reported as lost) if
-    /// the proxy grants much less time than the requested TTL.
+    /// Shortens the advance warning of a lease's expiry (`notice`) if the proxy grants much less
+    /// time than the requested TTL.
     ///
-    /// That happens after an operator has lowered `max_ttl`. The full period could then exceed the
-    /// time that a renewal adds, and the lease would be reported as lost despite being renewed.
+    /// This happens after an operator has lowered `max_ttl`. If the warning period exceeded the
+    /// granted time, the lease would be reported as lost even though its renewals succeed.
     fn fit_notice(&self, now: Instant, id: u64, validity: Duration) {
         let Some(LockEntry { options, state: Some(state), .. }) = self.entries.get(&id) else {
             return;
@@ -232,11 +232,11 @@ impl LockStateMachine {
         self.update_timer(id);
     }
 
-    /// Notifies the caller that its lock was downgraded from exclusive to shared, once a lease
-    /// renewal confirms this.
+    /// Notifies the caller that its lock was downgraded from exclusive to shared, if a lease
+    /// renewal confirms the downgrade.
     ///
-    /// `acked` is the sequence number of the last message that the proxy had received before the
-    /// renewal began. The renewal confirms a downgrade request with that number or a lower one.
+    /// A renewal confirms the downgrade if the proxy received the downgrade request before
+    /// renewing, that is, if the request's sequence number is at most `acked`.
     fn complete_downgrade(&mut self, id: u64, acked: u64) {
         let opening = self.entries.get_mut(&id).map(|entry| &mut entry.downgrade);
         let done = opening
@@ -283,11 +283,11 @@ impl LockStateMachine {
         }
     }
 
-    /// Resets the counter of attempts to move a lease to a new session.
+    /// Resets the count of attempts to move a lease to a new session, and starts the lease's
+    /// release if the caller has requested one.
     ///
-    /// Also starts releasing the lease if the caller has requested that.
-    ///
-    /// Call it only when none of those attempts can have changed the lock ID.
+    /// Moving a lease changes its lock ID, so call this only when the current lock ID is known for
+    /// certain.
     fn reset_adoptions(&mut self, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.adopt_attempts = 0;
@@ -296,10 +296,10 @@ impl LockStateMachine {
         }
     }
 
-    /// Schedules another attempt to move the lease to a session.
+    /// Schedules another attempt to move a lease to a session, after a retry delay.
     ///
-    /// Unless `stay_on_proxy` is set, also requests a failover, in which case the new session takes
-    /// the lease over without the delay.
+    /// Unless `stay_on_proxy` is set, also requests a failover to another proxy. If that opens a
+    /// new session, the lease is moved there without waiting for the delay.
     fn retry_adoption(
         &mut self,
         now: Instant,
@@ -444,11 +444,11 @@ impl LockStateMachine {
         }
     }
 
-    /// Handles an acquire that the proxy has rejected as invalid, normally by failing it.
+    /// Handles an acquire that the proxy has rejected as invalid, normally by returning the error
+    /// to the caller.
     ///
-    /// An `at_most_every` period can be requested as a long first TTL or as a separate hold
-    /// duration. If the proxy has rejected one form, the acquire is first retried once with the
-    /// other.
+    /// An acquire with `at_most_every` is first retried once in another form, because the period
+    /// can be sent either as a long initial TTL or in the `hold_for` field.
     fn on_invalid_acquire(&mut self, id: u64, message: String) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         let progress = &mut entry.progress;
@@ -542,11 +542,11 @@ fn is_auth_error(code: u32) -> bool {
     [PERMISSION_DENIED, UNAUTHENTICATED].contains(&code)
 }
 
-/// Returns the deadline for the proxy's next renewal of a lease. If it passes, the client fails
-/// over.
+/// Returns the time by which the proxy must have renewed a lease. After that, the client fails over
+/// to another proxy.
 ///
-/// This is just after half of the validity, so that the proxy's at-risk warning arrives first, but
-/// early enough to fail over.
+/// The deadline is just after half of the lease's validity has passed. That is late enough for the
+/// proxy's own expiry warning to arrive first, and early enough to complete a failover.
 fn renewal_overdue_at(now: Instant, state: &LeaseState) -> Instant {
     let validity = state.valid_until().saturating_duration_since(now);
     let left = state.lost_at().saturating_duration_since(now);

@@ -54,16 +54,18 @@ impl StateMachineConfig {
 struct AcquireProgress {
     /// The time at which the first request was sent.
     first_sent: Option<Instant>,
-    /// The earliest time at which the current request's wait can end, after which another request
-    /// continues it. `None` if the current request covers the caller's whole wait.
+    /// The earliest time at which the current acquire request can time out, if it covers only part
+    /// of the caller's wait. A follow-up request then continues the wait. `None` if no follow-up is
+    /// needed.
     continues_at: Option<Instant>,
-    /// Whether the `at_most_every` period is requested as a long hold (a duration separate from the
-    /// TTL), instead of as a long first TTL.
+    /// Whether the lock's minimum hold period (`at_most_every`) is sent in the request's `hold_for`
+    /// field. Otherwise the period is sent as a long initial TTL.
     uses_long_hold: bool,
-    /// Whether the session broke while a request was unanswered.
+    /// Whether the session broke before the proxy answered an acquire request, so that the lock
+    /// might have been granted without this client's knowledge.
     is_in_doubt: bool,
-    /// The error with which a proxy rejected the first form of the `at_most_every` request (see
-    /// `uses_long_hold`).
+    /// The error from a proxy that rejected this acquire, kept while the acquire is retried with
+    /// its `at_most_every` period in the other request field (see `uses_long_hold`).
     rejection: Option<String>,
     /// The number of proxies that have been unable to serve the request.
     failed_proxies: usize,
@@ -116,8 +118,8 @@ struct PendingRelease {
     was_valid: bool,
     /// Instant at which the lease was due to expire when the caller requested its release.
     lease_expiry: Instant,
-    /// Whether an earlier release attempt may already have deleted the lease, because its outcome
-    /// is unknown.
+    /// Whether an earlier release attempt had an unknown outcome, and so might already have deleted
+    /// the lease.
     is_in_doubt: bool,
     replies: Vec<oneshot::Sender<Result<Released, ReleaseError>>>,
 }
@@ -169,8 +171,8 @@ impl LockEntry {
         }
     }
 
-    /// Returns whether an earlier attempt with an unknown result may have made the lock unavailable
-    /// for its whole `at_most_every` period.
+    /// Returns whether an earlier, unanswered acquire attempt might have succeeded, and so might be
+    /// blocking the lock for the whole minimum hold period (`at_most_every`).
     fn may_leave_hold(&self) -> bool {
         self.progress.uses_long_hold && self.progress.is_in_doubt
     }
@@ -222,8 +224,8 @@ enum QueuedMessage {
     Downgrade(u64),
     /// Lowers a lease's TTL from its longer initial value to the value that the caller configured.
     ///
-    /// The longer TTL covers the `at_most_every` period. If it were kept, a holder that crashes
-    /// late would block others for another whole period.
+    /// The initial TTL spans the lock's minimum hold period (`at_most_every`). If renewals kept
+    /// using it, a crashed holder would block other callers for another whole period.
     ReduceTtl(u64),
 }
 
@@ -276,8 +278,8 @@ pub(super) struct LockStateMachine {
     /// IDs of the locks for which the proxy's response is overdue. If there are any, the client
     /// fails over to a new session.
     overdue: BTreeSet<u64>,
-    /// The ID of a lock whose response is overdue but caused no failover, for `on_timer` to return.
-    /// `None` outside that call.
+    /// The pending return value of `on_timer`: the ID of a lock whose response is overdue, but for
+    /// which no failover was started. Always `None` outside `on_timer`.
     overdue_without_failover: Option<u64>,
     random: u64,
     is_closed: bool,
@@ -433,8 +435,8 @@ impl LockStateMachine {
         self.entries.get(&id)?.min_hold_until?.checked_duration_since(now).map(proto_duration)
     }
 
-    /// Cancels the `at_most_every` period of lock `id`, so that a release frees the lock
-    /// immediately.
+    /// Cancels the minimum hold period (`at_most_every`) of lock `id`, so that a release frees the
+    /// lock immediately.
     pub(super) fn clear_min_hold(&mut self, id: u64) {
         self.entries.get_mut(&id).into_iter().for_each(|entry| entry.min_hold_until = None);
     }
@@ -506,8 +508,8 @@ impl LockStateMachine {
         self.entries.is_empty()
     }
 
-    /// Records that a release of lock `id` has an unknown outcome: it may have taken effect on some
-    /// or all nodes.
+    /// Records that a release of lock `id` has an unknown outcome: it might have taken effect on
+    /// some or all nodes.
     fn mark_release_in_doubt(&mut self, id: u64) {
         if let Some(leaving) = self.entries.get_mut(&id).and_then(|entry| entry.release.as_mut()) {
             leaving.is_in_doubt = true;

@@ -25,7 +25,7 @@ const WAIT_SLICE: Duration = Duration::from_secs(20);
 /// is short because a proxy reports that it has no quorum only when the wait ends.
 const FIRST_WAIT_SLICE: Duration = Duration::from_secs(2);
 
-/// Smallest maximum hold time (`max_hold`) that a proxy accepts for a lease.
+/// Smallest value that a proxy accepts for `max_hold`, the limit on how long a lease is held.
 const MIN_MAX_HOLD: Duration = Duration::from_millis(10);
 
 /// Maximum number of unanswered requests to move leases to a new session.
@@ -59,7 +59,8 @@ impl LockStateMachine {
     /// Removes and returns the next message to send to the proxy.
     ///
     /// Requests to move a lease to this session go first, because those leases are not being
-    /// renewed. During a session switch, only cleanup messages are returned.
+    /// renewed. While the client is switching to a new session, only cancellations and releases of
+    /// unwanted leases are returned.
     fn dequeue(&mut self) -> Option<QueuedMessage> {
         if self.is_switching_session() {
             let at = self.outbox.iter().position(QueuedMessage::is_cleanup)?;
@@ -314,8 +315,8 @@ impl LockStateMachine {
 
 /// Returns the lock mode to send in an acquire request.
 ///
-/// An exclusive request with options that old proxies would silently ignore uses the mode `All`,
-/// which those proxies reject.
+/// Old proxies silently ignore options that they do not know. An exclusive request that uses such
+/// options is therefore sent with the mode `All`, which makes old proxies reject it.
 fn mode(options: &AcquireOptions) -> proto::LockMode {
     let needs_all = options.lock.min_hold.is_some()
         || options.lock.is_subtree

@@ -24,8 +24,9 @@ impl LockStateMachine {
 
     /// Handles the timers that are due.
     ///
-    /// Returns the ID of a lock whose response is overdue but caused no failover, because there is
-    /// no other proxy. The caller can force a new session with [`Self::request_failover`].
+    /// An overdue response normally starts a failover, but not always if only one proxy is
+    /// configured. In that case, returns the ID of the affected lock, and the caller can force a
+    /// new session with [`Self::request_failover`].
     pub(crate) fn on_timer(&mut self, now: Instant) -> Option<u64> {
         while let Some((instant, id)) =
             self.timers.first().copied().filter(|(instant, _)| *instant <= now)
@@ -106,10 +107,10 @@ impl LockStateMachine {
         }
     }
 
-    /// Requests a failover because the proxy's response for lock `id` is overdue.
+    /// Requests a new session because the proxy's response for lock `id` is overdue.
     ///
-    /// With only one proxy, it does so only if the session has been silent for half of the lock's
-    /// TTL.
+    /// If only one proxy is configured, the session is kept unless the proxy has sent nothing for
+    /// half of the lock's TTL.
     fn on_overdue(&mut self, now: Instant, id: u64) {
         let Some(session) = &self.session else { return };
         let max_silence =
