@@ -50,7 +50,7 @@ use crate::server::grpc::service::GrpcService;
 use crate::server::proto_descriptors::DESCRIPTOR_SETS;
 use crate::server::status_page::StatusPages;
 use crate::server::transport::{ConnectionAcceptor, UnixSocketListener};
-use crate::telemetry::otlp::{Sampling, Tracer};
+use crate::telemetry::otlp::{SamplingRule, Tracer};
 
 #[doc(hidden)]
 pub mod reload;
@@ -379,7 +379,7 @@ fn traces(
     let (env, metrics) = (coordinator.env().clone(), coordinator.metrics().clone());
     let follows_caller = OtelSampler::from_variables(|name| std::env::var(name).ok())
         .is_none_or(|sampler| sampler.is_parent_based);
-    let sampling = Sampling { ratio: config.sample_ratio, follows_caller };
+    let sampling = SamplingRule { ratio: config.sample_ratio, follows_caller };
     Ok(Some(Tracer::start_with(endpoint, sampling, coordinator.name().to_owned(), env, metrics)?))
 }
 

@@ -103,12 +103,12 @@ pub(crate) async fn set_nodes(
         list.len() == target.len() && list.iter().all(|name| target.contains(name))
     };
     let progress = |settings: &StoredSettings| match &settings.list_change {
-        _ if !is_target(&settings.pinned_nodes) => Progress::Replaced,
-        Some(change) => Progress::Pending(
+        _ if !is_target(&settings.pinned_nodes) => SettingsChangeProgress::Replaced,
+        Some(change) => SettingsChangeProgress::Pending(
             format!("{:?} {}", settings.nodes, change.waiting_for),
             describe::node_list(settings),
         ),
-        None => Progress::Done(describe::node_list(settings)),
+        None => SettingsChangeProgress::Done(describe::node_list(settings)),
     };
     let steps: Vec<_> = plan.steps.iter().map(|step| step.nodes.clone()).collect();
     let json = JsonObject::new()
@@ -148,10 +148,12 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
         _ if from_proto(settings.pinned_max_ttl).map(|pinned| pinned.as_millis())
             != Some(max_ttl.as_millis()) =>
         {
-            Progress::Replaced
+            SettingsChangeProgress::Replaced
         }
-        Some(change) => Progress::Pending(change.waiting_for.clone(), describe::max_ttl(settings)),
-        None => Progress::Done(describe::max_ttl(settings)),
+        Some(change) => {
+            SettingsChangeProgress::Pending(change.waiting_for.clone(), describe::max_ttl(settings))
+        }
+        None => SettingsChangeProgress::Done(describe::max_ttl(settings)),
     };
     let json = JsonObject::new()
         .field("stored_max_ttl_ms", stored.as_millis() as u64)
@@ -160,7 +162,7 @@ pub async fn limits(args: LimitsArgs) -> Result<ExitCode, CliError> {
 }
 
 /// The progress of a settings change in one node group.
-enum Progress {
+enum SettingsChangeProgress {
     /// The change is in progress. Contains an identifier of the current stage, used to print each
     /// stage only once, and the text to print.
     Pending(String, String),
@@ -178,7 +180,7 @@ impl ChangeArgs {
         plan: &str,
         json: JsonObject,
         is_affected: impl Fn(&GroupStatus) -> bool,
-        progress: impl Fn(&StoredSettings) -> Progress,
+        progress: impl Fn(&StoredSettings) -> SettingsChangeProgress,
     ) -> Result<ExitCode, CliError> {
         let is_json = self.client.output == OutputFormat::Json;
         let print = |text: &str| {
@@ -209,7 +211,7 @@ impl ChangeArgs {
     async fn wait(
         &self,
         is_affected: impl Fn(&GroupStatus) -> bool,
-        progress: impl Fn(&StoredSettings) -> Progress,
+        progress: impl Fn(&StoredSettings) -> SettingsChangeProgress,
     ) -> Result<String, CliError> {
         let mut last_stage = String::new();
         loop {
@@ -226,16 +228,16 @@ impl ChangeArgs {
                 .filter_map(|group| group.settings.as_ref());
             match settings
                 .map(&progress)
-                .min_by_key(|progress| matches!(progress, Progress::Done(_)))
+                .min_by_key(|progress| matches!(progress, SettingsChangeProgress::Done(_)))
             {
-                Some(Progress::Done(text)) => return Ok(text),
-                Some(Progress::Replaced) => {
+                Some(SettingsChangeProgress::Done(text)) => return Ok(text),
+                Some(SettingsChangeProgress::Replaced) => {
                     return Err(Status::failed_precondition(
                         "another command has replaced this change; see `redlockd nodes`",
                     )
                     .into());
                 }
-                Some(Progress::Pending(stage, text)) if stage != last_stage => {
+                Some(SettingsChangeProgress::Pending(stage, text)) if stage != last_stage => {
                     output::note(text);
                     last_stage = stage;
                 }

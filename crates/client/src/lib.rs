@@ -44,11 +44,12 @@
 //! # Source layout
 //!
 //! - `request` and `lease`: the public request builder and lease guard.
-//! - `queries` and `transfer`: reads without a session, and passing a lease to another process.
+//! - `queries`: read-only calls that need no session.
+//! - `lease_transfer`: passing a lease to another process.
 //! - `state_machine`: the state machine that makes all decisions, without I/O or clock access.
 //! - `send_times`: the send times from which validity is counted.
 //! - `session`: one connection and its stream.
-//! - `driver`: the background task that connects the state machine to a session.
+//! - `background_task`: the task that connects the state machine to a session.
 
 // A library must not write to the application's stdout or stderr.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -65,12 +66,13 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub mod address;
+mod background_task;
 mod command;
-mod driver;
 mod election;
 pub mod fenced;
 mod lease;
 mod lease_state;
+mod lease_transfer;
 mod outcome;
 mod queries;
 mod request;
@@ -78,11 +80,10 @@ mod send_times;
 mod session;
 mod state_machine;
 pub mod testing;
-mod transfer;
 
 use address::{Credentials, Proxy};
+use background_task::{BackgroundTask, ProxyRotation};
 use command::{Command, LockOptions, PendingCaller};
-use driver::{BackgroundTask, ProxyRotation};
 use lease::LeaseHandle;
 use lease::reentry::{self, LeaseRegistry};
 use lease_state::LeaseState;

@@ -46,14 +46,14 @@ pub struct RedisCluster {
 
 /// One line of `CLUSTER NODES`.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct MemberLine {
+struct ClusterNodesLine {
     id: String,
     /// The cluster node ID of this server's primary, or `-` if this server is a primary.
     primary_id: String,
     slots: Vec<String>,
 }
 
-impl MemberLine {
+impl ClusterNodesLine {
     fn parse(line: &str) -> Option<Self> {
         let words: Vec<&str> = line.split(' ').collect();
         let slots = words.get(8..)?.iter().filter(|slots| !slots.starts_with('['));
@@ -158,10 +158,13 @@ impl RedisCluster {
 
     /// Returns the index of each running Redis server, with the `myself` line of its
     /// `CLUSTER NODES` output.
-    fn own_lines(&self) -> impl Iterator<Item = (usize, MemberLine)> {
+    fn own_lines(&self) -> impl Iterator<Item = (usize, ClusterNodesLine)> {
         (0..self.members().len()).filter_map(|member| {
             let lines = self.command(member, &["CLUSTER", "NODES"]).ok()?.concat();
-            Some((member, MemberLine::parse(lines.lines().find(|line| line.contains("myself"))?)?))
+            Some((
+                member,
+                ClusterNodesLine::parse(lines.lines().find(|line| line.contains("myself"))?)?,
+            ))
         })
     }
 
@@ -201,12 +204,13 @@ impl RedisCluster {
                 && !text(&["INFO", "replication"])?.contains("master_link_status:down")
                 && !lines.contains("fail")
                 && !lines.contains("handshake");
-            let mut lines: Vec<MemberLine> = lines.lines().filter_map(MemberLine::parse).collect();
+            let mut lines: Vec<ClusterNodesLine> =
+                lines.lines().filter_map(ClusterNodesLine::parse).collect();
             lines.sort();
             (is_healthy && lines.len() == count).then_some(lines)
         };
         wait_for("the Redis Cluster's members to agree", || {
-            let views: Vec<Vec<MemberLine>> = (0..count).map(view).collect::<Option<_>>()?;
+            let views: Vec<Vec<ClusterNodesLine>> = (0..count).map(view).collect::<Option<_>>()?;
             views.iter().all(|view| *view == views[0]).then_some(())
         })
     }

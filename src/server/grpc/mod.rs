@@ -23,13 +23,13 @@
 //!
 //! - [`connect_protocol`] translates requests into gRPC calls, and [`json`] converts their
 //!   messages.
-//! - `connect_stream` translates the responses of streaming calls.
+//! - `connect_protocol_stream` translates the responses of streaming calls.
 //! - [`cors`] decides which web origins may call.
 
 pub mod body_limit;
 mod compression;
 pub mod connect_protocol;
-mod connect_stream;
+mod connect_protocol_stream;
 pub mod cors;
 pub(crate) mod fair_reader;
 mod framing;

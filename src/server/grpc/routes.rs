@@ -23,7 +23,7 @@ use tower::Service as _;
 use super::body_limit::{limit_json, limit_streaming, limit_unary};
 use super::compression::{Compression, GRPC_ENCODING};
 use super::connect_protocol::{self, Codec, ConnectEncoding, ConnectRejection};
-use super::connect_stream;
+use super::connect_protocol_stream;
 use super::cors::AllowedOrigins;
 use super::fair_reader::FairReader;
 use super::grant_delivery::{GrantTrackingBody, track_delivery};
@@ -246,7 +246,10 @@ impl GrpcRouterState {
         let encoding =
             MessageEncoding { compression, json: (codec == Codec::Json).then(|| method.input()) };
         let (response, permit) = self.serve_translated(self.decode(request, encoding)).await;
-        self.finish_response(connect_stream::encode_response(codec, &method, response), permit)
+        self.finish_response(
+            connect_protocol_stream::encode_response(codec, &method, response),
+            permit,
+        )
     }
 
     /// Admits and serves a Connect request that has been translated to gRPC.

@@ -30,7 +30,7 @@ use export::SpanSender;
 use traceparent::TraceParent;
 
 /// The rule that selects the requests to trace.
-pub(crate) struct Sampling {
+pub(crate) struct SamplingRule {
     /// The fraction of traces to sample.
     pub ratio: f64,
     /// Whether the sampled flag of a `traceparent` header takes precedence over `ratio`.
@@ -61,7 +61,7 @@ impl Tracer {
     ) -> std::io::Result<Arc<Self>> {
         Self::start_with(
             endpoint,
-            Sampling { ratio: sample_ratio, follows_caller: true },
+            SamplingRule { ratio: sample_ratio, follows_caller: true },
             proxy,
             env,
             metrics,
@@ -71,7 +71,7 @@ impl Tracer {
     /// Starts a tracer like [`Self::start`], with any sampling rule.
     pub(crate) fn start_with(
         endpoint: String,
-        Sampling { ratio, follows_caller }: Sampling,
+        SamplingRule { ratio, follows_caller }: SamplingRule,
         proxy: String,
         env: Arc<dyn Env>,
         metrics: Arc<Metrics>,

@@ -28,7 +28,7 @@ const NARROW_COLUMN: usize = 12;
 const MIN_LAYOUT_WIDTH: usize = 40;
 
 /// The API responses that provide the data for one refresh of the `top` screen.
-pub(super) struct Snapshot {
+pub(super) struct DashboardData {
     pub overview: OverviewResponse,
     pub waits: ListWaitsResponse,
     /// The node states, or `None` if the client has no permission to list them.
@@ -58,8 +58,11 @@ pub(super) struct Dashboard {
 }
 
 impl Dashboard {
-    /// Lays out a snapshot for a terminal that is `width` columns wide.
-    pub(super) fn new(Snapshot { overview, waits, nodes }: &Snapshot, width: usize) -> Self {
+    /// Lays out the dashboard for a terminal that is `width` columns wide.
+    pub(super) fn new(
+        DashboardData { overview, waits, nodes }: &DashboardData,
+        width: usize,
+    ) -> Self {
         let mut board = Self { lines: Vec::new(), width };
         let verdict = summarize_health(overview, nodes.as_ref());
         let style = match verdict.mood {
@@ -276,7 +279,10 @@ mod tests {
         nodes: Option<ListNodesResponse>,
         width: usize,
     ) -> Dashboard {
-        Dashboard::new(&Snapshot { overview, waits: ListWaitsResponse::default(), nodes }, width)
+        Dashboard::new(
+            &DashboardData { overview, waits: ListWaitsResponse::default(), nodes },
+            width,
+        )
     }
 
     fn overview() -> OverviewResponse {

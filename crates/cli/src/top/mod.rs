@@ -14,7 +14,7 @@ use crate::output::{self, WriteOutcome};
 mod dashboard;
 mod terminal;
 
-use dashboard::{Dashboard, LineStyle, Snapshot};
+use dashboard::{Dashboard, DashboardData, LineStyle};
 use terminal::{AlternateScreenGuard, TerminalEvent};
 
 /// Arguments of `redlockd top`.
@@ -89,7 +89,7 @@ pub async fn run(args: TopArgs) -> Result<ExitCode, CliError> {
 async fn fetch_snapshot(
     calls: &Calls,
     TopArgs { prefix, host, .. }: &TopArgs,
-) -> Result<Snapshot, CliError> {
+) -> Result<DashboardData, CliError> {
     let mut client = OperatorServiceClient::new(calls.clone());
     let request = OverviewRequest {
         prefix: prefix.clone(),
@@ -109,5 +109,5 @@ async fn fetch_snapshot(
         .list_waits(ListWaitsRequest { prefix: prefix.clone(), limit: 0 })
         .await?
         .into_inner();
-    Ok(Snapshot { overview, waits, nodes })
+    Ok(DashboardData { overview, waits, nodes })
 }

@@ -86,7 +86,7 @@ impl ProxyRotation {
     /// session.
     #[expect(
         clippy::disallowed_methods,
-        reason = "only the state machine has to be deterministic, not the driver"
+        reason = "only the state machine has to be deterministic, not the background task"
     )]
     fn next(&mut self, shortest_left: Option<Duration>) -> (Proxy, Duration, Duration) {
         self.last_tried = (self.last_tried + 1) % self.all.len();
