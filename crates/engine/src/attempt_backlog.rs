@@ -9,13 +9,13 @@ use super::validity::vote_timeout;
 /// The maximum total weight of the acquire attempts in flight. An attempt normally has a [`weight`]
 /// of 1, and a higher one if its TTL is short.
 ///
-/// This is enough for one full batch per node and for the next. More attempts would only queue
-/// while their vote timeouts run.
+/// This is enough for two full batches of requests per node. More attempts would only queue while
+/// their vote timeouts run.
 pub const CAPACITY: u32 = 1_024;
 
 /// The vote timeout, in milliseconds, below which an acquire attempt has a [`weight`] above 1.
 ///
-/// A slow machine completes twice the full capacity in this time.
+/// In this time, even a slow machine completes twice [`CAPACITY`] attempts.
 const FULL_CAPACITY_TIMEOUT_MS: u32 = 256;
 
 /// The number of acquire attempts that may always run concurrently, however short their TTLs are.
@@ -50,8 +50,8 @@ impl AttemptBacklog {
     /// Returns the total weight of the attempts queued ahead of it. `left` is the time until the
     /// attempt's deadline.
     ///
-    /// Fails with the expected wait if that exceeds half of `left`, because the attempt itself
-    /// needs the rest.
+    /// Returns `Err` with the expected wait if that wait exceeds half of `left`, because the
+    /// attempt needs the other half to run.
     pub fn join(&mut self, weight: u32, left: Option<Duration>) -> Result<u32, Duration> {
         let (before, expected) = (self.waiting, self.wait_per_unit.saturating_mul(self.waiting));
         if left.is_some_and(|left| expected > left / 2) {
@@ -70,8 +70,8 @@ impl AttemptBacklog {
         self.wait_per_unit = waited / before.max(CAPACITY);
     }
 
-    /// Removes an acquire attempt from the queue, either because it may now run or because it gave
-    /// up.
+    /// Removes an acquire attempt from the queue, either because the attempt can now run or because
+    /// its caller gave up.
     pub fn leave(&mut self, weight: u32) {
         self.waiting -= weight;
         if self.waiting == 0 {

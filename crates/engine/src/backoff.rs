@@ -4,8 +4,8 @@ use std::time::Duration;
 
 /// An exponential retry delay with jitter, which doubles from `base` up to `cap`.
 ///
-/// Each delay is random between 50 % and 100 % of that value, so that callers that failed together
-/// retry neither together nor immediately.
+/// Each delay is random between 50 % and 100 % of that value, so callers that failed at the same
+/// time retry at different times, and never immediately.
 #[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     base: Duration,

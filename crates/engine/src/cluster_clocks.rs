@@ -1,7 +1,7 @@
 //! Detects jumps of the nodes' clocks (protocol section 6). Suspending the proxy's host looks like
 //! such a jump, so this module distinguishes the two.
 //!
-//! A backward step is harmless, because keys only last longer. A forward step may have expired
+//! A backward step is harmless, because keys only last longer. A forward step might have expired
 //! leases early, so the node's replies do not count until its membership record shows a recovery
 //! that began after the step.
 //!
@@ -52,14 +52,13 @@ struct UnconfirmedClockStep {
     from_ms: u64,
 }
 
-/// A confirmed forward jump of a node's clock, which may have expired locks early. The node's
+/// A confirmed forward jump of a node's clock, which might have expired locks early. The node's
 /// recovery from the jump has not started yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockStep {
     /// The size of the step in microseconds.
     pub by_us: u64,
-    /// The earliest time that the node's clock can have shown after it jumped, in Unix
-    /// milliseconds.
+    /// A lower bound for the time on the node's clock right after the jump, in Unix milliseconds.
     ///
     /// Membership records written before the jump have lower timestamps.
     pub from_ms: u64,
@@ -150,8 +149,7 @@ impl ClusterClocks {
         }
     }
 
-    /// Forgets a jump of the node's clock if some proxy started a recovery of the node after the
-    /// jump.
+    /// Clears a recorded jump of the node's clock if a proxy has since started to recover the node.
     ///
     /// `written_ms` is the timestamp of that recovery in the node's membership record, on the
     /// node's clock. The proxy that wrote it has accounted for earlier jumps.
@@ -160,13 +158,13 @@ impl ClusterClocks {
     }
 
     /// Forgets the node's clock jumps when a different Redis process answers at its address. The
-    /// new process may run on another host.
+    /// new process might run on another host.
     pub fn on_new_process(&mut self, node: NodeIndex) {
         (self.nodes[node].unconfirmed, self.nodes[node].step) = (None, None);
     }
 
-    /// Returns whether the node's clock may have jumped forward. If so, its replies must not count
-    /// as votes.
+    /// Returns whether the node's clock might have jumped forward. If so, its replies must not
+    /// count as votes.
     pub fn is_untrusted(&self, node: NodeIndex) -> bool {
         let clock = &self.nodes[node];
         (clock.unconfirmed.is_some() || clock.step.is_some()) && !mutant!("clock-guard-ignored")

@@ -20,7 +20,7 @@ pub struct DeadlockParticipant {
     pub waiter: ReportedWaiter,
     /// The lock that the caller waits for.
     pub wants: LockName,
-    /// The lease that this caller holds and that the previous caller in the cycle waits for.
+    /// The lease with which this caller blocks the previous caller in the deadlock cycle.
     pub holds: HeldLease,
 }
 
@@ -66,7 +66,7 @@ struct WaiterNode<'a> {
 enum VisitState {
     New,
     OnPath,
-    /// The waiter is in no cycle, or in one that has already been found.
+    /// The waiter needs no further search: it is in no cycle, or its cycle has already been found.
     Done,
 }
 
@@ -113,8 +113,7 @@ impl<'a> WaitForGraph<'a> {
         Self { nodes, holders }
     }
 
-    /// Returns the next caller that blocks the waiter at index `at`, by holding the lock that it
-    /// wants.
+    /// Returns the next caller that holds the lock for which the waiter at index `at` is waiting.
     ///
     /// Skips callers that the cycle search has finished with.
     fn next_blocker(&mut self, at: usize) -> Option<(usize, &'a HeldLease)> {

@@ -13,7 +13,7 @@ use super::vote_tally::{MembershipProof, VoteTally};
 /// Returns the `count` consecutive tokens that end with `last`, in ascending order. Returns `None`
 /// if any is out of range.
 ///
-/// The tokens must be assigned to attempts in the order in which these reached their quorum.
+/// The tokens must be assigned to attempts in the order in which the attempts reached their quorum.
 pub fn token_range(last: u64, count: usize) -> Option<impl Iterator<Item = Token>> {
     let count = u64::try_from(count).ok()?;
     let first = last.checked_sub(count)?.checked_add(1)?;
@@ -35,7 +35,7 @@ pub const BLOCK_SIZE: u64 = 1_000_000;
 pub struct TokenBlockEnd {
     /// The highest fencing token in the block.
     pub number: u64,
-    /// The `run_id` of the counter server process that may issue this block's tokens.
+    /// The Redis `run_id` of the only server process that is allowed to issue this block's tokens.
     pub owner: Arc<str>,
 }
 
@@ -120,8 +120,9 @@ pub const BUCKETS: u16 = 16_384;
 /// Only the nodes that granted the lock take part.
 ///
 /// The token is the highest counter value among the granting nodes. A quorum must store that value
-/// before the token is returned, so that every later grant includes a node that counts on from it.
-/// Nodes with lower values are raised, and a node that cannot be raised no longer counts.
+/// before the token is returned, so that every later grant includes a node whose counter is at
+/// least that high. Lower counters are raised to that value. If this fails on a node, the node's
+/// vote is discarded.
 #[derive(Debug)]
 pub struct QuorumTokenRound {
     /// Each node's fencing counter for this lock. `None` if the node has not granted the lock, or
@@ -164,7 +165,8 @@ impl QuorumTokenRound {
         self.numbers.record(node, Some(number), vote);
     }
 
-    /// Returns the first step towards a token. Call this when a quorum has granted the lock.
+    /// Returns the first step in computing the fencing token. Call this when a quorum has granted
+    /// the lock.
     pub fn on_quorum(&mut self) -> QuorumTokenStep {
         self.advance()
     }
@@ -174,8 +176,8 @@ impl QuorumTokenRound {
     ///
     /// `vote` is the proof of membership in the reply, or `None` if the request failed.
     ///
-    /// The new proof replaces that of the grant: another voter may have restarted in between, and
-    /// been resynced from the lower numbers.
+    /// This proof replaces the one that came with the node's grant. Another voter might have
+    /// restarted in between and been restored from the counters before they were raised.
     pub fn record_raise(
         &mut self,
         node: NodeIndex,

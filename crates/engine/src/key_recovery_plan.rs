@@ -2,8 +2,8 @@
 //!
 //! The source nodes are the healthy nodes from which the locks are copied. A valid lease is on at
 //! least a threshold number of them, but not always as the same value: an adoption, revocation or
-//! minimum hold may have reached only some. Therefore a key stays empty only if fewer sources than
-//! the threshold store *anything* under it.
+//! minimum hold might have reached only some. Therefore a key stays empty only if fewer sources
+//! than the threshold store *anything* under it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::tombstone::Tombstones;
 /// The longest value that the scan script returns in full. redlockd never writes a longer one.
 const MAX_VALUE_BYTES: usize = 255;
 
-/// Returns the minimum number of copies that any valid lease has among `sources` healthy nodes.
+/// Returns how many of the `sources` healthy nodes are certain to store any given valid lease.
 /// Recovery ignores keys with fewer copies.
 ///
 /// The result also covers leases granted under a node list with one node more or fewer, so resync
@@ -33,17 +33,18 @@ pub(super) fn threshold(sources: usize, quorum: Quorum) -> usize {
 /// The numbers of source nodes that must store a value before a recovery acts on it.
 #[derive(Clone, Copy)]
 pub(super) struct Thresholds {
-    /// The number of source nodes that must store something under a key for the recovering node to
-    /// keep that key locked. See [`threshold`].
+    /// The number of healthy nodes on which a key must exist for the recovering node to keep that
+    /// key locked. See [`threshold`].
     pub block: usize,
-    /// The number of source nodes that must store a lease for it to be copied.
+    /// The number of healthy nodes that must store a lease before it is copied to the recovering
+    /// node.
     ///
-    /// This is a quorum if a source has dropped tombstones, because a lease on fewer nodes may then
-    /// have been released without a trace.
+    /// This is a quorum if one of them has dropped tombstones (records of ended leases), because a
+    /// lease on fewer nodes might then have been released without a trace.
     pub copy: usize,
 }
 
-/// Returns the stored value, unless it is binary or may have been truncated.
+/// Returns the stored value, unless it is binary or might have been truncated.
 pub(super) fn complete_text(stored: &StoredLock) -> Option<&str> {
     std::str::from_utf8(stored.value.as_deref().filter(|value| value.len() <= MAX_VALUE_BYTES)?)
         .ok()
@@ -58,7 +59,8 @@ pub(super) struct ObservedLockValue {
     is_shared: bool,
     /// The lease that the value belongs to. `None` for another library's lock or other data.
     ///
-    /// Its form (active, revoked or minimum hold) is the latest that any source node stores.
+    /// The lease's state (active, revoked or minimum hold) is the most advanced one on any healthy
+    /// node.
     identity: Option<LeaseIdentity>,
     sources: NodeSet,
     /// The longest remaining TTL of the value on any node that stores it, in milliseconds.
@@ -232,7 +234,7 @@ impl ObservedLockValues {
 
     /// Returns whether the healthy nodes store conflicting values under this key.
     ///
-    /// The recovering node then needs a guard that blocks the key. Reading the key again may
+    /// The recovering node then needs a guard that blocks the key. Reading the key again might
     /// resolve the conflict.
     pub(crate) fn is_disputed(&self, thresholds: Thresholds) -> bool {
         self.0.len() > 1

@@ -228,7 +228,7 @@ impl Ttl {
 
     /// The upper limit for the configured `max_ttl`: one hour.
     ///
-    /// After a data loss, a node may be unable to vote for as long as `max_ttl`.
+    /// After a data loss, a node might be unable to vote for as long as `max_ttl`.
     pub const LONGEST: Self = Self { ms: 3_600_000 };
 
     /// Creates a TTL. Returns `None` if `ms` is below the minimum or above `longest`.
@@ -260,9 +260,10 @@ pub struct TtlBounds {
 /// The ID of one attempt of an acquire request. It lets a retry take over a lock that an earlier
 /// attempt left behind.
 ///
-/// It forms the head of the lock value, `request.attempt.try.`. A value may replace only one with
-/// the same request and a lower attempt. Without this order, a delayed `SET` of the first attempt
-/// could take the lock from the second, and its clean-up would then free a lock that is held.
+/// The ID is the prefix `request.attempt.try.` of the lock value. A new value overwrites a stored
+/// one only if both are from the same request and the stored one has a lower attempt number.
+/// Without this order, a delayed `SET` of the first attempt could take the lock from the second,
+/// and its clean-up would then free a lock that is held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AcquireAttemptId {
     /// A hash of the lock's name and the client's request id.
@@ -299,9 +300,9 @@ impl fmt::Display for LeaseId {
 /// The format is `[request.attempt.try.]nonce[;owner]`. The value must never be logged, so `Debug`
 /// hides it.
 ///
-/// A revoked lease keeps its nonce and label, but gets a head that no client can produce: the lease
-/// ID, 16 zeros and `.0.0.`. Renewals then no longer match it, while any proxy can still derive it
-/// from the original value and read the lease ID.
+/// A revoked lease keeps its nonce and label, but gets a prefix that no client can produce: the
+/// lease ID, 16 zeros and `.0.0.`. Renewals then no longer match it, while any proxy can still
+/// derive it from the original value and read the lease ID.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LockValue(Arc<str>);
 
@@ -398,8 +399,8 @@ impl LockValue {
     ///
     /// A released lease keeps blocking the lock until its minimum hold has passed.
     ///
-    /// Such values have a reserved head: `.0.0.` after a revocation, or `.0.1.` for a minimum hold.
-    /// No holder is ever granted such a value.
+    /// Such values have a reserved prefix: `.0.0.` after a revocation, or `.0.1.` for a minimum
+    /// hold. No holder is ever granted such a value.
     pub fn has_reserved_head(&self) -> bool {
         matches!(
             self.0.get(16..16 + REVOKED_MARKER.len()),

@@ -16,8 +16,8 @@ use sha1::{Digest as _, Sha1};
 
 use crate::lease::{AcquireAttemptId, LeaseId, LockValue};
 
-/// The secret part of the nonce that stays the same when a lease is adopted, revoked or released.
-/// It identifies the lease.
+/// The secret that identifies a lease. It is the part of the lock value's random nonce that stays
+/// the same when the lease is adopted, revoked or released.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LeaseKey(u128);
 
@@ -44,14 +44,16 @@ impl fmt::Debug for LeaseKey {
     }
 }
 
-/// The stage of a lease that a stored value represents. A lease only advances to later forms.
+/// The state of a lease, as encoded in its stored lock value. The state only changes from an
+/// earlier variant to a later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaseForm {
     /// The holder can renew the lease.
     Active,
-    /// The lease cannot be renewed, but its holder may rely on it until it expires.
+    /// The lease was revoked. It cannot be renewed, but its holder can rely on it until it expires.
     Revoked,
-    /// The lease was released, and blocks the lock until its minimum hold ends.
+    /// The lease was released early, and keeps the lock blocked until its minimum hold time has
+    /// passed.
     MinimumHold,
 }
 
@@ -64,7 +66,8 @@ pub struct LeaseIdentity {
     /// Whether the lease is active, revoked or in its minimum hold.
     pub form: LeaseForm,
     pub(crate) version: u32,
-    /// The client's attempt number, which orders the retries of one adoption.
+    /// The client's attempt number, which orders its retries of one request to adopt (take over)
+    /// the lease.
     attempt: u64,
 }
 
@@ -138,7 +141,7 @@ pub fn lease_id(stored: &[u8]) -> LeaseId {
 }
 
 impl LockValue {
-    /// Parses this value into the lease that it belongs to and that lease's state.
+    /// Returns the lease that this lock value belongs to, with the lease's state.
     pub fn identity(&self) -> LeaseIdentity {
         LeaseIdentity::of(self.as_str().as_bytes())
             .expect("a lock value is validated on construction")
@@ -173,7 +176,8 @@ impl LockValue {
 
     /// Returns the value that replaces this one when another proxy adopts the lease.
     ///
-    /// `head.try_number` must be random. It is the only part that the previous proxy cannot derive.
+    /// `head.try_number` must be random. It is the only part of the new value that the previous
+    /// proxy cannot derive.
     #[must_use]
     pub fn adopted(&self, head: AcquireAttemptId) -> Self {
         let LeaseIdentity { key, version, .. } = self.identity();

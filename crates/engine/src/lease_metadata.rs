@@ -64,18 +64,19 @@ pub fn is_refresh_due(age: Duration, ttl: Duration) -> bool {
 /// Estimates the time since the last renewal of a lease that has `left` remaining on the nodes.
 ///
 /// Only some renewals are recorded. The latest record was written with the TTL `record_ttl` (see
-/// [`LeaseMetadata::key_ttl`]) and expires in `record_left`. A later renewal with the same TTL
-/// shows in the lease's remaining time.
+/// [`LeaseMetadata::key_ttl`]) and expires in `record_left`. A later renewal with the same TTL is
+/// inferred from the lease's remaining time.
 pub fn time_since_renewal(record_ttl: Duration, record_left: Duration, left: Duration) -> Duration {
     let recorded = record_ttl.saturating_sub(record_left);
     let ttl = record_ttl.saturating_sub(LeaseMetadata::key_ttl(Duration::ZERO));
     if hides_renewals(left, ttl) { recorded } else { recorded.min(ttl.saturating_sub(left)) }
 }
 
-/// Returns whether a key's remaining time `left` clearly exceeds its lease's TTL, as it does for a
-/// [long hold](crate::long_hold).
+/// Returns whether the lock key's remaining time `left` is well above the lease's `ttl`, as it is
+/// for a [long hold](crate::long_hold).
 ///
-/// Renewals then do not change the remaining time, so each must be recorded in the metadata.
+/// Renewals do not change the expiry of such a key, so each renewal must be recorded in the
+/// metadata.
 #[doc(hidden)]
 pub fn hides_renewals(left: Duration, ttl: Duration) -> bool {
     // The two times are read in different round trips, so `left` can slightly exceed the TTL.

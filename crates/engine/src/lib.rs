@@ -30,10 +30,10 @@
 //! 3. An attempt is decided as soon as the outstanding replies cannot change its outcome, and the
 //!    decision is final ([`round`]).
 //! 4. A node refuses a lock only by reporting that it stores another value. Any other failure
-//!    counts as *unknown* and needs a clean-up, because the write may have taken effect
+//!    counts as *unknown* and needs a clean-up, because the write might have taken effect
 //!    ([`round`]).
-//! 5. An abandoned attempt is released on every node that may store its value, including nodes that
-//!    did not reply ([`round::AcquireRound::give_up`]).
+//! 5. An abandoned attempt is released on every node that might store its value, including nodes
+//!    that did not reply ([`round::AcquireRound::give_up`]).
 //! 6. A fencing token is above 0 and below 2^53, and is fetched after the quorum is reached
 //!    ([`fencing`]).
 //! 7. A node votes only while its membership record matches its server process and its latest

@@ -4,8 +4,9 @@
 //! scanned completely. Every held lock is on at least one of them. The client carries the position
 //! from page to page, so the proxy stores nothing.
 //!
-//! A lock is reported once for each scanned node that stores it. Skipping the locks that an earlier
-//! node also stores would omit one that was repaired on that node after its scan.
+//! A lock is reported once for each scanned node that stores it. Duplicates cannot be skipped by
+//! checking a node that was scanned earlier, because the lock might have been restored on that node
+//! after its scan.
 
 use std::fmt;
 
@@ -138,7 +139,8 @@ impl fmt::Display for ListingProgress {
 pub struct ListingPosition {
     /// A hash of the routing table under which the listing started.
     pub routing_hash: u32,
-    /// The index of the current group among those that serve the prefix, in name order.
+    /// The index of the node group that is being scanned. The groups that serve the listed prefix
+    /// are numbered in name order.
     pub group: usize,
     /// The progress within the current group.
     pub progress: ListingProgress,

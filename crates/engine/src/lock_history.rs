@@ -64,10 +64,10 @@ impl LockActivity {
     /// The shortest wait or hold time for which a grant or release is worth reporting.
     const NOTABLE_DURATION: Duration = Duration::from_secs(1);
 
-    /// Returns whether the event is worth reporting. All events are, except grants and releases
-    /// that follow a wait or hold of less than a second.
+    /// Returns whether the event is worth reporting.
     ///
-    /// Such routine events can be very numerous.
+    /// Two routine and very frequent events are not reported: a grant after a wait of less than a
+    /// second, and the release of a lock that was held for less than a second.
     pub fn is_notable(&self) -> bool {
         let is_routine = matches!(
             self.kind,
@@ -148,7 +148,7 @@ impl RecentLockEvents {
         self.events.iter()
     }
 
-    /// Returns the start of the period that the history covers completely. Earlier events may be
+    /// Returns the start of the period that the history covers completely. Earlier events might be
     /// missing.
     pub fn complete_since(&self) -> CompactInstant {
         self.since

@@ -1,8 +1,8 @@
-//! Merges the nodes' key scans into sorted pages of the locks that may be held.
+//! Merges the nodes' key scans into sorted pages of the locks that might be held.
 //!
-//! A scan returns keys in arbitrary order, and some of them twice. Only the first names that a page
-//! can need are kept for each node. Nothing is known about a node beyond its last kept name, so the
-//! page ends there at the latest and the next page continues.
+//! A scan returns keys in arbitrary order, and some of them twice. For each node, only enough names
+//! to fill a page are kept, lowest first. If a node has more names, the merged page ends no later
+//! than that node's last kept name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -51,11 +51,11 @@ impl NodeLock {
             || LockValue::is_same_lease(&self.value, &other.value)
     }
 
-    /// Returns whether two nodes' entries may describe the same lock.
+    /// Returns whether two nodes' entries might describe the same lock.
     ///
-    /// Unlike `is_same_lock`, this accepts any lease beside a lock with several shared holders. A
-    /// scan returns only one of those holders, and the lease may be another that is partly
-    /// downgraded.
+    /// Unlike `is_same_lock`, this is always true if either entry has several shared holders. A
+    /// scan returns only one of those holders. The other entry might belong to another of them,
+    /// whose downgrade to shared mode has reached only some nodes.
     fn may_be_same_lock(&self, other: &Self) -> bool {
         self.sharers.max(other.sharers) > 1 || self.is_same_lock(other)
     }
@@ -73,7 +73,7 @@ pub struct NodeLockPage {
     found: BTreeMap<LockName, NodeLock>,
     /// Set if the node has more matching locks after the last one kept.
     is_truncated: bool,
-    /// Set if the node cannot vote. A lock that is missing from such a node may still be held.
+    /// Set if the node cannot vote. A lock that is missing from such a node might still be held.
     has_no_vote: bool,
 }
 
@@ -97,7 +97,7 @@ impl NodeLockPage {
         Self { host: host.map(Arc::from), ..self }
     }
 
-    /// Returns whether a scanned key is a lock that may belong on the page.
+    /// Returns whether a scanned key is a lock that might belong on the page.
     pub fn is_candidate(&self, name: &str, stored: &StoredLock) -> bool {
         let may_match = stored
             .value
@@ -106,8 +106,9 @@ impl NodeLockPage {
         may_match && self.is_in_range(name) && LockName::new(name).is_ok()
     }
 
-    /// Returns whether the other holders of a shared lock must be read and [`put`](Self::put) too,
-    /// because the one in `stored` does not pass the page's filter.
+    /// Returns whether the caller must read the remaining holders of a shared lock and pass them to
+    /// [`put`](Self::put). This is needed if the holder in `stored` does not match the page's
+    /// filter.
     pub fn needs_all_holders(&self, name: &str, stored: &StoredLock) -> bool {
         stored.value.as_ref().is_some_and(|value| !self.accepts_holder(value))
             && self.is_candidate(name, stored)
@@ -177,7 +178,7 @@ impl NodeLockPage {
     }
 }
 
-/// One entry in a lock listing: a lock that is held or may be held.
+/// One entry in a lock listing: a lock that is held or might be held.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LockListingEntry {
     /// The name of the lock.
@@ -198,7 +199,7 @@ pub struct LockListingEntry {
 /// One page of a lock listing, sorted by name.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LockPage {
-    /// The locks on this page. There may be fewer than the page size even if more pages follow.
+    /// The locks on this page. There might be fewer than the page size even if more pages follow.
     pub listed: Vec<LockListingEntry>,
     /// The name after which the next page starts. `None` on the last page.
     pub next_after: Option<LockName>,
@@ -237,7 +238,7 @@ fn in_order(pages: &[NodeLockPage]) -> impl Iterator<Item = (&LockName, Vec<Opti
 /// Builds the listing entry for the lock `name` from the nodes' copies. Returns `None` if no quorum
 /// can hold the lock.
 ///
-/// If several leases can be on a quorum, chooses the one that the most nodes store.
+/// If more than one lease might have a quorum, chooses the one that the most nodes store.
 fn resolve_lock(
     name: &LockName,
     found: &[Option<&NodeLock>],

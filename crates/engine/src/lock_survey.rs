@@ -2,7 +2,8 @@
 //!
 //! A node lacks the locks that were granted while it was unreachable, so only a quorum can show
 //! that no lock is held. Merging the scans takes memory for each name. If there are too many names,
-//! the summary therefore uses only the first node's scan, unless that found fewer locks.
+//! the summary therefore uses only the first node's scan, unless that scan found fewer locks than
+//! were already merged.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -66,7 +67,8 @@ impl LockSurvey {
             && self.first_node.view().matches(name.as_str(), owner_without_pid(label))
     }
 
-    /// Returns whether all nodes must still be scanned. After too many locks, only the first is.
+    /// Returns whether the scans of all nodes are still needed. Once there are too many locks to
+    /// merge, only the first node's scan is used.
     pub fn needs_all_nodes(&self) -> bool {
         self.merged_names.len() <= MAX_MERGED_LOCKS
     }

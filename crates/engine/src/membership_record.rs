@@ -62,7 +62,7 @@ impl RecoveryReason {
 }
 
 /// The ID of an incarnation of a node, which is a period in which the node lost no data. A node
-/// gets a new, greater ID whenever it may have lost data.
+/// gets a new, greater ID whenever it might have lost data.
 ///
 /// An ID consists of a timestamp in microseconds since the Unix epoch and a random number. The
 /// greater ID supersedes the lesser one.
@@ -73,7 +73,7 @@ pub struct IncarnationId {
 }
 
 impl IncarnationId {
-    /// The zero ID, which is assumed for membership records in the older format that has no IDs.
+    /// The zero ID. It is assumed for membership records in the older format, which has no IDs.
     pub const NONE: Self = Self { micros: 0, random: 0 };
 
     /// Creates an ID from the current time. The result is greater than `seen`, the node's latest
@@ -114,7 +114,7 @@ pub struct MembershipRecord {
     pub run_id: Arc<str>,
     /// The recovery in progress, during which the node cannot vote. `None` if it is not recovering.
     pub joining: Option<RecordedRecovery>,
-    /// The longest TTL that the cluster may have granted, in milliseconds.
+    /// The longest TTL that the cluster might have granted, in milliseconds.
     pub max_ttl_ms: u64,
     /// The cluster's source of fencing tokens.
     pub counter: FencingCounterKind,
@@ -124,11 +124,11 @@ pub struct MembershipRecord {
     /// The ID of this node's current incarnation. The node gets a new ID whenever it starts to
     /// recover from a possible data loss.
     ///
-    /// It is separate from `seats`, so that a replaced server that learns its successor's ID does
-    /// not take that ID for its own.
+    /// The ID is stored separately from the list of all nodes' IDs (`seats`). Otherwise a replaced
+    /// server could mistake its successor's ID in that list for its own.
     pub id: IncarnationId,
     /// The latest known incarnation ID of each node, in the order of `nodes`. A node's ID changes
-    /// whenever it may have lost data.
+    /// whenever it might have lost data.
     pub seats: Vec<IncarnationId>,
     /// The node's Redis replication ID (`master_replid`) when it was last recorded. Empty if
     /// unknown.
@@ -154,8 +154,8 @@ pub struct RecordedRecovery {
     pub mark: Arc<str>,
     /// The reason for the recovery.
     pub because: RecoveryReason,
-    /// The time from which the node waits for its lost leases to expire, in Unix milliseconds on
-    /// its clock. It is later than the start of the recovery if an old primary may still be
+    /// The start of the node's wait for its lost leases to expire, in Unix milliseconds on the
+    /// node's clock. The wait starts later than the recovery if an old primary might still be
     /// running.
     pub since_ms: u64,
     /// The last heartbeat of the proxy that runs the recovery, in Unix milliseconds on the node's
@@ -164,7 +164,7 @@ pub struct RecordedRecovery {
     /// The milliseconds by which the node's locks are extended after its clock jumped forward.
     /// `None` if the recovery has another cause.
     ///
-    /// The node cannot vote for the same time.
+    /// The node must also wait this long before it votes again.
     pub ahead_ms: Option<u64>,
 }
 
@@ -290,7 +290,7 @@ impl MembershipRecord {
     /// Returns the latest known incarnation ID of the node with this address, or `None` if it is
     /// not a cluster member.
     ///
-    /// A node gets a new ID whenever it may have lost data.
+    /// A node gets a new ID whenever it might have lost data.
     pub fn incarnation_of(&self, node: &str) -> Option<IncarnationId> {
         let at = self.nodes.iter().position(|name| **name == *node)?;
         self.seats.get(at).copied()

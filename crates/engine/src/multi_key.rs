@@ -73,15 +73,16 @@ pub fn is_implied_by(key: &LockName, mode: HoldMode, name: &LockName) -> bool {
 /// Returns the index of the one hierarchical name in `names` that requires `key`. Returns `None` if
 /// several names require it, or if the name is not hierarchical.
 ///
-/// Such keys share the name's lease key, so that revoking the name can find them. A key that also
-/// protects another name must outlast that revocation.
+/// A key that only one name requires is locked with the same lease secret as that name, so that
+/// revoking the name also finds the key. A key that protects another name too must survive that
+/// revocation.
 pub fn sole_owner(key: &KeyToLock, names: &[&LockName]) -> Option<usize> {
     let mut owners =
         (0..names.len()).filter(|index| is_implied_by(&key.name, key.mode, names[*index]));
     owners.next().filter(|index| is_path(names[*index]) && owners.next().is_none())
 }
 
-/// Returns the additional keys that a lease on the hierarchical name `name` may have locked: its
+/// Returns the additional keys that a lease on the hierarchical name `name` might have locked: its
 /// ancestors and the subtree keys. Empty for any other name.
 pub fn implied_keys(name: &LockName) -> Vec<LockName> {
     if !is_path(name) || mutant!("revocation-leaves-the-tree") {

@@ -1,7 +1,7 @@
 //! Prevents a quorum from mixing votes cast before and after a node lost its data (protocol section
 //! 6).
 //!
-//! A node gets a new incarnation ID whenever it may have lost data. Two votes add up only if both
+//! A node gets a new incarnation ID whenever it might have lost data. Two votes add up only if both
 //! voters have recorded the same incarnations for each other. A vote from before a restart
 //! therefore never adds up with one from after it, and a replaced server cannot form a quorum with
 //! nodes that know its successor.
@@ -17,8 +17,8 @@ use super::quorum::{MAX_NODES, NodeIndex, Quorum};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IncarnationView {
     numbers: [u32; MAX_NODES],
-    /// The IDs of the node lists for which this vote counts. They differ while a node is being
-    /// added or removed.
+    /// The IDs of the node lists in which this node's vote counts. The two IDs differ only while a
+    /// node is being added or removed.
     lists: [u16; 2],
 }
 
@@ -28,7 +28,7 @@ impl IncarnationView {
 
     /// Collects the incarnation number of every node, in configuration order.
     ///
-    /// A node's number changes whenever the node may have lost data.
+    /// A node's number changes whenever the node might have lost data.
     pub fn new(numbers: impl IntoIterator<Item = u32>) -> Self {
         let mut names = Self { numbers: [Self::NONE; MAX_NODES], lists: [0; 2] };
         names.numbers.iter_mut().zip(numbers).for_each(|(name, number)| *name = number);
@@ -36,7 +36,7 @@ impl IncarnationView {
     }
 
     /// Returns the number that identifies the recorded incarnation of `node`. The number changes
-    /// whenever that node may have lost data.
+    /// whenever that node might have lost data.
     pub fn get(&self, node: NodeIndex) -> u32 {
         self.numbers[node]
     }
@@ -84,10 +84,10 @@ impl NodeSet {
     }
 }
 
-/// Returns the largest set of voters that agree on which of them have lost data. Only their votes
-/// may be counted together.
+/// Returns the largest set of voters whose votes can be counted together.
 ///
-/// Every pair of nodes in the subset agrees on each other's incarnation.
+/// Any two nodes in the set have recorded the same incarnation IDs for each other, so the set never
+/// mixes votes from before and after a node lost its data.
 pub fn largest_agreeing_set<'a>(
     votes: impl Iterator<Item = (NodeIndex, &'a IncarnationView)> + Clone,
 ) -> NodeSet {

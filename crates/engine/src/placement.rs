@@ -1,8 +1,8 @@
 //! Chooses the Redis server for a node whose address is discovered through Redis Cluster or
 //! Sentinel (protocol section 13).
 //!
-//! A slot node is one hash slot of a Redis Cluster. A Sentinel node is the primary that a majority of
-//! the listed Sentinels names.
+//! With Redis Cluster, a node is one hash slot. With Sentinel, a node is the server that a majority
+//! of the configured Sentinels reports as the primary.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,8 +17,8 @@ pub const MIN_SENTINEL_MARGIN: Duration = Duration::from_secs(10);
 /// Chooses which hash slot votes when one Redis Cluster primary owns several configured slots. A
 /// server may vote only once.
 ///
-/// Each entry is a slot and whether its membership record has the server's `run_id`. Such a slot
-/// needs no recovery, so it is preferred.
+/// Each entry of `owned` is a slot number and a flag that is `true` if the slot's membership record
+/// has this server's `run_id`. A flagged slot needs no recovery, so it is preferred.
 pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> {
     let rank = |&(slot, has_own_record): &(u16, bool)| {
         (!has_own_record && !mutant!("lowest-slot-always-votes"), slot)
@@ -32,7 +32,7 @@ pub fn voting_slot(owned: impl IntoIterator<Item = (u16, bool)>) -> Option<u16> 
 pub struct SentinelAnswer<Address> {
     /// The Sentinel's run ID.
     pub id: String,
-    /// The primary that the Sentinel named.
+    /// The server that the Sentinel reported as the primary.
     pub primary: Address,
     /// The time at which the proxy sent the request.
     pub asked: Duration,

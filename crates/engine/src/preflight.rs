@@ -50,8 +50,8 @@ pub struct ServerProperties {
 }
 
 impl ServerProperties {
-    /// Returns whether a proxy would use the server. It never uses a replica or a Redis Cluster
-    /// member, even if `--allow-unsafe` names that finding.
+    /// Returns whether a proxy would use the server. A proxy never uses a replica or a Redis
+    /// Cluster member, even if `--allow-unsafe` names that finding.
     fn is_standalone_primary(&self) -> bool {
         &*self.role == "master" && !self.cluster
     }
@@ -202,7 +202,7 @@ pub fn has_no_records(servers: &[ServerProbe]) -> bool {
 }
 
 /// Returns whether a group could grant locks without the servers that a proxy never uses: replicas,
-/// Redis Cluster members and duplicates. An unreachable server may still become usable.
+/// Redis Cluster members and duplicates. An unreachable server might still become usable.
 pub fn works_without_unusable_servers(servers: &[ServerProbe]) -> bool {
     let is_usable = |index: &usize| {
         servers[*index].server.as_ref().ok().is_none_or(ServerProperties::is_standalone_primary)
@@ -267,7 +267,7 @@ pub fn undetectable_failover(
 }
 
 /// Reports a server that refuses `CONFIG` and reports neither replicas nor a replication ID. Such a
-/// server is probably managed, and may fail over to a replica that it hides.
+/// server is probably managed, and might fail over to a replica that it hides.
 pub fn hidden_failover(
     node: &Arc<str>,
     server: &ServerProperties,
@@ -282,7 +282,7 @@ pub fn hidden_failover(
     })
 }
 
-/// Reports a `repl-backlog-ttl` so short that Redis may erase the evidence of a failover before a
+/// Reports a `repl-backlog-ttl` so short that Redis might erase the evidence of a failover before a
 /// proxy sees it.
 #[doc(hidden)]
 pub fn short_backlog_ttl(node: &Arc<str>, backlog_ttl: Duration) -> Option<PreflightFinding> {
@@ -313,8 +313,8 @@ fn quorum_accepts_config(servers: &[ServerProbe]) -> bool {
 /// Downgrades a configuration conflict with one node to a warning. Used when a quorum of the nodes
 /// accepts the proxy's configuration.
 ///
-/// The configuration is then correct, and this node only missed a change of it. The node cannot
-/// vote, and the others continue.
+/// The configuration is then correct, and this node only missed a configuration change. The node
+/// cannot vote, and the others continue.
 fn downgrade_to_warning(finding: &mut PreflightFinding) {
     finding.severity = FindingSeverity::Warning;
     finding.advice =

@@ -9,8 +9,8 @@ pub type NodeIndex = usize;
 /// The majority rule for a list of N nodes. A quorum is `N / 2 + 1`, however many nodes are
 /// reachable.
 ///
-/// The list is the one that the nodes store. It can lack configured nodes, and can have nodes for
-/// which this proxy has no address.
+/// The list is the one that the nodes store. It can differ from this proxy's configuration, by
+/// omitting configured nodes or by including nodes whose addresses the proxy does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quorum {
     configured: u8,
@@ -97,8 +97,8 @@ impl Quorum {
     /// Returns the minimum number of nodes on which any valid lease is stored: half of the
     /// listed nodes, rounded up.
     ///
-    /// For an even N this is one less than a quorum, because the lease may have been granted under
-    /// a node list that has one node more or fewer.
+    /// For an even N this is one less than a quorum, because the lease might have been granted
+    /// under a node list that has one node more or fewer.
     pub(crate) fn min_copies(self) -> usize {
         self.listed().div_ceil(2)
     }

@@ -1,8 +1,8 @@
 //! Rules for adding and removing nodes (protocol section 6).
 //!
-//! Compares a proxy's node list with the list stored on a node. The list changes by one
-//! node at a time, with a minimum interval between changes. This ensures that quorums overlap for
-//! any two lists under which leases may still be valid.
+//! Compares a proxy's node list with the list stored on a node. The list changes by one node at a
+//! time, with a minimum interval between changes. This ensures that quorums overlap for any two
+//! lists under which leases might still be valid.
 
 use std::sync::Arc;
 
@@ -102,10 +102,12 @@ pub(crate) fn next_list(
 
 /// Returns whether a new node list may be used to grant locks.
 ///
-/// `on_ms` has the age of the new list on each node of the previous list `before` that is known to
-/// store it. These nodes must be a quorum of `before`. Alternatively, they must leave too few other
-/// nodes for a quorum, and have stored the list for `longest_ms`, after which they no longer vote
-/// for the previous list.
+/// `before` is the previous list. `on_ms` has one entry for each of its nodes that is known to
+/// store the new list: the milliseconds for which the node has stored it.
+///
+/// The result is `true` if these nodes are a quorum of `before`. It is also `true` if the remaining
+/// nodes are too few for a quorum and these nodes have stored the new list for `longest_ms`. After
+/// that time, they no longer vote for the previous list.
 pub fn is_committed(before: &[Arc<str>], on_ms: &[u64], longest_ms: u64) -> bool {
     let Some(quorum) = Quorum::of(before.len()) else { return true };
     let is_settled = on_ms.iter().all(|age_ms| *age_ms >= longest_ms);

@@ -36,8 +36,9 @@ const LOSS_MARGIN_DIVISOR: u32 = 8;
 
 /// The minimum time by which a renewal must extend a lease to be worth sending.
 ///
-/// TTLs are whole milliseconds, so a fraction of one always remains before a limit. Without this
-/// minimum, ever shorter renewals would follow, and the loss would be reported too late.
+/// TTLs are whole milliseconds, so a lease that is renewed up to a time limit always ends a
+/// fraction of a millisecond before that limit. Without this minimum, ever shorter renewals would
+/// follow, and the loss would be reported too late.
 const MIN_RENEWAL_GAIN: Duration = Duration::from_millis(2);
 
 /// The reason why a session's lease cannot be renewed.
@@ -193,7 +194,7 @@ impl RenewalSchedule {
         None
     }
 
-    /// Returns the earliest time at which another action may be due.
+    /// Returns the earliest time at which another action might be due.
     pub fn next(&self) -> Duration {
         let mut next = self.loss_time();
         if !self.is_being_renewed {
@@ -356,8 +357,8 @@ impl RenewalSchedule {
 
 /// Returns the milliseconds to subtract from a lease's validity to allow for clock drift.
 ///
-/// The client counts from the start of its wait or from a message up to one TTL old, so the longer
-/// of these spans is included.
+/// The client measures the validity from the start of its wait, or from a message that is up to one
+/// TTL old. The allowance also covers the drift during the longer of these two periods.
 fn drift_ms(current_ttl: Ttl, waited: Duration, drift: DriftFactor) -> u32 {
     let ms = current_ttl.as_millis();
     u32::try_from(drift.drift_ms(ms + ceil_millis(waited).max(ms))).unwrap_or(u32::MAX)

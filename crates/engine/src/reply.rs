@@ -63,8 +63,7 @@ pub enum Reply {
     },
     /// One page of a scan of the node's fencing token counters.
     Counters {
-        /// The starting value of every fencing token counter on the node that has not been used
-        /// yet.
+        /// The value from which the node's unused fencing token counters start.
         base: u64,
         /// The cursor for the next page. `0` after the last page.
         next: Arc<str>,
@@ -149,7 +148,7 @@ impl fmt::Debug for StoredLock {
     }
 }
 
-/// A failure to get a vote from a node, and whether the operation may have reached it.
+/// A failure to get a vote from a node, and whether the operation might have reached it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeError {
     /// The cause of the failure.

@@ -1,8 +1,9 @@
 //! Guards: values that keep a lock blocked on a recovering node when its holder cannot be
 //! determined.
 //!
-//! A guard refuses conflicting acquires until it expires, and no caller can release it. It may
-//! replace any lease, so it neither confirms nor denies one. `lua/values.lua` has the same formats.
+//! A guard blocks conflicting acquires until it expires, and no caller can release it. A guard
+//! might stand for any lease, so it is no evidence for or against a particular lease.
+//! `lua/values.lua` has the same formats.
 
 /// The prefix of the guard value that blocks an exclusive lock on a recovering node. 32 random hex
 /// digits follow it.
@@ -11,8 +12,8 @@ pub const PREFIX: &str = "blocked:";
 /// The guard value that a recovery adds to a shared lock's set of holders when it cannot identify
 /// all of them.
 ///
-/// It starts with 32 hex digits, because proxies of format 2 maintain a set's expiry only if its
-/// members do.
+/// The value starts with 32 hex digits, because older proxies (format 2) update a set's expiry only
+/// if its members start that way.
 pub const SHARED: &str = "00000000000000000000000000000000.blocked";
 
 /// Returns whether a stored value is a guard, which only blocks the key, rather than a real lease.

@@ -76,7 +76,8 @@ impl SourceNodeLocks {
         }
     }
 
-    /// Adds keys that may exist only on the recovering node, so that its recovery checks them too.
+    /// Adds keys that might exist only on the recovering node, so that its recovery checks them
+    /// too.
     pub fn include_names<'a>(&mut self, names: impl Iterator<Item = &'a Arc<str>>) {
         for name in names {
             self.names.entry(name.clone()).or_default();
@@ -323,9 +324,9 @@ impl ResyncState {
     /// Returns the writes for the final pass of a node's recovery. These writes only remove leases
     /// that have ended on the healthy nodes.
     ///
-    /// Nothing would check whether a value written now has been released meanwhile. A key that
-    /// needs a new value therefore keeps its content from the previous read, which is safe by
-    /// itself.
+    /// The final pass stores no new values, because no later pass would remove a value that was
+    /// released in the meantime. A key whose value has changed keeps the content from the previous
+    /// pass, which is safe.
     pub fn final_writes(&self, held: &SourceNodeLocks) -> Vec<(Arc<str>, ResyncOp)> {
         let is_new = |(key, op): &(Arc<str>, ResyncOp)| match op {
             ResyncOp::Hold(..) => true,

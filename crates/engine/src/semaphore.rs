@@ -1,8 +1,8 @@
 //! Finds the free slots of a semaphore (protocol section 7).
 //!
-//! Each slot is an ordinary lock: slot 0 is the semaphore's name, and slot i is `name#i`. No
-//! counter of holders exists that could become wrong. A query of the slots only suggests which slot
-//! to try.
+//! Each slot is an ordinary lock: slot 0 is the semaphore's name, and slot i is `name#i`. The
+//! holders are not counted separately, so there is no count that could become inconsistent. A query
+//! of the slots only suggests which slot to try.
 
 use std::sync::Arc;
 

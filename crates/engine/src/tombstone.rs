@@ -18,15 +18,16 @@ const OVERFLOW_MARKER: &str = "overflow";
 /// The way in which a lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TombstoneKind {
-    /// The lease was released on a quorum. This also covers the value that a failed adoption of the
-    /// lease may have written to a minority.
+    /// The lease was released on a quorum. The tombstone also applies to the new lock value that a
+    /// failed adoption of the lease might have left on a minority of the nodes.
     Released,
-    /// The lease was released in the source group of a migration. That group's value may have been
-    /// stale, so values from later adoptions are not covered.
+    /// The lease was released in the source group of a migration. That group might have stored an
+    /// outdated lock value, so the tombstone does not apply to values from later adoptions.
     ReleasedInSource,
     /// The lease was revoked, or released before its minimum hold time. It still blocks the lock.
     Closed,
-    /// An operator deleted the lease. This covers every value that the lease has had.
+    /// An operator deleted the lease. The tombstone applies to every lock value that the lease has
+    /// had.
     Deleted,
 }
 
@@ -48,7 +49,8 @@ impl TombstoneKind {
     }
 }
 
-/// Returns the [`TombstoneKind::Deleted`] member of the lease with this hash.
+/// Returns the sorted set member that records an operator's deletion ([`TombstoneKind::Deleted`])
+/// of the lease with this hash.
 pub(crate) fn deletion_member(hash: u128) -> String {
     format!("d{hash:032x}")
 }
@@ -63,7 +65,8 @@ pub(crate) fn lease_hash(key: &str, lease: LeaseKey) -> u128 {
 /// The tombstones of one lease under one key.
 #[derive(Default)]
 struct LeaseTombstones {
-    /// The highest [version](crate::lease_identity) of the lease that is known to be released.
+    /// The highest released version of the lease. The [version](crate::lease_identity) increases
+    /// each time another proxy adopts the lease.
     released: Option<u32>,
     is_closed: bool,
     is_deleted: bool,
@@ -97,8 +100,8 @@ impl Tombstones {
         }
     }
 
-    /// Returns whether a node has dropped tombstones, so that a lease without one may have ended
-    /// too.
+    /// Returns whether a node has discarded tombstones to stay within its limit. If so, a lease
+    /// might have ended although it has no tombstone.
     pub(crate) fn has_overflowed(&self) -> bool {
         self.has_overflowed
     }

@@ -111,9 +111,9 @@ pub fn validity(ttl: Ttl, spent: RequestTimeSpent, factor: DriftFactor) -> Optio
 /// Returns how long a holder may still rely on an existing lease, or `None` if no time is left.
 /// `left_ms` is the remaining TTL that the nodes reported during this operation.
 ///
-/// The drift also covers the time waited. The client adds that time (`served_for`) on its own
-/// clock, and a slow clock stretches it just as it stretches the lease. With drift for the TTL
-/// alone, a lease granted after a long wait would outlive its keys.
+/// The drift allowance also covers the time spent waiting. The client measures that time
+/// (`served_for`) on its own clock, which might run slow. With an allowance for the TTL alone, a
+/// client that had waited long could rely on the lease after its keys had expired.
 pub fn remaining(left_ms: u64, spent: RequestTimeSpent, factor: DriftFactor) -> Option<Validity> {
     compute_validity(left_ms, DRIFT_CONSTANT_MS, spent, factor)
 }
@@ -137,7 +137,7 @@ fn compute_validity(
 /// Returns the longest time that a request may wait for a lock. After a longer wait, the allowance
 /// for clock drift would use up too much of the TTL.
 ///
-/// Such a useless lease would only take the lock from others.
+/// A lease granted after that would be useless, and would only block other callers.
 ///
 /// The limit leaves `min_validity_ms`, plus a tenth of the remaining TTL for the attempt itself.
 /// Returns zero if the TTL cannot provide that validity, and `Duration::MAX` if the drift factor is

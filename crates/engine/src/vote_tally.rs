@@ -13,7 +13,7 @@ use super::quorum::{NodeIndex, Quorum};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MembershipProof {
     /// The incarnation IDs of all nodes, as the replying node has recorded them. A node's ID
-    /// changes whenever it may have lost data.
+    /// changes whenever it might have lost data.
     ///
     /// Two votes count together only if the voters agree on each other's IDs.
     pub names: IncarnationView,

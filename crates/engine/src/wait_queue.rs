@@ -1,8 +1,8 @@
 //! Per-lock FIFO wait queues of one proxy (protocol section 5). A queue exists only while its lock
 //! has waiters.
 //!
-//! Normally only the head of a queue may attempt the lock. If the head wants a shared lock, so may
-//! the shared waiters behind it, up to the first exclusive waiter (protocol section 7).
+//! Normally only the head of a queue may attempt the lock. If the head wants a shared lock, the
+//! shared waiters directly behind it are allowed to attempt the lock too (protocol section 7).
 //!
 //! A queue is soft state: it determines who may try next, never who holds a lock. Losing it loses
 //! only queue positions.
@@ -63,7 +63,8 @@ pub struct QueuedWaiter<W> {
     /// The handle that wakes the waiter.
     pub wakes: W,
     mode: HoldMode,
-    /// The number of semaphore slots, any of which the waiter accepts. 1 for a plain lock.
+    /// The number of slots of the requested semaphore. The waiter accepts any one of them. 1 for a
+    /// plain lock.
     slots: u32,
     /// Set while the waiter has an acquire attempt in flight, or a released lock is being passed to
     /// it.
@@ -121,8 +122,11 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         self.join_since(name, wakes, (mode, slots), i64::MAX)
     }
 
-    /// Queues a waiter behind all that began to wait no later than `since_us`, a time on any
-    /// monotonic clock. Fails if the queue is full.
+    /// Inserts a waiter into the lock's queue, which is ordered by the start of each wait. Fails if
+    /// the queue is full.
+    ///
+    /// `since_us` is the start of this waiter's wait, in microseconds on any monotonic clock. The
+    /// waiter goes behind those with the same start time.
     pub fn join_since(
         &mut self,
         name: &LockName,
@@ -266,16 +270,16 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         Some(slot)
     }
 
-    /// Records that the lock may have expired or been released at another proxy. Returns the first
-    /// waiter, which must retry.
+    /// Records that the lock might have expired or been released at another proxy. Returns the
+    /// first waiter, which must retry.
     pub fn on_freed(&mut self, name: &LockName) -> Option<W> {
         let queue = self.queues.get_mut(name)?;
         queue.last_refusal = None;
         queue.waiters.front().map(|head| head.wakes.clone())
     }
 
-    /// Returns the additional waiters that may try to acquire a shared lock together with the first
-    /// waiter.
+    /// Returns the waiters behind the first one that are allowed to attempt a shared lock at the
+    /// same time as the first.
     pub fn eligible_followers(&self, name: &LockName) -> Vec<W> {
         let Some(queue) = self.queues.get(name) else { return Vec::new() };
         queue
@@ -310,7 +314,7 @@ impl<W: Clone, N: Clone> WaitQueues<W, N> {
         self.queues.get(name)?.waiters.front().map(|head| head.wakes.clone())
     }
 
-    /// Returns the cached reason why the lock is unavailable, or `None` if the lock may have
+    /// Returns the cached reason why the lock is unavailable, or `None` if the lock might have
     /// changed since.
     pub fn last_refusal(&self, name: &LockName) -> Option<N> {
         self.queues.get(name)?.last_refusal.clone()

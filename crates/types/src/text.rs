@@ -49,7 +49,7 @@ pub fn entries(list: &str) -> Vec<&str> {
     entries
 }
 
-/// Returns the byte offset of the first URL after the first entry of a comma-separated list.
+/// Returns the byte offset of the next URL in a comma-separated list, ignoring the first entry.
 ///
 /// Returns the length of `list` if no later entry is a URL.
 fn next_url(list: &str) -> usize {

@@ -21,7 +21,7 @@ const ALERT: &str = "received fatal alert: ";
 const CORRUPT_MESSAGE: &str = "received corrupt message of type ";
 const INCONSISTENT_KEYS: &str = "keys may not be consistent: ";
 
-/// The parts of rustls error messages that are followed by a Rust identifier.
+/// The phrases that precede a Rust identifier in rustls error messages.
 const PREFIXES: [&str; 6] = [
     INVALID_CERTIFICATE,
     ALERT,
@@ -116,8 +116,8 @@ fn without_name_types(mut text: String) -> String {
     text
 }
 
-/// Returns the remedy for a client's error message from [`describe`], or `None` if the message
-/// contains no TLS error.
+/// Returns advice on how to fix a client's TLS error. `described` is the output of [`describe`].
+/// Returns `None` if it contains no TLS error.
 pub fn remedy(described: &str, options: &TlsOptionNames) -> Option<String> {
     let TlsOptionNames { ca, identity, server_name, plaintext_scheme } = options;
     let has = |text| described.contains(text);

@@ -8,7 +8,8 @@
 //! An operation takes up to four steps:
 //!
 //! 1. [`Step::Primary`] sends the operation to the group that serves the key.
-//! 2. [`Step::Fallback`] follows if that fails, and looks for other forms of the lease.
+//! 2. [`Step::Fallback`] follows if that fails, and also finds the lease if it was revoked, adopted
+//!    or downgraded.
 //! 3. [`Step::Tombstone`] makes the end of a lease final, unless every node has executed it.
 //! 4. [`Step::Destination`] repeats the result in the destination group of a migration.
 
@@ -32,16 +33,17 @@ use votes::{Decision, LeaseVotes};
 pub struct LeaseEntry {
     /// The lock value for this key, taken from the caller's lock ID.
     pub value: LockValue,
-    /// The mode in the caller's lock ID. If it is exclusive, the nodes may since have downgraded
-    /// the lease to shared.
+    /// The lock mode according to the caller's lock ID. An exclusive lease might have been
+    /// downgraded to shared since that ID was issued.
     pub mode: HoldMode,
     /// The quorum of the group that serves the key.
     pub serving: Quorum,
     /// The quorum of the destination group, while the key's prefix is migrating.
     pub destination: Option<Quorum>,
-    /// Whether a prefix migration may still copy the key to some node.
+    /// Whether a migration between node groups might still copy this key to a node.
     ///
-    /// Ending the lease then always needs a tombstone, or a late copy could restore the lease.
+    /// If so, the end of the lease must be recorded in a tombstone, or a delayed copy could restore
+    /// the lease.
     pub may_receive_copies: bool,
 }
 
@@ -74,8 +76,8 @@ pub struct KeyMachine {
     /// Whether a quorum of the group that serves the key has applied the operation.
     is_applied: bool,
     used_fallback: bool,
-    /// The nodes on which a renewal found the lease missing and must still restore it, each with
-    /// the node's time in Unix microseconds.
+    /// The nodes that were found to lack the lease during a renewal, and on which it has yet to be
+    /// restored. Each is paired with its clock reading in Unix microseconds.
     missing: Vec<(NodeIndex, u64)>,
     /// Whether the caller has stopped waiting for slow nodes, by calling [`Self::skip_slow_nodes`].
     is_overdue: bool,
@@ -115,8 +117,8 @@ impl KeyMachine {
         self.operation.primary_request(self.entry.mode)
     }
 
-    /// Starts the machine at the step for a migration's destination group. Call this instead of
-    /// [`Self::start`] if the source group has already applied the operation.
+    /// Starts an operation that only has to be repeated in a migration's destination group. Call
+    /// this instead of [`Self::start`] if the source group has already applied the operation.
     ///
     /// This copies a new lease to the destination group. It also completes a release or revocation
     /// whose replies revealed that a migration has begun.
@@ -292,8 +294,8 @@ impl KeyMachine {
 
     /// Ensures that no node can restore a lease that has ended.
     ///
-    /// Sends a tombstone if a node may still store the lease. Skips the tombstone if every node has
-    /// confirmed the end and no migration or revocation requires one.
+    /// Sends a tombstone if a node might still store the lease. Skips the tombstone if every node
+    /// has confirmed the end and no migration or revocation requires one.
     fn make_final(&mut self, actions: &mut Vec<Action>) {
         let Some(kind) =
             self.tombstone_after_quorum().filter(|_| self.step == Some(Step::Tombstone))
@@ -373,8 +375,10 @@ impl KeyMachine {
         self.start_later_step(Step::Destination, quorum, request, actions);
     }
 
-    /// Returns whether the holder is releasing a lease that a migration's source group no longer
-    /// stores. An earlier release may have reached that group but not the destination.
+    /// Returns whether this operation is a release by the holder, and the source group of a
+    /// migration no longer stores the lease.
+    ///
+    /// An earlier release might have reached the source group but not the destination group.
     fn is_gone_from_source(&self) -> bool {
         self.operation == LeaseOperation::Release(ReleasedBy::Holder)
             && !self.votes.has_copy(&self.entry.value)

@@ -16,7 +16,8 @@ pub enum LeaseOperation {
     Renew(Ttl),
     /// Extends the lease and converts it to shared mode.
     Downgrade(Ttl),
-    /// Takes the lease over from another proxy: extends it and replaces its value with this one.
+    /// Takes the lease over from another proxy: extends it and replaces its lock value with the
+    /// given one.
     Adopt(Ttl, LockValue),
     /// Prevents further renewals of the lease, even if it was adopted. Its expiry is unchanged.
     Revoke,
@@ -28,13 +29,14 @@ pub enum LeaseOperation {
     Release(ReleasedBy),
 }
 
-/// The origin of a release, which decides what the release may delete.
+/// The party that releases a lease. This determines whether a revoked lease is deleted too, and
+/// whether a tombstone is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReleasedBy {
     /// The holder requested the release, so it also ends a revoked lease.
     Holder,
-    /// The holder's session ended. A revoked lease stays, because the client may have moved to
-    /// another session and may still rely on it.
+    /// The holder's session ended. A revoked lease is not deleted, because the client might have
+    /// moved to another session and still be using the lock.
     Session,
     /// The proxy is undoing a grant that no client has received, so no tombstone is needed.
     Proxy,
@@ -79,13 +81,14 @@ pub enum GroupRole {
     Destination,
 }
 
-/// One round of requests within an operation. The [module documentation](super) describes them.
+/// One round of requests to the nodes during an operation on a lease. The
+/// [module documentation](super) lists the steps in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// The operation itself, sent to the group that serves the key.
     Primary,
-    /// A second request after the first has failed. It also finds a lease that was revoked, adopted
-    /// or downgraded.
+    /// A second request, sent if the first one failed. Unlike the first, it also matches a lease
+    /// that was revoked, adopted or downgraded.
     Fallback,
     /// The write that records the end of the lease, so that no recovery restores it.
     Tombstone,
@@ -176,8 +179,8 @@ impl LeaseOperation {
         }
     }
 
-    /// Returns the request to send after the first one has failed, or `None` if the first one
-    /// cannot have overlooked the lease.
+    /// Returns the request to send if the first request did not find the lease. Returns `None` if a
+    /// second request could not find it either.
     ///
     /// A renewal does not search a shared lock for other versions of the lease, because that would
     /// make the repair of a large set quadratic.

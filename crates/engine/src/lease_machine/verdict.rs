@@ -30,7 +30,8 @@ pub enum Outcome {
 pub struct Verdict {
     /// Whether the operation found the lease.
     pub outcome: Outcome,
-    /// How long the lock stays locked for this lease, in milliseconds from the operation's start.
+    /// The time for which this lease is guaranteed to block other callers, in milliseconds from the
+    /// start of the operation.
     ///
     /// `None` if no time can be guaranteed, for example after a release or an expiry.
     pub left_ms: Option<u64>,
@@ -56,10 +57,11 @@ impl Verdict {
         self.destination_ms.is_some_and(|destination_ms| Some(destination_ms) < self.left_ms)
     }
 
-    /// Shortens the lease's remaining time to what is safe during a migration that needs at least
-    /// `commit_ms` more milliseconds to commit.
+    /// Limits the lease's remaining time to what is guaranteed during a migration between node
+    /// groups. `commit_ms` is the minimum time until the migration commits.
     ///
-    /// The source group protects the lease until the commit, and only the destination after it.
+    /// Until the commit, the source group protects the lease. Afterwards, only the destination
+    /// group does.
     #[must_use]
     pub fn with_commit_in(self, commit_ms: u64) -> Self {
         let Some(destination_ms) = self.destination_ms else { return self };
@@ -67,10 +69,11 @@ impl Verdict {
         Self { left_ms, ..self }
     }
 
-    /// Combines the verdicts of two keys. The lease is held only if both are, for the shorter time.
+    /// Combines the results for two keys of one lease. The lease is held only if both keys are
+    /// held, and only until the first of them expires.
     ///
-    /// One lost key loses the lease. An operation that ends the lease is instead undecided while
-    /// any key is, so that the caller repeats it.
+    /// If either key is lost, so is the lease. The exception is an operation that ends the lease:
+    /// it stays undecided while either key is undecided, so that the caller repeats it.
     #[must_use]
     pub fn and(self, other: Self, ends_lease: bool) -> Self {
         let outcome = match (self.outcome, other.outcome) {

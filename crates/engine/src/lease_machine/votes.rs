@@ -28,8 +28,8 @@ pub(super) struct LeaseVotes {
     confirmations: Option<usize>,
 }
 
-/// Returns the identity of the value in a reply if it belongs to the same lease as `value` but
-/// differs from it, for example after an adoption.
+/// Parses the lock value in `reply` if it is a changed value of the same lease as `value`, for
+/// example after an adoption. Returns `None` for any other reply.
 fn other_copy(reply: &Reply, value: &LockValue) -> Option<LeaseIdentity> {
     let Reply::Other(stored) = reply else { return None };
     LeaseIdentity::of(stored.value.as_deref()?).filter(|copy| copy.key == value.identity().key)
@@ -95,7 +95,7 @@ impl LeaseVotes {
     }
 
     /// Clears the replies before a second request is sent. A release keeps the replies of nodes
-    /// that have deleted the lease or may have done so.
+    /// that have deleted the lease or might have done so.
     pub(super) fn reopen(&mut self) {
         self.confirmations = None;
         for node in 0..self.tally().quorum().nodes() {
@@ -110,8 +110,9 @@ impl LeaseVotes {
 
     /// Decides whether a quorum stores `value`. Returns `None` while more replies are needed.
     ///
-    /// A value from an adoption that has no quorum counts neither for nor against the lease. With
-    /// `needs_time`, the decision waits until a revoked lease's remaining time is known.
+    /// If an adoption has replaced the value on fewer nodes than a quorum, those nodes neither
+    /// confirm nor deny the lease. With `needs_time`, the decision waits until a revoked lease's
+    /// remaining time is known.
     #[inline]
     pub(super) fn decide(&self, value: &LockValue, needs_time: bool) -> Option<Decision> {
         let (quorum, pending) = (self.tally().quorum(), self.pending());
@@ -152,7 +153,8 @@ impl LeaseVotes {
         (!quorum.reached(reached + self.pending())).then_some(Decision::Unknown)
     }
 
-    /// Returns [`Self::blocked_ms`] once it is known, or zero once no quorum can store the lease.
+    /// Returns the result of [`Self::blocked_ms`], or zero if the replies rule out that a quorum
+    /// stores the lease. Returns `None` while more replies are needed.
     pub(super) fn decide_blocked_ms(&self, value: &LockValue) -> Option<u64> {
         let possible = self.count(|reply| copy_ms(reply, value).is_some()) + self.pending();
         self.blocked_ms(value).or((!self.tally().quorum().reached(possible)).then_some(0))

@@ -9,12 +9,12 @@ use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
 use crate::quorum::NodeIndex;
 use crate::reply::StoredLock;
 
-/// The long hold that every node must store under one key, or the fact that there is none.
+/// The desired content of one lock key on every node: a particular [long hold](super), or none.
 pub struct CopyGoal<'a> {
     /// The hold to store, which may come from another group of nodes. `None` if there is none.
     pub hold: Option<Hold>,
-    /// The node replies that are used to decide whether a stored hold has ended. `None` if no group
-    /// can decide that now, in which case nothing is deleted.
+    /// The node replies from which to decide whether a stored hold has ended. `None` if no node
+    /// group can decide that now, in which case nothing is deleted.
     pub witness: Option<&'a KeyReading<'a>>,
     /// The longest validity of any lease, in milliseconds. No key's TTL is reduced below this.
     pub longest_lease_ms: u64,
@@ -27,16 +27,18 @@ pub struct HoldWrite {
     pub value: LockValue,
     /// The value that the key must have, or `None` if the key must be missing.
     pub replaces: Option<Arc<str>>,
-    /// The shortest TTL that the key may have afterwards.
+    /// The lower limit for the key's TTL after the write, in milliseconds.
     pub min_ms: u64,
-    /// The longest TTL that the key may have afterwards. `None` never shortens the key.
+    /// The upper limit for the key's TTL after the write, in milliseconds. With `None`, the TTL is
+    /// never reduced.
     pub max_ms: Option<u64>,
-    /// Whether a release may have deleted the key on this node. The node then refuses the write if
-    /// the hold is in its index but the key is missing.
+    /// Whether a release might have deleted the key on this node. The node then refuses the write
+    /// if the hold is in its index but the key is missing.
     pub may_be_released: bool,
 }
 
-/// The write that one node needs in order to match a [`CopyGoal`].
+/// The write that brings one node's copy of a [long hold](super) into the desired state, which is
+/// given as a [`CopyGoal`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CopyStep {
     /// The node needs no write.
@@ -85,7 +87,7 @@ impl KeyReading<'_> {
         if blocks_instead { CopyStep::Keep } else { goal.store(hold, None) }
     }
 
-    /// Returns the write for a node that already has a copy of `hold`, which may be outdated.
+    /// Returns the write for a node that already has a copy of `hold`, which might be outdated.
     fn correct_copy(
         &self,
         node: NodeIndex,
@@ -117,7 +119,7 @@ fn lasts(stored: &StoredLock, hold: &Hold) -> bool {
 }
 
 impl CopyGoal<'_> {
-    /// Returns the longest TTL that a node's copy of `hold` may keep, in milliseconds. Returns
+    /// Returns the upper limit for the TTL of a node's copy of `hold`, in milliseconds. Returns
     /// `None` (no limit) until the lease has been released.
     fn max_ms(&self, hold: &Hold) -> Option<u64> {
         hold.is_released().then_some(hold.left_ms.max(self.longest_lease_ms))

@@ -1,8 +1,8 @@
 //! Keeps long holds replicated on the nodes (protocol section 7).
 //!
 //! A *long hold*, or *hold*, keeps a lock locked for a requested time, possibly days, even after
-//! its lease has been released or has expired. Nothing renews it. A quarantine, a node list change
-//! and a migration all wait until leases have expired, but cannot wait that long.
+//! its lease has been released or has expired. Nothing renews it. Node recovery, node list changes
+//! and migrations can wait for ordinary leases to expire, but not for a hold.
 //!
 //! Proxies therefore copy holds explicitly, always in the same way. A [`KeyReading`] collects what
 //! the nodes store under one key and selects the authoritative copy, called the *best copy*.
@@ -31,7 +31,8 @@ pub const MAX_HOLD_LIMIT: Duration = Duration::from_secs(400 * 86_400);
 
 /// The TTL of a long hold's metadata until the lease is released. Proxies extend it periodically.
 ///
-/// A release that cancels the hold does not delete the metadata, so it must not last for days.
+/// The TTL is much shorter than a hold, because a release that cancels the hold leaves the metadata
+/// behind.
 pub const ACTIVE_METADATA_TTL: Duration = Duration::from_secs(1_800);
 
 /// The largest difference between two nodes' remaining times that counts as equal, because the
@@ -41,12 +42,14 @@ const READ_SKEW_MS: u64 = 1_000;
 /// The strength of the evidence that a long hold is still in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Evidence {
-    /// The hold may be in force: no quorum stores it, but no quorum lacks it either.
+    /// It is unknown whether the hold is in force: too few nodes store it to confirm it, and too
+    /// few lack it to rule it out.
     Possible,
-    /// A quorum stores the hold, so it may overwrite a [guard](crate::resync_guard).
+    /// A quorum stores the hold. A copy of it is therefore allowed to overwrite a
+    /// [guard](crate::resync_guard), the placeholder for an unknown holder.
     Confirmed,
-    /// Too few nodes can vote, but some node still has the hold. It overwrites any other redlockd
-    /// value on a node that lost data.
+    /// Too few nodes can vote, but at least one node still stores the hold. On a node that lost
+    /// data, the hold overwrites any other redlockd value.
     Surviving,
 }
 
@@ -84,8 +87,8 @@ impl Hold {
         })
     }
 
-    /// Returns the new TTL for this hold's metadata in milliseconds, or `None` if its remaining
-    /// time `stored_ms` needs no extension.
+    /// Returns the TTL to set on this hold's metadata key, in milliseconds. Returns `None` if the
+    /// key's remaining TTL, `stored_ms`, is still long enough.
     pub fn metadata_renewal(&self, stored_ms: u64) -> Option<u64> {
         let active_ms = ACTIVE_METADATA_TTL.as_secs() * 1_000;
         let (due_ms, ttl_ms) =

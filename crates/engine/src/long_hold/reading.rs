@@ -95,22 +95,23 @@ impl<'a> KeyReading<'a> {
         self.has_voting_quorum(|content| content.is_some_and(|stored| is_copy_of(stored, lease)))
     }
 
-    /// Returns whether a long hold has ended: a tombstone covers `copy`, or a quorum lacks its
-    /// lease.
+    /// Returns whether the long hold of the lease `copy` has ended: a tombstone records its end, or
+    /// a quorum does not store the lease.
     ///
-    /// An index entry is written only after a quorum has granted the lease. A later reading in
-    /// which a quorum lacks the lease therefore cannot be that of an acquire in progress.
+    /// A hold is indexed only after a quorum has granted its lease. If a quorum lacks the lease
+    /// afterwards, the cause cannot be an acquire that is still in progress.
     pub(super) fn has_ended(&self, copy: &LeaseIdentity) -> bool {
         let hash = lease_hash(self.key, copy.key);
         self.index.tombstones.form_of(self.key, copy).is_none()
             || self.has_voting_quorum(|content| self.lacks(content, hash))
     }
 
-    /// Returns whether the [guard](crate::resync_guard) on `node` protects no lease, because a
-    /// quorum stores nothing under the key.
+    /// Returns whether the guard on `node` can be deleted, because the key is missing on a quorum.
     ///
-    /// A guard can only protect a lease from before its node rejoined. These voters agree on that
-    /// node's incarnation, so one of them would store the lease.
+    /// A [guard](crate::resync_guard) is a placeholder that a node's recovery writes to block a key
+    /// whose holder is unknown. It stands for a lease granted before the node rejoined. The quorum
+    /// replied after the node rejoined, so one of its nodes would store such a lease if it still
+    /// existed.
     pub(super) fn is_guard_unused(&self, node: NodeIndex) -> bool {
         let voters = self.nodes.voters(|_| true);
         voters.has(node)
@@ -183,8 +184,8 @@ impl<'a> KeyReading<'a> {
     /// Returns the authoritative copy of the long hold on this key, or `None` if there is none. Of
     /// several holds, returns the longest. A quorum of nodes must have been read.
     ///
-    /// The time of a hold is the longest that enough nodes report. One node whose clock has stepped
-    /// back therefore does not lengthen it.
+    /// A hold's remaining time must be confirmed by enough nodes, so a single node whose clock has
+    /// jumped back cannot lengthen the hold.
     pub fn best_copy(&self) -> Option<Hold> {
         let quorum = self.nodes.quorum();
         let copies = threshold(self.contents().count(), quorum);
@@ -202,8 +203,9 @@ impl<'a> KeyReading<'a> {
             .max_by_key(|hold| hold.left_ms)
     }
 
-    /// Returns the longest hold that any node still stores. A node that lost data must store this
-    /// hold if too few nodes can vote.
+    /// Returns the longest-lasting hold that any node still stores under this key.
+    ///
+    /// When too few nodes can vote, this is the hold to restore on a node that lost data.
     pub fn surviving_copy(&self) -> Option<Hold> {
         let hold = self
             .leases()
@@ -215,9 +217,9 @@ impl<'a> KeyReading<'a> {
     /// Returns the writes that update every node's hold index after holds have ended. Each is a
     /// sorted set member and its TTL in milliseconds, where zero removes the member.
     ///
-    /// A hold is removed from the index once every node votes and lacks it. Until then it gets a
-    /// tombstone, because a later quorum may consist of nodes that still store it and nodes that
-    /// lost their data.
+    /// A hold is removed from the index once all nodes can vote and none stores the hold. Until
+    /// then, the hold's end is recorded in a tombstone, because a later quorum may consist of nodes
+    /// that still store it and nodes that lost their data.
     pub fn index_updates(&self) -> Vec<(Arc<str>, u64)> {
         let is_complete =
             self.nodes.voters(Option::is_some).count() == self.nodes.quorum().listed();

@@ -1,8 +1,8 @@
 //! Tracks the key prefixes that the proxies of one group use (protocol section 6).
 //!
-//! Applications with different prefixes can share the nodes, and any proxy may recover a node. Each
-//! membership record therefore lists every prefix with the time of its last use, and a node votes
-//! only for the prefixes in its record.
+//! Applications with different prefixes can share the nodes, and any proxy can recover a node.
+//! Each membership record therefore lists every prefix with the time of its last use, and a node
+//! votes only for the prefixes in its record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ const DAY_SECONDS: u64 = 86_400;
 /// The interval at which a proxy refreshes the last-use time of its key prefix, in seconds.
 const RENEWAL_AGE: u64 = DAY_SECONDS;
 
-/// The time after a key prefix's last recorded use at which a node stops voting on locks with that
-/// prefix, in seconds.
+/// The maximum age, in seconds, of a key prefix's last recorded use. Beyond this age, a node no
+/// longer votes on locks with that prefix.
 const MAX_VOTING_AGE: u64 = 2 * DAY_SECONDS;
 
 /// The time after which an unused key prefix is removed from the membership records, in seconds.
@@ -119,7 +119,8 @@ impl MembershipView {
         self.cluster.teaches && !self.prefixes.0.contains_key("")
     }
 
-    /// Returns this proxy's prefix, or `None` if its configuration omits it.
+    /// Returns this proxy's key prefix. Returns `None` if the prefix is empty although copying
+    /// locks to recovering nodes is enabled.
     fn own_prefix(&self) -> Option<&Arc<str>> {
         Some(&self.cluster.group.key_prefix)
             .filter(|prefix| !prefix.is_empty() || !self.cluster.teaches)
@@ -142,7 +143,8 @@ impl MembershipView {
     }
 
     /// Returns whether the node's membership record lists this proxy's key prefix as recently used.
-    /// A record without prefixes counts too, because older proxies drop the field when they write.
+    /// Also returns `true` if the record lists no prefixes, because older proxies drop the field
+    /// when they write.
     pub(super) fn lists_own_prefix(&self, node: NodeIndex) -> bool {
         let known = &self.nodes[node];
         known.prefixes.0.is_empty()
@@ -153,8 +155,9 @@ impl MembershipView {
 
     /// Returns whether it is necessary to replace the node's record with the text `new`.
     ///
-    /// The prefixes alone justify a write only if a voting node lacks one. Older proxies remove the
-    /// field from the record of any other node, and the two versions would keep overwriting it.
+    /// If only the key prefixes differ, a write is needed only for a voting node that lacks a
+    /// prefix. Older proxies remove the prefixes from the records of non-voting nodes, so old and
+    /// new proxies would keep overwriting each other there.
     pub(super) fn needs_write(&self, node: NodeIndex, new: &str) -> bool {
         let known = &self.nodes[node];
         let [stored, new] =

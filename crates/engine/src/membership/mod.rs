@@ -1,11 +1,11 @@
-//! Decides which nodes may vote, and how a node that may have lost data rejoins (protocol section
+//! Decides which nodes may vote, and how a node that might have lost data rejoins (protocol section
 //! 6).
 //!
 //! A node votes while its membership record matches its server process and no other node has
-//! recorded a later incarnation for it. Any other node may have lost locks, regardless of its
+//! recorded a later incarnation for it. Any other node might have lost locks, regardless of its
 //! persistence settings. It gets a new incarnation ID, the other nodes record that ID, and it is
 //! resynced from them before it votes again. If too few nodes can act as sources, it is quarantined
-//! until every lease that it may have lost has expired.
+//! until every lease that it might have lost has expired.
 //!
 //! Every batch of replies includes the node's record and clock, so there is no gap between checking
 //! a node and counting its vote. The state here is one proxy's view. Decisions that affect all
@@ -67,7 +67,7 @@ pub use crate::vote_tally::MembershipProof;
 
 /// The initial and maximum delay before a replaced Redis server may rejoin the cluster.
 ///
-/// It rejoins only if the node's hostname still resolves to it.
+/// The server rejoins only if the node's hostname still resolves to that server.
 const SUPERSEDED_REJOIN_DELAY: (Duration, Duration) =
     (Duration::from_secs(5), Duration::from_secs(300));
 
@@ -113,11 +113,10 @@ pub struct RecoveringNode {
     pub node: NodeIndex,
     /// The unique ID of this recovery, as stored in the node's membership record.
     pub mark: Arc<str>,
-    /// The node's incarnation number, which changes whenever the node may have lost data.
+    /// A number that identifies the node's incarnation: the period since it last lost data.
     ///
-    /// Locks are copied only from nodes that know this incarnation.
-    ///
-    /// The number is local to this proxy.
+    /// Locks are copied only from nodes that have recorded this incarnation. The number is local to
+    /// this proxy.
     pub number: u32,
     /// The action that the recovery needs now.
     pub care: RecoveryAction,
@@ -138,7 +137,7 @@ pub enum RecoveryAction {
     Teach(NodeSet),
     /// Let the node vote without copying any locks to it, because the cluster is new.
     Nothing,
-    /// Restore the node's fencing counters, but not its locks: every lease that it may have lost
+    /// Restore the node's fencing counters, but not its locks: every lease that it might have lost
     /// has expired by now.
     ///
     /// This applies when the locks could not be copied from other nodes.
@@ -166,8 +165,8 @@ struct NodeMembership {
     /// The time at which the current connection was established.
     connected: Duration,
     replication: ReplicationHistory,
-    /// The longest interval between two probes within which the proxy is certain to detect that
-    /// this server was demoted and promoted again.
+    /// The longest gap between two probes of this server that cannot hide a failover. After a
+    /// longer gap, the server might have been demoted and promoted again unnoticed.
     max_probe_gap: Duration,
     /// Whether the node's address is discovered through Redis Cluster or Sentinel, so that its
     /// server can change at any time.
@@ -179,14 +178,14 @@ struct NodeMembership {
     pins: PinnedSettings,
     /// The key prefixes in the node's record.
     prefixes: KeyPrefixes,
-    /// Whether the node's record has `uncommitted=1`: its node list was still awaiting a quorum
-    /// when the record was written.
+    /// Whether the node's membership record has `uncommitted=1`. That field means that the record
+    /// was written during a node list change, before enough nodes had stored the new list.
     is_uncommitted: bool,
     /// The node's clock in its last reply, in Unix milliseconds.
     node_ms: u64,
     last_reply_at: Duration,
     /// The incarnation IDs that this node has stored for all nodes. A node's ID changes whenever it
-    /// may have lost data.
+    /// might have lost data.
     ///
     /// Each ID is paired with the time at which the proxy first saw it on this node.
     recorded_ids: Vec<(IncarnationId, Duration)>,
@@ -194,7 +193,7 @@ struct NodeMembership {
     /// membership record does not let it vote.
     ///
     /// Two votes count together only if the voters agree on each other's IDs. Even if this is set,
-    /// the node cannot vote while its clock may have jumped.
+    /// the node cannot vote while its clock might have jumped.
     incarnations: Option<IncarnationView>,
     /// Set if the node can vote and its membership record needs no update.
     settled: bool,
@@ -213,14 +212,14 @@ struct NodeMembership {
     /// same address.
     superseded_since: Option<Duration>,
     /// The number of times that this server has rejoined the cluster after another one replaced it.
-    /// Each time doubles the delay before the next rejoin.
+    /// Each rejoin doubles the delay before the next rejoin.
     rejoin_count: u32,
     /// Set once the node has been seen to store the node list that this proxy now uses.
     had_our_list: bool,
-    /// The last membership record read from this server process that had all fields. It is used to
-    /// restore the fields that proxies of an older release drop.
+    /// The last complete membership record read from this server process.
     ///
-    /// Proxies of format 1 drop the incarnation IDs, among other fields.
+    /// Proxies of an older release (format 1) drop fields such as the incarnation IDs when they
+    /// rewrite a record. This copy is used to restore those fields.
     last_full_record: Option<MembershipRecord>,
     block_text: Arc<str>,
     block_end: u64,
@@ -236,7 +235,7 @@ enum BootstrapState {
     Requested,
     /// The cluster was verified to be empty, so its nodes can vote without copying any locks.
     ///
-    /// Contains the ID of each node's initial recovery, the only one that may skip the copy.
+    /// Contains the ID of each node's initial recovery. Any later recovery must copy the locks.
     Confirmed(Vec<Arc<str>>),
     /// No bootstrap was requested, or the cluster has been used before.
     NotNew,
@@ -253,27 +252,28 @@ pub struct MembershipView {
     prefixes: KeyPrefixes,
     /// The time for which an old primary may stay writable after its replica was promoted.
     failover_margin: Duration,
-    /// For each stored setting, whether no running proxy is configured with its stored value.
+    /// The settings whose value on the nodes differs from the configuration of every running proxy.
     unused: SettingFlags,
     nodes: Vec<NodeMembership>,
     clocks: ClusterClocks,
-    /// The latest known incarnation ID of each node. A node gets a new ID whenever it may have lost
-    /// data.
+    /// The latest known incarnation ID of each node. A node gets a new ID whenever it might have
+    /// lost data.
     latest: Vec<IncarnationId>,
-    /// Every incarnation ID that each node has had. A node gets a new ID whenever it may have lost
-    /// data.
+    /// Every incarnation ID that each node has had. A node gets a new ID whenever it might have
+    /// lost data.
     ///
     /// An ID's index is the number that represents it in an `IncarnationView`.
     numbers: Vec<Vec<IncarnationId>>,
-    /// The largest `max_ttl` that any node stores or may have lost, in milliseconds.
+    /// The largest `max_ttl` that any node stores, or might have stored before it lost data, in
+    /// milliseconds.
     largest_ms: u64,
     /// Whether a quorum has kept its data, so that `largest_ms` covers every valid lease.
     has_intact_quorum: bool,
-    /// The time since which every node is known to store the `max_ttl` set with `limits set`.
+    /// The time at which all nodes were first seen to store the `max_ttl` set with `limits set`.
     limit_stored_since: Option<Duration>,
     /// The latest known routing table.
     routes: Arc<RoutingTable>,
-    /// Whether every node of every other group has replied without a routing table.
+    /// Whether all nodes of the other node groups have reported that they store no routing table.
     others_have_no_table: bool,
     /// Whether the fencing counter has never been used. `None` until it has been checked.
     counter_is_unused: Option<bool>,
@@ -418,8 +418,8 @@ impl MembershipView {
     ///
     /// Returns evidence that the node may vote, or `None` if the replies must not count as votes.
     ///
-    /// The state consists of the node's membership record, the end of its latest token block and a
-    /// clock sample.
+    /// The status data consists of the node's membership record, the end of its latest token block
+    /// and a clock sample.
     pub fn on_batch(
         &mut self,
         node: NodeIndex,
@@ -484,8 +484,11 @@ impl MembershipView {
         self.verify_bootstrap();
     }
 
-    /// Updates the node lists in use, and then this proxy's view from the record of `node`. If the
-    /// list has changed, rereads all cached records, because others may have become compatible.
+    /// Chooses the node lists to use, then updates this proxy's view of the cluster from the
+    /// membership record of `node`.
+    ///
+    /// If the list has changed, processes all cached records again, because some might have become
+    /// compatible.
     fn choose_and_learn(&mut self, node: Option<NodeIndex>, now: Duration) {
         let has_changed = self.choose_lists();
         for node in (0..self.nodes.len()).filter(|other| has_changed || node == Some(*other)) {
@@ -664,7 +667,7 @@ impl MembershipView {
     /// Returns how long a node that lost data must not vote if its locks cannot be restored from
     /// other nodes: the largest `max_ttl` plus clock drift.
     ///
-    /// Every lease that the node may have lost has then expired for its holder.
+    /// After that time, no holder relies on any lease that the node lost.
     pub fn quarantine(&self) -> Duration {
         let ms = self.stored_max_ttl_ms() / if mutant!("quarantine-ends-early") { 4 } else { 1 };
         Duration::from_millis(ms.saturating_add(self.cluster.drift.drift_ms(ms)))

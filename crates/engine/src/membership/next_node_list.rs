@@ -16,7 +16,7 @@ use crate::reconfiguration::{self, is_same};
 pub(super) enum ListChangeBlocker {
     /// The stored node list needs no change.
     NoTarget,
-    /// Another running proxy may still be configured with the stored node list.
+    /// Another running proxy might still be configured with the stored node list.
     InUse,
     /// A prefix migration is running.
     Migration,
@@ -29,8 +29,8 @@ pub(super) enum ListChangeBlocker {
 }
 
 impl MembershipView {
-    /// Returns whether this proxy's configured list should replace `stored` once no other proxy
-    /// uses that list.
+    /// Returns whether this proxy intends to replace the node list `stored` with its configured
+    /// list. The replacement waits until no other proxy uses `stored`.
     pub(super) fn wants_configured_list(&self, stored: &[Arc<str>]) -> bool {
         self.pins.nodes.is_none()
             && reconfiguration::difference(&self.cluster.nodes, stored).len() == 1

@@ -106,8 +106,8 @@ impl MembershipView {
 
     /// Records whether the routing table is missing from all other groups too.
     ///
-    /// Pass `true` only if their future fencing tokens also exceed all that this group issued
-    /// before it lost its data.
+    /// Pass `true` only if those groups will also issue higher fencing tokens than any that this
+    /// group issued before it lost its data.
     pub fn on_other_groups(&mut self, have_no_table: bool) {
         self.others_have_no_table = have_no_table;
     }
@@ -128,7 +128,7 @@ impl MembershipView {
     }
 
     /// Returns whether a reachable node has been recovering for so long that every lease that it
-    /// may have lost has expired.
+    /// might have lost has expired.
     pub(super) fn has_served_quarantine(&self, node: NodeIndex) -> bool {
         let has_lost_data_again =
             self.record(node).is_some_and(|record| self.may_have_lost_data(node, record));
@@ -150,7 +150,7 @@ impl MembershipView {
 
     /// Prepares a compare-and-swap that replaces the routing table `present` with `next`.
     ///
-    /// It is sent to a single node, which decides between concurrent changes.
+    /// The swap is sent to a single node, which decides between concurrent changes.
     ///
     /// That deciding node is the one whose address sorts first, so all proxies choose the same.
     /// Returns `None` if that node cannot vote or has another table.

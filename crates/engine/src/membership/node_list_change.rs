@@ -3,8 +3,8 @@
 //!
 //! A token issued under the previous list is on at least half of the present one. Half of an
 //! even-sized list is not a quorum, so a quorum of the *next* list could miss that token. Before a
-//! proxy replaces an even-sized list, it therefore raises a quorum of that list to the highest
-//! counters among them. This is the *counter handoff*.
+//! proxy replaces an even-sized list, it therefore reads the fencing counters of a quorum of that
+//! list, and writes the highest values back to those nodes. This is the *counter handoff*.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use crate::quorum::{NodeIndex, Quorum};
 use crate::reconfiguration::{self, NodeListMatch};
 use crate::vote_tally::{MembershipProof, VoteTally};
 
-/// The extra time for which a completed copy of the fencing counters allows a node list change.
+/// The margin in the time for which a copy of the fencing counters to a quorum stays valid. A node
+/// list change that starts later needs a new copy.
 ///
-/// It is added to the minimum interval between two changes of the node list, which is twice the
-/// longest lease.
+/// The copy stays valid for this margin plus the minimum interval between two list changes, which
+/// is twice the longest lease.
 const HANDOFF_LIFETIME: Duration = Duration::from_secs(1);
 
 /// A running operation that copies the highest fencing counters to a quorum. It keeps tokens
@@ -43,8 +44,9 @@ impl MembershipView {
     /// Returns whether this proxy may now write its new node list to `node`, whose membership
     /// record is `present`.
     ///
-    /// The previous change must be old enough on a quorum. One node is then written first, so that
-    /// its compare-and-swap decides between competing changes.
+    /// A quorum must report that the minimum interval since the previous change has passed. The new
+    /// list is then written to one node first, so that its compare-and-swap decides between
+    /// competing changes.
     pub(super) fn may_replace_list(&self, node: NodeIndex, present: &MembershipRecord) -> bool {
         let Some(quorum) =
             Quorum::of(present.nodes.len()).filter(|_| self.list_awaiting_handoff().is_none())
@@ -167,8 +169,8 @@ impl MembershipView {
     /// The result is the latest time at which one of them switched to the current list, in Unix
     /// milliseconds on the clock of `node`. It is 0 if the list has never changed.
     ///
-    /// A recovering node takes this time, so that its restart does not shorten the wait before the
-    /// next change.
+    /// This time is written to a recovering node's record, so that its restart does not shorten the
+    /// wait before the next change.
     pub(super) fn latest_list_change_ms(&self, node: NodeIndex) -> u64 {
         let now = self.last_reply();
         let changes = self.records().filter(|(other, record)| {

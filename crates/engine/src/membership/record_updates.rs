@@ -148,7 +148,7 @@ impl MembershipView {
         }
     }
 
-    /// Returns whether the node's membership record may need an update.
+    /// Returns whether the node's membership record might need an update.
     ///
     /// This cheap check runs after every batch of replies and is almost always false.
     pub fn is_unsettled(&self, node: NodeIndex) -> bool {
@@ -197,8 +197,8 @@ impl MembershipView {
 
     /// Returns whether this proxy may write membership records to the nodes.
     ///
-    /// A proxy whose configuration does not fit the stored node list must change nothing, so it
-    /// first reads the records of all reachable nodes.
+    /// A proxy must not write if its configuration conflicts with the stored node list. To find
+    /// out, it first reads the records of all reachable nodes.
     fn may_write(&self, now: Duration) -> bool {
         let records = self.members().filter_map(|node| Some((node, self.record(node)?)));
         let lists = records.filter(|(node, record)| !self.must_join(*node, record)).map(

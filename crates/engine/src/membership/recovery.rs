@@ -13,13 +13,13 @@ use crate::quorum::{NodeIndex, Quorum};
 
 /// The delay before locks are copied from a healthy node to one that lost data.
 ///
-/// It counts from when the healthy node stored the recovering node's new incarnation ID. Requests
+/// The delay starts when the healthy node stored the recovering node's new incarnation ID. Requests
 /// sent before the ID was stored have arrived by then.
 pub(super) const RESYNC_DELAY: Duration = Duration::from_secs(1);
 
 impl MembershipView {
-    /// Returns the recovery of `node` if this proxy runs it and can write to the node. The flag is
-    /// set if the node belongs to a new cluster.
+    /// Returns the recovery of `node` if this proxy runs it and can write to the node. The returned
+    /// `bool` is `true` if the node belongs to a new cluster.
     fn owned_recovery(&self, node: NodeIndex) -> Option<(&RecordedRecovery, bool)> {
         let known = &self.nodes[node];
         let MembershipRecordState::Record(record) = &known.record_state else { return None };
@@ -35,8 +35,9 @@ impl MembershipView {
 
     /// Returns whether this recovery may copy the locks from other nodes.
     ///
-    /// Proxies of format 1 do not record the size of a clock step, so such a node must wait out the
-    /// quarantine.
+    /// That is not allowed if a proxy of an older release (format 1) started the recovery after a
+    /// clock jump, because such proxies do not record the jump's size. The node must then wait
+    /// until its leases have expired.
     fn allows_resync(&self, joining: &RecordedRecovery) -> bool {
         self.can_scan_locks() && joining.because != RecoveryReason::Clock
     }
@@ -119,7 +120,8 @@ impl MembershipView {
         enough.then_some(source_nodes)
     }
 
-    /// Returns whether `sources` has enough nodes that every valid lease is stored on one of them.
+    /// Returns whether the set `sources` is large enough that every valid lease is stored on at
+    /// least one of its nodes.
     ///
     /// That normally takes a quorum. If the list has grown from one node to two, the first node is
     /// enough, because it is in every quorum of both lists.
@@ -141,8 +143,8 @@ impl MembershipView {
         })
     }
 
-    /// Returns whether a recovering node may have lost leases that are still valid. Returns `false`
-    /// once the recovery `recovery_id` has ended or been replaced.
+    /// Returns whether a recovering node might have lost leases that are still valid. Returns
+    /// `false` once the recovery `recovery_id` has ended or been replaced.
     pub fn may_lack_leases(&self, node: NodeIndex, recovery_id: &str, now: Duration) -> bool {
         let MembershipRecordState::Record(record) = &self.nodes[node].record_state else {
             return true;
@@ -168,7 +170,8 @@ impl MembershipView {
     ///
     /// Returns `None` if the recovery has been replaced or the node has lost data again.
     ///
-    /// `block_end` is the token block end that the node must store first.
+    /// `block_end` is the highest reserved fencing token, which the node must store before it
+    /// votes.
     pub fn admission_change(
         &self,
         node: NodeIndex,
@@ -227,7 +230,7 @@ impl MembershipView {
         self.bootstrap == BootstrapState::Requested
     }
 
-    /// Returns whether the node's missing membership record may be explained by a new cluster,
+    /// Returns whether the node's missing membership record might be explained by a new cluster,
     /// rather than by data loss.
     pub(super) fn seems_new(&self, node: NodeIndex) -> bool {
         match (&self.bootstrap, &self.nodes[node].record_state) {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use super::MembershipView;
 use crate::quorum::NodeIndex;
 
-/// The longest interval between two probes of a node across which a changed replication ID can be
-/// recognized as harmless rather than as a failover.
+/// The longest gap between two probes of a node that cannot hide a failover. After a longer gap,
+/// any change of the replication ID is treated as a failover.
 ///
 /// A shorter `repl-backlog-ttl` lowers this limit.
 pub(super) const MAX_PROBE_GAP: Duration = Duration::from_secs(30);

@@ -1,4 +1,4 @@
-//! Delays the recovery of a node after a failover, while the old primary may still be running
+//! Delays the recovery of a node after a failover, while the old primary might still be running
 //! (protocol section 6).
 //!
 //! A node that lost data is quarantined: it cannot vote until its leases have expired. But the old
@@ -17,12 +17,13 @@ use crate::validity::ceil_millis;
 #[doc(hidden)]
 pub const DEFAULT_FAILOVER_MARGIN: Duration = Duration::from_secs(30);
 
-/// The start time that is stored for a quarantine that has not started. It is in the year 5138.
+/// The placeholder start time of a quarantine (a node's wait before it votes again) that has not
+/// started yet. As Unix milliseconds, it is in the year 5138.
 const NOT_STARTED_MS: u64 = 100_000_000_000_000;
 
 impl RecordedRecovery {
     /// Returns whether the node's quarantine cannot start yet, because the server that it replaced
-    /// may still vote.
+    /// might still vote.
     pub(super) fn awaits_old_server(&self) -> bool {
         self.since_ms >= NOT_STARTED_MS
     }
@@ -46,8 +47,9 @@ impl MembershipView {
         self.nodes[node].is_discovered = true;
     }
 
-    /// Records an operator's statement that the node's old server is stopped, so that the
-    /// quarantine starts with the next update of the record. Has no effect on a later recovery.
+    /// Records an operator's statement that the node's old server is stopped, so that the node's
+    /// quarantine starts with the next update of its membership record. The statement applies only
+    /// to the current recovery.
     #[doc(hidden)]
     pub fn confirm_old_server_stopped(&mut self, node: NodeIndex) {
         self.nodes[node].confirmed_recovery =
@@ -68,7 +70,7 @@ impl MembershipView {
     /// Returns the time at which the quarantine of a new recovery starts, in Unix milliseconds on
     /// the node's clock. `id` is the node's new incarnation ID.
     ///
-    /// A recovery that replaces an unfinished one keeps that one's delay.
+    /// If the node's previous recovery is unfinished, its delay carries over to the new one.
     pub(super) fn first_quarantine_start_ms(&self, node: NodeIndex, id: IncarnationId) -> u64 {
         if self.nodes[node].is_discovered {
             return self.latest_start_ms(node);
@@ -84,8 +86,8 @@ impl MembershipView {
             .clamp(self.nodes[node].node_ms, self.latest_start_ms(node))
     }
 
-    /// Returns the updated start time of the quarantine of the running recovery `joining`, in Unix
-    /// milliseconds on the node's clock.
+    /// Returns the time at which the node's quarantine should start according to current knowledge,
+    /// in Unix milliseconds on the node's clock. `joining` is the node's running recovery.
     pub(super) fn due_quarantine_start_ms(
         &self,
         node: NodeIndex,
@@ -117,10 +119,10 @@ impl MembershipView {
         if is_excluded { self.latest_start_ms(node) } else { NOT_STARTED_MS }
     }
 
-    /// Returns whether the connected server may have taken over from one that is still running.
+    /// Returns whether the connected server might have taken over from one that is still running.
     ///
     /// That is true after a promotion, and if the other nodes have recorded a newer server. It is
-    /// also assumed for a new replication ID in the same process, which may have been demoted and
+    /// also assumed for a new replication ID in the same process, which might have been demoted and
     /// promoted again.
     fn may_replace_running_server(&self, node: NodeIndex) -> bool {
         let (known, record) = (&self.nodes[node], self.record(node));

@@ -59,7 +59,7 @@ pub enum SettingsWait {
     Node(Arc<str>),
     /// More nodes must be able to vote.
     Voters,
-    /// The nodes must store the new value.
+    /// The change is waiting for the nodes to store the new value.
     Nodes,
 }
 
@@ -82,9 +82,9 @@ impl fmt::Display for SettingsWait {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SettingsError {
-    /// The list has this many nodes, which is none or too many.
+    /// The requested node list is empty or too long. Contains its length.
     NodeCount(usize),
-    /// The list has this node twice.
+    /// The requested node list contains this address twice.
     Duplicate(Arc<str>),
     /// This proxy has no address for the node. Also contains the configured nodes.
     NotConfigured(Arc<str>, Vec<Arc<str>>),
@@ -138,15 +138,15 @@ impl fmt::Display for SettingsError {
 impl std::error::Error for SettingsError {}
 
 impl MembershipView {
-    /// Returns the stored settings that this proxy wants to replace with its configured values. It
-    /// does so once no other proxy uses the stored ones.
+    /// Returns the settings whose value on the nodes this proxy intends to replace with its
+    /// configured value. The replacement waits until no other proxy uses the stored value.
     pub fn wanted_changes(&self) -> SettingFlags {
         let nodes = self.stored_list().is_some_and(|stored| self.wants_configured_list(stored));
         SettingFlags { nodes, max_ttl: self.wants_configured_max_ttl() }
     }
 
-    /// Returns the stored settings that this proxy relies on. It announces them, so that proxies
-    /// with a different configuration do not change them.
+    /// Returns the stored settings that this proxy relies on. The proxy announces these settings,
+    /// so that proxies with a different configuration do not change them.
     pub fn settings_in_use(&self) -> SettingFlags {
         let (is_known, wanted) = (self.stored_list().is_some(), self.wanted_changes());
         SettingFlags {
@@ -155,7 +155,7 @@ impl MembershipView {
         }
     }
 
-    /// Records the settings whose stored value no running proxy has announced as in use.
+    /// Records which of the settings stored on the nodes are no longer in use by any running proxy.
     pub fn on_unused_settings(&mut self, unused: SettingFlags) {
         if self.unused != unused {
             (self.unused, self.needs_broadcast) = (unused, true);
@@ -295,13 +295,14 @@ impl StoredSettings {
         self.pinned_nodes.as_ref().unwrap_or(&self.nodes)
     }
 
-    /// Returns whether this proxy is configured with other nodes than [`Self::target_nodes`].
+    /// Returns whether this proxy's configured node list differs from [`Self::target_nodes`].
     pub fn nodes_differ(&self) -> bool {
         !is_same(self.target_nodes(), &self.configured_nodes)
     }
 
-    /// Returns whether this proxy's configured `max_ttl` differs from the one that an operator has
-    /// set, or else from the stored one.
+    /// Returns whether this proxy's configured `max_ttl` differs from the cluster's value. That
+    /// value is the one that an operator has set, if any, and otherwise the one that the nodes
+    /// store.
     pub fn max_ttl_differs(&self) -> bool {
         self.pinned_max_ttl.unwrap_or(self.max_ttl) != self.configured_max_ttl
     }

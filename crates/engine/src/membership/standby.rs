@@ -51,8 +51,8 @@ impl MembershipView {
 
     /// Returns whether a node in the node list must join as a new member, despite having a record.
     ///
-    /// That applies if it was on standby, was removed earlier, has missed more than one change of
-    /// the list, or is recovering under another list.
+    /// That applies if the node was on standby, was removed earlier, has missed more than one
+    /// change of the list, or is recovering under another list.
     pub(super) fn must_join(&self, node: NodeIndex, record: &MembershipRecord) -> bool {
         let names = &self.lists.current.names;
         let was_removed =

@@ -2,8 +2,8 @@
 //!
 //! The nodes store the list, and the configuration only supplies addresses. While the list changes,
 //! the proxy evaluates every node for both the current and the previous list, and each operation
-//! counts over one of them. Safety does not depend on the choice of a list, because a node votes
-//! only for a list that its own record allows.
+//! needs a quorum of one of the two lists. Safety does not depend on the choice of a list, because
+//! a node votes only for a list that its own record allows.
 //!
 //! A new list is *committed* once enough nodes of the previous list store it. Only then can it
 //! grant locks.
@@ -90,9 +90,9 @@ impl NodeLists {
 impl MembershipView {
     /// Returns the quorum that new operations must reach.
     ///
-    /// During a node list change, that is the previous list's quorum while only that list has
-    /// enough voters, for example while an added node is resynced. A proxy without that node's
-    /// address also stays with the previous list, in which it tolerates one more failure.
+    /// During a node list change, the previous list is used as long as the new one has too few
+    /// voters, for example while an added node is resynced. A proxy that lacks the added node's
+    /// address also keeps using the previous list, because it then tolerates one more node failure.
     pub fn quorum(&self) -> Quorum {
         let has_voters = |quorum: Quorum| quorum.reached(self.voters_in(quorum).count());
         let missing = |quorum: Quorum| quorum.listed() - quorum.members().count();
@@ -156,7 +156,7 @@ impl MembershipView {
     }
 
     /// Returns the milliseconds since the list in the node's record was stored. The result is
-    /// negative in the first second, and at its maximum if the list has never changed.
+    /// negative during the first second, and is `i128::MAX` if the list has never changed.
     pub(super) fn list_age_ms(&self, node: NodeIndex, record: &MembershipRecord) -> i128 {
         match record.listed_ms {
             0 => i128::MAX,
@@ -315,8 +315,8 @@ impl MembershipView {
     }
 
     /// Returns whether a membership record proves that the change to the node list `names` has
-    /// taken effect. A record from an older proxy always does, because it never has
-    /// `uncommitted=1`.
+    /// taken effect. Any record that an older proxy wrote counts as proof, because such proxies
+    /// never write `uncommitted=1`.
     fn shows_commit(&self, names: &[Arc<str>]) -> bool {
         self.records().any(|(node, record)| {
             is_same(names, &record.nodes)
@@ -329,7 +329,7 @@ impl MembershipView {
     /// `uncommitted=1`.
     ///
     /// The field shows that a change from an even-sized node list has not taken effect yet. The
-    /// other half of that list may store a competing change.
+    /// other half of that list might store a competing change.
     pub(super) fn needs_mark(&self, node: NodeIndex, new: &MembershipRecord) -> bool {
         let is_changed = self.record(node).is_none_or(|record| !is_same(&record.nodes, &new.nodes));
         let is_committed =

@@ -1,6 +1,6 @@
 //! Raises and lowers the `max_ttl` that the nodes store (protocol section 6).
 //!
-//! A node that lost data may wait for only this long before it votes again, so no valid lease may
+//! A node that lost data waits for `max_ttl` before it votes again, so no valid lease is allowed to
 //! be longer. A higher value is therefore stored on every node before it is used. A lower value
 //! first only caps new grants, as the *grant limit*. It replaces the stored value when all longer
 //! leases have expired.
@@ -24,8 +24,8 @@ impl MembershipView {
         self.pins.ttl_limit_ms()
     }
 
-    /// Returns whether this proxy's configured `max_ttl` should replace the stored one once no
-    /// other proxy uses that value.
+    /// Returns whether this proxy intends to replace the stored `max_ttl` with its configured
+    /// value. The replacement waits until no other proxy uses the stored value.
     pub(super) fn wants_configured_max_ttl(&self) -> bool {
         self.pins.max_ttl_ms.is_none()
             && self.cluster.max_ttl.as_millis() > self.stored_max_ttl_ms()
@@ -43,7 +43,8 @@ impl MembershipView {
     /// Returns the longest TTL that any valid lease can have, in milliseconds and without the
     /// allowance for clock drift.
     ///
-    /// The configured value counts only while too few nodes have kept their data to rule it out.
+    /// This proxy's configured `max_ttl` is included only if too few nodes have kept their data to
+    /// show which value was really in use.
     pub(super) fn stored_max_ttl_ms(&self) -> u64 {
         if self.has_intact_quorum {
             self.largest_ms
@@ -117,8 +118,8 @@ impl MembershipView {
 
     /// Returns whether every node is reachable and able to store another `max_ttl` now.
     ///
-    /// All must store a larger one before it is used, so that any node that keeps its data knows
-    /// the length of the quarantine.
+    /// Every node must store a larger `max_ttl` before it is used. After a data loss, any surviving
+    /// node then shows how long the other nodes must wait before they vote.
     fn all_can_record(&self) -> bool {
         let can_record = |node: &NodeIndex| {
             let known = &self.nodes[*node];

@@ -8,8 +8,8 @@ use super::{MembershipRecordState, MembershipView};
 use crate::membership_record::RecoveryReason;
 use crate::quorum::NodeIndex;
 
-/// The remaining time reported for a quarantine that cannot start, because the node's old primary
-/// may still vote.
+/// The value reported as the time until a node can vote, if that wait cannot start because the
+/// node's old primary might still vote.
 const INDEFINITE: Duration = Duration::MAX;
 
 /// A node's current ability to vote, with the reason and remaining time if it cannot.
@@ -19,7 +19,7 @@ pub enum VoteStatus {
     Votes,
     /// The proxy has not yet read and verified the node's membership record on this connection.
     Unread,
-    /// The node may have lost data, and the locks are being copied to it from the other nodes.
+    /// The node might have lost data, and the locks are being copied to it from the other nodes.
     Seating {
         /// The reason for the recovery.
         because: RecoveryReason,
@@ -31,13 +31,13 @@ pub enum VoteStatus {
         /// The longest remaining time until the node can vote, or `None` if it is not known yet.
         left: Option<Duration>,
     },
-    /// The node may have lost leases or expired them early, and cannot vote until all those leases
-    /// have ended.
+    /// The node might have lost leases or expired them early, and cannot vote until all those
+    /// leases have ended.
     Quarantined {
-        /// The reason why the node may have lost leases.
+        /// The reason why the node might have lost leases.
         because: RecoveryReason,
         /// The time until the node can vote again. `None` if the waiting period has not started.
-        /// `Duration::MAX` if it cannot start because the node's old server may still be running.
+        /// `Duration::MAX` if it cannot start because the node's old server might still be running.
         left: Option<Duration>,
     },
     /// The connected Redis server has been replaced: the other nodes have recorded a newer server
@@ -70,8 +70,8 @@ impl VoteStatus {
         }
     }
 
-    /// Returns whether the node's quarantine cannot start, because the server that it replaced may
-    /// still vote.
+    /// Returns whether the node's quarantine cannot start, because the server that it replaced
+    /// might still vote.
     #[doc(hidden)]
     pub fn awaits_old_server(&self) -> bool {
         matches!(self, Self::Quarantined { left: Some(INDEFINITE), .. })

@@ -1,4 +1,5 @@
-//! The ballot with which proxies agree on whether a migration commits or aborts.
+//! The ballot: a pair of counters with which proxies agree on whether a migration commits or
+//! aborts.
 //!
 //! Each node of the source group stores two counters, called rounds: one for commit and one for
 //! abort. They only increase. Proxies increment the leading one, and an outcome wins with a lead of
@@ -22,7 +23,8 @@ pub struct Ballot {
 }
 
 impl Ballot {
-    /// Parses a node's reply to a ballot request.
+    /// Parses a node's reply to a request that reads and updates a migration's commit and abort
+    /// counters.
     ///
     /// Returns the version of the routing table that started the migration, the ballot, and the
     /// time for which the node has stored that table.
@@ -42,11 +44,11 @@ impl Ballot {
         Self { commit: self.commit.max(other.commit), abort: self.abort.max(other.abort) }
     }
 
-    /// Returns the outcome that leads by two, if any. The result is valid only if a quorum has
-    /// replied with exactly this ballot.
+    /// Returns commit or abort if that outcome's counter leads by at least two, and `None`
+    /// otherwise. The result is final only if a quorum has replied with exactly these counters.
     ///
-    /// To catch up, the other outcome must first be stored one round behind the winner, on a
-    /// quorum. That quorum includes a node that already reports the winner's lead.
+    /// The losing counter cannot catch up. It would first have to be stored on a quorum at one less
+    /// than the winning counter, and one node of that quorum would report the winner's lead.
     pub(super) fn outcome(self) -> Option<MigrationTransition> {
         let leader = if self.commit > self.abort {
             MigrationTransition::Commit
@@ -65,12 +67,13 @@ impl Ballot {
     }
 }
 
-/// The result of reading a migration's commit-or-abort ballot from the source group's nodes.
+/// The result of reading the two counters that decide whether a migration commits or aborts (a
+/// [`Ballot`]) from the source group's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BallotReading {
-    /// A quorum of voting nodes stores the ballot.
+    /// A quorum of voting nodes stores the migration's commit and abort counters.
     Read {
-        /// The ballot that the request wrote.
+        /// The commit and abort counters that the request wrote.
         written: Ballot,
         /// The maximum of each counter over the nodes' replies and `written`.
         merged: Ballot,
@@ -79,8 +82,8 @@ pub enum BallotReading {
         /// The longest time for which any of these nodes has stored that table.
         longest_age: Duration,
     },
-    /// A quorum can vote, but too few nodes store the ballot. A node lacks it after a data loss if
-    /// its data could not be copied from the other nodes.
+    /// A quorum can vote, but too few nodes store the migration's commit and abort counters. A node
+    /// lacks them if it lost its data and could not be restored from the other nodes.
     Lost,
     /// Too few nodes can vote.
     Unavailable,
@@ -93,7 +96,8 @@ enum NodeBallot {
     Stored(Ballot, Duration),
 }
 
-/// The replies of the source group to one ballot request.
+/// A collector for the source group's replies to one request that updates a migration's commit and
+/// abort counters (a [`Ballot`]).
 pub struct BallotTally {
     number: u64,
     written: Ballot,
@@ -101,8 +105,11 @@ pub struct BallotTally {
 }
 
 impl BallotTally {
-    /// Creates the tally for a request that writes the ballot `written`. `number` is the version of
-    /// the routing table that started the migration.
+    /// Creates an empty collector for the replies to a request that writes the commit and abort
+    /// counters `written`.
+    ///
+    /// `number` identifies the migration: it is the version of the routing table that started the
+    /// migration.
     pub fn new(quorum: Quorum, number: u64, written: Ballot) -> Self {
         Self { number, written, replies: VoteTally::new(quorum, NodeBallot::NoReply) }
     }
@@ -119,7 +126,7 @@ impl BallotTally {
         self.replies.record(node, stored, vote);
     }
 
-    /// Returns the number of voting nodes that store the ballot.
+    /// Returns the number of voting nodes that store the migration's commit and abort counters.
     pub fn stored_on(&self) -> usize {
         self.stored().count()
     }
@@ -132,7 +139,8 @@ impl BallotTally {
         })
     }
 
-    /// Returns the state of the ballot according to the replies so far.
+    /// Returns the migration's commit and abort counters according to the replies so far, or the
+    /// reason why they cannot be read.
     pub fn reading(&self) -> BallotReading {
         let mut ages: Vec<Duration> = self.stored().map(|(_, age)| age).collect();
         ages.sort_unstable_by(|one, other| other.cmp(one));

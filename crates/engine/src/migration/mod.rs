@@ -33,8 +33,9 @@ pub struct MigrationState {
     pub longest_lease: Duration,
     /// Whether an operator has requested an abort, or [`ABORT_TIMEOUT`] has passed.
     pub wants_abort: bool,
-    /// The commit-or-abort ballot that the latest [`MigrationStep::Exchange`] read. `None` if none
-    /// has run since the fields above were read.
+    /// The counters that decide whether the migration commits or aborts, as the latest
+    /// [`MigrationStep::Exchange`] read them. `None` if that step has not run since the fields
+    /// above were read.
     pub ballot: Option<BallotReading>,
     /// Whether [`MigrationStep::RaiseCounter`] has succeeded since the fields above were read.
     pub counter_is_raised: bool,
@@ -45,7 +46,8 @@ pub struct MigrationState {
 pub enum MigrationStep {
     /// Do nothing until the next poll.
     Wait,
-    /// Merge these commit and abort counters into those on the source group's nodes, and read the
+    /// Send this [`Ballot`], the two counters that decide whether the migration commits or aborts,
+    /// to the source group's nodes. Each node keeps the maximum of each counter and returns the
     /// result.
     Exchange(Ballot),
     /// Raise the destination group's fencing counter above every token of the source group.

@@ -10,15 +10,16 @@ pub const ALL: &[(&str, &str)] = &[
     ("quorum-of-one-less", "the quorum is one node too small"),
     (
         "configured-list-decides",
-        "a proxy counts over its configured node list and not over the stored one",
+        "a proxy computes quorums from its configured node list instead of the list \
+         stored on the nodes",
     ),
     (
         "stray-proxy-changes-the-list",
-        "a proxy stores its configured list although other proxies use the stored one",
+        "a proxy overwrites the stored node list with its own although other proxies still use it",
     ),
     (
         "previous-list-is-not-counted",
-        "a proxy stops using the previous node list as soon as a change begins",
+        "a proxy stops using the previous node list too early, as soon as a list change begins",
     ),
     (
         "renewal-ignores-the-previous-list",
@@ -26,32 +27,35 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "votes-count-for-any-list",
-        "a vote counts for a node list that the node's record does not allow",
+        "a node's vote is counted for a node list that its membership record does not allow",
     ),
-    ("no-standby-records", "a configured node outside the stored list stays empty"),
+    (
+        "no-standby-records",
+        "a spare node gets no membership record, so it looks like a node that lost its data",
+    ),
     (
         "half-of-two-is-enough",
-        "one of two nodes resyncs the other although the previous list had three",
+        "after a cluster shrinks from three nodes to two, one node is trusted to have all locks",
     ),
     (
         "max-ttl-is-lowered-at-once",
-        "the stored max_ttl falls before the longer leases have expired",
+        "the stored max_ttl is lowered while leases with a longer TTL are still valid",
     ),
     (
         "later-block-fails-the-grant",
-        "a grant fails if a voter reports a later token block while it stores this one",
+        "an acquire fails needlessly when a node reports a newer range of reserved fencing tokens",
     ),
     (
         "release-spares-the-next-version",
-        "a release's tombstone does not cover the value of a failed adoption",
+        "node recovery can restore a released lease from the value that a failed takeover left",
     ),
     (
         "first-quorum-denies",
-        "a check denies a lease because one copy in the first quorum is about to expire",
+        "Check reports a valid lease as lost because it is about to expire on one of the nodes",
     ),
     (
         "commit-without-a-counter",
-        "a migration commits although the destination's fencing counter is down",
+        "a migration commits although the destination group's fencing counter is unreachable",
     ),
     (
         "any-table-is-accepted",
@@ -59,43 +63,68 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "moved-counter-is-not-raised",
-        "the destination group's counter is not raised above the source group's tokens",
+        "a migration leaves the destination group's fencing counter below tokens already issued",
     ),
-    ("moves-begin-anywhere", "a proxy starts a migration without the deciding node's approval"),
-    ("names-come-back-at-once", "names migrate back before their old copies have expired"),
+    (
+        "moves-begin-anywhere",
+        "a proxy starts a migration without the compare-and-swap that excludes concurrent ones",
+    ),
+    (
+        "names-come-back-at-once",
+        "locks migrate back to a node group before their stale copies in that group have expired",
+    ),
     (
         "move-ends-early",
         "a migration stops consulting the source group while earlier leases are valid",
     ),
-    ("moving-lease-stays-behind", "a renewal does not copy the lease to the destination group"),
+    (
+        "moving-lease-stays-behind",
+        "during a migration, a renewal fails to copy the lease to the destination group",
+    ),
     (
         "checked-lease-stays-behind",
-        "Check reports validity that the lease has only in the source group",
+        "during a migration, Check reports a validity that only the source group guarantees",
     ),
     (
         "repeated-release-denies",
-        "a release retried after a routing change reports its own deletion as a lost lease",
+        "a release that is retried after a routing change reports the lease it deleted as lost",
     ),
-    ("recovering-node-denies", "a node that awaits resync counts as evidence that a lease is lost"),
+    (
+        "recovering-node-denies",
+        "a lease is reported as lost because it is missing on a node that lost its data",
+    ),
     (
         "recovering-node-counts-as-free",
-        "a node that awaits resync counts as evidence that a lock is free",
+        "a lock is reported as free because it is missing on a node that lost its data",
     ),
     ("error-is-yes", "a timeout or an error counts as a yes vote"),
-    ("error-is-refusal", "a failed call is treated as a refusal and is not cleaned up"),
-    ("clean-up-only-where-granted", "a failed attempt is not cleaned up on unresponsive nodes"),
-    ("unsent-set-is-sent", "a queued SET is sent after its attempt was abandoned"),
-    ("lost-attempt-is-left", "a failed attempt is not cleaned up"),
+    (
+        "error-is-refusal",
+        "a failed request to a node counts as a refusal, so a lock that it set is never released",
+    ),
+    (
+        "clean-up-only-where-granted",
+        "a failed acquire attempt does not release the lock on nodes that did not reply",
+    ),
+    ("unsent-set-is-sent", "a queued SET is still sent after its acquire attempt was abandoned"),
+    (
+        "lost-attempt-is-left",
+        "a failed acquire attempt does not release the lock on the nodes that granted it",
+    ),
     ("grant-without-receiver-is-left", "a lease is not released when its caller has disconnected"),
     (
         "batches-overlap-on-one-key",
-        "a batch is sent while an earlier call can still resend an operation on its key",
+        "operations on one key can be reordered, because a batch is sent before an \
+         earlier one ends",
     ),
     (
         "token-retries-overlap",
-        "overlapping token requests are resent without reserving a token block",
+        "overlapping fencing token requests are resent without reserving a new range of tokens",
     ),
-    ("release-overtakes-its-set", "a release moves ahead of its own SET within a batch"),
+    (
+        "release-overtakes-its-set",
+        "a release is sent ahead of the SET that it should undo in the same batch",
+    ),
     ("release-is-not-sent-again", "a release is not resent after its connection breaks"),
     (
         "queued-release-is-not-answered",
@@ -103,77 +132,137 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     ("release-without-compare", "a release deletes the key without comparing its value"),
     ("token-before-quorum", "the fencing token is taken before the quorum is reached"),
-    ("token-handed-out-twice", "the counter advances by one less than the number of tokens issued"),
-    ("counter-begins-at-zero", "a counter that lost its data restarts with low tokens"),
+    (
+        "token-handed-out-twice",
+        "the fencing counter advances by one too few, so a token is issued twice",
+    ),
+    (
+        "counter-begins-at-zero",
+        "a fencing counter that lost its data restarts below the tokens already issued",
+    ),
     (
         "run-id-of-the-counter-ignored",
-        "a counter restored from an old snapshot continues to issue tokens",
+        "a fencing counter restored from an old snapshot issues the same tokens again",
     ),
-    ("blocks-overlap", "token blocks are not aligned to whole millions"),
-    ("a-block-needs-no-quorum", "a single node is enough to reserve a token block"),
-    ("a-block-is-given-again", "a counter that lost its token block receives the same block again"),
-    ("later-blocks-are-not-seen", "tokens from a superseded counter are issued"),
+    (
+        "blocks-overlap",
+        "reserved ranges of fencing tokens can overlap, because they are not aligned to millions",
+    ),
+    (
+        "a-block-needs-no-quorum",
+        "a range of fencing tokens is reserved on a single node instead of a quorum",
+    ),
+    (
+        "a-block-is-given-again",
+        "a fencing counter that lost its data is given a range of tokens that it has already used",
+    ),
+    (
+        "later-blocks-are-not-seen",
+        "fencing tokens are still issued from a counter server that has been replaced",
+    ),
     (
         "voters-need-not-know-the-block",
-        "the first token of a block is issued before the voting nodes store that block",
+        "a fencing token is issued before the voting nodes have stored its range as reserved",
     ),
-    ("recovered-node-lacks-the-block", "a recovered node votes without the latest token block"),
-    ("missing-raise", "the quorum counter issues a token without raising the lower buckets to it"),
+    (
+        "recovered-node-lacks-the-block",
+        "a recovered node votes without storing the latest reserved range of fencing tokens",
+    ),
+    (
+        "missing-raise",
+        "a fencing token is issued before a quorum of the nodes' counters has been raised to it",
+    ),
     (
         "native-count-ignores-the-base",
-        "a bucket that a transaction increments is not raised above the base",
+        "a fencing counter incremented in a transaction can stay below the node's minimum value",
     ),
     (
         "counters-are-not-brought-up",
-        "a node that lost its buckets is not raised to the other nodes' values",
+        "a node that lost its fencing counters rejoins without copying them from the other nodes",
     ),
-    ("quarantine-ignored", "a node that may have lost data can vote"),
-    ("votes-need-not-agree", "votes form a quorum although the nodes disagree on incarnation IDs"),
-    ("earlier-members-vote", "a superseded node incarnation can vote"),
+    (
+        "quarantine-ignored",
+        "a node that might have lost data is allowed to vote without recovering",
+    ),
+    (
+        "votes-need-not-agree",
+        "votes cast before and after a node lost its data are counted in the same quorum",
+    ),
+    (
+        "earlier-members-vote",
+        "a Redis server is allowed to vote after another server has replaced it",
+    ),
     (
         "resync-precedes-incarnation-id",
-        "a node is resynced before the other nodes record its new incarnation ID",
+        "locks are copied to a recovering node before the other nodes have recorded its data loss",
     ),
-    ("one-source-node-is-enough", "a single source node is enough for a resync"),
+    (
+        "one-source-node-is-enough",
+        "a recovering node copies the locks from a single node instead of a quorum",
+    ),
     ("resync-copies-nothing", "a recovering node rejoins without copying any locks"),
-    ("resync-copies-conflicting-values", "resync copies either of two conflicting values"),
-    ("replicas-are-trusted", "a node that has been a replica of another server can vote"),
+    (
+        "resync-copies-conflicting-values",
+        "node recovery copies one of two conflicting lock values instead of blocking the key",
+    ),
+    (
+        "replicas-are-trusted",
+        "a promoted replica is allowed to vote although it might lack some locks",
+    ),
     (
         "renewals-need-not-agree",
-        "renewals form a quorum although the nodes disagree on incarnation IDs",
+        "renewals confirmed before and after a node lost its data are counted in the same quorum",
     ),
-    ("any-list-is-accepted", "a proxy gets votes regardless of its node list"),
+    (
+        "any-list-is-accepted",
+        "nodes vote for a proxy whose node list conflicts with the one that they store",
+    ),
     ("longest-ttl-is-not-read", "a proxy ignores the max_ttl that other proxies have recorded"),
     (
         "quarantine-ends-early",
-        "a quarantined node votes before all leases that it may have lost have expired",
+        "a node that lost data votes again before all the leases that it lost have expired",
     ),
-    ("clock-guard-ignored", "a node can vote after its clock has stepped"),
+    ("clock-guard-ignored", "a node is allowed to vote although its clock has jumped forward"),
     (
         "locks-are-not-lengthened",
         "locks are not extended on a node whose clock has stepped forward",
     ),
     (
         "own-sleep-is-not-noticed",
-        "a suspend of the proxy's host is treated as a clock step on every node",
+        "a suspend of the proxy's host is mistaken for a clock jump on every node",
     ),
     (
         "every-waiter-attempts",
         "every waiter contacts the nodes, instead of only the first in the queue",
     ),
-    ("handovers-without-limit", "one proxy hands a lock over to its own waiters without limit"),
-    ("handover-to-the-last-waiter", "a lock is handed over to the newest waiter"),
-    ("handover-without-compare", "a handover replaces any holder's value"),
+    (
+        "handovers-without-limit",
+        "a proxy passes a lock between its own waiters forever, which starves other proxies",
+    ),
+    (
+        "handover-to-the-last-waiter",
+        "a released lock is passed to the newest waiter instead of the oldest",
+    ),
+    (
+        "handover-without-compare",
+        "passing a lock to the next waiter overwrites the key without checking who holds it",
+    ),
     (
         "handover-loses-its-release",
-        "a handover that cannot be sent is dropped together with its release",
+        "a lock is not released if the request that passes it to the next waiter cannot be sent",
     ),
-    ("renewal-counts-healed-nodes", "a node that had lost the key counts towards a renewal"),
+    (
+        "renewal-counts-healed-nodes",
+        "a node that had lost the lock key counts towards the quorum of a renewal",
+    ),
     ("renewal-shortens", "a renewal with a shorter TTL shortens the lease"),
-    ("renewal-deletes-when-lost", "a failed renewal releases the lease"),
+    (
+        "renewal-deletes-when-lost",
+        "a failed renewal releases the lease although its holder might still rely on it",
+    ),
     (
         "broken-stream-releases",
-        "a session with a broken stream releases leases that its client may still use",
+        "a broken session stream releases leases that the client might still be using",
     ),
     ("broken-stream-is-renewed", "a session keeps renewing after its client has disconnected"),
     ("silent-client-is-renewed", "a client that sends no keep-alives keeps its leases"),
@@ -184,16 +273,25 @@ pub const ALL: &[(&str, &str)] = &[
     ("lost-lease-is-kept", "a session keeps a lease that it has reported as lost"),
     ("loss-is-reported-too-late", "a lost lease is reported only when its validity ends"),
     ("risk-is-not-reported", "a lease at risk is not reported until it is lost"),
-    ("adoption-counts-missing-keys", "a node that has lost the key counts towards an adoption"),
-    ("adoption-keeps-the-old-value", "the old value of an adopted lease stays valid"),
-    ("adoption-shortens", "an adoption with a shorter TTL shortens the lease"),
+    (
+        "adoption-counts-missing-keys",
+        "a node that has lost the lock key counts towards the quorum for taking over a lease",
+    ),
+    (
+        "adoption-keeps-the-old-value",
+        "a lease's old lock value stays valid after another proxy has taken over the lease",
+    ),
+    ("adoption-shortens", "taking over a lease with a shorter TTL makes the lease expire earlier"),
     ("revocation-shortens", "a revoked lease expires before its holder's validity ends"),
     ("revoked-lease-goes-on", "a revoked lease can still be renewed"),
-    ("kept-without-drift", "the minimum hold does not allow for clock drift"),
-    ("kept-lock-is-free", "a release ignores the minimum hold"),
+    (
+        "kept-without-drift",
+        "a lock's minimum hold time is applied without an allowance for clock drift",
+    ),
+    ("kept-lock-is-free", "a release frees the lock before its minimum hold time has passed"),
     (
         "handover-beyond-the-slots",
-        "a waiter is handed a semaphore slot beyond the count that it requested",
+        "a waiter gets a semaphore slot whose number exceeds the semaphore size that it requested",
     ),
     ("slot-is-called-like-its-semaphore", "the lock ID of every semaphore slot refers to slot 0"),
     ("no-writer-intent", "a steady stream of readers starves writers"),
@@ -203,7 +301,7 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "multi-key-token-is-not-stored",
-        "the next holder of one key of a multi-key lease can get a lower token",
+        "after a multi-key lease, the next holder of one of its keys can get a lower fencing token",
     ),
     (
         "failed-multi-key-leaves-keys",
@@ -212,7 +310,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("subtree-ignores-descendants", "subtree locks do not conflict with locks on paths below them"),
     (
         "tree-is-shared",
-        "a subtree lock takes its tree key in shared mode, so conflicting locks are granted",
+        "an exclusive lock on a subtree is stored as shared, so conflicting locks are granted",
     ),
     (
         "shared-lease-outlives-its-key",
@@ -221,58 +319,100 @@ pub const ALL: &[(&str, &str)] = &[
     ("lost-shared-lease-counts", "a node that had lost a shared lease counts towards its renewal"),
     (
         "shared-grants-are-not-counted",
-        "shared grants do not increment the quorum counter, so the next holder can reuse a token",
+        "shared grants do not increment the fencing counters, so the next holder can reuse a token",
     ),
     ("set-over-whatever-is-there", "a SET without NX overwrites any holder's value"),
-    ("retry-replaces-higher-attempt", "a late SET of an earlier attempt replaces a later attempt"),
+    (
+        "retry-replaces-higher-attempt",
+        "a delayed SET from an earlier acquire attempt overwrites the lock value of \
+         a later attempt",
+    ),
     (
         "raise-ignores-incarnation",
-        "a raised bucket adds up with the vote of a node that has since restarted",
+        "a quorum for raising the fencing counters includes a node that has since lost its data",
     ),
     (
         "block-ack-ignores-incarnation",
-        "a stored token block adds up with the vote of a node that has since restarted",
+        "a quorum for storing a range of fencing tokens includes a node that has \
+         since lost its data",
     ),
-    ("non-voters-confirm", "a node without a vote confirms a lease"),
-    ("list-counts-non-voters", "List trusts nodes that have no vote"),
-    ("guards-deny", "a guard counts against the lease that it protects"),
+    (
+        "non-voters-confirm",
+        "a node that is not allowed to vote counts towards the quorum that confirms a lease",
+    ),
+    (
+        "list-counts-non-voters",
+        "the List call trusts the replies of nodes that are not allowed to vote",
+    ),
+    (
+        "guards-deny",
+        "the placeholder that node recovery writes for a lease counts as proof that \
+         the lease is lost",
+    ),
     (
         "resync-ignores-mixed-values",
-        "resync drops a lease that the sources store as different values",
+        "node recovery drops a valid lease if the healthy nodes store different values for it",
     ),
     (
         "resync-ignores-previous-list",
-        "resync drops a lease that has a quorum only in the previous node list",
+        "node recovery drops a lease that has a quorum only in the previous node list",
     ),
     (
         "no-counter-handoff",
-        "the node list changes again while only half of it stores the latest token",
+        "the node list changes while only half of the nodes store the latest fencing token",
     ),
-    ("no-batch-replication-check", "only the periodic probe detects a failover"),
+    ("no-batch-replication-check", "a Redis failover goes unnoticed until the next periodic probe"),
     (
         "counter-ignores-replication-id",
-        "the counter continues from an older count after a failback",
+        "the fencing counter resumes from an outdated value after a failover and failback",
     ),
-    ("later-version-denies", "a partly adopted lease is reported as lost"),
-    ("resync-compares-whole-values", "resync treats the versions of one lease as rivals"),
+    (
+        "later-version-denies",
+        "a lease is reported as lost when a takeover has changed its value on only some nodes",
+    ),
+    (
+        "resync-compares-whole-values",
+        "node recovery treats a lease's values from before and after a takeover as \
+         different leases",
+    ),
     (
         "resync-copies-the-earlier-version",
-        "resync copies the value that the previous session can still release",
+        "node recovery copies a lease's value from before a takeover, so the old \
+         session can release it",
     ),
-    ("no-tombstones", "a lease that ends on only some nodes gets no tombstone"),
-    ("resync-ignores-tombstones", "resync restores a lease that has a tombstone"),
-    ("tombstones-are-not-copied", "a resynced node lacks the tombstones of the other nodes"),
-    ("closed-lease-is-dropped", "resync drops a revoked lease on which its holder may still rely"),
-    ("tombstone-overflow-ignored", "resync copies a lease whose tombstone may have been dropped"),
-    ("revocation-leaves-the-tree", "revoking a path leaves its subtree and ancestor keys locked"),
+    (
+        "no-tombstones",
+        "the end of a lease is not recorded when its release reaches only some nodes",
+    ),
+    ("resync-ignores-tombstones", "node recovery restores a lease that is recorded as ended"),
+    (
+        "tombstones-are-not-copied",
+        "node recovery does not copy the records of ended leases to the recovering node",
+    ),
+    (
+        "closed-lease-is-dropped",
+        "node recovery drops a revoked lease on which its holder might still rely",
+    ),
+    (
+        "tombstone-overflow-ignored",
+        "node recovery restores a lease although the record of its end might have been discarded",
+    ),
+    (
+        "revocation-leaves-the-tree",
+        "revoking a hierarchical lock leaves its subtree and ancestor keys locked",
+    ),
     (
         "destination-gets-no-tombstone",
-        "a delayed copy restores a released lease in the destination group",
+        "a migration's destination group does not record a release, so a delayed \
+         write restores the lease",
     ),
-    ("late-copy-is-accepted", "a delayed copy restores a released lease after the migration"),
+    (
+        "late-copy-is-accepted",
+        "a delayed write from a finished migration between node groups restores a released lease",
+    ),
     (
         "revocation-skips-the-destination",
-        "a revocation during a migration is forgotten at the commit",
+        "a lease revoked during a migration becomes renewable again when the migration commits",
     ),
     (
         "outdated-verdict-is-final",
@@ -280,23 +420,45 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "grant-ignores-the-freeze",
-        "a token that the source group issued after the freeze is granted",
+        "a lock is granted with a token that the source group issued after a \
+         migration paused grants",
     ),
-    ("abort-without-ballot", "a migration is aborted although its commit may have won"),
-    ("migration-never-aborts", "a dead destination group blocks its prefix"),
-    ("ballot-is-not-resynced", "restarts of the source nodes make a migration impossible to abort"),
-    ("repair-ignores-tombstones", "a delayed repair restores a released lease on one node"),
-    ("retry-waits-in-queue", "a retry waits behind callers that wait for its own earlier attempt"),
-    ("holder-waits-for-writer", "a caller that shares a key waits for a writer that waits for it"),
+    (
+        "abort-without-ballot",
+        "a proxy aborts a migration on its own, although another proxy might have committed it",
+    ),
+    (
+        "migration-never-aborts",
+        "a migration to an unreachable group is never aborted, so its locks stay unavailable",
+    ),
+    (
+        "ballot-is-not-resynced",
+        "node recovery loses a migration's commit and abort counters, so it cannot be aborted",
+    ),
+    (
+        "repair-ignores-tombstones",
+        "a delayed write that repairs a lease on one node restores the lease after its release",
+    ),
+    (
+        "retry-waits-in-queue",
+        "a retried acquire queues behind callers that are blocked by its own earlier attempt",
+    ),
+    (
+        "holder-waits-for-writer",
+        "a shared holder that acquires the lock again deadlocks with a waiting writer",
+    ),
     ("lost-table-is-not-restored", "configured prefixes stay unavailable after a total data loss"),
-    ("either-half-commits", "two competing removals each commit on half of an even-sized list"),
+    (
+        "either-half-commits",
+        "two competing node removals both take effect, each on half of an even-sized node list",
+    ),
     (
         "recovering-node-commits",
-        "a node that stored a competing removal completes the commit of the other one",
+        "a node that lost its record of one node removal helps a competing removal to take effect",
     ),
     (
         "commit-awaits-recovery",
-        "a list change and the recovery of one of its nodes wait for each other",
+        "a node list change and the recovery of one of its nodes wait for each other forever",
     ),
     (
         "old-primary-is-not-excluded",
@@ -304,67 +466,144 @@ pub const ALL: &[(&str, &str)] = &[
     ),
     (
         "no-failover-margin",
-        "the quarantine of a promoted replica starts while the old primary renews leases",
+        "a promoted replica starts waiting for old leases to expire while the old \
+         primary renews them",
     ),
     (
         "record-is-read-only-afterwards",
-        "a reply from before a resync counts with the record from after it",
+        "a reply sent before a node's recovery counts as a vote, because \
+         eligibility is checked later",
     ),
     (
         "recovery-covers-one-prefix",
-        "a recovery ignores the locks of proxies with another key prefix",
+        "node recovery ignores the locks of proxies that use another key prefix",
     ),
     (
         "response-precedes-tombstone",
-        "a release succeeds before every node has executed it or a quorum has its tombstone",
+        "a release reports success before all nodes have executed it or a quorum has recorded it",
     ),
-    ("split-vote-is-contended", "a caller that does not wait reports a split vote as a held lock"),
+    (
+        "split-vote-is-contended",
+        "a non-waiting acquire reports the lock as held when competing callers only \
+         split the votes",
+    ),
     (
         "rival-counts-as-holder",
-        "a competing attempt on one node counts as a holder while another node is down",
+        "while a node is down, a competing attempt on a single node is mistaken for \
+         the lock's holder",
     ),
-    ("split-keys-are-contended", "callers that each acquired some of their keys all give up"),
-    ("hold-without-drift", "a long hold ends early on nodes with fast clocks"),
-    ("hold-is-reported-as-validity", "a check promises more time than a quarantine covers"),
+    (
+        "split-keys-are-contended",
+        "competing multi-key acquires that each got some of the keys all fail instead of retrying",
+    ),
+    (
+        "hold-without-drift",
+        "a lock kept beyond its lease (a long hold) expires early on nodes with fast clocks",
+    ),
+    (
+        "hold-is-reported-as-validity",
+        "Check reports a validity above max_ttl, which is not guaranteed if a node loses its data",
+    ),
     (
         "hold-tombstone-expires",
-        "a resync restores a cancelled hold after its lease's tombstone has expired",
+        "the record that a long-held lock was cancelled expires early, so node \
+         recovery restores the lock",
     ),
-    ("hold-index-is-not-resynced", "a rolling restart makes a hold invisible to later copies"),
-    ("holds-are-not-repaired", "a node keeps a cancelled hold, or lacks a current one"),
-    ("quarantine-drops-holds", "nodes that lost their data outvote the one that kept a hold"),
-    ("list-change-drops-holds", "two removals leave a hold without a quorum"),
-    ("stale-copies-stay", "a node keeps an earlier version or form of a hold"),
+    (
+        "hold-index-is-not-resynced",
+        "node recovery does not copy the index of long-held locks, so a rolling restart loses it",
+    ),
+    (
+        "holds-are-not-repaired",
+        "a node that keeps a cancelled long-held lock, or lacks a current one, is never repaired",
+    ),
+    (
+        "quarantine-drops-holds",
+        "a long-held lock is lost when the nodes that lost their data outvote the one that kept it",
+    ),
+    (
+        "list-change-drops-holds",
+        "removing two nodes leaves a long-held lock on fewer nodes than a quorum",
+    ),
+    (
+        "stale-copies-stay",
+        "a node's outdated value of a long-held lock is never replaced with the current one",
+    ),
     (
         "ended-hold-gets-no-tombstone",
-        "a hold that has expired on a quorum returns from a node that missed its release",
+        "a long-held lock that has expired on a quorum is restored from a node that \
+         missed its release",
     ),
     (
         "quarantine-copies-holds-late",
-        "a quick rolling restart loses a hold before the first quarantine ends",
+        "long-held locks are copied to a restarted node too late, so a fast rolling \
+         restart loses them",
     ),
-    ("old-group-keeps-its-holds", "a group keeps the holds of a prefix that has moved away"),
-    ("holds-stay-behind", "a migration commits without the holds of its prefix"),
+    (
+        "old-group-keeps-its-holds",
+        "a node group keeps the long-held locks of a prefix that has migrated to another group",
+    ),
+    (
+        "holds-stay-behind",
+        "a migration commits without copying the long-held locks to the destination group",
+    ),
     (
         "hold-skips-the-destination",
-        "a hold that is granted late in a migration is missing after it",
+        "a long-held lock granted late in a migration never reaches the destination group",
     ),
-    ("stale-holds-move-back", "a cancelled hold returns when its prefix moves back"),
+    (
+        "stale-holds-move-back",
+        "a cancelled long-held lock reappears when its prefix migrates back to the earlier group",
+    ),
 ];
 
 /// The deliberate bugs in the Redis Cluster and Sentinel support, which the simulation does not
 /// model. `make prove-cluster` checks that a test on real servers catches each one.
 #[doc(hidden)]
 pub const ON_REAL_SERVERS: &[(&str, &str)] = &[
-    ("slot-scans-keep-the-prefix", "a scan of a slot returns keys that no other node has"),
-    ("migrating-slot-is-used", "a script runs on the keys that a migration has not moved yet"),
-    ("migration-is-not-data-loss", "a slot votes after an abandoned migration has taken a lock"),
-    ("redirects-are-ignored", "a proxy stays on a server that no longer owns the slot"),
-    ("each-slot-votes", "a primary with two slots is a quorum by itself"),
-    ("lowest-slot-always-votes", "a starting proxy chooses the slot that needs a recovery"),
-    ("slot-events-are-broadcast", "one node's event arrives as the event of every node"),
-    ("subscription-outlives-connection", "a watch stays on a former primary and misses events"),
-    ("one-sentinel-decides", "a proxy uses the primary that a minority of the Sentinels names"),
-    ("sentinel-answers-never-expire", "a proxy that reaches no Sentinel stays on the old primary"),
-    ("sentinels-are-counted-by-address", "a Sentinel with two addresses is a majority"),
+    (
+        "slot-scans-keep-the-prefix",
+        "a scan of a hash slot returns keys with the slot's prefix, so they match \
+         no other node's keys",
+    ),
+    (
+        "migrating-slot-is-used",
+        "a script runs on a hash slot that Redis Cluster is migrating, and sees \
+         only some of its keys",
+    ),
+    (
+        "migration-is-not-data-loss",
+        "a hash slot still votes after an abandoned Redis Cluster migration has \
+         moved a lock out of it",
+    ),
+    (
+        "redirects-are-ignored",
+        "a proxy ignores Redis Cluster redirects and keeps using a server that no \
+         longer owns the slot",
+    ),
+    ("each-slot-votes", "a Redis Cluster primary that owns two configured hash slots votes twice"),
+    (
+        "lowest-slot-always-votes",
+        "of a server's hash slots, a proxy uses the lowest even if only another can vote at once",
+    ),
+    (
+        "slot-events-are-broadcast",
+        "in Redis Cluster, an event published by one node is received as an event from every node",
+    ),
+    (
+        "subscription-outlives-connection",
+        "after a failover, a watch stays subscribed to the former primary and misses events",
+    ),
+    (
+        "one-sentinel-decides",
+        "a proxy uses a server that only a minority of the Sentinels reports as the primary",
+    ),
+    (
+        "sentinel-answers-never-expire",
+        "a proxy that cannot reach any Sentinel keeps using the old primary indefinitely",
+    ),
+    (
+        "sentinels-are-counted-by-address",
+        "a Sentinel that is listed under two addresses counts twice towards the majority",
+    ),
 ];

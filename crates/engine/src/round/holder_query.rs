@@ -28,7 +28,7 @@ pub enum LockOccupancy {
     },
     /// The lock is free: the replies rule out that any lease is stored on a quorum.
     Free,
-    /// The lock may be held or free. Too many nodes did not reply, cannot vote, or store only a
+    /// The lock might be held or free. Too many nodes did not reply, cannot vote, or store only a
     /// [guard](crate::resync_guard).
     Unknown,
 }

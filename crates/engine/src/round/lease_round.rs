@@ -24,7 +24,7 @@ pub struct LeaseRound {
     /// Set if the operation is a release. In that case, a missing key does not always prove that
     /// the lease was lost.
     ///
-    /// An unanswered release is resent, and the first request may already have deleted the key.
+    /// An unanswered release is resent, and the first request might already have deleted the key.
     is_release: bool,
 }
 

@@ -48,7 +48,7 @@ pub enum FencingTokenVerdict {
     Good,
     /// The fencing token cannot be returned until these nodes have stored its token block.
     ///
-    /// Empty if too few granting nodes are left to do so.
+    /// The list is empty if too few of the nodes that granted the lock can still store the block.
     Tell(Vec<NodeIndex>),
     /// The fencing token is outdated: a node reports that a newer token block has been reserved.
     LeftBehind {
@@ -76,7 +76,7 @@ enum VoteState {
     Queued,
     /// The request was sent and has not been answered.
     Sent,
-    /// The node granted the lock. Contains the end of the latest token block that it stores.
+    /// The node granted the lock. Contains the highest reserved fencing token that the node stores.
     Yes(u64),
     /// The node refused the lock because the key is already occupied. Contains the key's content.
     No(StoredLock),
@@ -162,7 +162,7 @@ impl AcquireRound {
 
     /// Marks the request to `node` as sent. Returns `false` if it must be dropped instead.
     ///
-    /// An abandoned attempt drops its unsent requests. A granted attempt still sends them.
+    /// Unsent requests are dropped once the attempt is abandoned, but are still sent after a grant.
     #[inline]
     pub fn on_sending(&mut self, node: NodeIndex) -> bool {
         if self.given_up && !mutant!("unsent-set-is-sent") {
@@ -283,7 +283,7 @@ impl AcquireRound {
 
     /// Abandons the attempt, and returns the nodes on which the lock must be released.
     ///
-    /// These are all nodes that may have received the request and did not refuse it, including
+    /// These are all nodes that might have received the request and did not refuse it, including
     /// those that have not replied.
     pub fn give_up(&mut self) -> Vec<NodeIndex> {
         self.decided = true;
@@ -295,8 +295,9 @@ impl AcquireRound {
         (0..self.quorum.nodes()).filter(|node| self.needs_release(*node)).collect()
     }
 
-    /// Returns whether `node` may store the attempt's value. A refusal, even a late one, proves
-    /// that it does not.
+    /// Returns whether the attempt's lock value might be stored on `node`, and must therefore be
+    /// released there. Returns `false` if the node refused the lock, even if the refusal arrived
+    /// late.
     pub fn needs_release(&self, node: NodeIndex) -> bool {
         match &self.votes[node] {
             VoteState::NotAsked | VoteState::Queued | VoteState::Dropped | VoteState::No(_) => {
@@ -315,8 +316,8 @@ impl AcquireRound {
         self.votes.voters(|vote| matches!(vote, VoteState::Yes(_)))
     }
 
-    /// Returns each node that granted the lock, with the end of the latest token block that it
-    /// stores.
+    /// Returns each node that granted the lock, with the highest reserved fencing token that the
+    /// node stores.
     fn block_ends(&self) -> impl Iterator<Item = (NodeIndex, u64)> {
         self.votes.replies().enumerate().filter_map(|(node, vote)| match vote {
             VoteState::Yes(block_end) => Some((node, *block_end)),
@@ -350,8 +351,8 @@ impl AcquireRound {
     ///
     /// `new_proof` is the proof of membership in that reply, or `None` if the write failed.
     ///
-    /// The new proof replaces that of the vote: another voter may have restarted in between, and
-    /// been resynced without this block.
+    /// This proof replaces the one that came with the node's vote. Another voter might have
+    /// restarted in between and been restored without this block.
     pub fn on_block_stored(
         &mut self,
         node: NodeIndex,
@@ -449,8 +450,8 @@ impl AcquireRound {
     /// Returns the milliseconds until the lock has expired on enough nodes for a new attempt to
     /// reach a quorum.
     ///
-    /// Nodes that failed do not count as free. Returns `None` if expiry is not needed or cannot
-    /// free a quorum.
+    /// Nodes that failed do not count as free. Returns `None` if a quorum is already free, or if
+    /// too few of the keys will ever expire.
     pub fn free_in_ms(&self) -> Option<u64> {
         if self.refused_by_first {
             return self.refusals().find_map(|stored| stored.left_ms);

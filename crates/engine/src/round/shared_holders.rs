@@ -32,8 +32,8 @@ impl SharedHolderQuery {
     /// Records a node's reply, which counts as a vote only if `vote` is `Some`. Returns the lock's
     /// shared holders when the last node has replied or timed out.
     ///
-    /// The result is returned only once. It has the holders that no quorum denies, or is
-    /// `Some(None)` if too few voting nodes replied.
+    /// The result is returned only once. It omits a holder only if a quorum lacks that holder's
+    /// lease. It is `Some(None)` if too few voting nodes replied.
     pub fn record(
         &mut self,
         node: NodeIndex,
@@ -72,8 +72,8 @@ impl SharedHolderQuery {
             .any(|holder| self.replies.quorum().reached(holder.lefts.len()))
     }
 
-    /// Returns the shared leases that may be held, because no quorum lacks them. Returns `None` if
-    /// too few voting nodes replied.
+    /// Returns the shared leases that might be held, because no quorum lacks them. Returns `None`
+    /// if too few voting nodes replied.
     fn possible_holders(&self) -> Option<impl Iterator<Item = HolderCopies>> {
         let (quorum, voters) =
             (self.replies.quorum(), self.replies.voters(|reply| matches!(reply, Some(Some(_)))));

@@ -12,8 +12,8 @@ use crate::lease::LockValue;
 use crate::quorum::NodeIndex;
 use crate::reply::StoredLock;
 
-/// The number of retries that always take place: one that asks a single node first, and one that
-/// asks all nodes.
+/// The minimum number of retries after a split vote, regardless of the timeout. One retry asks a
+/// single node first, and one asks all nodes at once.
 const MIN_RETRIES: u32 = 2;
 
 const MAX_RETRIES: u32 = 8;
@@ -28,11 +28,12 @@ const MAX_DELAY: Duration = Duration::from_millis(600);
 /// The next step of a request whose attempt was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SplitVoteStep {
-    /// Report that another caller holds the lock, or may hold it.
+    /// Report that another caller holds the lock, or might hold it.
     Contended,
     /// Report that the votes stayed split between competing callers, so that none got the lock.
     Unsettled,
-    /// Retry, and ask one node before the others.
+    /// Retry by sending the request to a single node first, and to the others only if that node
+    /// does not refuse. Competing callers then cannot split the votes.
     RetryOneFirst,
     /// Retry, and ask all nodes at once.
     RetryAll,
@@ -42,7 +43,8 @@ pub enum SplitVoteStep {
 #[derive(Default)]
 pub struct SplitVoteRetries {
     retries: u32,
-    /// The refusals of the previous attempt that asked all nodes.
+    /// The nodes that refused the last attempt that was sent to all nodes, each with the lock that
+    /// it stored.
     earlier: Vec<(NodeIndex, StoredLock)>,
 }
 
@@ -58,7 +60,8 @@ impl SplitVoteRetries {
         self.retries
     }
 
-    /// Decides whether to retry after `round` was refused. Record its late replies first.
+    /// Decides whether to retry after `round` was refused. Record the late replies of `round`
+    /// before calling this.
     ///
     /// `elapsed` counts from the first refusal. `may_have_free_slot` is set for a semaphore that
     /// the nodes have not reported as full.
@@ -87,12 +90,12 @@ impl SplitVoteRetries {
         if may_be_held { SplitVoteStep::RetryAll } else { SplitVoteStep::RetryOneFirst }
     }
 
-    /// Returns whether the refusals may come from a real holder rather than from a competing
+    /// Returns whether the refusals might come from a real holder rather than from a competing
     /// attempt.
     ///
-    /// That requires the same value to have refused the previous attempt too, on enough nodes to
-    /// form a quorum with those that did not vote. Every attempt has its own value, so a
-    /// competitor's failed attempt does not last that long.
+    /// This is the case if the same lock value blocked both this attempt and the previous one, on
+    /// enough nodes to form a quorum together with the nodes that did not vote. Every attempt has
+    /// its own value, so a competitor's failed attempt does not last that long.
     fn shows_lasting_holder(
         &self,
         round: &AcquireRound,

@@ -85,18 +85,20 @@ impl fmt::Display for PrefixPlacement {
 /// The phase of a prefix migration (protocol section 12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MigrationPhase {
-    /// The source group issues the tokens, and every lease is copied to the destination.
+    /// The source group issues the fencing tokens, and every lease is also copied to the
+    /// destination group.
     Copying,
     /// No locks are granted, while the proxies decide whether to commit or abort the migration.
     Frozen,
     /// No locks are granted, while the destination group's fencing counter is raised.
     ///
-    /// This phase and the next cannot be aborted. They complete a migration that an older release
-    /// started, or whose [ballot](crate::migration::Ballot) was lost.
+    /// This phase and the next cannot be aborted. They are used only if an older release started
+    /// the migration, or if the [decision to commit or abort](crate::migration::Ballot) was lost.
     Paused,
     /// The destination group issues the tokens, and every lease is stored in both groups.
     DualWrite,
-    /// The source group is gone. Nothing is granted until its leases have expired.
+    /// The migration was forced because the source group is lost. No locks are granted until that
+    /// group's leases have expired.
     Forced,
 }
 
@@ -140,7 +142,7 @@ pub enum MigrationTransition {
 /// Returns the lock name from which a key is derived, by removing the internal subtree prefix and
 /// any semaphore slot suffixes such as `#3`.
 ///
-/// There can be several suffixes, because a semaphore's own name may look like a slot.
+/// There can be several suffixes, because a semaphore's own name might look like a slot.
 fn base_name(name: &str) -> &str {
     let mut name = strip_subtree_prefix(name);
     while let Some((semaphore, _)) = slot_of(name) {
@@ -160,8 +162,9 @@ pub fn affinity_key(name: &str) -> &str {
 /// Returns the first segment of a hierarchical lock name, which selects its group: `//eu` for
 /// `//eu/a`.
 ///
-/// A suffix that looks like a semaphore slot is removed, so `//eu#1/a` also yields `//eu`. Its
-/// ancestor `//eu#1` is routed as slot 1 of `//eu`, and both must be in the same group.
+/// A suffix such as `#1`, which normally denotes a semaphore slot, is removed: `//eu#1/a` also
+/// yields `//eu`. The ancestor `//eu#1` is routed as slot 1 of `//eu`, and a path must be in the
+/// same group as its ancestors.
 fn path_root(name: &str) -> Option<&str> {
     Some(base_name(ancestors(name)?.first()?))
 }
@@ -311,9 +314,11 @@ impl RoutingTable {
         self.phases.get(prefix).copied()
     }
 
-    /// Returns the ID of the [ballot](crate::migration::Ballot) on the migration of `prefix`, or
-    /// `None` if no abort is possible. The ID is the version of the table that started the
-    /// migration.
+    /// Returns the version of the routing table that started the migration of `prefix`, or `None`
+    /// if the migration cannot be aborted.
+    ///
+    /// The version identifies the migration's
+    /// [commit and abort counters](crate::migration::Ballot).
     pub fn ballot_number(&self, prefix: &str) -> Option<u64> {
         match self.phase(prefix)? {
             MigrationPhase::Copying => Some(self.number),
@@ -322,7 +327,7 @@ impl RoutingTable {
         }
     }
 
-    /// Returns whether any name with this prefix may have belonged to another group earlier.
+    /// Returns whether any name with this prefix might have belonged to another group earlier.
     pub fn may_have_moved(&self, prefix: &str) -> bool {
         self.number > 1
             && self
@@ -331,7 +336,7 @@ impl RoutingTable {
                 .any(|other| other.starts_with(prefix) || prefix.starts_with(&**other))
     }
 
-    /// Returns the groups that may serve names that start with `name_prefix`. The result can
+    /// Returns the groups that might serve names that start with `name_prefix`. The result can
     /// contain duplicates.
     pub fn groups_below(&self, name_prefix: &str) -> Vec<Arc<str>> {
         let below = self
