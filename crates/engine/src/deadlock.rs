@@ -55,7 +55,7 @@ pub fn find_cycles(reports: &[WaitReport]) -> Vec<DeadlockCycle> {
 }
 
 /// A vertex of the wait-for graph: a waiter that also holds a lease.
-struct WaiterNode<'a> {
+struct WaitForGraphVertex<'a> {
     proxy: &'a str,
     waiter: &'a ReportedWaiter,
     wants: &'a LockName,
@@ -80,7 +80,7 @@ struct LockHolders<'a> {
 }
 
 struct WaitForGraph<'a> {
-    nodes: Vec<WaiterNode<'a>>,
+    nodes: Vec<WaitForGraphVertex<'a>>,
     holders: HashMap<&'a LockName, LockHolders<'a>>,
 }
 
@@ -94,9 +94,13 @@ impl<'a> WaitForGraph<'a> {
         let queues = reports
             .iter()
             .flat_map(|report| report.lines.iter().map(|queue| (&*report.proxy, queue)));
-        let node =
-            |proxy, waiter, wants| WaiterNode { proxy, waiter, wants, state: VisitState::New };
-        let nodes: Vec<WaiterNode<'a>> = queues
+        let node = |proxy, waiter, wants| WaitForGraphVertex {
+            proxy,
+            waiter,
+            wants,
+            state: VisitState::New,
+        };
+        let nodes: Vec<WaitForGraphVertex<'a>> = queues
             .flat_map(|(proxy, queue)| {
                 queue.first.iter().map(move |waiter| node(proxy, waiter, &queue.name))
             })
@@ -117,7 +121,7 @@ impl<'a> WaitForGraph<'a> {
     ///
     /// Skips callers that the cycle search has finished with.
     fn next_blocker(&mut self, at: usize) -> Option<(usize, &'a HeldLease)> {
-        let WaiterNode { waiter, wants, .. } = self.nodes[at];
+        let WaitForGraphVertex { waiter, wants, .. } = self.nodes[at];
         let is_done = |at: usize| self.nodes[at].state == VisitState::Done;
         let LockHolders { from, all } = self.holders.get_mut(wants)?;
         while all.get(*from).is_some_and(|(holder, _)| is_done(*holder)) {
@@ -160,7 +164,7 @@ impl<'a> WaitForGraph<'a> {
 
     fn cycle(&self, steps: &[SearchPathEntry<'a>]) -> DeadlockCycle {
         let member = |(at, holds): &SearchPathEntry<'a>| {
-            let WaiterNode { proxy, waiter, wants, .. } = self.nodes[*at];
+            let WaitForGraphVertex { proxy, waiter, wants, .. } = self.nodes[*at];
             Some(DeadlockParticipant {
                 proxy: proxy.to_owned(),
                 waiter: waiter.clone(),

@@ -32,7 +32,7 @@ pub(super) fn threshold(sources: usize, quorum: Quorum) -> usize {
 
 /// The numbers of source nodes that must store a value before a recovery acts on it.
 #[derive(Clone, Copy)]
-pub(super) struct Thresholds {
+pub(super) struct RecoveryThresholds {
     /// The number of healthy nodes on which a key must exist for the recovering node to keep that
     /// key locked. See [`threshold`].
     pub block: usize,
@@ -183,7 +183,7 @@ impl ObservedLockValues {
         self.0.len()
     }
 
-    pub(crate) fn plan(&self, thresholds: Thresholds) -> KeyRecoveryPlan {
+    pub(crate) fn plan(&self, thresholds: RecoveryThresholds) -> KeyRecoveryPlan {
         let mut by_value = BTreeMap::<_, ObservedLockValue>::new();
         for copies in &self.0 {
             by_value
@@ -236,7 +236,7 @@ impl ObservedLockValues {
     ///
     /// The recovering node then needs a guard that blocks the key. Reading the key again might
     /// resolve the conflict.
-    pub(crate) fn is_disputed(&self, thresholds: Thresholds) -> bool {
+    pub(crate) fn is_disputed(&self, thresholds: RecoveryThresholds) -> bool {
         self.0.len() > 1
             && matches!(
                 self.plan(thresholds),
@@ -272,7 +272,7 @@ mod tests {
             }
         }
         let block = threshold(sources.split(' ').count(), Quorum::of(nodes).unwrap());
-        match key.plan(Thresholds { block, copy: block }) {
+        match key.plan(RecoveryThresholds { block, copy: block }) {
             KeyRecoveryPlan::Empty => "-".to_owned(),
             KeyRecoveryPlan::Exclusive(value, ms) => format!("{}{ms}", &value[..1]),
             KeyRecoveryPlan::Guard(ms) => format!("g{ms}"),

@@ -37,13 +37,13 @@ pub struct LockPageQuery {
 ///
 /// The expiry is relative to the start of the listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct NodeLock {
+struct NodeLockCopy {
     value: Arc<[u8]>,
     ends_ms: Option<u64>,
     sharers: u32,
 }
 
-impl NodeLock {
+impl NodeLockCopy {
     /// Returns whether two nodes' copies of a lock match: both are the same lease, or both are
     /// shared locks.
     fn is_same_lock(&self, other: &Self) -> bool {
@@ -70,7 +70,7 @@ pub struct NodeLockPage {
     owner: Option<OwnerLabel>,
     host: Option<Arc<str>>,
     max_len: usize,
-    found: BTreeMap<LockName, NodeLock>,
+    found: BTreeMap<LockName, NodeLockCopy>,
     /// Set if the node has more matching locks after the last one kept.
     is_truncated: bool,
     /// Set if the node cannot vote. A lock that is missing from such a node might still be held.
@@ -147,7 +147,7 @@ impl NodeLockPage {
         }
         self.found.insert(
             name,
-            NodeLock { value, ends_ms: left_ms.map(|ms| ms.saturating_add(asked_ms)), sharers },
+            NodeLockCopy { value, ends_ms: left_ms.map(|ms| ms.saturating_add(asked_ms)), sharers },
         );
         if self.found.len() > self.max_len {
             self.found.pop_last();
@@ -224,7 +224,9 @@ impl LockPage {
 /// Yields each lock name in sorted order, together with what each node stores under that name.
 ///
 /// Makes a single pass over the pages, because lock requests on this thread are delayed meanwhile.
-fn in_order(pages: &[NodeLockPage]) -> impl Iterator<Item = (&LockName, Vec<Option<&NodeLock>>)> {
+fn in_order(
+    pages: &[NodeLockPage],
+) -> impl Iterator<Item = (&LockName, Vec<Option<&NodeLockCopy>>)> {
     let mut rest: Vec<_> = pages.iter().map(|page| page.found.iter().peekable()).collect();
     std::iter::from_fn(move || {
         let next = rest.iter_mut().filter_map(|page| page.peek().map(|(name, _)| *name)).min()?;
@@ -241,16 +243,16 @@ fn in_order(pages: &[NodeLockPage]) -> impl Iterator<Item = (&LockName, Vec<Opti
 /// If more than one lease might have a quorum, chooses the one that the most nodes store.
 fn resolve_lock(
     name: &LockName,
-    found: &[Option<&NodeLock>],
+    found: &[Option<&NodeLockCopy>],
     pages: &[NodeLockPage],
     quorum: Quorum,
 ) -> Option<LockListingEntry> {
-    let holds = |found: &Option<&NodeLock>, lease: &NodeLock| {
+    let holds = |found: &Option<&NodeLockCopy>, lease: &NodeLockCopy| {
         found.is_some_and(|found| found.is_same_lock(lease))
     };
-    let votes = |lease: &NodeLock| found.iter().filter(|found| holds(found, lease)).count();
+    let votes = |lease: &NodeLockCopy| found.iter().filter(|found| holds(found, lease)).count();
     let missing = quorum.listed() - pages.len();
-    let may_hold = |lease: &NodeLock| {
+    let may_hold = |lease: &NodeLockCopy| {
         let each = found.iter().zip(pages);
         each.filter(|(found, page)| {
             page.has_no_vote
@@ -261,7 +263,7 @@ fn resolve_lock(
             + missing
     };
     // A name that only guards protect is listed too, but has no owner that a filter could match.
-    let is_filtered = |found: &NodeLock| {
+    let is_filtered = |found: &NodeLockCopy| {
         is_guard(&found.value) && pages.iter().any(NodeLockPage::filters_holders)
     };
     let possible = found

@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, DefaultHasher, Hasher as _};
 use std::sync::Arc;
 
 use super::key_recovery_plan::{
-    self, KeyRecoveryPlan, ObservedLockValue, ObservedLockValues, Thresholds, complete_text,
+    self, KeyRecoveryPlan, ObservedLockValue, ObservedLockValues, RecoveryThresholds, complete_text,
 };
 use super::quorum::{NodeIndex, Quorum};
 use super::reply::StoredLock;
@@ -38,7 +38,7 @@ impl BuildHasher for HashSeed {
 /// The locks read from the healthy nodes in order to restore a recovering node, by key.
 pub struct SourceNodeLocks {
     names: LockKeyMap<ObservedLockValues>,
-    thresholds: Thresholds,
+    thresholds: RecoveryThresholds,
     tombstones: Arc<Tombstones>,
 }
 
@@ -60,7 +60,7 @@ impl SourceNodeLocks {
         let copy = if tombstones.has_overflowed() { quorum.size() } else { block };
         Self {
             names: HashMap::with_hasher(seed),
-            thresholds: Thresholds { block, copy },
+            thresholds: RecoveryThresholds { block, copy },
             tombstones,
         }
     }

@@ -21,12 +21,12 @@ use crate::tombstone::TombstoneKind;
 use crate::vote_tally::MembershipProof;
 
 mod operation;
-mod verdict;
+mod operation_result;
 mod votes;
 
 pub use operation::{Action, GroupRole, LeaseOperation, NodeRequest, ReleasedBy, Step};
-pub use verdict::{Loss, Outcome, Verdict};
-use votes::{Decision, LeaseVotes};
+pub use operation_result::{Loss, Outcome, Verdict};
+use votes::{GroupDecision, LeaseVotes};
 
 /// One Redis key that a lease has locked, and the groups of nodes that store it.
 #[derive(Clone, Debug)]
@@ -232,9 +232,13 @@ impl KeyMachine {
         };
         let Some(decision) = decision else { return };
         let fallback = match decision {
-            Decision::Held => None,
-            Decision::Unknown if !self.operation.ends_lease() || !self.votes.has_mismatch() => None,
-            Decision::NotHeld(_) | Decision::Unknown => {
+            GroupDecision::Held => None,
+            GroupDecision::Unknown
+                if !self.operation.ends_lease() || !self.votes.has_mismatch() =>
+            {
+                None
+            }
+            GroupDecision::NotHeld(_) | GroupDecision::Unknown => {
                 self.operation.fallback_request(self.entry.mode)
             }
         };
@@ -252,29 +256,29 @@ impl KeyMachine {
         match self.votes.decide(&self.entry.value, is_read) {
             None => {}
             // The lease is stored, but the failed request has not extended it.
-            Some(Decision::Held) if is_read => {
-                self.conclude_serving_group(Decision::Unknown, actions)
+            Some(GroupDecision::Held) if is_read => {
+                self.conclude_serving_group(GroupDecision::Unknown, actions)
             }
             Some(decision) => self.conclude_serving_group(decision, actions),
         }
     }
 
-    fn conclude_serving_group(&mut self, decision: Decision, actions: &mut Vec<Action>) {
+    fn conclude_serving_group(&mut self, decision: GroupDecision, actions: &mut Vec<Action>) {
         let (value, reports_time) = (&self.entry.value, !self.operation.ends_lease());
         match decision {
-            Decision::Held => {
+            GroupDecision::Held => {
                 self.is_applied = true;
                 let at_least_ms = self.operation.ttl().map_or(0, |ttl| ttl.as_millis());
                 self.verdict.left_ms =
                     reports_time.then(|| self.votes.held_ms(at_least_ms)).flatten();
             }
-            Decision::NotHeld(loss) => {
+            GroupDecision::NotHeld(loss) => {
                 self.verdict.outcome = Outcome::NotHeld(loss);
                 // A revoked lease keeps its remaining time, within which the holder must stop.
                 let is_relied_on = self.operation.ttl().is_some() && loss == Loss::Revoked;
                 self.verdict.left_ms = is_relied_on.then(|| self.votes.blocked_ms(value)).flatten();
             }
-            Decision::Unknown => {
+            GroupDecision::Unknown => {
                 (self.verdict.outcome, self.step) = (Outcome::Undecided(GroupRole::Serving), None);
                 return;
             }
@@ -415,15 +419,17 @@ impl KeyMachine {
             if is_copy { votes.decide(&self.entry.value, false) } else { votes.decide_reached() };
         match decision {
             None => {}
-            Some(Decision::Held) if step == Step::Tombstone => self.start_destination_step(actions),
-            Some(Decision::Held) => {
+            Some(GroupDecision::Held) if step == Step::Tombstone => {
+                self.start_destination_step(actions)
+            }
+            Some(GroupDecision::Held) => {
                 // No adoption can succeed once a quorum of the destination lacks a later version.
                 // Only the holder's request reports other versions.
                 let value = &self.entry.value;
                 let is_final = match self.operation {
                     LeaseOperation::Release(ReleasedBy::Holder) => !votes.has_copy(value),
                     LeaseOperation::Release(ReleasedBy::Session) => {
-                        votes.decide(value, false) == Some(Decision::Held)
+                        votes.decide(value, false) == Some(GroupDecision::Held)
                     }
                     _ => false,
                 };
@@ -436,7 +442,7 @@ impl KeyMachine {
                 (self.verdict.destination_ms, self.step) =
                     (self.operation.ttl().map(|ttl| ttl.as_millis()), None);
             }
-            Some(Decision::NotHeld(_) | Decision::Unknown) => {
+            Some(GroupDecision::NotHeld(_) | GroupDecision::Unknown) => {
                 (self.verdict.outcome, self.step) = (Outcome::Undecided(step.group()), None);
             }
         }

@@ -13,7 +13,7 @@ use crate::tombstone::{Tombstones, lease_hash};
 
 /// One sorted set member of the hold index, with the nodes that store it.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Member {
+pub(super) struct HoldIndexMember {
     pub(super) nodes: NodeSet,
     /// The longest remaining time on those nodes, in milliseconds.
     pub(super) left_ms: u64,
@@ -23,9 +23,9 @@ pub(super) struct Member {
 #[derive(Default)]
 pub struct HoldIndex {
     /// The listed holds, by Redis key and then by lease hash.
-    entries: BTreeMap<Arc<str>, BTreeMap<u128, Member>>,
+    entries: BTreeMap<Arc<str>, BTreeMap<u128, HoldIndexMember>>,
     /// The tombstones (records of ended leases), by lease hash and then by member text.
-    endings: BTreeMap<u128, BTreeMap<Arc<str>, Member>>,
+    endings: BTreeMap<u128, BTreeMap<Arc<str>, HoldIndexMember>>,
     pub(super) tombstones: Tombstones,
 }
 
@@ -40,7 +40,10 @@ impl HoldIndex {
         } else {
             self.entries.entry(rest.into()).or_default().entry(hash).or_default()
         };
-        *member = Member { nodes: member.nodes.with(node), left_ms: member.left_ms.max(left_ms) };
+        *member = HoldIndexMember {
+            nodes: member.nodes.with(node),
+            left_ms: member.left_ms.max(left_ms),
+        };
     }
 
     /// Returns the Redis keys for which a long hold is listed, in sorted order.
@@ -53,12 +56,15 @@ impl HoldIndex {
         self.entries(key).map(move |(hash, member)| (entry_text(key, hash), member.nodes))
     }
 
-    pub(super) fn entries(&self, key: &str) -> impl Iterator<Item = (u128, Member)> {
+    pub(super) fn entries(&self, key: &str) -> impl Iterator<Item = (u128, HoldIndexMember)> {
         self.entries.get(key).into_iter().flatten().map(|(hash, member)| (*hash, *member))
     }
 
     /// Returns the tombstones of the lease with this hash.
-    pub(super) fn endings(&self, hash: u128) -> impl Iterator<Item = (&Arc<str>, &Member)> {
+    pub(super) fn endings(
+        &self,
+        hash: u128,
+    ) -> impl Iterator<Item = (&Arc<str>, &HoldIndexMember)> {
         self.endings.get(&hash).into_iter().flatten()
     }
 

@@ -13,15 +13,15 @@ use std::time::Duration;
 use crate::lease::LockValue;
 use crate::lease_identity::LeaseForm;
 
-mod copy_step;
+mod copy_comparison;
 mod index;
-mod origin;
-mod reading;
+mod node_update;
+mod requester_metadata;
 
-pub use copy_step::{CopyGoal, CopyStep, HoldWrite};
+pub use copy_comparison::KeyReading;
 pub use index::{HoldIndex, is_tombstone};
-pub use origin::HoldOrigin;
-pub use reading::KeyReading;
+pub use node_update::{CopyGoal, CopyStep, HoldWrite};
+pub use requester_metadata::HoldOrigin;
 
 /// The default of `limits.max_hold`, which covers a monthly job.
 pub const DEFAULT_MAX_HOLD: Duration = Duration::from_secs(35 * 86_400);
@@ -41,7 +41,7 @@ const READ_SKEW_MS: u64 = 1_000;
 
 /// The strength of the evidence that a long hold is still in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Evidence {
+enum HoldEvidence {
     /// It is unknown whether the hold is in force: too few nodes store it to confirm it, and too
     /// few lack it to rule it out.
     Possible,
@@ -61,7 +61,7 @@ pub struct Hold {
     pub value: LockValue,
     /// The remaining time of the hold in milliseconds.
     pub left_ms: u64,
-    evidence: Evidence,
+    evidence: HoldEvidence,
 }
 
 impl Hold {
@@ -80,7 +80,7 @@ impl Hold {
     /// Returns a replacement for this hold that expires in `left_ms` milliseconds. Returns `None`
     /// unless the lease was released and a quorum stores the hold.
     pub fn with_time(&self, left_ms: u64) -> Option<Self> {
-        (self.is_released() && self.evidence == Evidence::Confirmed).then(|| Self {
+        (self.is_released() && self.evidence == HoldEvidence::Confirmed).then(|| Self {
             value: self.value.next_version(),
             left_ms,
             evidence: self.evidence,

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use crate::routing_table::{MigrationPhase, MigrationTransition};
 
-mod ballot;
+mod commit_consensus;
 
-pub use ballot::{Ballot, BallotReading, BallotTally};
+pub use commit_consensus::{Ballot, BallotReading, BallotTally};
 
 /// How long a proxy waits for an unusable destination group before it aborts the migration.
 ///

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::index::{HoldIndex, entry_text};
-use super::{Evidence, Hold};
+use super::{Hold, HoldEvidence};
 use crate::key_recovery_plan::threshold;
 use crate::lease::LockValue;
 use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
@@ -167,9 +167,9 @@ impl<'a> KeyReading<'a> {
             value: if identity.form == form { value } else { value.in_form(form) },
             left_ms: times.get(copies - 1).or(times.first())?.filter(|ms| *ms > 0)?,
             evidence: if self.is_confirmed(lease) {
-                Evidence::Confirmed
+                HoldEvidence::Confirmed
             } else {
-                Evidence::Possible
+                HoldEvidence::Possible
             },
         })
     }
@@ -211,7 +211,7 @@ impl<'a> KeyReading<'a> {
             .leases()
             .filter_map(|lease| self.merge(&lease, 1))
             .max_by_key(|hold| hold.left_ms)?;
-        Some(Hold { evidence: Evidence::Surviving, ..hold })
+        Some(Hold { evidence: HoldEvidence::Surviving, ..hold })
     }
 
     /// Returns the writes that update every node's hold index after holds have ended. Each is a

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::reading::{KeyReading, lease_of, text_of};
-use super::{Evidence, Hold, READ_SKEW_MS};
+use super::copy_comparison::{KeyReading, lease_of, text_of};
+use super::{Hold, HoldEvidence, READ_SKEW_MS};
 use crate::lease::LockValue;
 use crate::lease_identity::{LeaseForm, LeaseIdentity, is_later_version};
 use crate::quorum::NodeIndex;
@@ -70,9 +70,9 @@ impl KeyReading<'_> {
             return self.correct_copy(node, (stored, text, copy), hold, goal);
         }
         let is_overruled = match hold.evidence {
-            Evidence::Possible => false,
-            Evidence::Confirmed => stored.is_guard(),
-            Evidence::Surviving => {
+            HoldEvidence::Possible => false,
+            HoldEvidence::Confirmed => stored.is_guard(),
+            HoldEvidence::Surviving => {
                 stored.is_guard() || LockValue::parse(text).is_some_and(|value| !value.is_bare())
             }
         };
@@ -80,7 +80,7 @@ impl KeyReading<'_> {
             return goal.store(hold, Some(text));
         }
         let blocks_instead = match lease {
-            Some(other) => self.is_confirmed(&other) || hold.evidence == Evidence::Possible,
+            Some(other) => self.is_confirmed(&other) || hold.evidence == HoldEvidence::Possible,
             None => stored.is_guard() && lasts(stored, hold),
         };
         // Any other value makes the write fail, unless it has gone by then.
@@ -132,7 +132,7 @@ impl CopyGoal<'_> {
             min_ms: hold.left_ms,
             max_ms: self.max_ms(hold),
             // Only a revocation deletes a released lease, and it always leaves a tombstone.
-            may_be_released: !(hold.is_released() && hold.evidence == Evidence::Confirmed),
+            may_be_released: !(hold.is_released() && hold.evidence == HoldEvidence::Confirmed),
         })
     }
 }
