@@ -397,6 +397,7 @@ impl LockStateMachine {
                 self.retry_adoption(now, id, after, stay_on_proxy);
             }
             LockPhase::Releasing { .. } => {
+                entry.last_error = Some(failed.message.clone());
                 self.mark_release_in_doubt(id);
                 let from = now + self.retry_delay(after);
                 self.set_phase(id, LockPhase::UnaryReleaseQueued { from: Some(from) });

@@ -139,7 +139,7 @@ struct LockEntry {
     attempt: u32,
     progress: AcquireProgress,
     caller: Option<PendingCaller>,
-    /// Error of the last failed attempt, reported if the acquire times out.
+    /// Error of the last failed attempt, reported if the acquire or the release times out.
     last_error: Option<String>,
     phase: LockPhase,
     state: Option<Arc<LeaseState>>,
@@ -408,6 +408,7 @@ impl LockStateMachine {
         };
         entry.caller = None;
         let is_first = entry.release.is_none();
+        entry.last_error.take_if(|_| is_first);
         // Stop retrying shortly after the lease expires, when nothing is left to release.
         let ends = entry
             .state

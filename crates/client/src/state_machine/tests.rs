@@ -471,6 +471,19 @@ fn sends_keep_alive_at_least_every_sixth_of_ttl() {
     assert_eq!((harness.machine.next_wakeup(), harness.machine.is_idle()), (None, true));
 }
 
+#[test]
+fn timed_out_release_reports_the_error_of_the_proxy() {
+    let mut harness = Harness::connected(true);
+    let (id, ..) = harness.acquire_granted();
+    let (answer, mut reply_rx) = oneshot::channel();
+    harness.machine.release(harness.now, id, Some(answer));
+    let (request, message) = (harness.expect_one_message().0, "no quorum".to_owned());
+    let failed = proto::SessionFailed { request, code: 14, message, retry_after: None };
+    harness.receive(request, ProxyMessage::Failed(failed));
+    harness.advance_time(RETRY_TIMEOUT);
+    assert_eq!(reply_rx.try_recv().unwrap(), Err(ReleaseError("no quorum".to_owned())));
+}
+
 /// Without the release, the proxy would keep renewing the lease.
 #[test]
 fn timed_out_release_is_still_sent() {

@@ -11,6 +11,9 @@ use crate::outcome::{AcquireError, ReleaseError};
 
 use super::{LockPhase, LockStateMachine, QueuedMessage, midpoint};
 
+/// The error of a request to which no proxy has sent an error of its own.
+const NO_RESPONSE: &str = "no proxy responded in time";
+
 impl LockStateMachine {
     /// Returns the time at which `on_timer` must next be called.
     pub(crate) fn next_timer(&self) -> Option<Instant> {
@@ -49,17 +52,17 @@ impl LockStateMachine {
     fn on_entry_timer(&mut self, now: Instant, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         if entry.release.as_ref().is_some_and(|leaving| leaving.deadline <= now) {
+            let error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
             // The release was never sent. Send it anyway, or the proxy would keep renewing.
             if let LockPhase::Held { lease, .. } = entry.phase {
                 self.enqueue(QueuedMessage::ReleaseOrphan(lease));
             }
-            return self.finish(id, Err(ReleaseError("no proxy responded in time".to_owned())));
+            return self.finish(id, Err(ReleaseError(error)));
         }
         if entry.caller.is_some()
             && entry.reply_deadline(self.settings.retry_timeout).is_some_and(|by| by <= now)
         {
-            let error =
-                entry.last_error.take().unwrap_or_else(|| "no proxy responded in time".to_owned());
+            let error = entry.last_error.take().unwrap_or_else(|| NO_RESPONSE.to_owned());
             if let Some(caller) = entry.caller.take() {
                 let _ = caller.reply.send(Err(AcquireError::unavailable(error, None)));
             }
