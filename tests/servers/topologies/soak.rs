@@ -39,6 +39,7 @@ struct Observations {
     /// The highest token of each lock name's exclusive leases.
     tokens: Mutex<HashMap<String, u64>>,
     grants: AtomicU64,
+    unconfirmed_releases: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -71,8 +72,15 @@ async fn run_caller(client: Client, (request, resources): LockType, seen: Arc<Ob
         seen.enter(&lease, resources);
         tokio::time::sleep(Duration::from_millis(10)).await;
         seen.leave(resources);
-        assert_eq!(lease.release().await, Ok(Released::Freed), "{resources:?}");
-        tokio::time::sleep(Duration::from_millis(40)).await;
+        match lease.release().await {
+            Ok(released) => assert_eq!(released, Released::Freed, "{resources:?}"),
+            // A lease on two nodes has no quorum to end it while one is down, if the third has a guard.
+            Err(error) => {
+                println!("unconfirmed release of {resources:?}: {error}");
+                seen.unconfirmed_releases.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
@@ -144,5 +152,8 @@ async fn no_lock_type_is_lost_or_granted_twice() {
     }
     let grants = seen.grants.load(Ordering::Relaxed);
     assert!(grants > 20, "the test checked too little: {grants}");
-    println!("{rounds} faults and {grants} grants in {:?}", started.elapsed());
+    let (unconfirmed, elapsed) =
+        (seen.unconfirmed_releases.load(Ordering::Relaxed), started.elapsed());
+    println!("{rounds} faults, {grants} grants, {unconfirmed} unconfirmed releases in {elapsed:?}");
+    assert!(unconfirmed <= grants / 100, "too many releases failed");
 }
