@@ -128,7 +128,7 @@ fn detail(node: &NodeStatus) -> String {
 }
 
 fn node_json(node: &NodeStatus) -> JsonObject {
-    JsonObject::new()
+    let json = JsonObject::new()
         .text("node", &node.node)
         .text("role", role(node))
         .text("state", word(node.state()))
@@ -144,8 +144,8 @@ fn node_json(node: &NodeStatus) -> JsonObject {
         .field("clock_offset_ms", clock_ms(node))
         .field("clock_drift_ratio", node.clock_drift_ratio)
         .field("votes_lost", node.votes_lost)
-        .text("group", &node.group)
-        .text("primary", &node.primary)
+        .text("group", &node.group);
+    if node.primary.is_empty() { json } else { json.text("primary", &node.primary) }
 }
 
 /// Returns how far the node's clock is ahead of the proxy's clock, in milliseconds. The value is
@@ -184,7 +184,7 @@ mod tests {
             node_json(&NodeStatus::default()),
             r#"{"node":"","role":"unknown","state":"unknown","detail":"","version":"","run_id":"","uptime_ms":null,
                 "round_trip_ms":null,"queued":0,"in_flight":0,"restarts":0,"quarantine_left_ms":null,
-                "clock_offset_ms":null,"clock_drift_ratio":null,"votes_lost":0,"group":"","primary":""}"#,
+                "clock_offset_ms":null,"clock_drift_ratio":null,"votes_lost":0,"group":""}"#,
         );
         let node = NodeStatus {
             node: "n".into(),

@@ -214,7 +214,10 @@ fn settings_findings(
         warn(
             "sentinels",
             node,
-            format!("the Sentinels know {} more than the URL lists", placement.unlisted_sentinels),
+            format!(
+                "the Sentinels know {} more Sentinels than the URL lists",
+                placement.unlisted_sentinels
+            ),
             "List every Sentinel on every proxy, or run SENTINEL RESET to forget removed ones"
                 .into(),
         );

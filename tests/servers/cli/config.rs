@@ -50,11 +50,7 @@ fn all_configuration_errors_are_reported_together() {
     assert_eq!(ran.stderr.lines().count(), 6, "five errors and their number: {}", ran.stderr);
 
     // Without --check-config it does not start either.
-    assert_failed(
-        &serve(&["--threads", "many"]),
-        USAGE,
-        &["threads", "nodes.urls", "fencing.url", "3 errors"],
-    );
+    assert_failed(&serve(&["--threads", "many"]), USAGE, &["threads", "nodes.urls", "2 errors"]);
 }
 
 #[test]
